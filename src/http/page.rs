@@ -5,8 +5,9 @@
 //! connections only to the members' client URLs (the page switches to another member when its own fails) and
 //! to the control API of `pontoon cluster`, if that started the member.
 //!
-//! The page shows what `/ui/events` sends ([`super::cluster_view`]). It reads and writes keys through the
-//! JSON gateway, with the token of the user who logged in.
+//! The page shows what `/ui/events` sends ([`super::cluster_view`]), and the latencies in `/metrics`. It
+//! reads and writes keys through the JSON gateway, with the token of the user who logged in. `page/app.js`
+//! lists its four views.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -29,32 +30,53 @@ macro_rules! files {
 
 files! {
     "/", "index.html", HTML;
-    "/ui/style.css", "style.css", STYLE;
+    "/ui/changes.css", "changes.css", STYLE;
     "/ui/keys.css", "keys.css", STYLE;
-    "/ui/icon.svg", "icon.svg", IMAGE;
+    "/ui/overview.css", "overview.css", STYLE;
+    "/ui/style.css", "style.css", STYLE;
     "/ui/app.js", "app.js", SCRIPT;
     "/ui/canary.js", "canary.js", SCRIPT;
+    "/ui/changes.js", "changes.js", SCRIPT;
+    "/ui/chart.js", "chart.js", SCRIPT;
+    "/ui/confirm.js", "confirm.js", SCRIPT;
+    "/ui/connection.js", "connection.js", SCRIPT;
     "/ui/dom.js", "dom.js", SCRIPT;
     "/ui/events.js", "events.js", SCRIPT;
     "/ui/failover.js", "failover.js", SCRIPT;
     "/ui/faults.js", "faults.js", SCRIPT;
     "/ui/feed.js", "feed.js", SCRIPT;
+    "/ui/health.js", "health.js", SCRIPT;
     "/ui/incident.js", "incident.js", SCRIPT;
+    "/ui/json-format.js", "json-format.js", SCRIPT;
     "/ui/key-bytes.js", "key-bytes.js", SCRIPT;
     "/ui/key-changes.js", "key-changes.js", SCRIPT;
     "/ui/key-diff.js", "key-diff.js", SCRIPT;
     "/ui/key-editor.js", "key-editor.js", SCRIPT;
     "/ui/key-history.js", "key-history.js", SCRIPT;
+    "/ui/key-listing.js", "key-listing.js", SCRIPT;
+    "/ui/key-reads.js", "key-reads.js", SCRIPT;
     "/ui/key-restore.js", "key-restore.js", SCRIPT;
     "/ui/key-tree.js", "key-tree.js", SCRIPT;
     "/ui/key-watch.js", "key-watch.js", SCRIPT;
     "/ui/keys.js", "keys.js", SCRIPT;
+    "/ui/latency.js", "latency.js", SCRIPT;
     "/ui/log.js", "log.js", SCRIPT;
+    "/ui/login.js", "login.js", SCRIPT;
     "/ui/members.js", "members.js", SCRIPT;
     "/ui/model.js", "model.js", SCRIPT;
+    "/ui/overview.js", "overview.js", SCRIPT;
     "/ui/problems.js", "problems.js", SCRIPT;
+    "/ui/raft.js", "raft.js", SCRIPT;
+    "/ui/recent-deletes.js", "recent-deletes.js", SCRIPT;
     "/ui/replay.js", "replay.js", SCRIPT;
+    "/ui/revert-command.js", "revert-command.js", SCRIPT;
+    "/ui/revert-plan.js", "revert-plan.js", SCRIPT;
+    "/ui/revert.js", "revert.js", SCRIPT;
+    "/ui/revision.js", "revision.js", SCRIPT;
+    "/ui/route.js", "route.js", SCRIPT;
+    "/ui/summaries.js", "summaries.js", SCRIPT;
     "/ui/timeline.js", "timeline.js", SCRIPT;
+    "/ui/icon.svg", "icon.svg", IMAGE;
 }
 
 /// Whether `path` is a file of the page.
@@ -125,7 +147,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_loads_nothing_from_other_sites() {
         let size: usize = FILES.iter().map(|(_, _, text)| text.len()).sum();
-        assert!(size < 160_000, "{size} bytes");
+        assert!(size < 240_000, "{size} bytes");
         for (path, _, text) in FILES.iter().filter(|(path, _, _)| *path != "/ui/icon.svg") {
             let text = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://"), "{path}");

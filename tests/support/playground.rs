@@ -79,12 +79,12 @@ impl Playground {
     /// The page's address, with the token.
     pub fn page(&self) -> &str {
         let mut lines = self.banner.lines().map(str::trim);
-        lines.find(|line| line.contains("#token=")).unwrap()
+        lines.find(|line| line.contains("?token=")).unwrap()
     }
 
     /// The page's token.
     pub fn token(&self) -> &str {
-        self.page().split_once("#token=").unwrap().1
+        self.page().split_once("?token=").unwrap().1
     }
 
     /// The directory that holds the members' data and logs.

@@ -10,6 +10,8 @@
 import { decode, encode } from "./dom.js";
 import { localTime } from "./model.js";
 
+export const CANARY_PREFIX = "pontoon/canary/";
+
 /** Short enough to resolve a failover of some tens of milliseconds. */
 const FAST_INTERVAL_MS = 10;
 /** Every write adds a revision, so an idle page writes less often. */
@@ -42,19 +44,22 @@ export class Canary {
     this.number = 0;
     this.lastError = "";
     this.activeAt = localTime();
-    for (const kind of ["pointermove", "keydown", "focus"]) addEventListener(kind, () => (this.activeAt = localTime()));
+    for (const kind of ["pointermove", "keydown", "focus"])
+      addEventListener(kind, () => (this.activeAt = localTime()));
     this.reset();
   }
 
   /** Starts again, with new keys and a new lease. */
   reset() {
-    this.prefix = `pontoon/canary/${Math.random().toString(36).slice(2, 8)}/`;
+    this.prefix = `${CANARY_PREFIX}${Math.random().toString(36).slice(2, 8)}/`;
     this.acknowledged = new Map();
     this.lease = null;
   }
 
   get interval() {
-    return document.hidden || localTime() - this.activeAt > IDLE_AFTER_MS ? IDLE_INTERVAL_MS : FAST_INTERVAL_MS;
+    return document.hidden || localTime() - this.activeAt > IDLE_AFTER_MS
+      ? IDLE_INTERVAL_MS
+      : FAST_INTERVAL_MS;
   }
 
   set(on) {
@@ -70,22 +75,32 @@ export class Canary {
     const now = localTime();
     if (this.interval > FAST_INTERVAL_MS && now - this.writes.at(-1)?.at < this.interval) return;
     const { bases, base } = this.gateway.feed;
-    for (const url of bases) if (!this.targets.has(url)) this.targets.set(url, { url, lane: this.targets.size, retryAt: 0, usedAt: 0 });
-    const isUsable = ({ url, isBusy, retryAt }) => !isBusy && now >= retryAt && (url === base || !this.excluded.has(url));
+    for (const url of bases)
+      if (!this.targets.has(url))
+        this.targets.set(url, { url, lane: this.targets.size, retryAt: 0, usedAt: 0 });
+    const isUsable = ({ url, isBusy, retryAt }) =>
+      !isBusy && now >= retryAt && (url === base || !this.excluded.has(url));
     const [target] = [...this.targets.values()].filter(isUsable).sort((a, b) => a.usedAt - b.usedAt);
     if (target) this.write(target);
   }
 
   async ensureLease(signal, url) {
     if (this.lease) return;
-    this.granting ??= this.gateway.call("/v3/lease/grant", { TTL: LEASE_SECONDS }, signal, url).finally(() => (this.granting = null));
+    this.granting ??= this.gateway
+      .call("/v3/lease/grant", { TTL: LEASE_SECONDS }, signal, url)
+      .finally(() => (this.granting = null));
     this.lease = (await this.granting).ID;
   }
 
   async keepAlive() {
     if (!this.lease) return;
     try {
-      const response = await this.gateway.call("/v3/lease/keepalive", { ID: this.lease }, AbortSignal.timeout(5000), this.workingUrl);
+      const response = await this.gateway.call(
+        "/v3/lease/keepalive",
+        { ID: this.lease },
+        AbortSignal.timeout(5000),
+        this.workingUrl,
+      );
       if (Number(response.result?.TTL ?? 0) <= 0) this.reset();
     } catch {
       // Without a leader no lease is renewed. The next leader extends all of them to their full TTL.
@@ -139,7 +154,9 @@ export class Canary {
     if (first < 0 || last <= first) return null;
     const during = writes.filter((write) => write.at >= acks[first].at && write.at <= acks[last].at);
     if (during.some((write, at) => write.at - during[at - 1]?.at > 2 * WRITE_TIMEOUT_MS)) return null;
-    const gaps = acks.slice(first + 1, last + 1).map((ack, at) => ({ from: acks[first + at].done, to: ack.done }));
+    const gaps = acks
+      .slice(first + 1, last + 1)
+      .map((ack, at) => ({ from: acks[first + at].done, to: ack.done }));
     const longest = gaps.reduce((a, b) => (b.to - b.from > a.to - a.from ? b : a));
     const before = Math.min(first, 100);
     return { ...longest, usual: before > 0 ? (acks[first].done - acks[first - before].done) / before : null };
@@ -149,12 +166,20 @@ export class Canary {
   async check() {
     const [prefix, expected] = [this.prefix, new Map(this.acknowledged)];
     const end = prefix.slice(0, -1) + "0";
-    const response = await this.gateway.call("/v3/kv/range", { key: encode(prefix), range_end: encode(end), limit: KEYS }, AbortSignal.timeout(8000), this.workingUrl);
-    const found = new Map((response.kvs ?? []).map((kv) => [Number(decode(kv.key).slice(prefix.length)), kv]));
+    const response = await this.gateway.call(
+      "/v3/kv/range",
+      { key: encode(prefix), range_end: encode(end), limit: KEYS },
+      AbortSignal.timeout(8000),
+      this.workingUrl,
+    );
+    const found = new Map(
+      (response.kvs ?? []).map((kv) => [Number(decode(kv.key).slice(prefix.length)), kv]),
+    );
     // The lease expired meanwhile, and its keys with it: this proves nothing.
     if (prefix !== this.prefix) return null;
     // An older write that timed out may have been applied later, at a higher revision.
-    const isKept = (kv, { number, revision }) => kv && (Number(decode(kv.value)) >= number || Number(kv.mod_revision) > revision);
+    const isKept = (kv, { number, revision }) =>
+      kv && (Number(decode(kv.value)) >= number || Number(kv.mod_revision) > revision);
     const lost = [...expected].filter(([slot, write]) => !isKept(found.get(slot), write));
     return { checked: expected.size, lost: lost.length };
   }

@@ -1,8 +1,11 @@
 // Helpers to create and update elements. Data from the cluster is only ever set as text, never as markup.
 
 /** Escapes control and bidirectional formatting characters in untrusted text, such as names and keys. */
-export const escapeControls = (text) => String(text).replace(/[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]/g,
-  (char) => `\\u{${char.codePointAt(0).toString(16)}}`);
+export const escapeControls = (text) =>
+  String(text).replace(
+    /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]/g,
+    (char) => `\\u{${char.codePointAt(0).toString(16)}}`,
+  );
 
 /** An element by its id. */
 export const $ = (id) => document.getElementById(id);
@@ -14,7 +17,7 @@ export function el(name, attributes = {}, ...children) {
     if (typeof value === "function") element.addEventListener(key, value);
     else if (value !== undefined && value !== false) element.setAttribute(key, value === true ? "" : value);
   }
-  const given = children.filter((child) => child !== undefined && child !== null);
+  const given = children.filter((child) => child !== undefined && child !== null && child !== false);
   element.append(...given.map((child) => (child instanceof Node ? child : escapeControls(child))));
   return element;
 }
@@ -32,6 +35,22 @@ export function svg(name, attributes = {}, ...children) {
 export function setText(element, text) {
   text = escapeControls(text);
   if (element.textContent !== text) element.textContent = text;
+}
+
+/** Reports an event to screen readers. */
+export const announce = (text) => setText($("announce"), text);
+
+/** Replaces an element's children, only if they differ, which preserves the focus and the selection. */
+export function setChildren(parent, children) {
+  const isSame = (child, at) => child.isEqualNode(parent.childNodes[at]);
+  if (children.length === parent.childNodes.length && children.every(isSame)) return;
+  parent.replaceChildren(...children);
+}
+
+/** Whether a key press is meant for the page, and not for a form field or the browser. */
+export function isShortcut(event) {
+  const fields = "input:not([type=checkbox]):not([type=range]), textarea, select, dialog";
+  return !(event.target.closest(fields) || event.ctrlKey || event.metaKey || event.altKey);
 }
 
 /** Makes the children of `parent` match `items`. Elements are reused by key, so that focus is not lost. */
@@ -67,7 +86,26 @@ export const setTermColour = (element, term) => element.style.setProperty("--hue
 export function formatTime(ms) {
   const date = new Date(ms);
   const pad = (n, width = 2) => String(n).padStart(width, "0");
-  return `${pad(date.getHours())}:${pad(date.getMinutes())}:${pad(date.getSeconds())}.${pad(date.getMilliseconds(), 3)}`;
+  const clock = `${pad(date.getHours())}:${pad(date.getMinutes())}:${pad(date.getSeconds())}`;
+  return `${clock}.${pad(date.getMilliseconds(), 3)}`;
+}
+
+/** The local time zone at a time, such as UTC or UTC+5:30. */
+export function formatZone(ms) {
+  const offset = -new Date(ms).getTimezoneOffset();
+  const minutes = Math.abs(offset) % 60;
+  const hours = `${offset < 0 ? "−" : "+"}${Math.floor(Math.abs(offset) / 60)}`;
+  return offset === 0 ? "UTC" : `UTC${hours}${minutes ? `:${minutes}` : ""}`;
+}
+
+/** A local date and time, as the value of a datetime-local input. */
+export const localIso = (ms) =>
+  new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
+
+/** A time with its zone, and with its date unless that is today. */
+export function formatMoment(ms) {
+  const [day, time] = localIso(ms).split("T");
+  return `${localIso(Date.now()).startsWith(day) ? "" : `${day} `}${time} ${formatZone(ms)}`;
 }
 
 /** A duration in a readable unit. */
@@ -80,11 +118,15 @@ export function formatDuration(ms) {
 /** A size in a readable unit. */
 export function formatBytes(bytes) {
   const power = Math.min(4, Math.max(0, Math.floor(Math.log2(bytes || 1) / 10)));
-  return `${(bytes / 1024 ** power).toFixed(power && bytes / 1024 ** power < 100 ? 1 : 0)} ${["bytes", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  const size = bytes / 1024 ** power;
+  return `${size.toFixed(power && size < 100 ? 1 : 0)} ${["bytes", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
 /** A number with thousands separators. */
 export const formatNumber = (n) => Math.round(n).toLocaleString("en").replaceAll(",", "\u202f");
+
+/** A count such as "1 key" or "2 keys". */
+export const formatCount = (n, noun) => `${formatNumber(n)} ${noun}${n === 1 ? "" : "s"}`;
 
 /** Text as base64, which the JSON gateway uses for keys and values. */
 export function encode(text) {
@@ -97,6 +139,10 @@ export function decode(base64 = "") {
   try {
     return new TextDecoder("utf-8", { fatal: true }).decode(bytes);
   } catch {
-    return [...bytes].map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : `\\x${byte.toString(16).padStart(2, "0")}`)).join("");
+    return [...bytes]
+      .map((byte) =>
+        byte > 31 && byte < 127 ? String.fromCharCode(byte) : `\\x${byte.toString(16).padStart(2, "0")}`,
+      )
+      .join("");
   }
 }

@@ -27,16 +27,31 @@ export class Events {
     this.list.dataset.drawn = state;
     const visible = records.slice(Math.max(0, end - MAX_EVENTS), end).reverse();
     // Rebuilding the whole list would block the canary for about as long as a failover takes.
-    sync(this.list, visible, (record) => `${record.key} ${this.model.name(record.member)}`, (record) => this.item(record));
+    sync(
+      this.list,
+      visible,
+      (record) => `${record.key} ${this.model.name(record.member)}`,
+      (record) => this.item(record),
+    );
   }
 
   item(record) {
-    const isWarning = ["leader-lost", "link-down", "failed", "damaged", "slow-sync", "problem", "unavailable"].includes(record.kind) || record.answer === "none";
-    const kind = isWarning ? " trouble" : ["leader-elected", "problem-cleared", "available"].includes(record.kind) ? " win" : "";
-    return el("li", {},
+    const isWarning =
+      ["leader-lost", "link-down", "failed", "damaged", "slow-sync", "problem", "unavailable"].includes(
+        record.kind,
+      ) || record.answer === "none";
+    const kind = isWarning
+      ? " trouble"
+      : ["leader-elected", "problem-cleared", "available"].includes(record.kind)
+        ? " win"
+        : "";
+    return el(
+      "li",
+      {},
       el("span", { class: "t" }, formatTime(record.at)),
       el("span", { class: "who" }, this.model.name(record.member)),
       el("span", { class: `says${kind}` }, record.says),
-      el("span", { class: "explain" }, record.explain));
+      el("span", { class: "explain" }, record.explain),
+    );
   }
 }

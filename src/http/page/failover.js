@@ -2,7 +2,7 @@
 //
 // The member derives its start and cause (crates/cli/src/status/failover.rs).
 
-import { $, el, formatDuration } from "./dom.js";
+import { $, el, formatDuration, setChildren } from "./dom.js";
 
 export class Failover {
   /** `closeUp` is the timeline that shows the failover at its own scale. */
@@ -18,18 +18,22 @@ export class Failover {
     const failover = model.lastFailover(canary ? Infinity : now);
     const measured = canary && failover?.elected ? this.measure(model, canary, failover) : {};
     const parts = describe(model, failover, measured, now, canary !== null);
-    const box = $("failover");
-    const text = parts.map((part) => part.outerHTML).join("");
-    if (box.dataset.drawn !== text) box.replaceChildren(...parts);
-    box.dataset.drawn = text;
+    setChildren($("failover"), parts);
 
     $("close-up-box").hidden = !failover?.elected;
     if (!failover?.elected) return;
     const gap = measured.gap && { from: measured.gap.from + model.skew, to: measured.gap.to + model.skew };
-    const [from, to] = [Math.min(failover.at, gap?.from ?? Infinity), Math.max(failover.elected.at, gap?.to ?? 0)];
+    const [from, to] = [
+      Math.min(failover.at, gap?.from ?? Infinity),
+      Math.max(failover.elected.at, gap?.to ?? 0),
+    ];
     const margin = Math.max(25, (to - from) * 0.6);
     this.closeUp.setModel(model, canary);
-    Object.assign(this.closeUp, { window: to - from + 2 * margin, origin: failover.at, highlight: gap ?? { from, to } });
+    Object.assign(this.closeUp, {
+      window: to - from + 2 * margin,
+      origin: failover.at,
+      highlight: gap ?? { from, to },
+    });
     this.closeUp.draw(to + margin, members, canary ? null : now);
   }
 
@@ -60,17 +64,45 @@ export class Failover {
 }
 
 function describe(model, failover, { gap, check }, now, isLive) {
-  if (!failover) return [el("p", { class: "quiet" }, isLive ? "No failover yet. Kill or pause the leader to measure one." : "None up to this moment.")];
-  const big = (value, what, kind = "") => el("div", {}, el("span", { class: `big ${kind}` }, value), el("small", {}, what));
+  if (!failover)
+    return [
+      el(
+        "p",
+        { class: "quiet" },
+        isLive ? "No failover yet. Kill or pause the leader to measure one." : "None up to this moment.",
+      ),
+    ];
+  const big = (value, what, kind = "") =>
+    el("div", {}, el("span", { class: `big ${kind}` }, value), el("small", {}, what));
   const { elected } = failover;
   const cause = `${model.name(failover.leader)} (term ${failover.term}) ${failover.cause}.`;
   if (!elected) {
-    return [el("div", { class: "watch" }, big(formatDuration(Math.max(0, now - failover.at)), "without a leader", "running")), el("p", {}, cause)];
+    return [
+      el(
+        "div",
+        { class: "watch" },
+        big(formatDuration(Math.max(0, now - failover.at)), "without a leader", "running"),
+      ),
+      el("p", {}, cause),
+    ];
   }
   const stopwatch = el("div", { class: "watch" });
   if (gap) stopwatch.append(big(formatDuration(gap.to - gap.from), "longest gap between writes", "gap"));
   stopwatch.append(big(formatDuration(Math.max(0, elected.at - failover.at)), "until the new leader"));
-  if (check) stopwatch.append(big(String(check.lost), `writes lost, of ${check.checked} checked`, check.lost ? "bad" : "good"));
-  const resolution = gap?.usual ? ` Before the failover, writes were ${formatDuration(gap.usual)} apart.` : "";
-  return [stopwatch, el("p", {}, `${cause} ${model.name(elected.leader)} was elected in term ${elected.term}.`, el("span", { class: "quiet" }, resolution))];
+  if (check)
+    stopwatch.append(
+      big(String(check.lost), `writes lost, of ${check.checked} checked`, check.lost ? "bad" : "good"),
+    );
+  const resolution = gap?.usual
+    ? ` Before the failover, writes were ${formatDuration(gap.usual)} apart.`
+    : "";
+  return [
+    stopwatch,
+    el(
+      "p",
+      {},
+      `${cause} ${model.name(elected.leader)} was elected in term ${elected.term}.`,
+      el("span", { class: "quiet" }, resolution),
+    ),
+  ];
 }

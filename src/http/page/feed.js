@@ -96,6 +96,15 @@ export class GatewayClient {
   constructor(feed) {
     this.feed = feed;
     this.token = null;
+    this.user = null;
+    this.onLoginRequired = () => {};
+  }
+
+  async logIn(name, password) {
+    // An expired token must not be sent along.
+    this.token = null;
+    this.token = (await this.call("/v3/auth/authenticate", { name, password })).token;
+    this.user = name;
   }
 
   async fetch(path, body, signal, base = this.feed.base) {
@@ -106,9 +115,17 @@ export class GatewayClient {
 
   /** Resolves to the response; an error response is thrown. */
   async call(path, body, signal, base) {
+    const { token } = this;
     const response = await this.fetch(path, body, signal, base);
     const message = await response.json().catch(() => ({}));
-    if (!response.ok) throw new Error(message.message || message.error || response.statusText);
-    return message;
+    if (response.ok) return message;
+    const reason = message.message || message.error || response.statusText;
+    if (!/user name is empty|invalid auth token/.test(reason)) throw new Error(reason);
+    if (token === this.token) this.onLoginRequired();
+    throw new Error("you are not logged in");
   }
 }
+
+/** The message for a failed request. `fetch` reports network errors as a TypeError. */
+export const errorText = (error) =>
+  error.name === "TypeError" ? "this member is not responding: try again" : error.message;

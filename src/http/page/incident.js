@@ -1,7 +1,7 @@
 // Opens a saved incident, by the button or as a file dropped on the page. The file is read in the browser and
 // not uploaded.
 
-import { $, setText } from "./dom.js";
+import { $, formatCount, formatMoment, setText } from "./dom.js";
 import { MAX_FILE_BYTES, Replay } from "./replay.js";
 
 export class Incident {
@@ -28,9 +28,11 @@ export class Incident {
   async open(file) {
     if (!file) return;
     try {
-      if (file.size > MAX_FILE_BYTES) throw new Error(`it is larger than ${MAX_FILE_BYTES / 2 ** 20} MB, the limit for a saved incident`);
+      if (file.size > MAX_FILE_BYTES)
+        throw new Error(`it is larger than ${MAX_FILE_BYTES / 2 ** 20} MB, the limit for a saved incident`);
       const replay = new Replay(file.name, await file.text());
-      this.showStatus(`Replaying ${file.name}${replay.savedAt ? `, saved at ${formatDate(replay.savedAt)}` : ""}: ${describe(replay)}`, false);
+      const saved = replay.savedAt ? `, saved at ${formatMoment(replay.savedAt)}` : "";
+      this.showStatus(`Replaying ${file.name}${saved}: ${describe(replay)}`, false);
       this.show(replay);
     } catch (error) {
       this.show(null);
@@ -53,9 +55,7 @@ export class Incident {
   }
 }
 
-const formatDate = (ms) => new Date(ms).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" });
-
 function describe({ records, allMembers }) {
   const names = allMembers.map((one) => one.name || one.id).join(", ");
-  return `${records.length} event${records.length === 1 ? "" : "s"} of ${names}, from ${formatDate(records[0].at)} onward.`;
+  return `${formatCount(records.length, "event")} of ${names}, from ${formatMoment(records[0].at)} onward.`;
 }

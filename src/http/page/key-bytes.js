@@ -9,9 +9,10 @@ const utf8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 export const toArray = (bytes) => Uint8Array.from(bytes, (char) => char.charCodeAt(0));
 
 /** The UTF-8 bytes of a text. */
-export const fromText = (text) => Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+export const fromText = (text) =>
+  Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
 
-/** The text of a value, or null if it is binary: invalid UTF-8, or with control characters other than whitespace. */
+/** The text of a value, or null if it is binary: invalid UTF-8, or with unusual control characters. */
 export function toText(bytes) {
   if (/[\x00-\x08\x0e-\x1f]/.test(bytes)) return null;
   try {
@@ -31,7 +32,9 @@ export function keyName(key) {
 
 /** Bytes in the format of `hexdump -C`. */
 export function hexDump(bytes) {
-  const line = (row, at) => `${(at * 16).toString(16).padStart(4, "0")}  ${[...row].map(hex).join(" ").padEnd(47)}  ${row.replace(/[^ -~]/g, ".")}`;
+  const line = (row, at) =>
+    `${(at * 16).toString(16).padStart(4, "0")}  ${[...row].map(hex).join(" ").padEnd(47)}  ` +
+    row.replace(/[^ -~]/g, ".");
   return (bytes.match(/[^]{1,16}/g) ?? []).map(line).join("\n");
 }
 
@@ -42,4 +45,10 @@ export function prefixEnd(prefix) {
 }
 
 /** The gateway's range for the keys with this prefix, starting at `from`. */
-export const prefixRange = (prefix, from = prefix) => ({ key: btoa(from || "\0"), range_end: btoa(prefixEnd(prefix)) });
+export const prefixRange = (prefix, from = prefix) => ({
+  key: btoa(from || "\0"),
+  range_end: btoa(prefixEnd(prefix)),
+});
+
+/** The gateway's range from one key up to and including another. */
+export const spanRange = (first, last) => ({ key: btoa(first), range_end: btoa(`${last}\0`) });

@@ -51,7 +51,10 @@ export function diffLines(a, b) {
   const [removed, added] = [a, b].map((lines) => lines.slice(start, lines.length - end));
   const isExact = removed.length * added.length <= MAX_CELLS;
   const middle = isExact ? align(removed, added) : signed("-", removed).concat(signed("+", added));
-  return { rows: signed(" ", a.slice(0, start)).concat(middle, signed(" ", a.slice(a.length - end))), isExact };
+  return {
+    rows: signed(" ", a.slice(0, start)).concat(middle, signed(" ", a.slice(a.length - end))),
+    isExact,
+  };
 }
 
 /** Gives each removed line the added line that replaces it as `other`, and the reverse. */
@@ -71,49 +74,77 @@ function pairReplacements(rows) {
 
 const clip = (text, max) => (text.length > max ? `${text.slice(0, max)}…` : text);
 
-/** The text of a row. In a replaced line the changed part is marked, and stays visible however long the line is. */
+/** The text of a row. In a replaced line the changed part is marked, and is always visible. */
 function lineParts({ text, other }) {
   if (other === undefined) return [clip(text, MAX_CHANGED_CHARS)];
   let [start, end] = commonEnds(text, other);
   // Do not split a surrogate pair.
   if (/[\ud800-\udbff]/.test(text.charAt(start - 1))) start -= 1;
   if (/[\udc00-\udfff]/.test(text.charAt(text.length - end))) end -= 1;
-  const before = start > CONTEXT_CHARS ? `…${text.slice(start - CONTEXT_CHARS, start)}` : text.slice(0, start);
+  const before =
+    start > CONTEXT_CHARS ? `…${text.slice(start - CONTEXT_CHARS, start)}` : text.slice(0, start);
   const changed = clip(text.slice(start, text.length - end), MAX_CHANGED_CHARS);
-  return [before, start + end > 0 ? el("mark", {}, changed) : changed, clip(text.slice(text.length - end), CONTEXT_CHARS)];
+  return [
+    before,
+    start + end > 0 ? el("mark", {}, changed) : changed,
+    clip(text.slice(text.length - end), CONTEXT_CHARS),
+  ];
 }
 
 const note = (text) => el("p", { class: "quiet" }, text);
 
 function binaryNote(from, to) {
-  if (from === null || to === null) return note(`Binary data: ${formatBytes((from ?? to).length)} ${from === null ? "added" : "removed"}.`);
+  if (from === null || to === null)
+    return note(`Binary data: ${formatBytes((from ?? to).length)} ${from === null ? "added" : "removed"}.`);
   const offset = formatNumber(commonEnds(from, to)[0]);
-  return note(`Binary data: ${formatBytes(from.length)} → ${formatBytes(to.length)}. The first difference is at byte ${offset}.`);
+  return note(
+    `Binary data: ${formatBytes(from.length)} → ${formatBytes(to.length)}. ` +
+      `The first difference is at byte ${offset}.`,
+  );
 }
 
 /** The elements that show the change from one value to another. A value is null if the key did not exist. */
 export function renderDiff(from, to) {
-  if (from === to) return [note(from === null ? "The key was deleted, so it has no value." : "The values are identical.")];
+  if (from === to)
+    return [note(from === null ? "The key was deleted, so it has no value." : "The values are identical.")];
   const texts = [from, to].map((value) => toText(value ?? ""));
   if (texts.includes(null)) return [binaryNote(from, to)];
-  const { rows, isExact } = diffLines(from === null ? [] : texts[0].split("\n"), to === null ? [] : texts[1].split("\n"));
+  const { rows, isExact } = diffLines(
+    from === null ? [] : texts[0].split("\n"),
+    to === null ? [] : texts[1].split("\n"),
+  );
   pairReplacements(rows);
-  const isNearChange = (at) => rows.slice(Math.max(0, at - CONTEXT_LINES), at + CONTEXT_LINES + 1).some((row) => row.sign !== " ");
+  const isNearChange = (at) =>
+    rows.slice(Math.max(0, at - CONTEXT_LINES), at + CONTEXT_LINES + 1).some((row) => row.sign !== " ");
   const box = el("div", { class: "diff", tabindex: 0, role: "group", "aria-label": "Diff" });
   let at = 0;
   while (at < rows.length && box.childElementCount < MAX_ROWS) {
     const first = at;
     while (at < rows.length && !isNearChange(at)) at += 1;
     if (at > first) {
-      box.append(el("div", { class: "skipped" }, `  ${formatNumber(at - first)} unchanged ${at - first === 1 ? "line" : "lines"}`));
+      box.append(
+        el(
+          "div",
+          { class: "skipped" },
+          `  ${formatNumber(at - first)} unchanged ${at - first === 1 ? "line" : "lines"}`,
+        ),
+      );
     } else {
-      box.append(el({ "-": "del", "+": "ins", " ": "div" }[rows[at].sign], {}, `${rows[at].sign} `, ...lineParts(rows[at])));
+      box.append(
+        el(
+          { "-": "del", "+": "ins", " ": "div" }[rows[at].sign],
+          {},
+          `${rows[at].sign} `,
+          ...lineParts(rows[at]),
+        ),
+      );
       at += 1;
     }
   }
   return [
     box,
     !isExact && note("The change is too large to compare line by line, so it is shown as one replacement."),
-    at < rows.length && note(`${formatNumber(rows.length - at)} more lines are not shown. To see them, use pontoon diff.`),
+    at < rows.length &&
+      note(`${formatNumber(rows.length - at)} more lines are not shown. To see them, use pontoon diff.`),
   ].filter(Boolean);
 }

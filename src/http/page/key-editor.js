@@ -1,11 +1,14 @@
 // The selected key: its value and metadata, and the writes to it.
 //
-// A write to a key that is on screen is a transaction, guarded by the mod revision that the user saw, or by 0
-// if the key did not exist. So it never overwrites a value that another client wrote in the meantime.
+// Every write is a transaction, guarded by the mod revision that the user saw, or by 0 for a new key. So it
+// never overwrites a value that the user has not seen.
 
+import { confirm } from "./confirm.js";
 import { $, el, formatBytes, setText } from "./dom.js";
+import { errorText } from "./feed.js";
+import { formatJson } from "./json-format.js";
 import { fromText, hexDump, keyName, toArray, toText } from "./key-bytes.js";
-import { errorText } from "./key-changes.js";
+import { renderDiff } from "./key-diff.js";
 import { KeyHistory } from "./key-history.js";
 import { confirmRestore } from "./key-restore.js";
 
@@ -18,15 +21,20 @@ function display(value) {
   const text = toText(value);
   const partial = value.length > PREVIEW_LENGTH ? "; only the start is shown" : "";
   if (text === null) return { text: hexDump(value.slice(0, PREVIEW_LENGTH)), readOnly: `binary${partial}` };
-  if (value.length > MAX_EDITABLE_BYTES) return { text: text.slice(0, PREVIEW_LENGTH), readOnly: `too large to edit${partial}` };
+  if (value.length > MAX_EDITABLE_BYTES)
+    return { text: text.slice(0, PREVIEW_LENGTH), readOnly: `too large to edit${partial}` };
   return { text, readOnly: text.includes("\r") ? "an edit would lose its carriage returns" : null };
 }
 
 function facts({ kv, value }, readOnly) {
   if (!kv) return ["This key does not exist."];
   return [
-    formatBytes(value.length), `version ${kv.version}`, `created at revision ${kv.create_revision}`, `modified at revision ${kv.mod_revision}`,
-    kv.lease ? `lease ${BigInt(kv.lease).toString(16)}` : "no lease", readOnly && `read-only: ${readOnly}`,
+    formatBytes(value.length),
+    `version ${kv.version}`,
+    `created at revision ${kv.create_revision}`,
+    `modified at revision ${kv.mod_revision}`,
+    kv.lease ? `lease ${BigInt(kv.lease).toString(16)}` : "no lease",
+    readOnly && `read-only: ${readOnly}`,
   ].filter(Boolean);
 }
 
@@ -38,24 +46,30 @@ function say(text, isError = false) {
 function setReadOnly(isReadOnly) {
   $("value").readOnly = isReadOnly;
   $("put").disabled = isReadOnly;
+  $("format").hidden = isReadOnly;
   $("replace").hidden = !isReadOnly;
 }
 
 export class KeyEditor {
-  /** `handlers` has onOpen(key) and onWrite(). */
+  /** `handlers` has onOpen(key), onWrite() and scope(). */
   constructor(gateway, handlers) {
     this.gateway = gateway;
     this.handlers = handlers;
-    this.history = new KeyHistory(gateway, (version) => this.restore(version));
+    this.history = new KeyHistory(
+      gateway,
+      (version) => this.attempt(() => this.restore(version)),
+      handlers.scope,
+    );
     /** The key in the form, as it was read. Null while the form has a name that the user typed. */
     this.current = null;
-    /** Whether the form has an unsaved value. */
     this.hasDraft = false;
     $("edit").addEventListener("submit", (event) => {
       event.preventDefault();
-      this.put();
+      this.attempt(() => this.put());
     });
-    $("delete").addEventListener("click", () => this.remove());
+    $("delete").addEventListener("click", () => this.attempt(() => this.remove()));
+    $("format").addEventListener("click", () => this.format());
+    addEventListener("beforeunload", (event) => this.hasDraft && event.preventDefault());
     $("download").addEventListener("click", () => this.download());
     $("replace").addEventListener("click", () => {
       setReadOnly(false);
@@ -67,6 +81,40 @@ export class KeyEditor {
     $("key").addEventListener("input", () => this.close());
   }
 
+  /** Whether the form has an unsaved value. */
+  get hasDraft() {
+    return !$("draft").hidden;
+  }
+
+  set hasDraft(hasDraft) {
+    $("draft").hidden = !hasDraft;
+  }
+
+  /** Resolves to whether the form may be replaced. */
+  async mayDiscard() {
+    const text = `Your changes to ${$("key").value || "the new key"} have not been saved.`;
+    return (
+      !this.hasDraft || confirm({ title: "Discard the draft?", text, action: "Discard", isHarmful: true })
+    );
+  }
+
+  clear() {
+    $("edit").reset();
+    this.hasDraft = false;
+    this.close();
+  }
+
+  format() {
+    try {
+      const formatted = formatJson($("value").value);
+      this.hasDraft ||= formatted !== $("value").value;
+      $("value").value = formatted;
+      say("");
+    } catch (error) {
+      say(`The value is not JSON: ${error.message}`, true);
+    }
+  }
+
   /** Detaches the form from the key. An editable value stays, so that it can be put under another name. */
   close() {
     this.turn = null;
@@ -74,22 +122,26 @@ export class KeyEditor {
     if ($("value").readOnly) $("value").value = "";
     setReadOnly(false);
     $("key-facts").replaceChildren();
-    $("download").hidden = true;
+    $("download").hidden = $("delete").hidden = true;
     say("");
     this.history.hide();
     this.handlers.onOpen(null);
   }
 
-  /** Reads a key, and shows it with its history. `chosen` selects the versions to compare. */
-  async open(key, chosen = {}) {
+  /** Reads a key, and shows it with its history. */
+  async open(key) {
     const turn = (this.turn = Symbol());
     this.isOpening = true;
     say("");
     try {
+      const typed = $("value").value;
       const current = await this.read(key);
       if (turn !== this.turn) return;
+      // The user may have continued to type during the read.
+      if (typed !== $("value").value && !(await this.mayDiscard()))
+        return this.handlers.onOpen(this.current?.key ?? null);
       this.fill(current);
-      await this.history.show(current, chosen);
+      await this.history.show(current, {});
     } catch (error) {
       if (turn === this.turn) say(errorText(error), true);
     } finally {
@@ -121,63 +173,88 @@ export class KeyEditor {
     $("value").value = text;
     setReadOnly(readOnly !== null);
     $("key-facts").replaceChildren(...facts(current, readOnly).map((fact) => el("span", {}, fact)));
-    $("download").hidden = !current.kv;
+    $("download").hidden = $("delete").hidden = !current.kv;
     this.handlers.onOpen(current.key);
   }
 
-  /** The key in the form. The name that is displayed for a binary key is not its bytes. */
-  formKey() {
-    return this.current?.key ?? fromText($("key").value);
+  /** Runs one action at a time, and reports its failure. */
+  async attempt(action) {
+    if (this.isBusy) return;
+    this.isBusy = true;
+    try {
+      await action();
+    } catch (error) {
+      say(errorText(error), true);
+    } finally {
+      this.isBusy = false;
+    }
   }
 
-  put() {
-    const key = this.formKey();
-    // Without ignore_lease, an edit would detach the key from its lease.
-    const put = { key: btoa(key), value: btoa(fromText($("value").value)), ignore_lease: Boolean(this.current?.kv?.lease) };
-    return this.write(key, this.current, { request_put: put }, "put");
+  async put() {
+    const value = fromText($("value").value);
+    // The name that is displayed for a binary key is not its bytes.
+    let seen = this.current ?? { key: fromText($("key").value) };
+    for (;;) {
+      // Without ignore_lease, an edit would detach the key from its lease.
+      const put = { key: btoa(seen.key), value: btoa(value), ignore_lease: Boolean(seen.kv?.lease) };
+      if (await this.write(seen, { request_put: put }, "put")) return;
+      const cause = seen.kv ? "Another client has changed this key" : "This key already exists";
+      seen = await this.read(seen.key);
+      const question = {
+        title: `Overwrite ${keyName(seen.key)}?`,
+        text: `${cause}, so nothing was written. Your value would make this change:`,
+        details: renderDiff(seen.value, value),
+        action: "Overwrite",
+        isHarmful: true,
+      };
+      if (!(await confirm(question))) return;
+    }
   }
 
-  remove() {
-    const key = this.formKey();
-    if (key !== "") this.write(key, this.current, { request_delete_range: { key: btoa(key) } }, "deleted");
+  async remove() {
+    const seen = this.current;
+    const draft = this.hasDraft ? " Your draft will be discarded." : "";
+    const question = {
+      title: `Delete ${keyName(seen.key)}?`,
+      text: `Its value stays in the history until the next compaction.${draft}`,
+      details: renderDiff(seen.value, null),
+      action: "Delete",
+      isHarmful: true,
+    };
+    if (await confirm(question))
+      await this.write(seen, { request_delete_range: { key: btoa(seen.key) } }, "deleted");
   }
 
   async restore(version) {
     // The guard is the state that the dialog shows, even if a watch updates the page behind the dialog.
     const seen = this.history.current;
-    if (!(await confirmRestore(seen, version))) return;
+    if (!(await this.mayDiscard()) || !(await confirmRestore(seen, version))) return;
     const put = { key: btoa(seen.key), value: btoa(version.value) };
-    await this.write(seen.key, seen, { request_put: put }, `restored revision ${version.revision}`);
+    await this.write(seen, { request_put: put }, `restored revision ${version.revision}`);
     // The pressed button may be gone.
-    if (!document.activeElement?.closest("#browser")) $("h-history").focus();
+    if (!document.activeElement?.closest("#view-keys")) $("h-history").focus();
   }
 
-  /** Performs `operation`, unless the key has changed since it was read as `seen`. */
-  async write(key, seen, operation, done) {
-    const compare = seen ? [{ key: btoa(key), target: "MOD", result: "EQUAL", mod_revision: seen.kv?.mod_revision ?? "0" }] : [];
+  /** Performs `operation`, unless the key has changed since it was read. Resolves to whether it did. */
+  async write({ key, kv }, operation, done) {
+    const compare = [
+      { key: btoa(key), target: "MOD", result: "EQUAL", mod_revision: kv?.mod_revision ?? "0" },
+    ];
     const { turn } = this;
-    try {
-      const response = await this.gateway.call("/v3/kv/txn", { compare, success: [operation] });
-      const draft = !response.succeeded && this.hasDraft ? $("value").value : null;
-      // The user may have selected another key during the write.
-      if (turn === this.turn) {
-        await this.open(key);
-        if (draft !== null && this.current?.key === key) {
-          setReadOnly(false);
-          $("value").value = draft;
-          this.hasDraft = true;
-        }
-      }
-      if (response.succeeded) say(`${done} at revision ${response.header.revision}`);
-      else say(`Nothing was written, because another client changed ${keyName(key)}. Review its history, then try again.`, true);
-      this.handlers.onWrite();
-    } catch (error) {
-      say(errorText(error), true);
-    }
+    const typed = $("value").value;
+    const { succeeded, header } = await this.gateway.call("/v3/kv/txn", { compare, success: [operation] });
+    // The user may have selected another key, or continued to type, during the write.
+    if (succeeded && turn === this.turn && typed === $("value").value) await this.open(key);
+    if (succeeded) say(`${done} at revision ${header.revision}`);
+    else say(`Nothing was written, because another client has changed ${keyName(key)}.`, true);
+    this.handlers.onWrite();
+    return Boolean(succeeded);
   }
 
   download() {
-    const url = URL.createObjectURL(new Blob([toArray(this.current.value)], { type: "application/octet-stream" }));
+    const url = URL.createObjectURL(
+      new Blob([toArray(this.current.value)], { type: "application/octet-stream" }),
+    );
     el("a", { href: url, download: `revision-${this.current.kv.mod_revision}.bin` }).click();
     URL.revokeObjectURL(url);
   }

@@ -1,15 +1,10 @@
-// The tree of keys. The store is flat, so a folder is a prefix that ends in a slash.
-//
-// A folder is listed when it is opened, one page at a time and without values. When a range read ends inside
-// a subfolder, the next read starts after that subfolder, so its keys are never downloaded.
+// The tree of keys, or the results of a search. A folder is listed when it is opened, one page at a time.
 
-import { $, el, sync } from "./dom.js";
-import { keyName, prefixEnd, prefixRange } from "./key-bytes.js";
+import { $, el, formatNumber, setText, sync } from "./dom.js";
+import { keyName } from "./key-bytes.js";
+import { listFolder, searchKeys } from "./key-listing.js";
 
 const PAGE_ENTRIES = 100;
-const KEYS_PER_READ = 200;
-/** Each large subfolder costs one read. A page that takes longer than this ends early. */
-const PAGE_TIME_MS = 1000;
 
 /** `next` is the key at which the next page starts, or null after the last page. */
 const newFolder = (prefix) => ({ prefix, entries: [], next: prefix });
@@ -19,44 +14,30 @@ export class KeyTree {
   constructor(gateway, handlers) {
     this.gateway = gateway;
     this.handlers = handlers;
-    this.setRoot("");
+    this.setRoot("", "");
     $("keys").addEventListener("keydown", (event) => this.onKeyDown(event));
   }
 
-  /** Empties the tree, and limits it to the keys with this prefix. */
-  setRoot(prefix) {
+  /** Empties the tree, and limits it to the keys with this prefix whose names contain `query`. */
+  setRoot(prefix, query) {
+    this.query = query;
+    // Rows depend on the root, so they cannot be reused.
+    $("keys").replaceChildren();
     this.root = prefix;
     /** The root and the open folders, by prefix. */
     this.folders = new Map([[prefix, newFolder(prefix)]]);
     this.draw();
   }
 
-  /** Reads the page of a folder that starts at `from`. `count` is the number of keys from there on. */
-  async readPage(prefix, from, size) {
-    const page = { entries: [], next: from };
-    const deadline = performance.now() + PAGE_TIME_MS * Math.ceil(size / PAGE_ENTRIES);
-    do {
-      const response = await this.gateway.call("/v3/kv/range", { ...prefixRange(prefix, page.next), limit: KEYS_PER_READ, keys_only: true });
-      page.count ??= Number(response.count ?? 0);
-      page.revision ??= response.header.revision;
-      for (const key of (response.kvs ?? []).map((kv) => atob(kv.key))) {
-        if (key < page.next) continue;
-        if (page.entries.length === size) return page;
-        const slash = key.indexOf("/", prefix.length);
-        const entry = slash < 0 ? { kind: "key", path: key } : { kind: "folder", path: key.slice(0, slash + 1) };
-        page.entries.push(entry);
-        page.next = slash < 0 ? `${key}\0` : prefixEnd(entry.path);
-      }
-      if (!response.more) page.next = null;
-    } while (page.next !== null && performance.now() < deadline);
-    return page;
-  }
-
-  /** Appends a folder's next page or, with `again`, replaces its entries. A later load supersedes this one. */
+  /** Appends a folder's next page or, with `again`, replaces its entries. A later load supersedes it. */
   async load(folder, again) {
     const turn = (folder.turn = Symbol());
     const size = again ? Math.max(PAGE_ENTRIES, folder.entries.length) : PAGE_ENTRIES;
-    const page = await this.readPage(folder.prefix, again ? folder.prefix : folder.next, size);
+    const request = { prefix: folder.prefix, from: again ? folder.prefix : folder.next, size };
+    const isWanted = () => turn === folder.turn && this.folders.get(folder.prefix) === folder;
+    const page = this.query
+      ? await searchKeys(this.gateway, request, this.query, isWanted)
+      : await listFolder(this.gateway, request);
     if (turn !== folder.turn) return page;
     folder.entries = again ? page.entries : [...folder.entries, ...page.entries];
     folder.next = page.next;
@@ -70,11 +51,21 @@ export class KeyTree {
     const visit = async (folder) => {
       const page = await this.load(folder, true);
       for (const { kind, path } of page.entries) {
-        if (kind === "folder" && folders === this.folders && folders.has(path)) await visit(folders.get(path));
+        if (kind === "folder" && folders === this.folders && folders.has(path))
+          await visit(folders.get(path));
       }
       return page;
     };
     return visit(folders.get(this.root));
+  }
+
+  /** Opens the folders that contain a key. The next refresh lists them. */
+  reveal(key) {
+    if (!key.startsWith(this.root)) return;
+    for (let slash = key.indexOf("/", this.root.length); slash >= 0; slash = key.indexOf("/", slash + 1)) {
+      const prefix = key.slice(0, slash + 1);
+      if (!this.folders.has(prefix)) this.folders.set(prefix, newFolder(prefix));
+    }
   }
 
   /** Marks a key as the selected one. */
@@ -84,15 +75,29 @@ export class KeyTree {
   }
 
   *rowsOf(folder, level) {
-    for (const { kind, path } of folder.entries) {
+    for (const { kind, path, count } of folder.entries) {
       const open = kind === "folder" ? this.folders.get(path) : undefined;
       // A key may end in a slash, and then has no name within its folder.
       const name = level === 1 ? path : path.slice(folder.prefix.length) || path;
-      yield { id: `${kind} ${btoa(path)}`, kind, path, level, name: keyName(name), isOpen: Boolean(open) };
+      yield {
+        id: `${kind} ${btoa(path)}`,
+        kind,
+        path,
+        count,
+        level,
+        name: keyName(name),
+        isOpen: Boolean(open),
+      };
       if (open) yield* this.rowsOf(open, level + 1);
     }
-    if (folder.next !== null && folder.entries.length > 0) {
-      yield { id: `more ${btoa(folder.prefix)}`, kind: "more", path: folder.prefix, level, name: "Show more…" };
+    if (folder.next !== null && folder.next !== folder.prefix) {
+      yield {
+        id: `more ${btoa(folder.prefix)}`,
+        kind: "more",
+        path: folder.prefix,
+        level,
+        name: this.query ? "Continue the search…" : "Show more…",
+      };
     }
   }
 
@@ -100,16 +105,35 @@ export class KeyTree {
     this.rows = [...this.rowsOf(this.folders.get(this.root), 1)];
     // The tree is a single tab stop.
     const stop = this.rows.find((row) => row.id === this.focused) ?? this.rows[0];
-    sync($("keys"), this.rows, (row) => row.id, (row) => {
-      const attributes = { role: "treeitem", class: row.kind, "aria-level": row.level, title: row.kind !== "more" && keyName(row.path) };
-      const item = el("li", { ...attributes, click: () => this.activate(row) }, el("span", {}, row.name));
-      item.style.setProperty("--level", row.level);
-      return item;
-    }, (item, row) => {
-      item.tabIndex = row === stop ? 0 : -1;
-      if (row.kind === "folder") item.setAttribute("aria-expanded", row.isOpen);
-      item.setAttribute("aria-selected", row.kind === "key" && row.path === this.selected);
-    });
+    sync(
+      $("keys"),
+      this.rows,
+      (row) => row.id,
+      (row) => {
+        const attributes = {
+          role: "treeitem",
+          class: row.kind,
+          "aria-level": row.level,
+          title: row.kind !== "more" && keyName(row.path),
+        };
+        const item = el(
+          "li",
+          { ...attributes, click: () => this.activate(row) },
+          el("span", {}, row.name),
+          el("small"),
+        );
+        item.style.setProperty("--level", row.level);
+        return item;
+      },
+      (item, row) => {
+        item.tabIndex = row === stop ? 0 : -1;
+        if (row.kind === "folder") {
+          item.setAttribute("aria-expanded", row.isOpen);
+          setText(item.lastChild, formatNumber(row.count));
+        }
+        item.setAttribute("aria-selected", row.kind === "key" && row.path === this.selected);
+      },
+    );
   }
 
   /** Selects a key, opens or closes a folder, or loads the next page. */

@@ -1,12 +1,12 @@
-// The key browser. It connects the tree of keys, the recent changes of the selected folder, and the editor
-// with the selected key's history.
+// The Keys view. It connects the URL, the tree of keys and the editor.
 
-import { $, formatNumber, setText } from "./dom.js";
-import { fromText } from "./key-bytes.js";
-import { RecentChanges, errorText } from "./key-changes.js";
+import { $, formatCount, setText } from "./dom.js";
+import { errorText } from "./feed.js";
+import { fromText, keyName } from "./key-bytes.js";
 import { KeyEditor } from "./key-editor.js";
 import { KeyTree } from "./key-tree.js";
 import { watchPrefix } from "./key-watch.js";
+import { href, navigate, remember } from "./route.js";
 
 const TYPING_PAUSE_MS = 300;
 /** Within these limits, a watch pauses between refreshes for PAUSE_FACTOR times as long as the last
@@ -17,76 +17,129 @@ const PAUSE_FACTOR = 10;
 
 const say = (text) => setText($("keys-says"), text);
 
-export class Keys {
+function linkChanges(prefix) {
+  $("folder-changes").href = href("changes", { prefix });
+  setText($("folder-changes"), prefix ? `Changes under ${keyName(prefix)}` : "Changes and deleted keys");
+}
+
+export class KeysView {
   constructor(gateway) {
     this.gateway = gateway;
-    this.editor = new KeyEditor(gateway, { onOpen: (key) => this.tree.select(key), onWrite: () => this.refresh() });
-    this.changes = new RecentChanges(gateway, (change) => this.open(change.key, { to: change.id }));
+    /** The key in the URL, which stays there even if it cannot be read. */
+    this.key = null;
+    this.editor = new KeyEditor(gateway, {
+      onOpen: (key) => this.select(key),
+      onWrite: () => this.refresh(),
+      scope: () => (this.key?.startsWith(this.tree.root) ? this.tree.root : ""),
+    });
     this.tree = new KeyTree(gateway, {
-      onKey: (key) => this.open(key),
-      onFolder: (prefix) => this.changes.show(prefix),
+      onKey: (key) => navigate("keys", { ...this.params(), key }),
+      onFolder: linkChanges,
       onError: (error) => say(errorText(error)),
     });
     $("search").addEventListener("submit", (event) => {
       event.preventDefault();
       this.list();
     });
-    $("prefix").addEventListener("input", () => {
-      clearTimeout(this.typing);
-      this.typing = setTimeout(() => this.list(), TYPING_PAUSE_MS);
-    });
+    for (const id of ["prefix", "query"]) {
+      $(id).addEventListener("input", () => {
+        clearTimeout(this.typing);
+        this.typing = setTimeout(() => this.list(), TYPING_PAUSE_MS);
+      });
+    }
     $("watch").addEventListener("change", () => this.watch());
+    $("new-key").addEventListener("click", async () => {
+      if (!(await this.editor.mayDiscard())) return;
+      this.editor.clear();
+      $("key").focus();
+    });
+    linkChanges("");
   }
 
-  /** Called when the page first connects. */
-  start(needsLogin) {
-    if (needsLogin) say("Log in to browse keys.");
-    else this.list();
-  }
-
-  /** Starts again after a login, as the new user may have other permissions. */
-  reset() {
-    $("edit").reset();
-    this.editor.close();
-    this.tree.setRoot(this.tree.root);
-    this.list();
-  }
-
-  async open(key, chosen) {
-    await this.editor.open(key, chosen);
-    // On a narrow screen the editor is below the lists.
+  async show({ prefix = "", search = "", key = null }) {
+    $("prefix").value = keyName(prefix);
+    $("query").value = keyName(search);
+    const needsListing = this.setFilter(prefix, search) || !this.isShown;
+    this.isShown = true;
+    if (key) this.tree.reveal(key);
+    if (needsListing) this.watch();
+    if (needsListing || !this.tree.rows.some((row) => row.path === key)) this.refresh();
+    if (key === (this.editor.current?.key ?? null)) return;
+    if (!(await this.editor.mayDiscard())) return this.select(this.key);
+    this.editor.clear();
+    if (!key) return;
+    this.select(key);
+    await this.editor.open(key);
+    // On a narrow screen the editor is below the tree.
     $("edit").scrollIntoView({ block: "nearest" });
   }
 
-  /** Applies the filter, and reads everything again. */
-  list() {
-    clearTimeout(this.typing);
-    const prefix = fromText($("prefix").value);
-    if (prefix === this.tree.root) return this.refresh();
-    this.tree.setRoot(prefix);
+  hide() {
+    this.isShown = false;
     this.watch();
-    return this.refresh(prefix);
   }
 
-  /** Reads the tree, the open key and the recent changes under `folder` again. */
-  async refresh(folder = this.changes.prefix ?? this.tree.root) {
-    const { root } = this.tree;
+  /** The new user may have other permissions. A draft stays, as the token may only have expired. */
+  reset() {
+    this.hide();
+    this.tree.setRoot(this.tree.root, this.tree.query);
+    if (this.editor.hasDraft || !this.editor.current) return;
+    const { key } = this;
+    this.editor.clear();
+    this.select(key);
+  }
+
+  params() {
+    return { prefix: this.tree.root, search: this.tree.query, key: this.key };
+  }
+
+  select(key) {
+    this.key = key;
+    this.tree.select(key);
+    remember("keys", this.params());
+  }
+
+  /** Returns whether the filter has changed. */
+  setFilter(prefix, query) {
+    if (prefix === this.tree.root && query === this.tree.query) return false;
+    this.tree.setRoot(prefix, query);
+    linkChanges(prefix);
+    say(query ? "Searching…" : "");
+    return true;
+  }
+
+  /** Applies the form's filter, and reads everything again. */
+  list() {
+    clearTimeout(this.typing);
+    if (this.setFilter(fromText($("prefix").value), fromText($("query").value))) this.watch();
+    remember("keys", this.params());
+    this.refresh();
+  }
+
+  /** Reads the tree and the open key again. */
+  async refresh() {
+    const { folders, root, query } = this.tree;
     try {
-      const [{ count, revision }] = await Promise.all([this.tree.refresh(), this.changes.show(folder), this.editor.refresh()]);
-      if (root !== this.tree.root) return;
-      if (count === 0 && root === "") say("No keys. Put one here, or with: pontoon put hello world");
-      else say(`${formatNumber(count)} ${count === 1 ? "key" : "keys"} at revision ${revision}`);
+      const [{ count, revision, entries, next }] = await Promise.all([
+        this.tree.refresh(),
+        this.editor.refresh(),
+      ]);
+      if (folders !== this.tree.folders) return;
+      const keys = formatCount(count, "key");
+      if (query) say(`Found ${next === null ? "" : "at least "}${entries.length} of ${keys}`);
+      else if (count === 0 && root === "") say("No keys. Put one here, or with: pontoon put hello world");
+      else say(`${keys} at revision ${revision}`);
     } catch (error) {
-      if (root !== this.tree.root) return;
+      if (folders !== this.tree.folders) return;
       const fix = error.message.includes("permission denied") ? ": filter by a prefix that you may read" : "";
-      say(errorText(error) + fix);
+      say(`Cannot list the keys: ${errorText(error)}${fix}`);
     }
   }
 
   /** Starts, moves or stops the watch, to match the checkbox and the filter. */
   watch() {
     this.watching?.abort();
-    if (!$("watch").checked) return;
+    if (!this.isShown || !$("watch").checked) return;
     this.watching = new AbortController();
     watchPrefix(this.gateway, this.tree.root, this.watching.signal, {
       onChange: () => this.refreshSoon(),
@@ -103,7 +156,10 @@ export class Keys {
       this.isStale = false;
       const began = performance.now();
       await this.refresh();
-      const pause = Math.max(MIN_PAUSE_MS, Math.min(MAX_PAUSE_MS, PAUSE_FACTOR * (performance.now() - began)));
+      const pause = Math.max(
+        MIN_PAUSE_MS,
+        Math.min(MAX_PAUSE_MS, PAUSE_FACTOR * (performance.now() - began)),
+      );
       await new Promise((done) => setTimeout(done, pause));
     }
     this.isRefreshing = false;

@@ -17,25 +17,37 @@ export class Log {
       const cells = head.map((name, at) => el("th", { scope: "col", class: at > 1 ? "c" : "" }, name));
       table.replaceChildren(el("thead", {}, el("tr", {}, ...cells)), el("tbody"));
     }
-    sync(table.tBodies[0], entries, (entry) => `${entry.i}.${entry.t}`, (entry) => row(entry, sample.members), (line, entry) => {
-      sample.members.forEach((member, at) => {
-        const mark = line.children[at + 2].firstChild;
-        const state = stateOf(entry, member);
-        const kind = `mark m${state === 4 ? 0 : state}${state === 4 ? " other" : ""}`;
-        if (mark.className === kind) return;
-        mark.className = kind;
-        mark.title = `${member.name}: ${STATES[state]}`;
-        setText(mark.nextSibling, STATES[state]);
-      });
-    });
+    sync(
+      table.tBodies[0],
+      entries,
+      (entry) => `${entry.i}.${entry.t}`,
+      (entry) => row(entry, sample.members),
+      (line, entry) => {
+        sample.members.forEach((member, at) => {
+          const mark = line.children[at + 2].firstChild;
+          const state = stateOf(entry, member);
+          const kind = `mark m${state === 4 ? 0 : state}${state === 4 ? " other" : ""}`;
+          if (mark.className === kind) return;
+          mark.className = kind;
+          mark.title = `${member.name}: ${STATES[state]}`;
+          setText(mark.nextSibling, STATES[state]);
+        });
+      },
+    );
   }
 }
 
 function row(entry, members) {
   const dot = el("span", { class: "dot", title: `term ${entry.t}` });
   setTermColour(dot, entry.t);
-  const line = el("tr", {}, el("td", {}, dot, String(entry.i)), el("td", { class: "what" }, entry.key ? `${entry.what} ${entry.key}` : entry.what));
-  for (const _ of members) line.append(el("td", { class: "c" }, el("span", { class: "mark m0" }), el("span", { class: "unseen" })));
+  const line = el(
+    "tr",
+    {},
+    el("td", {}, dot, String(entry.i)),
+    el("td", { class: "what" }, entry.key ? `${entry.what} ${entry.key}` : entry.what),
+  );
+  for (const _ of members)
+    line.append(el("td", { class: "c" }, el("span", { class: "mark m0" }), el("span", { class: "unseen" })));
   setTermColour(line, entry.t);
   return line;
 }

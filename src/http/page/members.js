@@ -1,6 +1,17 @@
 // The members as cards, and as a ring with the links between them.
 
-import { $, el, formatBytes, formatNumber, formatTime, setTermColour, setText, formatDuration, svg, sync } from "./dom.js";
+import {
+  $,
+  el,
+  formatBytes,
+  formatNumber,
+  formatMoment,
+  setTermColour,
+  setText,
+  formatDuration,
+  svg,
+  sync,
+} from "./dom.js";
 import { problemLabel, reportedProblems } from "./problems.js";
 
 /** A symbol for each role, so that it does not depend on colour. */
@@ -28,18 +39,38 @@ export class Members {
     this.faults = faults;
     const head = Math.max(...sample.members.map((member) => member.figures?.last ?? 0), 0);
     const problems = reportedProblems(sample);
-    sync($("members"), sample.members, (member) => member.id, (member) => this.card(member), (card, member) => {
-      this.update(card, member, leader, head);
-      drawProblems(card, member, problems.filter((problem) => problem.member === member.id));
-    });
+    sync(
+      $("members"),
+      sample.members,
+      (member) => member.id,
+      (member) => this.card(member),
+      (card, member) => {
+        this.update(card, member, leader, head);
+        drawProblems(
+          card,
+          member,
+          problems.filter((problem) => problem.member === member.id),
+        );
+      },
+    );
     drawRing(sample, leader);
   }
 
   card(member) {
-    const bar = (name) => [el("span", {}, name), el("span", { class: "bar" }, el("span")), el("span", { class: "n" })];
+    const bar = (name) => [
+      el("span", {}, name),
+      el("span", { class: "bar" }, el("span")),
+      el("span", { class: "n" }),
+    ];
     const card = el("article", { class: "member", tabindex: 0, "aria-label": member.name || member.id });
     card.append(
-      el("header", {}, el("h3", {}, member.name || member.id), el("span", { class: "role" }), el("span", { class: "chip" })),
+      el(
+        "header",
+        {},
+        el("h3", {}, member.name || member.id),
+        el("span", { class: "role" }),
+        el("span", { class: "chip" }),
+      ),
       el("ul", { class: "problems" }),
       el("div", { class: "bars" }, ...bar("Log"), ...bar("Committed"), ...bar("Applied")),
       el("p", { class: "facts" }, ...Array.from({ length: 7 }, () => el("span"))),
@@ -66,18 +97,36 @@ export class Members {
     });
     card.querySelectorAll(".bars .n").forEach((n, at) => {
       const lag = head - (values[at] ?? 0);
-      setText(n, values[at] === undefined ? "–" : `${formatNumber(values[at])}${lag > 0 ? ` (−${formatNumber(lag)})` : ""}`);
+      setText(
+        n,
+        values[at] === undefined
+          ? "–"
+          : `${formatNumber(values[at])}${lag > 0 ? ` (−${formatNumber(lag)})` : ""}`,
+      );
     });
     const facts = card.querySelectorAll(".facts span");
-    const rttUs = member.alive && leader && leader.id !== member.id ? leader.figures.links[member.id]?.rtt_us : undefined;
+    const rttUs =
+      member.alive && leader && leader.id !== member.id ? leader.figures.links[member.id]?.rtt_us : undefined;
     setText(facts[0], member.alive ? `${formatNumber(member.rate)} req/s` : lastContact(member));
-    setText(facts[1], rttUs ? `${(rttUs / 1000).toFixed(rttUs < 10_000 ? 2 : 0)} ms round trip to the leader` : "");
+    setText(
+      facts[1],
+      rttUs ? `${(rttUs / 1000).toFixed(rttUs < 10_000 ? 2 : 0)} ms round trip to the leader` : "",
+    );
     setText(facts[2], figures?.revision !== undefined ? `revision ${formatNumber(figures.revision)}` : "");
-    setText(facts[3], figures?.snapshot !== undefined ? `snapshot at entry ${formatNumber(figures.snapshot)}` : "");
+    setText(
+      facts[3],
+      figures?.snapshot !== undefined ? `snapshot at entry ${formatNumber(figures.snapshot)}` : "",
+    );
     const { bytes, quota, free_disk: free, certificate_expires: expires } = figures ?? {};
-    setText(facts[4], bytes === undefined ? "" : `${formatBytes(bytes)}${quota ? ` of ${formatBytes(quota)}` : ""}`);
+    setText(
+      facts[4],
+      bytes === undefined ? "" : `${formatBytes(bytes)}${quota ? ` of ${formatBytes(quota)}` : ""}`,
+    );
     setText(facts[5], free ? `${formatBytes(free)} free on disk` : "");
-    setText(facts[6], expires ? `certificate expires ${new Date(expires * 1000).toISOString().slice(0, 10)}` : "");
+    setText(
+      facts[6],
+      expires ? `certificate expires ${new Date(expires * 1000).toISOString().slice(0, 10)}` : "",
+    );
     const [acts, devices] = card.querySelectorAll(".acts");
     if (this.faults) {
       this.faults.buttons(acts, member);
@@ -94,13 +143,18 @@ function drawProblems(card, member, problems) {
   const lines = problems.map((problem) => [problemLabel(problem), problem.says]);
   if (member.alive && member.figures.unavailable) lines.push(["cannot serve", member.figures.unavailable]);
   card.classList.toggle("sick", lines.length > 0);
-  sync(card.querySelector(".problems"), lines, ([label]) => label, ([label]) => el("li", {}, el("strong", {}, `${label}: `), el("span")),
-    (item, [, text]) => setText(item.lastChild, text));
+  sync(
+    card.querySelector(".problems"),
+    lines,
+    ([label]) => label,
+    ([label]) => el("li", {}, el("strong", {}, `${label}: `), el("span")),
+    (item, [, text]) => setText(item.lastChild, text),
+  );
 }
 
-function lastContact(member) {
+export function lastContact(member) {
   if (member.age_ms !== null) return `last contact ${formatDuration(member.age_ms)} ago`;
-  return member.downSince ? `down since ${formatTime(member.downSince).slice(0, 8)}` : "no contact yet";
+  return member.downSince ? `down since ${formatMoment(member.downSince)}` : "no contact yet";
 }
 
 /** The position of member number `at` of `count` on the ring. */
@@ -128,7 +182,12 @@ function drawRing(sample, leader) {
       const other = leader && (leader.id === a.id ? i + 1 + j : leader.id === b.id ? i : -1);
       const [from, to] = other === i ? [i + 1 + j, i] : [i, i + 1 + j];
       const beat = state === "up" && leader && other >= 0 ? " beat" : "";
-      parts.push(svg("path", { class: `link ${state}${beat}`, d: `M${positions[from].join(" ")}L${positions[to].join(" ")}` }));
+      parts.push(
+        svg("path", {
+          class: `link ${state}${beat}`,
+          d: `M${positions[from].join(" ")}L${positions[to].join(" ")}`,
+        }),
+      );
     });
   });
   sample.members.forEach((member, at) => {
@@ -141,7 +200,11 @@ function drawRing(sample, leader) {
     setText(inside, member.alive ? ROLE_SYMBOLS[member.figures.role] : "✕");
     const name = svg("text", { x, y: y < 110 ? y - 30 : y + 40 });
     setText(name, member.name);
-    group.append(svg("circle", { class: `node${member.alive ? "" : " gone"}`, cx: x, cy: y, r: 20 }), inside, name);
+    group.append(
+      svg("circle", { class: `node${member.alive ? "" : " gone"}`, cx: x, cy: y, r: 20 }),
+      inside,
+      name,
+    );
     parts.push(group);
   });
   // Replaced only when it changed, so that the animation is not restarted.

@@ -13,8 +13,8 @@ const MIN_CLOCK_DIFFERENCE_MS = 500;
 /** The browser's monotonic clock, in milliseconds since 1970. */
 export const localTime = () => performance.timeOrigin + performance.now();
 
-/** When the leader of a `leader-lost` record failed. After a crash its connections close at once, while its last
- * message may be a whole heartbeat interval older. */
+/** When the leader of a `leader-lost` record failed. After a crash its connections close at once, while its
+ * last message may be a whole heartbeat interval older. */
 export const lossTime = (record) => record.at - (record.why === "crashed" ? 0 : record.silent_ms);
 
 export class Model {
@@ -42,7 +42,10 @@ export class Model {
   addSample(sample) {
     // Latency only lowers the estimate, so the highest one is the best, unless the clock itself has changed.
     const skew = sample.now - localTime();
-    this.skews = Math.abs(skew - this.skew) > MIN_CLOCK_DIFFERENCE_MS ? [skew] : [...this.skews.slice(-SKEW_SAMPLES), skew];
+    this.skews =
+      Math.abs(skew - this.skew) > MIN_CLOCK_DIFFERENCE_MS
+        ? [skew]
+        : [...this.skews.slice(-SKEW_SAMPLES), skew];
     this.skew = Math.max(...this.skews);
     this.failovers = sample.leadership?.failovers ?? [];
     delete sample.leadership;
@@ -89,7 +92,8 @@ export class Model {
     if (added.length === 0) return added;
     added.sort((a, b) => a.at - b.at || a.seq - b.seq);
     this.records = [...this.records, ...added].sort((a, b) => a.at - b.at || a.seq - b.seq);
-    for (const old of this.records.splice(0, Math.max(0, this.records.length - MAX_RECORDS))) this.known.delete(old.key);
+    for (const old of this.records.splice(0, Math.max(0, this.records.length - MAX_RECORDS)))
+      this.known.delete(old.key);
     return added;
   }
 
@@ -130,7 +134,9 @@ export class Model {
    * so the journal supplies the exact time of each change. */
   segments(id) {
     const changes = [];
-    const losses = this.records.filter((record) => record.kind === "leader-lost" && record.leader === id && record.member !== id);
+    const losses = this.records.filter(
+      (record) => record.kind === "leader-lost" && record.leader === id && record.member !== id,
+    );
     let ahead = 0;
     for (const sample of this.samples) {
       const member = sample.members.find((one) => one.id === id);
@@ -147,17 +153,26 @@ export class Model {
       }
     }
     const first = this.samples[0]?.now ?? Infinity;
-    const recorded = this.records.filter((record) => record.member === id).flatMap((record) => {
-      const at = record.at - ahead;
-      if (record.kind === "term") return { at, term: record.to, alive: true };
-      if (record.kind === "role") return { at, role: record.to, term: record.term, alive: true };
-      if (record.kind === "started") return { at, role: "follower", alive: true };
-      return record.kind === "stopping" && at < first ? { at, alive: false } : [];
-    });
+    const recorded = this.records
+      .filter((record) => record.member === id)
+      .flatMap((record) => {
+        const at = record.at - ahead;
+        if (record.kind === "term") return { at, term: record.to, alive: true };
+        if (record.kind === "role") return { at, role: record.to, term: record.term, alive: true };
+        if (record.kind === "started") return { at, role: "follower", alive: true };
+        return record.kind === "stopping" && at < first ? { at, alive: false } : [];
+      });
     const segments = [];
     for (const { at, ...change } of [...recorded, ...changes].sort((a, b) => a.at - b.at)) {
       const last = segments.at(-1);
-      const next = { role: "follower", term: 0, ...last, ...change, from: at, to: Math.max(at, this.samples.at(-1)?.now ?? at) };
+      const next = {
+        role: "follower",
+        term: 0,
+        ...last,
+        ...change,
+        from: at,
+        to: Math.max(at, this.samples.at(-1)?.now ?? at),
+      };
       if (last?.role === next.role && last.term === next.term && last.alive === next.alive) continue;
       if (last) last.to = at;
       segments.push(next);
@@ -167,7 +182,8 @@ export class Model {
 
   /** The leader in a sample: of the members that claim to be the leader, the one in the highest term. */
   static leader(sample) {
-    const isLeader = (member) => member.alive && member.figures.role === "leader" && member.figures.leader === member.id;
+    const isLeader = (member) =>
+      member.alive && member.figures.role === "leader" && member.figures.leader === member.id;
     return sample?.members.filter(isLeader).sort((a, b) => b.figures.term - a.figures.term)[0];
   }
 }

@@ -2,8 +2,12 @@
 
 /** A short label for each kind of problem. */
 const LABELS = {
-  "inbound-blocked": "inbound blocked", "outbound-blocked": "outbound blocked", partitioned: "partitioned",
-  "packet-loss": "packet loss", "slow-log": "slow disk", "slow-apply": "slow apply",
+  "inbound-blocked": "inbound blocked",
+  "outbound-blocked": "outbound blocked",
+  partitioned: "partitioned",
+  "packet-loss": "packet loss",
+  "slow-log": "slow disk",
+  "slow-apply": "slow apply",
   "cannot-commit": "cannot commit",
 };
 
@@ -11,6 +15,8 @@ export const problemLabel = (problem) => LABELS[problem.problem] ?? problem.prob
 
 /** The problems in a sample. Every member reports on the whole cluster, so duplicates are removed. */
 export function reportedProblems(sample) {
-  const reports = sample.members.filter((member) => member.alive).flatMap((member) => member.figures.problems ?? []);
+  const reports = sample.members
+    .filter((member) => member.alive)
+    .flatMap((member) => member.figures.problems ?? []);
   return [...new Map(reports.map((problem) => [`${problem.member} ${problem.problem}`, problem])).values()];
 }

@@ -34,9 +34,17 @@ function parse(text) {
       if (at > 0 && at === lines.length - 1) return;
       throw new Error(`line ${at + 1} is not valid JSON: expected a file written by pontoon events --save`);
     }
-    if (json?.format > FORMAT) throw new Error(`it has format ${json.format}, written by version ${json.version}: open it with that version`);
+    if (json?.format > FORMAT)
+      throw new Error(
+        `it has format ${json.format}, written by version ${json.version}: open it with that version`,
+      );
     if (json?.format) return heads.push(json);
-    if (typeof json?.member !== "string" || typeof json.kind !== "string" || typeof json.says !== "string" || !Number.isFinite(json.at)) {
+    if (
+      typeof json?.member !== "string" ||
+      typeof json.kind !== "string" ||
+      typeof json.says !== "string" ||
+      !Number.isFinite(json.at)
+    ) {
       throw new Error(`line ${at + 1} is not an event: expected a file written by pontoon events --save`);
     }
     json.key = `${json.member} ${json.run} ${json.seq}`;
@@ -66,11 +74,14 @@ export class Replay extends Model {
   collectMembers(heads, records) {
     const named = heads.flatMap((one) => (Array.isArray(one.members) ? one.members : []));
     for (const { id, name } of named) this.names.set(String(id), String(name ?? ""));
-    for (const { member, name } of records) if (name || !this.names.has(member)) this.names.set(member, String(name ?? ""));
+    for (const { member, name } of records)
+      if (name || !this.names.has(member)) this.names.set(member, String(name ?? ""));
     if (this.names.size > MAX_MEMBERS) throw new Error(`it names more than ${MAX_MEMBERS} members`);
     this.learners = new Set(named.filter((one) => one.voter === false).map((one) => one.id));
     const allMembers = [...this.names].map(([id, name]) => ({ id, name }));
-    this.allMembers = allMembers.sort((a, b) => (a.name || a.id).localeCompare(b.name || b.id, "en", { numeric: true }));
+    this.allMembers = allMembers.sort((a, b) =>
+      (a.name || a.id).localeCompare(b.name || b.id, "en", { numeric: true }),
+    );
   }
 
   /** The end of the incident serves as the current time. */
@@ -85,7 +96,10 @@ export class Replay extends Model {
 
   sampleAt(time) {
     const sample = super.sampleAt(time);
-    const members = sample.members.map((member) => ({ ...member, age_ms: member.gone === null ? 0 : Math.max(0, time - member.gone) }));
+    const members = sample.members.map((member) => ({
+      ...member,
+      age_ms: member.gone === null ? 0 : Math.max(0, time - member.gone),
+    }));
     return { now: time, members };
   }
 }
@@ -110,9 +124,13 @@ class Reconstruction {
 
   samples() {
     const { records, end } = this.replay;
-    const gone = this.runs.filter((run) => run.gone !== null).map((run) => ({ kind: "gone", at: run.gone, run }));
+    const gone = this.runs
+      .filter((run) => run.gone !== null)
+      .map((run) => ({ kind: "gone", at: run.gone, run }));
     // A death sorts after a record of the same time, which may be that member's last.
-    const steps = [...records, ...gone].sort((a, b) => a.at - b.at || (a.kind === "gone") - (b.kind === "gone"));
+    const steps = [...records, ...gone].sort(
+      (a, b) => a.at - b.at || (a.kind === "gone") - (b.kind === "gone"),
+    );
     const samples = [];
     steps.forEach((step, at) => {
       const changes = this.apply(step);
@@ -161,8 +179,13 @@ class Reconstruction {
         return true;
       case "problem":
       case "problem-cleared": {
-        const others = state.problems.filter((one) => one.member !== step.subject || one.problem !== step.problem);
-        state.problems = step.kind === "problem" ? [...others, { member: step.subject, problem: step.problem, says: step.says }] : others;
+        const others = state.problems.filter(
+          (one) => one.member !== step.subject || one.problem !== step.problem,
+        );
+        state.problems =
+          step.kind === "problem"
+            ? [...others, { member: step.subject, problem: step.problem, says: step.says }]
+            : others;
         return true;
       }
       case "membership":
@@ -177,7 +200,8 @@ class Reconstruction {
   /** Marks a member as the leader because others reported it: its own record may be missing. */
   setLeader({ leader, term }) {
     const state = this.states.get(leader);
-    if (state && state.gone === null && state.term < term) Object.assign(state, { role: "leader", term, leader });
+    if (state && state.gone === null && state.term < term)
+      Object.assign(state, { role: "leader", term, leader });
   }
 
   sample(now) {
@@ -185,8 +209,27 @@ class Reconstruction {
     const members = this.replay.allMembers.filter(isMember).map(({ id, name }) => {
       const state = this.states.get(id);
       const alive = state !== undefined && state.gone === null;
-      const figures = state ? { role: state.role, term: state.term, leader: state.leader, links: state.links, problems: state.problems } : null;
-      return { id, name, alive, figures, gone: state?.gone ?? null, age_ms: 0, rate: 0, voter: !this.learners.has(id), urls: [], here: false };
+      const figures = state
+        ? {
+            role: state.role,
+            term: state.term,
+            leader: state.leader,
+            links: state.links,
+            problems: state.problems,
+          }
+        : null;
+      return {
+        id,
+        name,
+        alive,
+        figures,
+        gone: state?.gone ?? null,
+        age_ms: 0,
+        rate: 0,
+        voter: !this.learners.has(id),
+        urls: [],
+        here: false,
+      };
     });
     return { now, members };
   }
@@ -203,7 +246,10 @@ function runs(records, allMembers) {
   }
   const withRecords = new Set(records.map((record) => record.member));
   const silent = allMembers.filter(({ id }) => !withRecords.has(id));
-  const list = [...all.values(), ...silent.map(({ id }) => ({ member: id, run: UNKNOWN_RUN, first: records[0].at, own: [] }))];
+  const list = [
+    ...all.values(),
+    ...silent.map(({ id }) => ({ member: id, run: UNKNOWN_RUN, first: records[0].at, own: [] })),
+  ];
   for (const run of list) {
     run.last = run.own.at(-1)?.at ?? run.first;
     const next = list.find((other) => other.member === run.member && other.first > run.last);
@@ -218,7 +264,9 @@ function runs(records, allMembers) {
 function endOf(run, next, records) {
   if (run.own.some((record) => record.kind === "stopping" || record.kind === "failed")) return run.last;
   const until = next?.first ?? Infinity;
-  const later = records.filter((record) => record.member !== run.member && record.at >= run.last && record.at <= until);
+  const later = records.filter(
+    (record) => record.member !== run.member && record.at >= run.last && record.at <= until,
+  );
   const lastLinkUp = later.findLastIndex((record) => record.kind === "link-up" && record.peer === run.member);
   const silent = later.slice(lastLinkUp + 1);
   const down = silent.find((record) => record.kind === "link-down" && record.peer === run.member);
@@ -234,5 +282,8 @@ function initialState(own) {
   const role = own.find((record) => record.kind === "role");
   const term = own.find((record) => ["term", "role", "leader-elected", "leader-back"].includes(record.kind));
   const isLearner = own.find((record) => record.kind === "membership")?.learners.includes(own[0]?.member);
-  return { role: role?.from ?? (isLearner ? "learner" : "follower"), term: (term?.kind === "term" ? term.from : term?.term) ?? 0 };
+  return {
+    role: role?.from ?? (isLearner ? "learner" : "follower"),
+    term: (term?.kind === "term" ? term.from : term?.term) ?? 0,
+  };
 }

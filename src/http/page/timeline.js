@@ -8,9 +8,28 @@ const LABEL_WIDTH = 74;
 const AXIS_HEIGHT = 22;
 const DAY = 86_400_000;
 /** The symbol for each kind of event that is marked on a row. */
-const MARKS = { campaign: "?", "leader-lost": "!", started: "▸", stopping: "■", "link-down": "↯", "slow-sync": "~", problem: "△", "handing-over": "→", "snapshot-received": "↓" };
+const MARKS = {
+  campaign: "?",
+  "leader-lost": "!",
+  started: "▸",
+  stopping: "■",
+  "link-down": "↯",
+  "slow-sync": "~",
+  problem: "△",
+  "handing-over": "→",
+  "snapshot-received": "↓",
+};
 /** Steps of the axis, in milliseconds. */
-const STEPS = [5, 10, 20, 50, 100, 200, 500, ...[1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 10_800, 43_200].map((s) => s * 1000)];
+const STEPS = [
+  5,
+  10,
+  20,
+  50,
+  100,
+  200,
+  500,
+  ...[1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 10_800, 43_200].map((s) => s * 1000),
+];
 /** From this scale on, each write is drawn as a bar from request to response. */
 const DETAIL_PIXELS_PER_MS = 0.15;
 
@@ -46,7 +65,10 @@ export class Timeline {
     const rowsAbove = this.canary ? 1 : 0;
     const height = ROW_HEIGHT * (members.length + rowsAbove) + AXIS_HEIGHT;
     const scale = devicePixelRatio || 1;
-    if (this.canvas.width !== Math.round(width * scale) || this.canvas.height !== Math.round(height * scale)) {
+    if (
+      this.canvas.width !== Math.round(width * scale) ||
+      this.canvas.height !== Math.round(height * scale)
+    ) {
       this.canvas.width = Math.round(width * scale);
       this.canvas.height = Math.round(height * scale);
       this.canvas.style.height = `${height}px`;
@@ -98,7 +120,10 @@ export class Timeline {
         const [left, right] = [x(write.at + skew), x(Math.min(view.end, (write.done ?? Infinity) + skew))];
         if (isDetailed) return this.drawWrite(view, write, left, right, 4 + 8 * (write.lane % 3));
         // A slow write is drawn where it ended, or it would cover the pause that it waited for.
-        const from = Math.max(LABEL_WIDTH, Math.floor(state === "slow" ? Math.max(left, x(write.done + skew - 100)) : left));
+        const from = Math.max(
+          LABEL_WIDTH,
+          Math.floor(state === "slow" ? Math.max(left, x(write.done + skew - 100)) : left),
+        );
         const to = Math.ceil(Math.max(right, x(Math.min(view.end, write.at + skew + write.interval))));
         if (to <= drawnUpTo) return;
         drawnUpTo = to;
@@ -129,7 +154,13 @@ export class Timeline {
       const [left, right] = [Math.max(LABEL_WIDTH, x(segment.from)), Math.min(x(end), x(segment.to))];
       if (right <= left) continue;
       const isLeader = segment.alive && segment.role === "leader";
-      const thick = !segment.alive ? 2 : isLeader ? ROW_HEIGHT - 8 : segment.role === "candidate" ? ROW_HEIGHT - 14 : 8;
+      const thick = !segment.alive
+        ? 2
+        : isLeader
+          ? ROW_HEIGHT - 8
+          : segment.role === "candidate"
+            ? ROW_HEIGHT - 14
+            : 8;
       ctx.fillStyle = segment.alive ? colours.term(segment.term) : colours.gone;
       ctx.fillRect(left, y + (ROW_HEIGHT - thick) / 2, right - left, thick);
       if (isLeader && right - left > 80) {
@@ -147,7 +178,9 @@ export class Timeline {
     ctx.font = '600 13px system-ui, "DejaVu Sans", sans-serif';
     ctx.fillStyle = colours.text;
     const drawn = [];
-    const own = this.model.records.filter((record) => MARKS[record.kind] && record.member === member.id && record.at >= begin && record.at <= end);
+    const own = this.model.records.filter(
+      (record) => MARKS[record.kind] && record.member === member.id && record.at >= begin && record.at <= end,
+    );
     // Where symbols would overlap, the one listed first in MARKS is drawn.
     const rank = (record) => Object.keys(MARKS).indexOf(record.kind);
     for (const record of own.sort((a, b) => rank(a) - rank(b))) {
@@ -174,7 +207,8 @@ export class Timeline {
       ctx.fillStyle = colours.line;
       ctx.fillRect(x(time), 0, 1, height - AXIS_HEIGHT);
       ctx.fillStyle = colours.quiet;
-      if (x(time) > LABEL_WIDTH + 24 && x(time) < width - 26) ctx.fillText(label(time), x(time), height - AXIS_HEIGHT / 2);
+      if (x(time) > LABEL_WIDTH + 24 && x(time) < width - 26)
+        ctx.fillText(label(time), x(time), height - AXIS_HEIGHT / 2);
     }
     ctx.textAlign = "left";
   }
@@ -182,7 +216,8 @@ export class Timeline {
   /** The time under the pointer. */
   timeAt(event) {
     const { begin, width } = this.view;
-    const part = (event.clientX - this.canvas.getBoundingClientRect().left - LABEL_WIDTH) / (width - LABEL_WIDTH - 2);
+    const part =
+      (event.clientX - this.canvas.getBoundingClientRect().left - LABEL_WIDTH) / (width - LABEL_WIDTH - 2);
     return begin + Math.min(1, Math.max(0, part)) * this.window;
   }
 
@@ -196,7 +231,12 @@ export class Timeline {
     const distance = (record) => Math.abs(x(record.at) - (event.clientX - box.left));
     const near = this.model.records.filter((record) => record.member === member.id && distance(record) < 9);
     const nearest = near.sort((a, b) => distance(a) - distance(b)).slice(0, 2);
-    setText(this.hintBox, nearest.length ? nearest.map((record) => `${formatTime(record.at)} ${member.name} ${record.says}`).join(" · ") : this.hint);
+    setText(
+      this.hintBox,
+      nearest.length
+        ? nearest.map((record) => `${formatTime(record.at)} ${member.name} ${record.says}`).join(" · ")
+        : this.hint,
+    );
   }
 }
 
@@ -206,8 +246,16 @@ function colours() {
   const of = (name) => style.getPropertyValue(name).trim();
   const [s, l] = [of("--term-s"), of("--term-l")];
   return {
-    text: of("--text"), quiet: of("--quiet"), line: of("--line"), panel: of("--panel"),
-    gone: of("--gone"), bad: of("--bad"), good: of("--good"), slow: of("--warn"), failed: of("--bad"), pending: of("--line"),
+    text: of("--text"),
+    quiet: of("--quiet"),
+    line: of("--line"),
+    panel: of("--panel"),
+    gone: of("--gone"),
+    bad: of("--bad"),
+    good: of("--good"),
+    slow: of("--warn"),
+    failed: of("--bad"),
+    pending: of("--line"),
     term: (term) => `hsl(${hue(term)} ${s} ${l})`,
   };
 }

@@ -6,93 +6,30 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-use crate::support::browser::Browser;
+use super::page_driver::{ENTER, Page};
 use crate::support::cluster::{Cluster, machine};
-use crate::support::http::{Answer, ask, get, post};
-use crate::support::rpc::enable_auth;
+use crate::support::http::get;
 
 const CONFIG: &str = "host: db-1.internal\nport: 5432\npool:\n  min: 2\n  max: 20\ntimeout: 5s";
 /// WebDriver's codes for keys.
-const ENTER: &str = "\u{e007}";
 const ESCAPE: &str = "\u{e00c}";
 const RIGHT: &str = "\u{e014}";
 const DOWN: &str = "\u{e015}";
 
-/// The page, and a second client of the same member.
-struct Page {
-    browser: Browser,
-    url: String,
-    token: String,
-}
-
 impl Page {
-    async fn request(&self, method: &str, path: &str, body: &[u8]) -> Answer {
-        let response = ask(&self.url, method, path, &[("authorization", &self.token)], body).await;
-        assert_eq!(response.status, 200, "{path}: {}", response.text());
-        response
-    }
-
-    async fn call(&self, path: &str, body: Value) -> Value {
-        self.request("POST", path, body.to_string().as_bytes())
-            .await
-            .json()
-    }
-
-    async fn put(&self, key: &str, value: impl AsRef<[u8]>) {
-        self.request("PUT", &format!("/kv/{key}"), value.as_ref()).await;
-    }
-
-    async fn value(&self, key: &str) -> Vec<u8> {
-        self.request("GET", &format!("/kv/{key}"), b"").await.body
-    }
-
-    /// Makes the second client act as `name`.
-    async fn act_as(&mut self, name: &str) {
-        let login = json!({"name": name, "password": "word"}).to_string();
-        let login = post(&self.url, "/v3/auth/authenticate", &login).await.json();
-        self.token = login["token"].as_str().unwrap().to_string();
-    }
-
-    /// Waits until an element's text, or the value of a form field, includes `text`.
-    async fn shows(&self, selector: &str, text: &str) {
-        let script = format!(
-            "return [...document.querySelectorAll({})] \
-             .some((one) => (one.value || one.textContent).includes({}))",
-            json!(selector),
-            json!(text)
-        );
-        self.browser
-            .wait(&format!("{text:?} in {selector}"), &script)
-            .await;
-    }
-
-    async fn has(&self, selector: &str, count: usize) {
-        let script = format!(
-            "return document.querySelectorAll({}).length === {count}",
-            json!(selector)
-        );
-        self.browser
-            .wait(&format!("{count} of {selector}"), &script)
-            .await;
-    }
-
-    async fn click(&self, selector: &str) {
-        let script = format!(
-            "return document.querySelector({})?.checkVisibility()",
-            json!(selector)
-        );
-        self.browser.wait(selector, &script).await;
-        self.browser.click(selector).await;
-    }
-
     async fn filter(&self, prefix: &str) {
         self.browser.fill("#prefix", &format!("{prefix}{ENTER}")).await;
-        self.shows("#h-changes", &format!("in {prefix}")).await;
+        self.shows("#folder-changes", &format!("under {prefix}")).await;
     }
 
-    /// Opens a key from the recent changes, and waits for its versions.
+    /// Opens a key by its URL, and waits for its versions.
     async fn open(&self, name: &str, versions: usize) {
-        self.click(&format!("#changes button[title='{name}']")).await;
+        let prefix = self
+            .browser
+            .run("return document.getElementById('prefix').value")
+            .await;
+        self.visit(&format!("keys?prefix={}&key={name}", prefix.as_str().unwrap()))
+            .await;
         self.shows("#key", name).await;
         self.has("#versions tr", versions).await;
     }
@@ -100,7 +37,7 @@ impl Page {
     /// Presses Restore in a row of the history, counted from 1.
     async fn restore(&self, row: usize) {
         self.click(&format!("#versions tr:nth-child({row}) button")).await;
-        self.has("#restore[open]", 1).await;
+        self.has("#confirm[open]", 1).await;
     }
 }
 
@@ -109,27 +46,20 @@ impl Page {
 async fn key_browser_shows_history_and_restores_versions() {
     let _machine = machine().await;
     let cluster = Cluster::start(1).await;
-    let url = cluster.members[0].client_url.clone();
-    enable_auth(&url, "word").await;
-    let mut page = Page {
-        browser: Browser::open(1200, 1000).await,
-        url,
-        token: String::new(),
-    };
+    let mut page = Page::start(&cluster, &["alice", "deploy", "<i>eve</i>"]).await;
     write_keys(&mut page).await;
     assert_ne!(get(&page.url, "/kv/app/?prefix&history").await.status, 200);
-    page.browser.go(&page.url).await;
-    page.click("#login-open").await;
-    page.browser.fill("#user", "root").await;
-    page.browser.fill("#password", &format!("word{ENTER}")).await;
+    page.visit("keys").await;
+    page.log_in().await;
 
     tree_is_lazy_and_history_has_diffs(&page).await;
     deleted_key_is_restored(&page).await;
     concurrent_change_is_not_overwritten(&page).await;
+    overwrite_and_delete_need_confirmation(&page).await;
     leases_are_not_restored(&page).await;
     markup_stays_text(&mut page).await;
     binary_and_large_values_are_preserved(&page).await;
-    folder_is_paged(&page).await;
+    folder_is_paged_and_searched(&page).await;
 
     let status = page.call("/v3/maintenance/status", json!({})).await;
     let revision = &status["header"]["revision"];
@@ -142,17 +72,10 @@ async fn key_browser_shows_history_and_restores_versions() {
     page.browser.resize(380, 900).await;
     let fits = "return innerWidth === 380 && document.documentElement.scrollWidth <= innerWidth";
     page.browser.wait("the page to fit a narrow window", fits).await;
-    assert_eq!(page.browser.complaints().await, Vec::<String>::new());
+    page.assert_no_script_errors().await;
 }
 
 async fn write_keys(page: &mut Page) {
-    page.act_as("root").await;
-    for name in ["alice", "deploy", "<i>eve</i>"] {
-        page.call("/v3/auth/user/add", json!({"name": name, "password": "word"}))
-            .await;
-        page.call("/v3/auth/user/grant", json!({"user": name, "role": "root"}))
-            .await;
-    }
     page.act_as("deploy").await;
     // More keys than one read of the tree returns, with another folder after them.
     for batch in 0..3 {
@@ -178,10 +101,10 @@ async fn write_keys(page: &mut Page) {
 }
 
 async fn tree_is_lazy_and_history_has_diffs(page: &Page) {
-    page.shows("#keys", "app/jobs/services/").await;
+    page.shows("#keys", "app/3jobs/240services/1").await;
     page.has("#keys li", 3).await;
     page.browser.type_into("#keys [title='app/']", RIGHT).await;
-    page.shows("#keys", "app/db/features/jobs/").await;
+    page.shows("#keys", "app/3db/2features/1jobs/").await;
     page.browser
         .type_into("#keys [title='app/']", &format!("{DOWN}{ENTER}"))
         .await;
@@ -196,10 +119,8 @@ async fn tree_is_lazy_and_history_has_diffs(page: &Page) {
     page.has("#diff ins", 3).await;
     if let Some(dir) = std::env::var_os("PONTOON_PICTURES") {
         page.browser.prefer_dark(false).await;
-        page.browser
-            .run("document.activeElement.blur(); scrollTo(0, document.body.scrollHeight)")
-            .await;
-        let picture = page.browser.picture_of("#browser").await;
+        page.browser.run("document.activeElement.blur()").await;
+        let picture = page.browser.picture_of("#view-keys").await;
         std::fs::write(Path::new(&dir).join("keys-light.png"), picture).unwrap();
     }
 }
@@ -208,8 +129,8 @@ async fn deleted_key_is_restored(page: &Page) {
     page.open("app/db/replica", 2).await;
     page.shows("#key-facts", "does not exist").await;
     page.restore(2).await;
-    page.shows("#restore-diff ins", "db-3.internal").await;
-    page.click("#restore-ok").await;
+    page.shows("#confirm-details ins", "db-3.internal").await;
+    page.click("#confirm-ok").await;
     page.shows("#edit-says", "restored revision").await;
     assert_eq!(page.value("app/db/replica").await, b"db-3.internal");
     page.has("#keys [title='app/db/replica']", 1).await;
@@ -219,10 +140,10 @@ async fn concurrent_change_is_not_overwritten(page: &Page) {
     page.open("app/db/config", 3).await;
     // Escape cancels, also after an earlier confirmation. A write would show up as an extra version below.
     page.restore(3).await;
-    page.browser.type_into("#restore-cancel", ESCAPE).await;
+    page.browser.type_into("#confirm-cancel", ESCAPE).await;
     page.restore(3).await;
     page.put("app/db/config", "concurrent").await;
-    page.click("#restore-ok").await;
+    page.click("#confirm-ok").await;
     page.shows("#edit-says", "Nothing was written").await;
     page.has("#versions tr", 4).await;
     assert_eq!(page.value("app/db/config").await, b"concurrent");
@@ -233,8 +154,43 @@ async fn concurrent_change_is_not_overwritten(page: &Page) {
     page.click("#put").await;
     page.has("#versions tr", 5).await;
     page.shows("#edit-says", "Nothing was written").await;
-    page.shows("#value", "draft").await;
+    page.shows("#confirm[open] del", "again").await;
+    page.click("#confirm-cancel").await;
     assert_eq!(page.value("app/db/config").await, b"again");
+
+    // Selecting another key discards the draft only after a confirmation.
+    page.click("#keys [title='app/db/user']").await;
+    page.shows("#confirm[open]", "Discard the draft?").await;
+    page.click("#confirm-cancel").await;
+    page.click("#tab-overview").await;
+    page.click("#tab-keys").await;
+    page.shows("#value", "draft").await;
+    page.click("#new-key").await;
+    page.click("#confirm-ok").await;
+    page.has("#draft[hidden]", 1).await;
+}
+
+async fn overwrite_and_delete_need_confirmation(page: &Page) {
+    page.browser.fill("#key", "app/db/user").await;
+    page.browser
+        .fill("#value", r#"{"id":12345678901234567890,"1":["a, b",{}]}"#)
+        .await;
+    page.click("#format").await;
+    page.click("#put").await;
+    page.shows("#confirm[open] del", "shop").await;
+    assert_eq!(page.value("app/db/user").await, b"shop");
+    page.click("#confirm-ok").await;
+    page.shows("#edit-says", "put at revision").await;
+
+    page.reload().await;
+    page.has("#keys [aria-selected=true][title='app/db/user']", 1)
+        .await;
+    page.click("#delete").await;
+    page.shows("#confirm[open]", "Delete app/db/user?").await;
+    let formatted = b"{\n  \"id\": 12345678901234567890,\n  \"1\": [\n    \"a, b\",\n    {}\n  ]\n}";
+    assert_eq!(page.value("app/db/user").await, formatted);
+    page.click("#confirm-ok").await;
+    page.shows("#edit-says", "deleted at revision").await;
 }
 
 async fn leases_are_not_restored(page: &Page) {
@@ -245,17 +201,17 @@ async fn leases_are_not_restored(page: &Page) {
     page.filter("lock").await;
     page.open("lock", 2).await;
     page.restore(2).await;
-    page.shows("#restore-says", "is now attached to a lease").await;
-    page.has("#restore-ok[hidden]", 1).await;
-    page.click("#restore-cancel").await;
+    page.shows("#confirm-says", "is now attached to a lease").await;
+    page.has("#confirm-ok[hidden]", 1).await;
+    page.click("#confirm-cancel").await;
 
     page.call("/v3/lease/revoke", json!({"ID": "10"})).await;
     page.click("#search button").await;
     page.shows("#versions tr:first-child", "lease revoked").await;
     page.restore(2).await;
-    page.shows("#restore-says", "was attached to a lease").await;
-    page.has("#restore-ok[hidden]", 1).await;
-    page.click("#restore-cancel").await;
+    page.shows("#confirm-says", "was attached to a lease").await;
+    page.has("#confirm-ok[hidden]", 1).await;
+    page.click("#confirm-cancel").await;
 }
 
 async fn markup_stays_text(page: &mut Page) {
@@ -268,9 +224,9 @@ async fn markup_stays_text(page: &mut Page) {
     page.shows("#keys", "x<b>key").await;
     page.shows("#versions", "<i>eve</i>").await;
     page.shows("#diff", "<b>bold</b>").await;
-    page.shows("#restore-diff", "<img src=x>").await;
-    page.has(":is(#browser, #restore) :is(b, i, img)", 0).await;
-    page.click("#restore-cancel").await;
+    page.shows("#confirm-details", "<img src=x>").await;
+    page.has(":is(#view-keys, #confirm) :is(b, i, img)", 0).await;
+    page.click("#confirm-cancel").await;
 }
 
 async fn binary_and_large_values_are_preserved(page: &Page) {
@@ -280,11 +236,13 @@ async fn binary_and_large_values_are_preserved(page: &Page) {
     page.put("raw/large", lines("old")).await;
     page.put("raw/large", lines("new")).await;
     page.filter("raw/").await;
+    page.has("#keys li", 2).await;
     page.click("#keys li:last-child").await;
     page.shows("#diff", "Binary data").await;
     page.has("#put:disabled", 1).await;
     page.restore(2).await;
-    page.click("#restore-ok").await;
+    page.click("#confirm-ok").await;
+    page.shows("#edit-says", "restored revision").await;
     page.shows("#value", "ff 00 0d 0a").await;
     assert_eq!(page.value("raw/%ff").await, b"\xff\x00\r\n");
 
@@ -292,12 +250,12 @@ async fn binary_and_large_values_are_preserved(page: &Page) {
     page.shows("#key-facts", "too large to edit").await;
     page.shows("#diff", "more lines are not shown").await;
     page.restore(2).await;
-    page.click("#restore-ok").await;
+    page.click("#confirm-ok").await;
     page.shows("#edit-says", "restored revision").await;
     assert!(page.value("raw/large").await == lines("old").as_bytes());
 }
 
-async fn folder_is_paged(page: &Page) {
+async fn folder_is_paged_and_searched(page: &Page) {
     page.filter("jobs/").await;
     for shown in [100, 200] {
         page.has("#keys .key", shown).await;
@@ -305,6 +263,6 @@ async fn folder_is_paged(page: &Page) {
     }
     page.has("#keys .key", 240).await;
     page.has("#keys .more", 0).await;
-    page.click("#changes-more").await;
-    page.has("#changes li", 40).await;
+    page.browser.fill("#query", &format!("79{ENTER}")).await;
+    page.shows("#keys", "jobs/079jobs/179jobs/279").await;
 }

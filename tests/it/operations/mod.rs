@@ -1,8 +1,10 @@
 //! Configuration and monitoring of a member.
 
+mod changes_view;
 mod key_browser;
 mod metrics;
 mod page;
+mod page_driver;
 mod settings;
 mod slow_requests;
 #[cfg(feature = "otlp")]

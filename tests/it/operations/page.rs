@@ -26,6 +26,21 @@ fn button(name: &str, act: &str) -> String {
     format!("article[aria-label={name}] button[data-act={act}]")
 }
 
+async fn show_view(browser: &Browser, view: &str) {
+    browser.click(&format!("#tab-{view}")).await;
+    browser
+        .wait(
+            view,
+            &format!("return !document.getElementById('view-{view}').hidden"),
+        )
+        .await;
+}
+
+/// A script that returns whether an element's text includes `text`.
+fn includes(id: &str, text: &str) -> String {
+    format!("return document.getElementById('{id}').textContent.includes('{text}')")
+}
+
 /// A script that sends a key press to an element.
 fn press(element: &str, key: &str) -> String {
     let event = format!("new KeyboardEvent('keydown', {{key: '{key}', bubbles: true}})");
@@ -83,11 +98,12 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     let address = browser.run("return location.href").await;
     assert_eq!(
         address,
-        format!("{}/", playground.url(1)),
+        format!("{}/#/raft", playground.url(1)),
         "the token must be removed from the URL"
     );
 
     // Write a key, show its history, list it by prefix, and watch it.
+    show_view(&browser, "keys").await;
     browser.fill("#prefix", "app/").await;
     browser.fill("#key", "app/colour").await;
     for (value, versions) in [("blue", 1), ("green", 2)] {
@@ -115,7 +131,7 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     .await;
     assert_eq!(
         browser
-            .run("return document.querySelectorAll('#browser b').length")
+            .run("return document.querySelectorAll('#view-keys b').length")
             .await,
         0,
         "values must be escaped"
@@ -123,6 +139,7 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 
     // Make the member that serves the page the leader, and kill it.
+    show_view(&browser, "raft").await;
     if browser.run(&is_shown_as("node1", "leader")).await != true {
         browser.click(&button("node1", "lead")).await;
     }
@@ -133,8 +150,11 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
         .run("document.getElementById('explain').checked || document.getElementById('explain').click()")
         .await;
     browser.run(&choose("#window", "10")).await;
-    let script = "return parseInt(document.getElementById('canary-says').textContent, 10) >= 50";
-    browser.wait("canary writes", script).await;
+    let script = "return parseInt(document.getElementById('canary-says').textContent, 10)";
+    let earlier = browser.wait("the canary to start", script).await;
+    browser
+        .wait("canary writes", &format!("{script} >= {earlier} + 50"))
+        .await;
     let_page_run(8).await;
     browser.click(&button("node1", "kill")).await;
     let_page_run(3).await;
@@ -207,7 +227,17 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
         .await;
     assert!(leader == "node2" || leader == "node3", "{leader}");
 
+    show_view(&browser, "overview").await;
+    for (id, text) in [
+        ("verdict", "Degraded"),
+        ("findings", "node1 is not responding"),
+        ("last-failover", "was elected after"),
+    ] {
+        browser.wait(text, &includes(id, text)).await;
+    }
+
     // The watch has failed over too.
+    show_view(&browser, "keys").await;
     wait_for(PATIENCE, "the watch to resume", || async {
         playground.pontoon(&["put", "app/after", "1"]);
         (browser.run(&listed("app/after")).await == true).then_some(())
@@ -215,6 +245,7 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     .await;
 
     // Wipe the member and restart it.
+    show_view(&browser, "raft").await;
     browser.click(&button("node1", "wipe")).await;
     browser
         .wait(
@@ -275,6 +306,9 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
              && document.getElementById('banner').hidden \
              && document.querySelectorAll('.member').length === 3",
         )
+        .await;
+    browser
+        .wait("the verdict", &includes("status", "Unavailable"))
         .await;
     for error in browser.complaints().await {
         // The only expected errors are requests to dead members, and writes without a leader.
@@ -397,7 +431,9 @@ async fn saved_incident_is_replayed_on_another_cluster() {
 
     let cluster = Cluster::start(1).await;
     let browser = Browser::open(1300, 1240).await;
-    browser.go(&cluster.members[0].client_url).await;
+    browser
+        .go(&format!("{}/#/raft", cluster.members[0].client_url))
+        .await;
     let live = "return document.title.startsWith('leader ') && document.getElementById('replay').hidden \
                 && document.querySelectorAll('.member').length === 1";
     browser.wait("the live cluster", live).await;
@@ -536,18 +572,18 @@ async fn keys_require_a_login_when_auth_is_enabled() {
         playground.pontoon(args);
     }
     // Without the token, the page offers no fault injection.
-    browser.go(&playground.url(2)).await;
+    browser.go(&format!("{}/#/raft", playground.url(2))).await;
     browser
         .wait(
             "the page",
             "return document.title.startsWith('leader ') && !document.getElementById('login-open').hidden",
         )
         .await;
-    browser.click("#search button").await;
+    show_view(&browser, "keys").await;
     browser
         .wait(
             "a refusal",
-            "return document.getElementById('keys-says').textContent.includes('user name is empty')",
+            "return document.getElementById('keys-says').textContent.includes('not logged in')",
         )
         .await;
     let shown = browser.run("return document.body.textContent").await;

@@ -220,7 +220,7 @@ fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
     format!(
         "A cluster of {count} is ready. Its data and logs are in {dir}.\n\n\
          {each}\n\
-         Monitor it and inject faults in a browser:\n  {page}/#token={token}\n\n\
+         Monitor it and inject faults in a browser:\n  {page}/#/raft?token={token}\n\n\
          In another terminal:\n  \
          pontoon put hello world --endpoints {first}\n  \
          pontoon get hello --endpoints {last}\n  \

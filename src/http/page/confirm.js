@@ -1,0 +1,28 @@
+// The dialog that precedes every destructive action.
+
+import { $, setText } from "./dom.js";
+
+/** Resolves to whether the user chose `action`. Without an action, the dialog can only be closed. */
+export function confirm({ title, text, details = [], action = null, isHarmful = false }) {
+  const dialog = $("confirm");
+  // One click must never confirm two questions.
+  if (dialog.open) return Promise.resolve(false);
+  setText($("h-confirm"), title);
+  setText($("confirm-says"), text);
+  $("confirm-details").replaceChildren(...details);
+  setText($("confirm-ok"), action ?? "");
+  $("confirm-ok").hidden = action === null;
+  $("confirm-ok").classList.toggle("harm", isHarmful);
+  setText($("confirm-cancel"), action ? "Cancel" : "Close");
+  dialog.showModal();
+  dialog.scrollTop = 0;
+  return new Promise((resolve) => {
+    dialog.oncancel = () => resolve(false);
+    dialog.onsubmit = (event) => {
+      // Close first, so that the caller can open the dialog again at once.
+      event.preventDefault();
+      dialog.close();
+      resolve(action !== null && event.submitter === $("confirm-ok"));
+    };
+  });
+}

@@ -1,0 +1,27 @@
+// The login dialog. The token is kept in memory only.
+
+import { $, setText } from "./dom.js";
+
+/** Calls `onLogin` after each successful login. */
+export function setUpLogin(feed, gateway, onLogin) {
+  feed.addEventListener("hello", ({ detail }) => ($("login-open").hidden = !detail.auth));
+  gateway.onLoginRequired = () => ($("login-needed").hidden = false);
+  for (const id of ["login-open", "login-now"]) $(id).addEventListener("click", () => $("login").showModal());
+  $("login")
+    .querySelector("form")
+    .addEventListener("submit", async (event) => {
+      if (event.submitter?.value !== "ok") return;
+      event.preventDefault();
+      try {
+        await gateway.logIn($("user").value, $("password").value);
+      } catch (error) {
+        return setText($("login-says"), error.message);
+      }
+      $("password").value = "";
+      setText($("login-says"), "");
+      setText($("login-open"), gateway.user);
+      $("login-needed").hidden = true;
+      $("login").close();
+      onLogin();
+    });
+}

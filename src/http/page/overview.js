@@ -1,0 +1,173 @@
+// The Overview: health, members, traffic, space, the archive, the last failover and recent deletes.
+
+import { drawChart } from "./chart.js";
+import {
+  $,
+  el,
+  formatBytes,
+  formatCount,
+  formatDuration,
+  formatMoment,
+  formatNumber,
+  setChildren,
+  setText,
+} from "./dom.js";
+import { DISCONNECTED, archives, assess } from "./health.js";
+import { Latency } from "./latency.js";
+import { roleText } from "./members.js";
+import { Model } from "./model.js";
+import { RecentDeletes } from "./recent-deletes.js";
+
+const DRAW_INTERVAL_MS = 500;
+const MEASURE_INTERVAL_MS = 3000;
+const CHART_MS = 600_000;
+/** About two seconds. */
+const RATE_SAMPLES = 8;
+/** Long enough for the switch to another member. */
+const DISCONNECTED_AFTER_MS = 4000;
+
+const figure = (text, level = "") => el("p", { class: `figure ${level}` }, text);
+const note = (...parts) => el("p", { class: "quiet" }, ...parts);
+const formatRate = (rate) => `${formatNumber(rate)}/s`;
+const formatLatency = (ms) => (ms < 10 ? `${Number(ms.toPrecision(2))} ms` : formatDuration(ms));
+
+export class Overview {
+  constructor(feed, gateway, model) {
+    this.model = model;
+    this.latency = new Latency(feed);
+    this.latencies = [];
+    this.deletes = new RecentDeletes(gateway);
+    this.isShown = false;
+    feed.addEventListener(
+      "members",
+      () => {
+        this.draw();
+        this.measure();
+      },
+      { once: true },
+    );
+    setInterval(() => this.draw(), DRAW_INTERVAL_MS);
+    setInterval(() => this.measure(), MEASURE_INTERVAL_MS);
+  }
+
+  show() {
+    this.isShown = true;
+    this.deletes.start();
+    this.draw();
+  }
+
+  hide() {
+    this.isShown = false;
+    this.deletes.stop();
+  }
+
+  async measure() {
+    const sample = this.model.samples.at(-1);
+    if (!sample || document.hidden) return;
+    const point = { at: sample.now, ...(await this.latency.measure(sample.members)) };
+    this.latencies = [...this.latencies.filter(({ at }) => at > point.at - CHART_MS), point];
+  }
+
+  draw() {
+    const sample = this.model.samples.at(-1);
+    if (!sample) return;
+    // The header shows the verdict in every view.
+    drawHealth(this.model.now() - sample.now > DISCONNECTED_AFTER_MS ? DISCONNECTED : assess(sample));
+    if (!this.isShown) return;
+    setChildren(
+      $("member-rows"),
+      sample.members.map((member) => memberRow(member, Model.leader(sample))),
+    );
+    setChildren($("space"), describeSpace(sample));
+    setChildren($("archive"), describeArchives(archives(sample)));
+    setChildren($("last-failover"), describeFailover(this.model));
+    this.drawTraffic();
+  }
+
+  drawTraffic() {
+    const rates = requestRates(this.model.samples);
+    setText($("rate"), rates.length > 0 ? formatRate(rates.at(-1).rate) : "–");
+    drawChart($("rate-chart"), rates, ["rate"], formatRate);
+    const fields = ["p50", "p99"];
+    for (const field of fields) {
+      const latest = this.latencies.at(-1)?.[field];
+      setText($(field), latest ? formatLatency(latest) : "–");
+    }
+    drawChart($("latency-chart"), this.latencies, fields, formatLatency);
+  }
+}
+
+/** The cluster's requests per second, as a moving average. A restart resets a member's count. */
+function requestRates(samples) {
+  return samples.slice(RATE_SAMPLES).map(({ now, members }, at) => {
+    const rates = members.map(({ id, figures }) => {
+      const earlier = samples[at].members.find((member) => member.id === id)?.figures;
+      const isComparable = figures && earlier?.run === figures.run && earlier.now < figures.now;
+      return isComparable ? (1000 * (figures.requests - earlier.requests)) / (figures.now - earlier.now) : 0;
+    });
+    return { at: now, rate: rates.reduce((sum, rate) => sum + rate, 0) };
+  });
+}
+
+function drawHealth({ level, label, summary, findings }) {
+  for (const id of ["status", "health"]) $(id).dataset.level = level;
+  for (const id of ["status", "verdict"]) setText($(id), label);
+  setText($("verdict-says"), summary);
+  const item = ({ text, next, command }) =>
+    el("li", {}, el("strong", {}, text), note(next, " ", command && el("code", {}, command)));
+  setChildren($("findings"), findings.map(item));
+}
+
+function memberRow(member, leader) {
+  const { alive, figures } = member;
+  const level = !alive ? "bad" : figures.unavailable ? "warn" : "good";
+  const lag = alive && leader ? formatNumber(Math.max(0, leader.figures.committed - figures.applied)) : "–";
+  const numbers = alive ? [formatRate(member.rate), lag, formatBytes(figures.bytes)] : ["–", "–", "–"];
+  return el(
+    "tr",
+    {},
+    el("th", { scope: "row", class: "state", "data-level": level }, member.name || member.id),
+    el("td", { class: !alive && "bad" }, roleText(member)),
+    ...numbers.map((text) => el("td", { class: "number" }, text)),
+  );
+}
+
+/** Describes the fullest member, because any member can raise the NOSPACE alarm. */
+function describeSpace(sample) {
+  const share = ({ bytes, quota }) => (quota ? bytes / quota : 0);
+  const statuses = sample.members.filter((member) => member.alive).map((member) => member.figures);
+  const [fullest] = statuses.sort((a, b) => share(b) - share(a) || b.bytes - a.bytes);
+  if (!fullest) return [];
+  const keys = formatCount(fullest.keys, "key");
+  if (!fullest.quota) return [figure(formatBytes(fullest.bytes)), note(`${keys}. No quota is set.`)];
+  const value = share(fullest);
+  return [
+    figure(`${formatBytes(fullest.bytes)} of ${formatBytes(fullest.quota)}`),
+    el("meter", { value, low: 0.8, high: 0.95, optimum: 0, "aria-label": "Share of the quota in use" }),
+    note(`${Math.round(100 * value)}% of the quota, with ${keys}.`),
+  ];
+}
+
+function describeArchives(reports) {
+  if (reports.length === 0) {
+    return [
+      figure("None reported"),
+      note("To undo changes after compaction, start ", el("code", {}, "pontoon archive run"), "."),
+    ];
+  }
+  return reports.flatMap(({ location, problem, complete_ms: complete }) => [
+    problem ? figure("Needs attention", "warn") : figure("Up to date"),
+    note(`${location} ${problem ?? `is complete up to ${formatMoment(complete)}`}.`),
+  ]);
+}
+
+function describeFailover(model) {
+  const failover = model.lastFailover(Infinity);
+  if (!failover) return [figure("None"), note("The running members have not recorded a failover.")];
+  const { at, leader, cause, elected } = failover;
+  const took = elected && formatDuration(Math.max(0, elected.at - at));
+  const outcome = elected
+    ? `${model.name(elected.leader)} was elected after ${took}.`
+    : "No leader has been elected since.";
+  return [figure(formatMoment(at)), note(`${model.name(leader)} ${cause}. ${outcome}`)];
+}

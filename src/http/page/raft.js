@@ -1,0 +1,233 @@
+// The Raft view: members, timeline, log and fault buttons, for the live cluster or a saved incident.
+
+import { feed, gateway, model } from "./connection.js";
+import { $, announce, formatTime, formatNumber, isShortcut, setText, formatDuration } from "./dom.js";
+import { withoutSlash } from "./feed.js";
+import { Model } from "./model.js";
+import { Members } from "./members.js";
+import { Timeline } from "./timeline.js";
+import { Canary } from "./canary.js";
+import { Failover } from "./failover.js";
+import { Events } from "./events.js";
+import { Log } from "./log.js";
+import { Faults } from "./faults.js";
+import { reportedProblems } from "./problems.js";
+import { Incident } from "./incident.js";
+import { navigate } from "./route.js";
+
+const faults = new Faults(announce);
+const members = new Members();
+const canary = new Canary(gateway);
+const timeline = new Timeline($("lanes"), $("lanes-hint"), seek);
+timeline.setModel(model, canary);
+const failover = new Failover(new Timeline($("close-up"), $("close-up-hint"), seek), announce);
+const events = new Events(model);
+const log = new Log();
+new Incident(showIncident);
+
+/** The saved incident that is shown, or null for the live cluster. */
+let replay = null;
+/** The time that is shown, or null for now. */
+let selectedTime = null;
+/** The length of the timeline; 0 for everything. */
+let windowSeconds = 60;
+let isShown = false;
+
+export const raftView = {
+  show() {
+    isShown = true;
+    setCanary($("canary").checked);
+    draw();
+  },
+  hide() {
+    isShown = false;
+    // Canary writes would distort the traffic that the other views show.
+    canary.set(false);
+  },
+};
+
+const currentModel = () => replay ?? model;
+
+function draw() {
+  if (!isShown) return;
+  if (replay) return drawReplay();
+  const now = model.samples.at(-1);
+  if (!now) return;
+  const sample = selectedTime ? model.sampleAt(selectedTime) : now;
+  const leader = Model.leader(sample);
+  drawHeadline(sample, leader);
+  members.draw(sample, leader, faults);
+  drawTimeline(now.now, now.members);
+  failover.draw(model, canary, now.members, model.now());
+  events.draw(selectedTime ?? Infinity);
+  log.draw(sample, leader);
+  const { all, good } = canary.lastMinute();
+  setText(
+    $("canary-says"),
+    !canary.on && all === 0
+      ? "Canary writes measure availability with up to 100 small writes per second, under pontoon/canary/."
+      : `${good} of ${all} canary writes in the last minute ` +
+          `were acknowledged within 0.9 s. ${canary.lastError}`,
+  );
+}
+
+function drawReplay() {
+  const sample = replay.sampleAt(selectedTime);
+  const leader = Model.leader(sample);
+  drawHeadline(sample, leader);
+  members.draw(sample, leader, null);
+  drawTimeline(replay.now(), replay.allMembers);
+  failover.draw(replay, null, replay.allMembers, selectedTime);
+  events.draw(selectedTime);
+}
+
+/** Shows a saved incident, or the live cluster for null. */
+function showIncident(saved) {
+  replay = saved;
+  navigate("raft");
+  $("view-raft").classList.toggle("replaying", replay !== null);
+  timeline.setModel(currentModel(), replay ? null : canary);
+  events.setModel(currentModel());
+  seek(replay ? replay.initialTime() : model.now());
+}
+
+/** Draws the part of the timeline around the selected time. */
+function drawTimeline(now, allMembers) {
+  const begin = currentModel().startTime();
+  const all = Math.max(5000, now - begin);
+  // A short incident fills the whole width; the live timeline is never stretched.
+  timeline.window = !windowSeconds || (replay && all < windowSeconds * 1000) ? all : windowSeconds * 1000;
+  const end = selectedTime
+    ? Math.min(now, Math.max(selectedTime + timeline.window / 2, begin + timeline.window))
+    : now;
+  $("waiting").hidden = true;
+  timeline.draw(end, allMembers, selectedTime);
+}
+
+function drawHeadline(sample, leader) {
+  const figures = sample.members.filter((member) => member.alive).map((member) => member.figures);
+  setText($("head-leader"), leader ? leader.name : "none");
+  setText($("head-term"), Math.max(0, ...figures.map((one) => one.term)));
+  setText($("head-committed"), formatNumber(Math.max(0, ...figures.map((one) => one.committed))));
+  setText(
+    $("head-rate"),
+    `${formatNumber(sample.members.reduce((sum, member) => sum + (member.alive ? member.rate : 0), 0))}/s`,
+  );
+  // Incidents saved by earlier versions lack these fields.
+  const { spare, alarms = [], warnings = [] } = sample;
+  setText($("head-spare"), spare === undefined ? "–" : spare === null ? "no quorum" : spare);
+  $("head-spare").classList.toggle("wrong", spare === null);
+  const problems = reportedProblems(sample).map((problem) => problem.says);
+  for (const [id, texts] of [
+    ["alarms", alarms],
+    ["problems", problems],
+    ["warnings", warnings],
+  ]) {
+    $(id).hidden = texts.length === 0;
+    setText($(id), texts.join(" · "));
+  }
+  document.title = replay
+    ? `${replay.file} – Pontoon`
+    : `${leader ? `leader ${leader.name}` : "no leader"} – Pontoon`;
+}
+
+feed.addEventListener("hello", ({ detail }) => faults.connect(detail.control));
+// `pontoon cluster` is for experiments, so canary writes start enabled.
+feed.addEventListener("hello", ({ detail }) => detail.control && setCanary(true), { once: true });
+
+feed.addEventListener("members", ({ detail }) => {
+  const cannotServe = detail.members.filter(
+    (member) => !member.alive || !(member.voter || member.read_replica),
+  );
+  canary.excluded = new Set(cannotServe.flatMap((member) => member.urls.map(withoutSlash)));
+  if (!replay) draw();
+});
+feed.addEventListener("journal", () => replay || draw());
+
+// Keep the clock running while no member is connected.
+setInterval(() => feed.isConnected || replay || draw(), 500);
+addEventListener("resize", draw);
+
+/** Shows the state at `time`. In the live view the newest moment means "follow the present". */
+function seek(time) {
+  const [begin, now] = [currentModel().startTime(), currentModel().now()];
+  selectedTime = !replay && time >= now - 400 ? null : time;
+  $("live").hidden = selectedTime === null || replay !== null;
+  $("scrub").value =
+    selectedTime === null ? 1000 : (1000 * (selectedTime - begin)) / Math.max(1, now - begin);
+  $("scrub").setAttribute(
+    "aria-valuetext",
+    selectedTime === null
+      ? "now"
+      : replay
+        ? formatTime(selectedTime)
+        : `${formatDuration(now - selectedTime)} ago`,
+  );
+  setText($("scrub-at"), selectedTime === null ? "now" : formatTime(selectedTime));
+  draw();
+}
+
+$("scrub").addEventListener("input", (event) => {
+  const [begin, now] = [currentModel().startTime(), currentModel().now()];
+  seek(begin + (Number(event.target.value) / 1000) * (now - begin));
+});
+
+const backToNow = () => seek(currentModel().now());
+$("live").addEventListener("click", backToNow);
+
+/** Moves to the next event, or to the previous one. */
+function step(forward) {
+  const { records } = currentModel();
+  const at = selectedTime ?? Infinity;
+  const next = forward
+    ? records.find((record) => record.at > at)
+    : records.findLast((record) => record.at < at);
+  if (next) seek(next.at);
+  else if (forward) backToNow();
+}
+$("before").addEventListener("click", () => step(false));
+$("after").addEventListener("click", () => step(true));
+
+$("window").addEventListener("change", (event) => {
+  windowSeconds = Number(event.target.value);
+  draw();
+});
+
+function setCanary(on) {
+  $("canary").checked = on;
+  canary.set(on && isShown);
+}
+$("canary").addEventListener("change", (event) => setCanary(event.target.checked));
+
+function setExplain(on) {
+  $("explain").checked = on;
+  $("events").classList.toggle("explained", on);
+  try {
+    localStorage.setItem("pontoon-explain", on ? "1" : "");
+  } catch {
+    // Storage may be disabled: then the choice lasts as long as the page.
+  }
+}
+$("explain").addEventListener("change", (event) => setExplain(event.target.checked));
+try {
+  setExplain(localStorage.getItem("pontoon-explain") === "1");
+} catch {
+  setExplain(false);
+}
+
+addEventListener("keydown", (event) => {
+  if (!isShown || !isShortcut(event)) return;
+  const member = event.target.closest(".member");
+  if (member && faults.onKey(member, event.key)) return event.preventDefault();
+  const action = {
+    e: () => setExplain(!$("explain").checked),
+    c: () => setCanary(!$("canary").checked),
+    n: backToNow,
+    ",": () => step(false),
+    ".": () => step(true),
+    o: () => $("open").click(),
+  }[event.key];
+  if (!action) return;
+  event.preventDefault();
+  action();
+});

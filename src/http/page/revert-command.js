@@ -1,0 +1,47 @@
+// The `pontoon revert` command for a plan, ready to paste into a shell.
+
+import { el, setText } from "./dom.js";
+import { fromText } from "./key-bytes.js";
+
+/** Keys are untrusted, so everything but plain characters is quoted or escaped. */
+function shellQuote(bytes) {
+  if (/^\w[\w/.:@-]*$|^\/[\w/.:@-]*$/.test(bytes)) return bytes;
+  if (/^[ -~]*$/.test(bytes) && !/['\\]/.test(bytes)) return `'${bytes}'`;
+  const escape = (char) => `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`;
+  return `$'${bytes.replace(/[^\w/.-]/g, escape)}'`;
+}
+
+function revertCommand(gateway, { prefix, target, keepAfter }, flags) {
+  const options = [
+    `--prefix --rev ${target} --keep-after ${keepAfter}`,
+    ...flags,
+    `--endpoints=${shellQuote(gateway.feed.base)}`,
+  ];
+  if (gateway.user) options.push(`--user=${shellQuote(fromText(gateway.user))}`);
+  const words = prefix.startsWith("-")
+    ? [...options, "--", shellQuote(prefix)]
+    : [shellQuote(prefix), ...options];
+  return `pontoon revert ${words.join(" ")}`;
+}
+
+/** The elements that show the command, with a button that copies it. */
+export function renderCommand(gateway, plan, flags) {
+  const note = (text) => el("p", { class: "quiet" }, text);
+  // A shell would cut the prefix off at that byte, and so select more keys.
+  if (plan.prefix.includes("\0"))
+    return [note("A command cannot name this prefix, as it has a zero byte. Restore a shorter prefix.")];
+  const words = revertCommand(gateway, plan, flags).split(/(?<= )/);
+  const code = el("code", {}, ...words.map((word) => el("span", {}, word)));
+  const copy = ({ target }) => {
+    getSelection().selectAllChildren(code);
+    // navigator.clipboard is unavailable over plain HTTP.
+    setText(target, document.execCommand("copy") ? "Copied" : "Press Ctrl+C");
+  };
+  const box = el(
+    "div",
+    { class: "command" },
+    code,
+    el("button", { type: "button", class: "primary", click: copy }, "Copy"),
+  );
+  return location.protocol === "https:" ? [box, note("Add your TLS options, such as --cacert.")] : [box];
+}

@@ -1,0 +1,128 @@
+//! Drives the web page of a member that has authentication enabled.
+
+use serde_json::{Value, json};
+
+use crate::support::browser::Browser;
+use crate::support::cluster::Cluster;
+use crate::support::http::{Answer, ask, post};
+use crate::support::rpc::enable_auth;
+
+/// WebDriver's code for this key.
+pub const ENTER: &str = "\u{e007}";
+
+/// The page, and a second client of the same member.
+pub struct Page {
+    pub browser: Browser,
+    pub url: String,
+    pub token: String,
+}
+
+impl Page {
+    /// Enables authentication, and adds users with the root role and the password `word`.
+    pub async fn start(cluster: &Cluster, users: &[&str]) -> Page {
+        let url = cluster.members[0].client_url.clone();
+        enable_auth(&url, "word").await;
+        let mut page = Page {
+            browser: Browser::open(1200, 1000).await,
+            url,
+            token: String::new(),
+        };
+        page.act_as("root").await;
+        for name in users {
+            page.call("/v3/auth/user/add", json!({"name": name, "password": "word"}))
+                .await;
+            page.call("/v3/auth/user/grant", json!({"user": name, "role": "root"}))
+                .await;
+        }
+        page
+    }
+
+    /// Logs the browser in as root, once the page requests a login.
+    pub async fn log_in(&self) {
+        self.click("#login-now").await;
+        self.browser.fill("#user", "root").await;
+        self.browser.fill("#password", &format!("word{ENTER}")).await;
+        self.has("#login[open]", 0).await;
+    }
+
+    pub async fn visit(&self, route: &str) {
+        self.browser.go(&format!("{}/#/{route}", self.url)).await;
+    }
+
+    /// Loads the current URL from scratch.
+    pub async fn reload(&self) {
+        let address = self.browser.run("return location.href").await;
+        self.browser.go("about:blank").await;
+        self.browser.go(address.as_str().unwrap()).await;
+        self.log_in().await;
+    }
+
+    /// The browser also logs rejected requests, such as those before the login.
+    pub async fn assert_no_script_errors(&self) {
+        for complaint in self.browser.complaints().await {
+            assert!(
+                complaint.contains("/v3/") && complaint.contains("status of 4"),
+                "{complaint}"
+            );
+        }
+    }
+
+    pub async fn request(&self, method: &str, path: &str, body: &[u8]) -> Answer {
+        let response = ask(&self.url, method, path, &[("authorization", &self.token)], body).await;
+        assert_eq!(response.status, 200, "{path}: {}", response.text());
+        response
+    }
+
+    pub async fn call(&self, path: &str, body: Value) -> Value {
+        self.request("POST", path, body.to_string().as_bytes())
+            .await
+            .json()
+    }
+
+    pub async fn put(&self, key: &str, value: impl AsRef<[u8]>) {
+        self.request("PUT", &format!("/kv/{key}"), value.as_ref()).await;
+    }
+
+    pub async fn value(&self, key: &str) -> Vec<u8> {
+        self.request("GET", &format!("/kv/{key}"), b"").await.body
+    }
+
+    /// Makes the second client act as `name`.
+    pub async fn act_as(&mut self, name: &str) {
+        let login = json!({"name": name, "password": "word"}).to_string();
+        let login = post(&self.url, "/v3/auth/authenticate", &login).await.json();
+        self.token = login["token"].as_str().unwrap().to_string();
+    }
+
+    /// Waits until an element's text, or the value of a form field, includes `text`.
+    pub async fn shows(&self, selector: &str, text: &str) {
+        let script = format!(
+            "return [...document.querySelectorAll({})] \
+             .some((one) => (one.value || one.textContent).includes({}))",
+            json!(selector),
+            json!(text)
+        );
+        self.browser
+            .wait(&format!("{text:?} in {selector}"), &script)
+            .await;
+    }
+
+    pub async fn has(&self, selector: &str, count: usize) {
+        let script = format!(
+            "return document.querySelectorAll({}).length === {count}",
+            json!(selector)
+        );
+        self.browser
+            .wait(&format!("{count} of {selector}"), &script)
+            .await;
+    }
+
+    pub async fn click(&self, selector: &str) {
+        let script = format!(
+            "return document.querySelector({})?.checkVisibility()",
+            json!(selector)
+        );
+        self.browser.wait(selector, &script).await;
+        self.browser.click(selector).await;
+    }
+}
