@@ -111,6 +111,15 @@ async fn compacted_keys_are_listed_and_reverted_from_the_archive() {
     let listed = succeeds(archive.pontoon(&history)).await;
     let positions = ["third", "second", "first"].map(|value| listed.find(value).expect(&listed));
     assert!(positions.is_sorted(), "{listed}");
+    for (filter, is_found) in [
+        ("--author=127.0.0.1", true),
+        ("--author=nobody", false),
+        ("--deletes", false),
+        ("--until=1h", false),
+    ] {
+        let filtered = succeeds(archive.pontoon(&[&history[..], &[filter]].concat())).await;
+        assert_eq!(filtered.contains("third"), is_found, "{filter}: {filtered}");
+    }
     let limited = succeeds(archive.pontoon(&[&history[..], &["--limit", "1"]].concat())).await;
     assert!(
         limited.contains("third") && !limited.contains("second"),
