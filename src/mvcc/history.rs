@@ -143,9 +143,9 @@ impl View {
         self.store.load_version(revision)
     }
 
-    /// Finds the revision that was current at a time, in milliseconds since the Unix epoch. A revision without
-    /// a stamp counts as older than any time. `set_backs` are the ascending revisions whose time precedes that
-    /// of their predecessor.
+    /// Finds the revision that was current at a time, in milliseconds since the Unix epoch. A revision
+    /// without a stamp counts as older than any time. `set_backs` are the ascending revisions whose time
+    /// precedes that of their predecessor.
     pub fn revision_at(&self, time_ms: i64, set_backs: &[i64]) -> Result<RevisionAt> {
         // `low` is the oldest readable revision or is not later than the time. `high` is later or unwritten.
         let mut low = self.compacted.max(INITIAL_REVISION);
