@@ -76,7 +76,6 @@ export class KeysView {
 
   hide() {
     this.isShown = false;
-    this.watch();
   }
 
   /** The new user may have other permissions. A draft stays, as the token may only have expired. */
@@ -139,7 +138,7 @@ export class KeysView {
   /** Starts, moves or stops the watch, to match the checkbox and the filter. */
   watch() {
     this.watching?.abort();
-    if (!this.isShown || !$("watch").checked) return;
+    if (!$("watch").checked) return;
     this.watching = new AbortController();
     watchPrefix(this.gateway, this.tree.root, this.watching.signal, {
       onChange: () => this.refreshSoon(),

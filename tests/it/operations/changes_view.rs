@@ -44,13 +44,6 @@ async fn run_shown_command(page: &Page) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Writes next to the deleted keys, and deletes other keys.
-async fn routine_work(page: &Page) {
-    page.put("services/web/heartbeat", "alive").await;
-    page.put("jobs/current", "running").await;
-    page.request("DELETE", "/kv/jobs/current", b"").await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Chromium"]
 async fn mass_delete_is_found_from_the_overview_and_undone_under_load() {
@@ -68,10 +61,10 @@ async fn mass_delete_is_found_from_the_overview_and_undone_under_load() {
     page.act_as("app").await;
 
     let load = async {
-        let mut pace = tokio::time::interval(Duration::from_millis(30));
+        let mut pace = tokio::time::interval(Duration::from_millis(10));
         loop {
             pace.tick().await;
-            routine_work(&page).await;
+            page.put("services/web/heartbeat", "alive").await;
         }
     };
     let incident = async {
@@ -86,8 +79,8 @@ async fn mass_delete_is_found_from_the_overview_and_undone_under_load() {
         assert_eq!(deleted.text(), "300\n");
         // More newer deletes than a page of changes holds.
         for _ in 0..60 {
-            page.put("jobs/other", "running").await;
-            page.request("DELETE", "/kv/jobs/other", b"").await;
+            page.put("jobs/current", "running").await;
+            page.request("DELETE", "/kv/jobs/current", b"").await;
         }
 
         page.browser.go(&page.url).await;

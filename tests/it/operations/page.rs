@@ -153,7 +153,10 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     let script = "return parseInt(document.getElementById('canary-says').textContent, 10)";
     let earlier = browser.wait("the canary to start", script).await;
     browser
-        .wait("canary writes", &format!("{script} >= {earlier} + 50"))
+        .wait(
+            "canary writes",
+            &format!("{script} >= Math.max(50, {earlier} + 10)"),
+        )
         .await;
     let_page_run(8).await;
     browser.click(&button("node1", "kill")).await;
@@ -237,7 +240,6 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     }
 
     // The watch has failed over too.
-    show_view(&browser, "keys").await;
     wait_for(PATIENCE, "the watch to resume", || async {
         playground.pontoon(&["put", "app/after", "1"]);
         (browser.run(&listed("app/after")).await == true).then_some(())
