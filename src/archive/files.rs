@@ -1,11 +1,12 @@
 //! Reads and writes the files of an archive, and distinguishes damage from a failure to read.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use pontoon_proto::poison::IgnorePoison;
 use tokio::time::{Instant, sleep};
 
 use super::damage::Damage;
@@ -73,12 +74,7 @@ impl Archive {
         let Some(retries) = &self.retries else {
             return attempt().await;
         };
-        let failing_since = || {
-            retries
-                .failing_since
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let failing_since = || retries.failing_since.lock().ignore_poison();
         let started = Instant::now();
         let mut delay = FIRST_RETRY_DELAY;
         loop {

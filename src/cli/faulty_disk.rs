@@ -9,11 +9,12 @@
 
 use std::io::{self, BufRead};
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pontoon_cli::tools::cluster::playground::{DiskMode, DiskState};
+use pontoon_proto::poison::IgnorePoison;
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::storage::fs::{File, Fs, RealFs};
@@ -46,21 +47,21 @@ struct SyncGate {
 
 impl SyncGate {
     fn set(&self, state: DiskState) {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.state.lock().ignore_poison() = state;
         self.changed.notify_all();
     }
 
     /// Blocks until a sync may proceed. A new state also applies to syncs that are already waiting.
     fn wait(&self) {
         let started = Instant::now();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().ignore_poison();
         loop {
             let remaining = Duration::from_millis(state.ms).saturating_sub(started.elapsed());
             state = match state.mode {
-                DiskMode::Hung => self.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
+                DiskMode::Hung => self.changed.wait(state).ignore_poison(),
                 DiskMode::Slow if !remaining.is_zero() => {
                     let woken = self.changed.wait_timeout(state, remaining);
-                    woken.unwrap_or_else(PoisonError::into_inner).0
+                    woken.ignore_poison().0
                 }
                 DiskMode::Ok | DiskMode::Slow => return,
             };

@@ -28,10 +28,11 @@ pub mod transitions;
 pub mod votes;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::SystemTime;
 
 pub use pontoon_cli::status::{self, event};
+use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 pub use self::event::{Event, Id, PreviousExit, Record, Role};
@@ -71,7 +72,7 @@ impl Default for Journal {
 
 impl Journal {
     fn lock(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.records.lock().ignore_poison()
     }
 
     /// The id of this run.

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use pontoon_proto::poison::IgnorePoison;
 
 use super::event::{VoteOutcome, VoteRefusal};
 use super::{Event, Id, Journal};
@@ -39,7 +41,7 @@ impl VoteEvents {
             } => (Some(candidate), (term, pre, None, kind(refusal))),
             _ => return journal.record(event),
         };
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock().ignore_poison();
         if last.insert((event.kind(), peer), summary) != Some(summary) {
             journal.record(event);
         }

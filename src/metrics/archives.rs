@@ -1,10 +1,11 @@
 //! The latest report of each archiver that has contacted this member.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::client::ArchiveReport;
+use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 use crate::journal::status::member::ArchiveStatus;
@@ -32,7 +33,7 @@ impl Archives {
             damaged_files: report.damaged_files,
             interval_ms: report.interval_ms,
         };
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().ignore_poison();
         all.insert(status.location.clone(), (Instant::now(), status));
         if all.len() > MAX_LOCATIONS {
             let oldest = all.values().map(|(at, _)| *at).min();
@@ -41,7 +42,7 @@ impl Archives {
     }
 
     pub fn all(&self) -> Vec<ArchiveStatus> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.lock().ignore_poison();
         let in_use = all.values().filter(|(at, _)| at.elapsed() < FORGOTTEN_AFTER);
         let with_age = |(at, status): &(Instant, ArchiveStatus)| ArchiveStatus {
             age_ms: at.elapsed().as_millis() as u64,

@@ -1,7 +1,9 @@
 //! How often each check of `/livez` and `/readyz` succeeded and failed.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use pontoon_proto::poison::IgnorePoison;
 
 /// Identifies a check by its kind (`livez` or `readyz`) and its name.
 type Key = (&'static str, &'static str);
@@ -21,7 +23,7 @@ pub struct CheckResults {
 impl HealthChecks {
     /// Counts a result.
     pub fn record(&self, kind: &'static str, name: &'static str, is_healthy: bool) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().ignore_poison();
         let results = all.entry((kind, name)).or_default();
         results.is_healthy = is_healthy;
         if is_healthy {
@@ -33,7 +35,7 @@ impl HealthChecks {
 
     /// All results, by kind and name.
     pub fn all(&self) -> Vec<(Key, CheckResults)> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.lock().ignore_poison();
         all.iter().map(|(key, results)| (*key, *results)).collect()
     }
 }

@@ -1,11 +1,12 @@
 //! What this run has seen of NOSPACE alarms, beyond the fact that they are active.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 #[derive(Debug, Default)]
@@ -21,7 +22,7 @@ impl Nospace {
         if request.action() == AlarmAction::Activate && request.alarm() == AlarmType::Nospace {
             self.activations
                 .lock()
-                .unwrap_or_else(PoisonError::into_inner)
+                .ignore_poison()
                 .insert(request.member_id, index);
         }
     }
@@ -30,21 +31,18 @@ impl Nospace {
     pub fn last_activation(&self, member: u64) -> u64 {
         self.activations
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+            .ignore_poison()
             .get(&member)
             .copied()
             .unwrap_or(0)
     }
 
     pub fn record_cleared(&self) {
-        *self.cleared_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.cleared_at.lock().ignore_poison() = Some(Instant::now());
     }
 
     /// The time since this member last cleared its own alarm.
     pub fn since_cleared(&self) -> Option<Duration> {
-        self.cleared_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .map(|at| at.elapsed())
+        self.cleared_at.lock().ignore_poison().map(|at| at.elapsed())
     }
 }

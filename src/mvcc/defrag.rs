@@ -15,9 +15,10 @@
 //! two complete engines. The unused engine is removed at the next startup.
 
 use std::ops::Range;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use pontoon_proto::poison::IgnorePoison;
 
 use super::{Persister, Store};
 use crate::storage::{Batch, Engine, Result, keys};
@@ -134,7 +135,7 @@ impl Persister {
     }
 
     pub(super) fn defrag(&self) -> std::sync::MutexGuard<'_, Option<DefragCopy>> {
-        self.defrag.lock().unwrap_or_else(PoisonError::into_inner)
+        self.defrag.lock().ignore_poison()
     }
 }
 

@@ -15,7 +15,9 @@
 
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError, RwLockReadGuard};
+use std::sync::{MutexGuard, RwLockReadGuard};
+
+use pontoon_proto::poison::IgnorePoison;
 
 use super::gc_survey::Survey;
 use super::index::split_key::Key;
@@ -90,7 +92,7 @@ impl Store {
     }
 
     pub(super) fn gc_pace(&self) -> MutexGuard<'_, GcPace> {
-        self.gc_pace.lock().unwrap_or_else(PoisonError::into_inner)
+        self.gc_pace.lock().ignore_poison()
     }
 
     /// Requests that everything that is compacted be collected, at least at this pace. A caller that waits for
@@ -125,7 +127,7 @@ impl Store {
     /// Keeps existing blocks and value files unchanged, while new blocks are still persisted. A collection that
     /// overtook an export would leave it with a put but without the tombstone that follows.
     pub(super) fn pause_rewrites(&self) -> RwLockReadGuard<'_, ()> {
-        self.rewrite_gate.read().unwrap_or_else(PoisonError::into_inner)
+        self.rewrite_gate.read().ignore_poison()
     }
 }
 
@@ -136,7 +138,7 @@ impl Persister {
         let Ok(_no_export) = self.store.rewrite_gate.try_write() else {
             return Ok(false);
         };
-        let mut gc = self.gc.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gc = self.gc.lock().ignore_poison();
         let slice = keys.min(KEYS_PER_LOCK);
         for _ in 0..keys.div_ceil(slice) {
             *gc = match gc.take().or_else(|| self.start_gc()) {
@@ -170,10 +172,7 @@ impl Persister {
         let Ok(_no_export) = self.store.rewrite_gate.try_write() else {
             return Ok(false);
         };
-        let is_rewriting = matches!(
-            *self.gc.lock().unwrap_or_else(PoisonError::into_inner),
-            Some(GcTask::Blocks { .. })
-        );
+        let is_rewriting = matches!(*self.gc.lock().ignore_poison(), Some(GcTask::Blocks { .. }));
         match self.store.engine().collect_garbage(GcScope {
             is_rewriting,
             ..self.store.gc_scope()
@@ -187,7 +186,7 @@ impl Persister {
     /// another compaction is waiting for the current collection or the engine holds too much garbage.
     pub fn take_gc_pace(&self) -> GcPace {
         let requested = std::mem::take(&mut *self.store.gc_pace());
-        let collecting = match &*self.gc.lock().unwrap_or_else(PoisonError::into_inner) {
+        let collecting = match &*self.gc.lock().ignore_poison() {
             Some(GcTask::Index { compacted, .. } | GcTask::Blocks { compacted, .. }) => Some(*compacted),
             Some(GcTask::Survey(_)) | None => None,
         };

@@ -62,11 +62,12 @@ mod write_budget;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_proto::poison::IgnorePoison;
 
 pub use self::changes::Changes;
 pub use self::defrag::DefragResult;
@@ -331,23 +332,23 @@ impl Inner {
 
 impl Store {
     fn read(&self) -> RwLockReadGuard<'_, Inner> {
-        self.inner.read().unwrap_or_else(PoisonError::into_inner)
+        self.inner.read().ignore_poison()
     }
 
     fn lock(&self) -> RwLockWriteGuard<'_, Inner> {
-        self.inner.write().unwrap_or_else(PoisonError::into_inner)
+        self.inner.write().ignore_poison()
     }
 
     fn pins(&self) -> MutexGuard<'_, BTreeMap<i64, usize>> {
-        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pins.lock().ignore_poison()
     }
 
     fn cache(&self) -> MutexGuard<'_, ClockCache<KeyValue>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock().ignore_poison()
     }
 
     fn encoded_ranges(&self) -> MutexGuard<'_, ClockCache<EncodedSegment>> {
-        self.encoded_ranges.lock().unwrap_or_else(PoisonError::into_inner)
+        self.encoded_ranges.lock().ignore_poison()
     }
 
     fn engine(&self) -> Arc<dyn Engine> {
@@ -355,7 +356,7 @@ impl Store {
     }
 
     fn set_engine(&self, engine: Arc<dyn Engine>) {
-        let is_discarded = self.is_discarded.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_discarded = self.is_discarded.lock().ignore_poison();
         if *is_discarded {
             engine.discard();
         }
@@ -369,7 +370,7 @@ impl Store {
 
     /// Marks the store as replaced by another, so that its files are removed when its last view is dropped.
     pub fn discard(&self) {
-        *self.is_discarded.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_discarded.lock().ignore_poison() = true;
         self.engine().discard();
     }
 

@@ -2,9 +2,10 @@
 //! publishes its state.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use pontoon_proto::pb::pontoon::peer::HealthReport;
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -37,7 +38,7 @@ impl Health {
     }
 
     fn lock(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machine.lock().ignore_poison()
     }
 
     pub(super) fn handle(&self, event: Event) {

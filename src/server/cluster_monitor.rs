@@ -11,11 +11,12 @@
 //! ([`MAX_JOURNAL_RECORDS`]) are bounded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
@@ -53,7 +54,7 @@ struct Inner {
 
 impl Inner {
     fn in_flight(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_flight.lock().ignore_poison()
     }
 }
 
@@ -159,7 +160,7 @@ impl ClusterMonitor {
     }
 
     fn others(&self) -> MutexGuard<'_, BTreeMap<u64, PeerObservation>> {
-        self.inner.others.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.others.lock().ignore_poison()
     }
 
     async fn poll_while_subscribed(self) {

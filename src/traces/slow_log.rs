@@ -4,9 +4,10 @@
 //! shows that reason, and the number of suppressed lines shows its extent.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 /// The minimum time between two lines of one kind.
@@ -43,7 +44,7 @@ impl SlowLog {
     /// Counts a slow operation that ended at `now`. If it is to be logged, returns the number of lines that
     /// were suppressed since the previous one.
     pub fn admit(&self, now: Instant) -> Option<u64> {
-        let mut last_line = self.last_line.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_line = self.last_line.lock().ignore_poison();
         if let Some(last) = last_line.as_mut().filter(|last| now < last.at + LOG_INTERVAL) {
             last.suppressed += 1;
             return None;

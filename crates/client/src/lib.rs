@@ -56,9 +56,10 @@ pub mod session;
 pub mod watch;
 
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use pontoon_proto::poison::IgnorePoison;
 pub use pontoon_proto::{pb, prefix_end};
 use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
@@ -335,7 +336,7 @@ fn is_timeout(status: &Status) -> bool {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }
 
 #[cfg(test)]

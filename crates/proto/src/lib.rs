@@ -8,6 +8,7 @@ pub mod input;
 pub mod lock_queue;
 pub mod login_proof;
 pub mod pb;
+pub mod poison;
 
 use bytes::Bytes;
 

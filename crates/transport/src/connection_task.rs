@@ -11,12 +11,13 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use futures::task::AtomicWaker;
+use pontoon_proto::poison::IgnorePoison;
 use tokio::io::AsyncWrite;
 use tokio::task::unconstrained;
 
@@ -33,7 +34,7 @@ pub struct InlineExecutor(Arc<Mutex<Vec<Request>>>);
 
 impl InlineExecutor {
     fn lock(&self) -> MutexGuard<'_, Vec<Request>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 }
 

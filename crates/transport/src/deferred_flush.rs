@@ -9,9 +9,10 @@
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
+use pontoon_proto::poison::IgnorePoison;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::coalescing_writer::CoalescingWriter;
@@ -67,7 +68,7 @@ pub fn defer_flushes<S>(stream: S) -> (DeferredFlushStream<S>, FlushHandle<S>) {
 }
 
 fn lock<S>(inner: &Mutex<Inner<S>>) -> MutexGuard<'_, Inner<S>> {
-    inner.lock().unwrap_or_else(PoisonError::into_inner)
+    inner.lock().ignore_poison()
 }
 
 impl<S: AsyncWrite + Unpin> FlushHandle<S> {

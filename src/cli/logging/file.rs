@@ -4,12 +4,13 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use anyhow::Context;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use pontoon_proto::poison::IgnorePoison;
 
 use crate::config::Rotation;
 
@@ -52,7 +53,7 @@ impl LogFile {
 
     /// Writes a line, rotating the file first if the line does not fit.
     pub fn write(&self, line: &[u8]) -> io::Result<()> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock().ignore_poison();
         let size = line.len() as u64;
         if let Some(rotation) = &self.rotation
             && current.bytes > 0
@@ -78,7 +79,7 @@ impl LogFile {
         let rotation = rotation.clone();
         let pruning = self.pruning.clone();
         let prune = move || {
-            let _guard = pruning.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = pruning.lock().ignore_poison();
             // Failures are retried at the next rotation.
             let _ = prune(&path, &rotation, SystemTime::now());
         };

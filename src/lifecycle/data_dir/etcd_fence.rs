@@ -11,7 +11,9 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use pontoon_proto::poison::IgnorePoison;
 
 use super::durable_fs::{ignore_missing, sync_dir};
 use crate::backup::etcd_wal;
@@ -44,7 +46,7 @@ impl EtcdFence {
 
     /// Raises the fence. The change is durable on return.
     pub fn raise(&self) -> io::Result<()> {
-        let mut database = self.database.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut database = self.database.lock().ignore_poison();
         if let Some(root) = &self.root {
             raise(root)?;
         }

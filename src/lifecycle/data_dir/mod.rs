@@ -46,9 +46,10 @@ mod wal_dir;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context, bail};
+use pontoon_proto::poison::IgnorePoison;
 
 use self::durable_fs::{
     DirLock, cannot_write, create_dir_durably, create_private_dir, make_private, remove_dir, sync_dir,
@@ -171,7 +172,7 @@ impl DataDir {
     }
 
     fn member(&self) -> MutexGuard<'_, MemberFile> {
-        self.member.lock().unwrap_or_else(PoisonError::into_inner)
+        self.member.lock().ignore_poison()
     }
 
     /// This member's id.
@@ -215,7 +216,7 @@ impl DataDir {
         let fence = self.fence.clone();
         move |cluster_id| {
             fence.raise()?;
-            let mut member = member.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut member = member.lock().ignore_poison();
             member.cluster_id = format!("{cluster_id:x}");
             member.write(&path)
         }
@@ -226,7 +227,7 @@ impl DataDir {
         let path = self.path.clone();
         let member = self.member.clone();
         move |feature_level| {
-            let mut member = member.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut member = member.lock().ignore_poison();
             member.raise_format(feature_level, &path)
         }
     }

@@ -1,8 +1,10 @@
 //! Rate-limits warnings that a client can trigger on every connection.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use pontoon_proto::poison::IgnorePoison;
 
 /// The minimum interval between two warnings of the same kind.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -20,7 +22,7 @@ impl Warnings {
     }
 
     fn due_at(&self, kind: &str, now: Instant) -> Option<u64> {
-        let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kinds = self.0.lock().ignore_poison();
         if let Some((logged, left_out)) = kinds.get_mut(kind) {
             if now < *logged + INTERVAL {
                 *left_out += 1;

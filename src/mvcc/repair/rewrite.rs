@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
-use std::sync::PoisonError;
 
 use bytes::Bytes;
+use pontoon_proto::poison::IgnorePoison;
 
 use super::salvage::{Remnant, remnants, with_placeholders};
 use crate::mvcc::gc::GcTask;
@@ -116,7 +116,7 @@ impl Persister {
     /// revision order: if a tombstone went before its put, a crash would bring the key back. So a block waits
     /// until the collection has reached it.
     fn retain_in_gc_order(&self, rewrites: &mut Vec<Rewrite>) {
-        match &*self.gc.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.gc.lock().ignore_poison() {
             None | Some(GcTask::Survey(_)) => {}
             Some(GcTask::Index { .. }) => rewrites.clear(),
             Some(GcTask::Blocks { removed, next, .. }) => {

@@ -16,10 +16,11 @@
 //! version, which is then rarely read again. Without that sweep, such versions would eventually fill the
 //! cache, however small the working set is.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_proto::poison::IgnorePoison;
 
 use crate::mvcc::revision::Revision;
 
@@ -179,7 +180,7 @@ impl<T> ClockCache<T> {
 /// Advances the hand by `slots`. It makes at most one full turn, so that a large write does not evict items
 /// that were read since the last sweep.
 pub fn sweep<T>(cache: &Mutex<ClockCache<T>>, slots: usize) {
-    let lock = || cache.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock = || cache.lock().ignore_poison();
     let mut remaining = slots.min(lock().slots.len());
     while remaining > 0 {
         let mut cache = lock();

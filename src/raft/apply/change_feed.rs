@@ -13,9 +13,10 @@
 //! The first watcher starts with a gap.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use pontoon_proto::pb::mvccpb::Event;
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::Notify;
 
 use crate::state::{Changes, View};
@@ -112,7 +113,7 @@ fn size(events: &[Event]) -> usize {
 
 impl ChangeFeed {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.queue.lock().ignore_poison()
     }
 
     /// Queues the changes of newly published revisions. `view` creates a view of the store after them.

@@ -8,8 +8,9 @@
 //! the next number.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::oneshot;
 
 use crate::state::{DefragResult, Persister};
@@ -73,7 +74,7 @@ impl Defragmenter {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Vec<oneshot::Sender<DefragmentResult>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock().ignore_poison()
     }
 
     /// Copies one slice, if a defragmentation is requested. Returns whether there is more to copy.
@@ -142,7 +143,7 @@ pub fn numbered_engines(engines: EngineDirs) -> FreshEngine {
     Arc::new(move || {
         let newest = engines.numbers()?.pop().unwrap_or(0);
         let number = {
-            let mut last_used = last_used.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last_used = last_used.lock().ignore_poison();
             *last_used = newest.max(*last_used) + 1;
             *last_used
         };

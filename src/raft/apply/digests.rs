@@ -1,7 +1,9 @@
 //! The state's digest after each of the latest entries, so that members can compare it at the same index.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use pontoon_proto::poison::IgnorePoison;
 
 /// 512 KiB. Older digests are dropped, so a member that lags further is compared once it has caught up.
 const CAPACITY: usize = 65_536;
@@ -19,7 +21,7 @@ struct Ring {
 
 impl Digests {
     fn lock(&self) -> MutexGuard<'_, Ring> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 
     /// Records the digest after an entry. A gap, as after a snapshot, drops all earlier digests.

@@ -20,12 +20,13 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{mpsc, oneshot};
 
 use super::applied_meta::AppliedMeta;
@@ -156,7 +157,7 @@ fn stopped() -> io::Error {
 }
 
 fn lock(applier: &Mutex<Applier>) -> MutexGuard<'_, Applier> {
-    applier.lock().unwrap_or_else(PoisonError::into_inner)
+    applier.lock().ignore_poison()
 }
 
 fn report(failure: &FatalErrorSignal, error: &io::Error) {

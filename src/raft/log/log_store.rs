@@ -17,7 +17,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use futures::Stream;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -100,12 +101,12 @@ impl LogStore {
 
     /// The last vote that this run has synced.
     pub fn synced_vote(&self) -> Option<Vote> {
-        *self.durable_vote.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.durable_vote.lock().ignore_poison()
     }
 
     /// The highest log id that this run has synced. A later leader may have truncated that entry.
     pub fn synced_entry(&self) -> Option<LogId> {
-        *self.durable_entry.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.durable_entry.lock().ignore_poison()
     }
 
     /// The byte position up to which the log is durable.
@@ -229,7 +230,7 @@ impl LogStore {
         let saved = move |result: io::Result<()>| {
             backlog.pop();
             if result.is_ok() {
-                let mut durable = durable_vote.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut durable = durable_vote.lock().ignore_poison();
                 let before = durable.replace(vote);
                 assert!(
                     before.is_none_or(|before| before.leader_id <= vote.leader_id),
@@ -394,7 +395,7 @@ impl RaftLogStorage<Types> for LogStore {
         let appended = move |result: io::Result<()>| {
             backlog.pop();
             if result.is_ok() {
-                let mut durable = durable_entry.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut durable = durable_entry.lock().ignore_poison();
                 *durable = last.max(*durable);
             }
             callback.io_completed(result);

@@ -9,9 +9,10 @@
 //! so counting them commits nothing: the leader's own first entry still goes to the voter.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use pontoon_proto::poison::IgnorePoison;
 
 use crate::raft::entry::LeaderId;
 use crate::raft::{LogId, Types};
@@ -31,7 +32,7 @@ struct VoterLog {
 
 impl VoterLogs {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, VoterLog>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().ignore_poison()
     }
 
     /// Records the last entry of a voter that granted `request`.

@@ -37,8 +37,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::oneshot;
 
 use crate::raft::ProposeError;
@@ -215,7 +216,7 @@ impl ForwardedProposals {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().ignore_poison()
     }
 
     fn update_count(&self, table: &Table) {

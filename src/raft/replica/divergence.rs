@@ -3,10 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_proto::poison::IgnorePoison;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -121,7 +122,7 @@ impl Replica {
 
     fn mismatches(&self) -> MutexGuard<'_, BTreeMap<&'static str, Mismatch>> {
         let mismatches = &self.inner.agreement.mismatches;
-        mismatches.lock().unwrap_or_else(PoisonError::into_inner)
+        mismatches.lock().ignore_poison()
     }
 
     /// Sets or clears the result of one check.

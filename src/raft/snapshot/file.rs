@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead, Target};
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -112,7 +113,7 @@ impl SnapshotFile {
     }
 
     pub fn take_loaded(&self) -> Option<LoadedState> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.loaded.lock().ignore_poison().take()
     }
 
     /// The same snapshot after its file was renamed.

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use pontoon_proto::poison::IgnorePoison;
 
 use crate::raft::SnapshotMeta;
 
@@ -64,5 +66,5 @@ impl Drop for ReservedNames {
 }
 
 fn lock(all: &Mutex<BTreeSet<String>>) -> MutexGuard<'_, BTreeSet<String>> {
-    all.lock().unwrap_or_else(PoisonError::into_inner)
+    all.lock().ignore_poison()
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
+use pontoon_proto::poison::IgnorePoison;
 use tonic::{Status, Streaming};
 
 use super::file::{SnapshotFile, TempFile, open_despite_damage, verify};
@@ -102,7 +103,7 @@ impl SnapshotStore {
                 fs.remove(&path)?;
             } else if let Some((prefix, index)) = parse_file_name(&name) {
                 // A new snapshot of the same entry must not replace the damaged snapshot's value files.
-                let mut reserved = store.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut reserved = store.reserved.lock().ignore_poison();
                 reserved.insert(prefix.to_string());
                 let head = FrameReader::open(fs.clone(), &path).ok();
                 let membership = head.map(|frames| frames.meta.last_membership);
@@ -160,10 +161,7 @@ impl SnapshotStore {
 
     /// The current snapshot, which is the newest.
     pub fn current(&self) -> Option<Snapshot> {
-        self.current
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.current.lock().ignore_poison().clone()
     }
 
     /// The last entry in the current snapshot.
@@ -184,7 +182,7 @@ impl SnapshotStore {
     /// Writes the current snapshot again, from a state at the same entry. Does nothing if it has been replaced.
     pub fn rewrite(&self, meta: &SnapshotMeta, source: SnapshotSource) -> io::Result<()> {
         let written = self.write_linked(meta, source)?;
-        let _one_at_a_time = self.adopt_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.adopt_lock.lock().ignore_poison();
         if self.last_log_id() == meta.last_log_id {
             self.replace_current(written, meta)?;
         }
@@ -244,7 +242,7 @@ impl SnapshotStore {
     /// holds them. This can happen because a leader resends its snapshot if it misses the response, and two
     /// leaders may send the same snapshot.
     fn reserve_names(&self, meta: &SnapshotMeta) -> Option<ReservedNames> {
-        let _none_becomes_current = self.adopt_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _none_becomes_current = self.adopt_lock.lock().ignore_poison();
         let is_current = |current: Snapshot| prefix(&current.meta) == prefix(meta);
         if self.current().is_some_and(is_current) {
             return None;
@@ -435,7 +433,7 @@ impl SnapshotStore {
     /// Renames a complete and verified file, makes it current, and removes the previous snapshot. If the
     /// current snapshot is at least as new, returns that instead.
     fn make_current(&self, file: SnapshotFile, meta: &SnapshotMeta) -> io::Result<Snapshot> {
-        let _one_at_a_time = self.adopt_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.adopt_lock.lock().ignore_poison();
         if let Some(current) = self.current().filter(|_| self.is_current(meta)) {
             return Ok(current);
         }
@@ -451,11 +449,7 @@ impl SnapshotStore {
             meta: meta.clone(),
             snapshot: file.renamed(target),
         };
-        let old = self
-            .current
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .replace(snapshot.clone());
+        let old = self.current.lock().ignore_poison().replace(snapshot.clone());
         if let Some(old) = old {
             // If it is being sent, its open files stay readable.
             let paths = std::iter::once(&old.snapshot.path).chain(old.snapshot.value_files.values());

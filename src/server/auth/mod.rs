@@ -19,7 +19,7 @@ pub mod key_login;
 pub mod root_password;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pontoon_proto::error::Error;
@@ -27,6 +27,7 @@ use pontoon_proto::login_proof::LoginProof;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Authenticate, KeyLogin};
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -112,7 +113,7 @@ impl TokenStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, HeldToken>> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tokens.lock().ignore_poison()
     }
 
     /// Applies a token change from the log.

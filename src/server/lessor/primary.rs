@@ -19,12 +19,13 @@
 //! **A leadership transfer carries the remaining TTLs:** the leader checkpoints all leases first. Otherwise
 //! each transfer would restart the TTL of an abandoned lease.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{LeaseCheckpoint, LeaseRemaining};
 use pontoon_proto::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest, LeaseTimes};
+use pontoon_proto::poison::IgnorePoison;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::clock::{Clock, Renewal, Settings};
@@ -63,7 +64,7 @@ impl LeaseClockHandle {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(Clock, ServingTime)>> {
-        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clock.lock().ignore_poison()
     }
 }
 

@@ -3,10 +3,11 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 use crate::journal::event::SyncTarget;
@@ -29,7 +30,7 @@ struct SlowSyncReporter {
 impl SlowSyncReporter {
     fn report(&self, journal: &Journal, is_wal: bool, took: Duration) {
         let skipped = {
-            let mut last_report = self.last_report.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last_report = self.last_report.lock().ignore_poison();
             if last_report.0.is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
                 last_report.1 += 1;
                 return;

@@ -10,10 +10,11 @@
 //! idle member.
 
 use std::cell::Cell;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use pontoon_proto::poison::IgnorePoison;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
@@ -88,7 +89,7 @@ impl BulkThrottle {
     }
 
     fn pause_after(&self, slice: Duration, now: Instant) -> Option<Duration> {
-        let mut bucket = self.bucket.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bucket = self.bucket.lock().ignore_poison();
         if self.has_others.swap(false, Ordering::Relaxed) {
             bucket.busy_until = now + BUSY_FOR;
         }

@@ -6,10 +6,11 @@
 //! split.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use pontoon_proto::error::Error;
+use pontoon_proto::poison::IgnorePoison;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
@@ -116,7 +117,7 @@ impl SendQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().ignore_poison()
     }
 
     /// Sets the limit according to the number of watchers.

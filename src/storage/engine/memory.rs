@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
-use std::sync::{PoisonError, RwLock};
+use std::sync::RwLock;
 
 use bytes::Bytes;
+use pontoon_proto::poison::IgnorePoison;
 
 use crate::storage::{
     Batch, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair, Result, Usage,
@@ -21,7 +22,7 @@ pub struct MemoryEngine {
 
 impl Clone for MemoryEngine {
     fn clone(&self) -> Self {
-        let pairs = self.pairs.read().unwrap_or_else(PoisonError::into_inner);
+        let pairs = self.pairs.read().ignore_poison();
         MemoryEngine {
             pairs: RwLock::new(pairs.clone()),
         }
@@ -30,19 +31,14 @@ impl Clone for MemoryEngine {
 
 impl Engine for MemoryEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self
-            .pairs
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(key)
-            .cloned())
+        Ok(self.pairs.read().ignore_poison().get(key).cloned())
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
         if from > key {
             return Ok(None);
         }
-        let pairs = self.pairs.read().unwrap_or_else(PoisonError::into_inner);
+        let pairs = self.pairs.read().ignore_poison();
         let range = (Bound::Included(from), Bound::Included(key));
         Ok(pairs
             .range::<[u8], _>(range)
@@ -51,7 +47,7 @@ impl Engine for MemoryEngine {
     }
 
     fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
-        let pairs = self.pairs.read().unwrap_or_else(PoisonError::into_inner);
+        let pairs = self.pairs.read().ignore_poison();
         let pairs: Vec<Pair> = pairs
             .range(range)
             .map(|(key, value)| (key.clone(), value.clone()))
@@ -60,7 +56,7 @@ impl Engine for MemoryEngine {
     }
 
     fn commit(&self, batch: Batch) -> Result<()> {
-        let mut pairs = self.pairs.write().unwrap_or_else(PoisonError::into_inner);
+        let mut pairs = self.pairs.write().ignore_poison();
         for (key, value) in batch.changes {
             match value {
                 Some(value) => drop(pairs.insert(key, value)),
@@ -118,7 +114,7 @@ impl Engine for MemoryEngine {
     }
 
     fn size_on_disk(&self) -> Result<u64> {
-        let pairs = self.pairs.read().unwrap_or_else(PoisonError::into_inner);
+        let pairs = self.pairs.read().ignore_poison();
         Ok(pairs
             .iter()
             .map(|(key, value)| (key.len() + value.len()) as u64)

@@ -3,9 +3,10 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
+use pontoon_proto::poison::IgnorePoison;
 
 use super::{File, Fs, RealFile, RealFs};
 
@@ -92,11 +93,11 @@ struct MemoryFile(Mutex<Vec<u8>>);
 
 impl File for MemoryFile {
     fn length(&self) -> io::Result<u64> {
-        Ok(self.0.lock().unwrap_or_else(PoisonError::into_inner).len() as u64)
+        Ok(self.0.lock().ignore_poison().len() as u64)
     }
 
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes> {
-        let data = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let data = self.0.lock().ignore_poison();
         let range = usize::try_from(offset)
             .ok()
             .and_then(|from| data.get(from..)?.get(..length));
@@ -106,7 +107,7 @@ impl File for MemoryFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut data = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut data = self.0.lock().ignore_poison();
         let from = usize::try_from(offset).map_err(io::Error::other)?;
         let end = from + bytes.len();
         if data.len() < end {

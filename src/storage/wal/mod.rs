@@ -66,9 +66,10 @@ mod vote_file;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
+use pontoon_proto::poison::IgnorePoison;
 
 use self::index::Index;
 pub use self::index::{EntryPrefix, LogState};
@@ -148,7 +149,7 @@ struct Shared {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+        self.index.lock().ignore_poison()
     }
 }
 
@@ -338,7 +339,7 @@ impl Wal {
             done: None,
             request: Some(Request::Close),
         });
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().ignore_poison().take();
         match thread.map(Thread::join) {
             None => Ok(()),
             Some(Some(result)) => result,
@@ -351,7 +352,7 @@ impl Wal {
     fn submit(&self, change: impl FnOnce(&mut Index) -> Job) {
         // The queue's lock keeps jobs in the order of their changes. The index is unlocked before the I/O
         // thread is woken, which would otherwise block on it at once.
-        let jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let jobs = self.jobs.lock().ignore_poison();
         let job = change(&mut self.shared.lock());
         if let Err(rejected) = jobs.send(job)
             && let Some(done) = rejected.0.done

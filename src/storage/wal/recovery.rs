@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_proto::poison::IgnorePoison;
 
 use super::carried_state::CarriedState;
 use super::closed_file::{CLOSED_FILE, CLOSING_FILE, encode_closed};
@@ -107,10 +108,7 @@ fn persist_recovered_tail(mut thread: IoThread, mut index: Index) -> Result<(IoT
     };
     thread.write_durable_mark(&shared)?;
     thread.rewrite_carried(&shared)?;
-    let index = shared
-        .index
-        .into_inner()
-        .unwrap_or_else(std::sync::PoisonError::into_inner);
+    let index = shared.index.into_inner().ignore_poison();
     Ok((thread, index))
 }
 

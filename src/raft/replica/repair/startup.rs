@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use openraft::storage::RaftLogStorage;
+use pontoon_proto::poison::IgnorePoison;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -55,7 +56,7 @@ impl StartupRepair {
         let cloned = options.clone();
         let diverged_at = divergence.map(|divergence| divergence.index);
         let opened = threads::spawn_blocking(move || Files::open(cloned, diverged_at)).await;
-        *self.files.lock().unwrap_or_else(PoisonError::into_inner) = Some(opened.map_err(io::Error::other)??);
+        *self.files.lock().ignore_poison() = Some(opened.map_err(io::Error::other)??);
 
         let mut source = self.with_files(Files::try_local_copies).await??;
         if self.with_files(|files| files.has_lost_vote()).await? {
@@ -73,7 +74,7 @@ impl StartupRepair {
         }
         let files = self.files.clone();
         let finished = threads::spawn_blocking(move || {
-            let files = files.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let files = files.lock().ignore_poison().take();
             files.map_or(Ok(()), Files::finish)
         });
         finished.await.map_err(io::Error::other)??;
@@ -210,7 +211,7 @@ impl StartupRepair {
     ) -> io::Result<T> {
         let files = self.files.clone();
         let done = threads::spawn_blocking(move || {
-            let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut files = files.lock().ignore_poison();
             work(files.as_mut().expect("the files are open until the repair ends"))
         });
         Ok(done.await?)

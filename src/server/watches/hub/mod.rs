@@ -30,11 +30,12 @@
 mod catch_up;
 mod live;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use pontoon_proto::poison::IgnorePoison;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -101,11 +102,11 @@ impl Hub {
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.lock().ignore_poison()
     }
 
     fn lock_delivery(&self) -> MutexGuard<'_, ()> {
-        self.delivery.lock().unwrap_or_else(PoisonError::into_inner)
+        self.delivery.lock().ignore_poison()
     }
 
     /// Opens a stream. Returns its number, and the queue of its messages.

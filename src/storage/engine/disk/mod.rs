@@ -18,9 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::{BufMut, Bytes};
+use pontoon_proto::poison::IgnorePoison;
 
 use self::gc::GcCursor;
 use super::readahead::ReadAhead;
@@ -101,11 +102,11 @@ impl DiskEngine {
     }
 
     fn lock_changes(&self) -> MutexGuard<'_, Option<GcCursor>> {
-        self.gc.lock().unwrap_or_else(PoisonError::into_inner)
+        self.gc.lock().ignore_poison()
     }
 
     fn lock_damaged_blocks(&self) -> MutexGuard<'_, BTreeSet<Bytes>> {
-        self.damaged_blocks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.damaged_blocks.lock().ignore_poison()
     }
 
     /// Returns the result of a read unchanged, and records any corruption that it reports.

@@ -27,9 +27,10 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use pontoon_proto::poison::IgnorePoison;
 
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, length};
@@ -106,11 +107,11 @@ impl ValueLog {
     }
 
     fn files(&self) -> RwLockReadGuard<'_, Files> {
-        self.files.read().unwrap_or_else(PoisonError::into_inner)
+        self.files.read().ignore_poison()
     }
 
     fn lock(&self) -> RwLockWriteGuard<'_, Files> {
-        self.files.write().unwrap_or_else(PoisonError::into_inner)
+        self.files.write().ignore_poison()
     }
 
     fn path(&self, number: u32) -> PathBuf {
@@ -194,10 +195,7 @@ impl ValueLog {
 
     /// Makes the contents of one value file durable.
     pub(crate) fn sync_file(&self, file: &dyn File) -> io::Result<()> {
-        let mut has_failed = self
-            .has_sync_failed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut has_failed = self.has_sync_failed.lock().ignore_poison();
         if *has_failed {
             return Err(io::Error::other("an earlier sync of a value file failed"));
         }

@@ -7,11 +7,12 @@
 //! client would. If a write arrives after its successor, it has no effect (see [`super::write_history`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pontoon_client::{Client, ClientError, Options};
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Code;
@@ -98,7 +99,7 @@ impl WriteGap {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock().ignore_poison()
 }
 
 impl Load {

@@ -3,10 +3,11 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use pontoon_proto::poison::IgnorePoison;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use tokio::process::{Child, ChildStdin, Command as Process};
@@ -136,11 +137,11 @@ impl Member {
     }
 
     fn info(&self) -> std::sync::MutexGuard<'_, ProcessInfo> {
-        self.info.lock().unwrap_or_else(PoisonError::into_inner)
+        self.info.lock().ignore_poison()
     }
 
     fn disk_control(&self) -> std::sync::MutexGuard<'_, DiskControl> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+        self.disk.lock().ignore_poison()
     }
 
     pub fn disk(&self) -> DiskState {

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
@@ -18,6 +18,7 @@ use pontoon_client::{Client, ClientError, retry};
 use pontoon_proto::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
+use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -65,7 +66,7 @@ fn next_renewal(ttl: i64) -> Instant {
 
 impl LeaseMirror {
     fn granted(&self) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
-        self.granted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.granted.lock().ignore_poison()
     }
 
     fn ids(&self, filter: impl Fn(&Lease) -> bool) -> BTreeSet<i64> {
