@@ -449,3 +449,34 @@ async fn random_reverts_match_the_model() {
 async fn many_random_reverts_match_the_model() {
     revert_randomly(stressed(80)).await;
 }
+
+#[tokio::test]
+async fn undo_of_batches_keeps_earlier_and_later_writes() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    cli.ok("put k/lost v");
+    cli.ok("del k/lost");
+    cli.ok("put k/earlier v");
+    let applied = cli.ok("revert k/ --prefix --rev 2 --keep-after 3 --in-batches --yes");
+    cli.ok("put k/later v");
+    cli.ok(&format!("{} --yes", suggested(&applied.err)));
+    assert_eq!(cli.ok("get k/ --prefix").out, "k/earlier\nv\nk/later\nv\n");
+}
+
+#[tokio::test]
+async fn batches_count_keys_whose_lease_ends_after_the_plan() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    let granted = cli.ok("lease grant 600").out;
+    let lease = granted.split(' ').nth(1).unwrap();
+    for key in long_keys(50) {
+        cli.ok(&format!("put {key} v --lease {lease}"));
+    }
+    cli.ok("del k/ --prefix");
+    let revert = PausedRevert::start(
+        &cli,
+        "revert k/ --prefix --rev 51 --with-leases --in-batches --yes",
+    );
+    cli.ok(&format!("lease revoke {lease}"));
+    assert!(revert.succeeds().contains("Reverted no keys; skipped 50"));
+}

@@ -38,6 +38,8 @@ pub struct Applied {
     pub transactions: usize,
     /// Keys of the plan that other clients changed before their batch was written.
     pub skipped: usize,
+    /// The revision of the first transaction.
+    pub first_revision: i64,
     /// The revision of the last transaction.
     pub revision: i64,
 }
@@ -149,11 +151,22 @@ pub async fn in_batches(
             pending.add(&step);
         }
         if pending.writes.is_empty() {
+            // Nothing else can make this plan differ from the printed one.
+            if let ended @ 1.. = total.saturating_sub(applied.keys + applied.skipped) {
+                applied.skipped += ended;
+                let keys = count_keys(ended);
+                output::error_line(format!(
+                    "Skipped {keys} whose lease has ended. A new plan lists them."
+                ));
+            }
             return Ok(());
         }
         let writes = first_that_fit(&pending.writes, max_writes, max_bytes);
         match commit(client, writes).await {
             Ok(batch) => {
+                if applied.transactions == 0 {
+                    applied.first_revision = batch.revision;
+                }
                 applied.keys += batch.keys;
                 applied.transactions += 1;
                 applied.revision = batch.revision;
@@ -224,6 +237,7 @@ async fn commit(client: &Client, writes: &[Write]) -> Result<Applied, Failure> {
             keys: writes.len(),
             transactions: 1,
             skipped: 0,
+            first_revision: response.header.map_or(0, |header| header.revision),
             revision: response.header.map_or(0, |header| header.revision),
         }),
         Ok(_) => Err(Failure::Conflict),

@@ -60,9 +60,10 @@ impl CommandLines {
         format!("{} {}{batches} --yes{}", self.start, self.same_plan, self.end)
     }
 
-    /// Has no `--yes`, because this plan also includes other clients' writes since `revision`.
-    pub fn undo(&self, revision: i64) -> String {
-        format!("{} --rev {revision}{}", self.start, self.end)
+    /// Undoes the revisions after `before`, up to `last`. Has no `--yes`, because other clients may have written
+    /// between two batches.
+    pub fn undo(&self, before: i64, last: i64) -> String {
+        format!("{} --rev {before} --keep-after {last}{}", self.start, self.end)
     }
 }
 

@@ -137,23 +137,29 @@ pub async fn run(
         print_next_step(context, &commands, whole_plan.as_ref(), args.in_batches).await?;
         return Ok(ExitCode::SUCCESS);
     }
-    let (applied, undo_revision) = if args.in_batches {
+    let applied = if args.in_batches {
         let plan = plan_at(revisions.now).await?;
         if plan.revisions() != revisions {
             return Err(CommandError::other(
                 "--from: the file was replaced after the plan was printed; run the command again",
             ));
         }
-        let applied = apply_in_batches(context, &commands, plan, totals.writes()).await?;
-        // An earlier run may have written some of the batches.
-        (applied, revisions.keep_after)
+        apply_in_batches(context, &commands, plan, totals.writes()).await?
     } else {
-        let applied = apply_at_once(context, &commands, whole_plan).await?;
-        (applied, applied.revision - 1)
+        apply_at_once(context, &commands, whole_plan).await?
     };
+    let undo_revision = revisions.now.max(applied.first_revision - 1);
     report::print_applied(context, applied, undo_revision)?;
     if applied.keys > 0 {
-        output::error_line(format!("To undo this revert: {}", commands.undo(undo_revision)));
+        if args.with_leases {
+            output::error_line(
+                "An undo keeps the keys that were created with a lease. Delete those by hand.",
+            );
+        }
+        output::error_line(format!(
+            "To undo this revert: {}",
+            commands.undo(undo_revision, applied.revision)
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }
