@@ -195,7 +195,7 @@ groups:
         annotations:
           summary: "The number of keys fell by {{ $value }} in the last 15 minutes"
           description: >-
-            Open the Changes view of any member's web page to see who deleted the keys, and to undo it. Act before
+            Open any member's web page: the Overview lists the largest deletes, and can undo them. Act before
             the next compaction, which discards the old values.
           runbook: docs/operating/troubleshooting.md#keys-were-deleted
 
@@ -280,7 +280,7 @@ groups:
           summary: "The archive is more than a minute behind the cluster"
           description: >-
             Newer writes cannot be restored, and a compaction will leave a gap. Check the archiver's log and
-            `pontoon archive status`.
+            `pontoon archive status LOCATION`.
           runbook: docs/operating/troubleshooting.md#archive-problems
 
       # A restarted member forgets the location, so the maximum covers a week.
@@ -293,7 +293,7 @@ groups:
           summary: "The archive {{ $labels.location }} is not current"
           description: >-
             Its archiver has stopped, cannot upload, or has no intact base. Check the archiver's log and `pontoon
-            archive status`.
+            archive status LOCATION`.
           runbook: docs/operating/troubleshooting.md#archive-problems
 
       - alert: PontoonArchiveBaseOld

@@ -4,6 +4,7 @@
 // state, so switching between them never loses a draft.
 
 import { ChangesView } from "./changes.js";
+import { cancelConfirmation } from "./confirm.js";
 import { feed, gateway, model } from "./connection.js";
 import { $, formatZone, isShortcut, setText } from "./dom.js";
 import { KeysView } from "./keys.js";
@@ -22,6 +23,7 @@ const views = {
 function showRoute() {
   const { view, params } = currentRoute();
   const focused = document.activeElement;
+  if ($(`view-${view}`).hidden) cancelConfirmation();
   for (const name of Object.keys(views)) {
     $(`view-${name}`).hidden = name !== view;
     $(`tab-${name}`).ariaCurrent = name === view ? "page" : null;

@@ -1,7 +1,7 @@
 // The Changes view: filters, one row per revision, and the selected revision.
 
 import { CANARY_PREFIX } from "./canary.js";
-import { $, el, localIso, setText } from "./dom.js";
+import { $, el, formatMoment, localIso, setText } from "./dom.js";
 import { fromText, keyName, toText } from "./key-bytes.js";
 import { RevisionPanel } from "./revision.js";
 import { href, remember } from "./route.js";
@@ -88,6 +88,7 @@ export class ChangesView {
 
   search() {
     this.list = { filters: this.filters, url: href("changes", this.filters), request: null };
+    this.list.searchedAt = Date.now();
     $("changes").replaceChildren();
     $("changes-more").hidden = true;
     this.load(this.list);
@@ -160,6 +161,7 @@ export class ChangesView {
       isEmpty && this.filters.author && this.gateway.user && "Only root can search for other users' changes.",
       this.list.omitsCanary && `Canary writes are omitted. To see them, filter by ${CANARY_PREFIX}.`,
       !next && compacted > 1 && `History before revision ${compacted} is compacted, so it is incomplete.`,
+      `As of ${formatMoment(this.list.searchedAt)}.`,
     ]
       .filter(Boolean)
       .join(" ");

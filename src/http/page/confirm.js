@@ -2,6 +2,14 @@
 
 import { $, setText } from "./dom.js";
 
+/** Cancels an open dialog, whose result would otherwise go to a hidden view. */
+export function cancelConfirmation() {
+  const dialog = $("confirm");
+  if (!dialog.open) return;
+  dialog.close();
+  dialog.oncancel();
+}
+
 /** Resolves to whether the user chose `action`. Without an action, the dialog can only be closed. */
 export function confirm({ title, text, details = [], action = null, isHarmful = false }) {
   const dialog = $("confirm");

@@ -62,7 +62,7 @@ function* findings(sample) {
       "warn",
       `The archive ${location} ${problem}`,
       "Check the archiver's log, and run",
-      "pontoon archive status",
+      "pontoon archive status LOCATION",
     );
   }
 }

@@ -52,3 +52,9 @@ export const prefixRange = (prefix, from = prefix) => ({
 
 /** The gateway's range from one key up to and including another. */
 export const spanRange = (first, last) => ({ key: btoa(first), range_end: btoa(`${last}\0`) });
+
+export function commonPrefix(one, other) {
+  let length = 0;
+  while (length < one.length && one[length] === other[length]) length += 1;
+  return one.slice(0, length);
+}

@@ -110,7 +110,10 @@ export class KeysView {
   /** Applies the form's filter, and reads everything again. */
   list() {
     clearTimeout(this.typing);
-    if (this.setFilter(fromText($("prefix").value), fromText($("query").value))) this.watch();
+    const { root } = this.tree;
+    // The name that is displayed for a binary prefix is not its bytes.
+    const prefix = root && $("prefix").value === keyName(root) ? root : fromText($("prefix").value);
+    if (this.setFilter(prefix, fromText($("query").value))) this.watch();
     remember("keys", this.params());
     this.refresh();
   }

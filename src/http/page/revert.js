@@ -3,7 +3,7 @@
 import { confirm } from "./confirm.js";
 import { el, formatBytes, formatCount, formatNumber } from "./dom.js";
 import { errorText } from "./feed.js";
-import { keyName, toText } from "./key-bytes.js";
+import { commonPrefix, keyName, toText } from "./key-bytes.js";
 import { exceedsLimit } from "./key-reads.js";
 import { renderCommand } from "./revert-command.js";
 import { applyPlan } from "./revert-plan.js";
@@ -12,13 +12,17 @@ const PREVIEW_CHARS = 60;
 /** The most surprising steps come first. */
 const ACTIONS = { skip: "skipped", delete: "to delete", update: "to update", create: "to create" };
 
-function preview({ value }) {
-  const text = toText(value) ?? `(binary, ${formatBytes(value.length)})`;
-  return text.length > PREVIEW_CHARS ? `${text.slice(0, PREVIEW_CHARS)}…` : text || "(empty)";
+/** Shows one or two values. Two are shown from shortly before their first difference. */
+function preview(pairs) {
+  const texts = pairs.map(({ value }) => toText(value) ?? `(binary, ${formatBytes(value.length)})`);
+  const start = Math.max(0, commonPrefix(texts[0], texts[1] ?? "").length - PREVIEW_CHARS / 2);
+  const end = start + PREVIEW_CHARS;
+  const excerpt = (text) => `${start ? "…" : ""}${text.slice(start, end)}${text.length > end ? "…" : ""}`;
+  return texts.map((text) => excerpt(text) || "(empty)").join(" → ");
 }
 
 function stepRow({ action, key, reason, older, newer }) {
-  const detail = reason ?? [newer, older].filter(Boolean).map(preview).join(" → ");
+  const detail = reason ?? preview([newer, older].filter(Boolean));
   return el(
     "li",
     {},

@@ -2,7 +2,7 @@
 
 import { $, el, formatCount, setText } from "./dom.js";
 import { errorText } from "./feed.js";
-import { keyName, prefixRange, spanRange } from "./key-bytes.js";
+import { commonPrefix, keyName, prefixRange, spanRange } from "./key-bytes.js";
 import { ChangeList } from "./key-changes.js";
 import { renderDiff } from "./key-diff.js";
 import { compareKeys } from "./key-reads.js";
@@ -14,6 +14,8 @@ import { describeAuthor, describeChange, historyError, readSummaries } from "./s
 const COMPACTED =
   "The earlier values are compacted. If the cluster has an archive, pontoon archive extract writes " +
   "a backup of that point, which pontoon revert --from accepts.";
+
+const describePrefix = (prefix) => (prefix ? `keys starting with ${keyName(prefix)}` : "all keys");
 
 function say(text, level = "") {
   setText($("revision-says"), text);
@@ -51,7 +53,7 @@ export class RevisionPanel {
     setText($("h-revision"), `Revision ${revision}`);
     $("h-revision").focus();
     say("");
-    if (!/^\d+$/.test(revision)) return say("A revision must be a number.", "bad");
+    if (!/^0*[1-9]\d*$/.test(revision)) return say("A revision must be a number above 0.", "bad");
     try {
       const bounds = { min_revision: revision, before_revision: String(BigInt(revision) + 1n) };
       const { summaries, compacted } = await readSummaries(this.gateway, filter, bounds);
@@ -64,9 +66,9 @@ export class RevisionPanel {
       shown.range = spanRange(summary.firstKey, summary.lastKey);
       shown.list = new ChangeList(this.gateway, { ...shown.range, ...bounds, keys_only: true });
       // An undo uses the narrowest prefix, which is the quickest to compare.
-      shown.narrowest = summary.prefix.length > filter.length ? summary.prefix : filter;
-      shown.prefix = filter || summary.prefix;
-      setText($("restore-prefix"), `Restore ${keyName(shown.prefix) || "all keys"} to before this change…`);
+      shown.narrowest = commonPrefix(summary.firstKey, summary.lastKey);
+      shown.prefix = filter || summary.prefix || shown.narrowest;
+      setText($("restore-prefix"), `Restore ${describePrefix(shown.prefix)} to before this change…`);
       $("revision-acts").hidden = false;
       await this.loadDiffs(shown);
     } catch (error) {
@@ -119,7 +121,7 @@ export class RevisionPanel {
   restorePrefix() {
     const { summary, prefix } = this.shown;
     const target = summary.revision - 1n;
-    this.revert(`Restore ${keyName(prefix) || "all keys"} to revision ${target}`, {
+    this.revert(`Restore ${describePrefix(prefix)} to revision ${target}`, {
       prefix,
       range: prefixRange(prefix),
       target,
@@ -133,7 +135,7 @@ export class RevisionPanel {
     say("Preparing the plan…");
     try {
       const plan = await planRevert(this.gateway, scope);
-      if (shown !== this.shown) return;
+      if (shown !== this.shown || $("view-changes").hidden) return;
       say("");
       const result = await offerRevert(this.gateway, title, plan);
       if (!result) return;
