@@ -19,7 +19,6 @@ mod archives;
 mod health_checks;
 pub mod instruments;
 pub mod method_calls;
-mod nospace;
 pub mod peer_traffic;
 
 use std::collections::{BTreeMap, HashMap};
@@ -107,8 +106,8 @@ pub struct Metrics {
     pub archives: Archives,
     /// The first damage that was repaired in this run, and the source of the repair.
     pub repair: std::sync::OnceLock<String>,
-    /// The history of NOSPACE alarms.
-    pub nospace: nospace::Nospace,
+    /// When this member last cleared its own NOSPACE alarm.
+    pub nospace_cleared: arc_swap::ArcSwapOption<tokio::time::Instant>,
     /// The progress of the divergence check.
     pub agreement: agreement::Agreement,
     /// Events that were queued for clients.
@@ -184,7 +183,7 @@ impl Metrics {
             scrubbed_bytes: Counter::default(),
             archives: Archives::default(),
             repair: std::sync::OnceLock::new(),
-            nospace: nospace::Nospace::default(),
+            nospace_cleared: arc_swap::ArcSwapOption::empty(),
             agreement: agreement::Agreement::default(),
             watch_events: Counter::default(),
             leases_granted: Counter::default(),

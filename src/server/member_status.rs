@@ -95,7 +95,10 @@ impl ReportStatus for Replica {
             mismatch: self.mismatch(),
             damaged: DamagedVersions::for_status(reader).describe(),
             repair: counters.repair.get().cloned(),
-            nospace_cleared_s: counters.nospace.since_cleared().map(|age| age.as_secs()),
+            nospace_cleared_s: counters
+                .nospace_cleared
+                .load_full()
+                .map(|at| at.elapsed().as_secs()),
             archives: counters.archives.all(),
             resources: self.resources(),
         }

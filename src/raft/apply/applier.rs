@@ -379,16 +379,6 @@ impl Applier {
             command.op,
             Some(Op::SetMember(_) | Op::UpdateMember(_) | Op::ClaimMember(_))
         );
-        if let (Some(Op::Alarm(request)), Ok(_)) = (&command.op, &outcome.response)
-            && self
-                .applied_meta
-                .membership
-                .membership()
-                .get_node(&request.member_id)
-                .is_some()
-        {
-            self.context.metrics.nospace.observe(request, log_id.index);
-        }
         self.count_ops(outcome.counts);
         self.leases.extend(outcome.leases);
         if let Some(change) = outcome.tokens {

@@ -142,7 +142,6 @@ async fn restart_with_a_larger_quota_clears_only_an_automatic_alarm() {
         cluster.await_logged(member, "raised its NOSPACE alarm").await;
     }
 
-    restart_with(&mut cluster, MANUAL, &[LARGER_QUOTA]).await;
     let id = member_id(&cluster, MANUAL).await;
     let activate = format!(r#"{{"action":"ACTIVATE","memberID":"{id}","alarm":"NOSPACE"}}"#);
     let response = http::post(
@@ -152,6 +151,7 @@ async fn restart_with_a_larger_quota_clears_only_an_automatic_alarm() {
     )
     .await;
     assert_eq!(response.status, 200);
+    restart_with(&mut cluster, MANUAL, &[LARGER_QUOTA]).await;
     restart_with(
         &mut cluster,
         DISABLED,

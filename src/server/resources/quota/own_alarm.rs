@@ -2,8 +2,8 @@
 //!
 //! An operator can activate the same alarm to make the cluster read-only, and it must then stay. The alarm
 //! does not record its author, so the member keeps a claim in the file `nospace`. The file is created before
-//! the alarm is proposed, and gets the applied index once the alarm is active. Any later activation is an
-//! operator's, and ends the claim.
+//! the alarm is proposed, and gets the applied index once the alarm is active. The member follows the log
+//! from there. Any later activation is an operator's, and ends the claim. So does a gap that could hide one.
 //!
 //! If the file cannot be written or is lost, the claim ends at the next restart, and the alarm stays until it
 //! is disarmed.
@@ -15,10 +15,14 @@ use std::sync::Arc;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use prost::Message;
+use tokio::time::Instant;
 
 use crate::journal::Event;
 use crate::raft::replica::Replica;
+use crate::raft::{Entry, EntryPayload};
 use crate::server::proposals::Proposer;
 use crate::server::read_barrier::ReadBarrier;
 use crate::storage::fs::Fs;
@@ -29,7 +33,7 @@ const FILE: &str = "nospace";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Claim {
     Proposed,
-    /// The member's own activations are at or before this log index.
+    /// Up to this log index, only the member has activated the alarm.
     Applied(u64),
 }
 
@@ -81,7 +85,10 @@ impl OwnAlarm {
             "cleared its NOSPACE alarm, because its data fits again",
         )
         .await?;
-        self.replica.metrics().nospace.record_cleared();
+        self.replica
+            .metrics()
+            .nospace_cleared
+            .store(Some(Arc::new(Instant::now())));
         self.set_claim(None).await;
         Ok(())
     }
@@ -90,23 +97,26 @@ impl OwnAlarm {
     pub async fn is_own(&mut self) -> Result<bool, Error> {
         let Some(claim) = self.claim else { return Ok(false) };
         self.barrier.wait_linearizable().await?;
-        let me = self.replica.identity().member_id();
-        let claim = match claim {
-            _ if !self.is_active() => None,
-            Claim::Proposed => Some(Claim::Applied(*self.replica.applied().borrow())),
-            Claim::Applied(index) if self.replica.metrics().nospace.last_activation(me) > index => None,
-            Claim::Applied(_) => Some(claim),
-        };
+        let applied = *self.replica.applied().borrow();
+        let is_own = self.is_active()
+            && match claim {
+                Claim::Proposed => true,
+                Claim::Applied(index) => {
+                    let replica = self.replica.clone();
+                    let search = threads::spawn_blocking(move || has_no_activation(&replica, index, applied));
+                    search
+                        .await
+                        .map_err(|_| Error::Stopped)?
+                        .map_err(|_| Error::Repairing)?
+                }
+            };
+        let claim = is_own.then_some(Claim::Applied(applied));
         self.set_claim(claim).await;
-        Ok(claim.is_some())
+        Ok(is_own)
     }
 
     async fn propose(&self, action: AlarmAction, what: &str) -> Result<(), Error> {
-        let request = AlarmRequest {
-            action: action as i32,
-            member_id: self.replica.identity().member_id(),
-            alarm: AlarmType::Nospace as i32,
-        };
+        let request = request(&self.replica, action);
         self.proposer.propose(Op::Alarm(request)).await?;
         self.replica.metrics().journal.record(Event::Space {
             what: what.to_string(),
@@ -123,6 +133,37 @@ impl OwnAlarm {
         if let Ok(Err(error)) = threads::spawn_blocking(move || write_claim(&*fs, &dir, claim)).await {
             tracing::warn!(%error, file = FILE, "cannot record the cause of the NOSPACE alarm");
         }
+    }
+}
+
+/// Whether the log has all entries in `after + 1..=upto`, and none of them activates this member's alarm.
+fn has_no_activation(replica: &Replica, mut after: u64, upto: u64) -> io::Result<bool> {
+    let activation = Some(Op::Alarm(request(replica, AlarmAction::Activate)));
+    let activates = |entry: &Entry| match &entry.payload {
+        EntryPayload::Normal(command) => {
+            Command::decode(command.0.clone()).is_ok_and(|command| command.op == activation)
+        }
+        _ => false,
+    };
+    while after < upto {
+        let entries = replica.log().entries(after + 1, upto + 1)?;
+        if entries
+            .first()
+            .is_none_or(|first| first.log_id.index != after + 1)
+            || entries.iter().any(activates)
+        {
+            return Ok(false);
+        }
+        after += entries.len() as u64;
+    }
+    Ok(true)
+}
+
+fn request(replica: &Replica, action: AlarmAction) -> AlarmRequest {
+    AlarmRequest {
+        action: action as i32,
+        member_id: replica.identity().member_id(),
+        alarm: AlarmType::Nospace as i32,
     }
 }
 

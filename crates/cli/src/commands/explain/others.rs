@@ -15,13 +15,14 @@ pub(super) struct Other {
 }
 
 /// Alternative messages for API errors.
-pub(super) const ALIASES: [(&str, Error); 6] = [
+pub(super) const ALIASES: [(&str, Error); 7] = [
     // For some methods, etcd returns the error without its usual prefix.
     ("auth: permission denied", Error::PermissionDenied),
     ("received message larger than max", Error::RequestTooLarge),
     ("an object is longer than", Error::RequestTooLarge),
     ("is compacted", Error::Compacted),
     ("RAFT NO LEADER", Error::NoLeader),
+    ("database space exceeded", Error::NoSpace),
     ("ALARM NOSPACE", Error::NoSpace),
 ];
 

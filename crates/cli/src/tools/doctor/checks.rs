@@ -231,7 +231,8 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
         .join("; ");
     let next = if found.contains("NOSPACE") {
         "writes are refused: delete keys or compact history (--auto-compaction-retention), or enlarge the \
-         quota or the disk; see pontoon explain no-space"
+         quota or the disk. A running member clears its own alarm below 90% of the quota; any other needs \
+         pontoon alarm disarm; see pontoon explain no-space"
     } else if found.contains("CORRUPT") {
         "the members' data differed: start all voters, and once no data check fails, run pontoon alarm disarm; \
          see pontoon explain corrupt"
