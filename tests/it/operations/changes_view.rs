@@ -144,6 +144,7 @@ async fn changes_are_filtered_and_reverted_with_guards() {
     );
 
     command_quotes_the_prefix(&page).await;
+    undo_without_a_folder_stays_within_its_keys(&page).await;
     page.browser.resize(400, 800).await;
     for view in ["overview", "changes"] {
         page.visit(view).await;
@@ -218,4 +219,19 @@ async fn command_quotes_the_prefix(page: &Page) {
     page.click("#undo").await;
     run_shown_command(page).await;
     assert_eq!(page.value(&format!("{prefix}5")).await, b"old");
+}
+
+async fn undo_without_a_folder_stays_within_its_keys(page: &Page) {
+    for number in 0..6 {
+        page.put(&format!("svc-{number}"), "old").await;
+    }
+    let deleted = page.request("DELETE", "/kv/svc-?prefix", b"").await;
+    let revision = deleted.header("pontoon-revision").unwrap();
+    // This also closes the previous dialog.
+    page.visit("overview").await;
+    page.shows("#deletes", &format!("rev {revision}")).await;
+    page.visit(&format!("changes?rev={revision}")).await;
+    page.shows("#restore-prefix", "keys starting with svc-").await;
+    page.click("#undo").await;
+    page.shows("#confirm-details", "revert svc- --prefix").await;
 }
