@@ -153,7 +153,7 @@ errors! {
     MemberNotLearner = FailedPrecondition "etcdserver: can only promote a learner member",
     /// A read replica never becomes a voter.
     MemberIsReadReplica = FailedPrecondition "pontoon: a read replica cannot be promoted",
-    /// The storage quota is exhausted: compact and defragment, then disarm the alarm.
+    /// The NOSPACE alarm is active, so writes that add data are rejected.
     NoSpace = ResourceExhausted "etcdserver: mvcc: database space exceeded",
 
     // The request is valid: retry it on this member or another one.

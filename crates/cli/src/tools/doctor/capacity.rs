@@ -34,11 +34,7 @@ fn restart(status: &MemberStatus) -> Option<Finding> {
     let peak = ByteSize(used.0 / 2 * 3);
     (peak > limit).then(|| {
         let found = format!("uses {used}, and may need {peak} to restart, but its memory limit is {limit}");
-        Finding::warn(
-            "memory",
-            found,
-            "raise the limit, lower --cache-bytes, or delete keys and compact",
-        )
+        Finding::warn("memory", found, "raise the limit, or lower --cache-bytes")
     })
 }
 
