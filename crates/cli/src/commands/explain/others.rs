@@ -100,6 +100,7 @@ pub(super) const OTHERS: &[Other] = &[
             "; supported parameters: ",
             "= must be true or false",
             "= must be a number",
+            "kind must be ALL, PUTS or DELETES",
             "before= must be a revision",
             "before= requires the parameter history",
             "at= must be an RFC 3339 time",
