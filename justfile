@@ -10,7 +10,7 @@ previous_release := "a7e4f08"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
 # The Python scripts in bench/ that have type annotations.
-typed_bench_scripts := "{bar_charts,compare_*,failover*,hardship,isolation,limits,scaling*}.py"
+typed_bench_scripts := "{bar_charts,compare_*,failover*,hardship,isolation,kernel_counts,limits,scaling*}.py"
 
 [private]
 list:
@@ -26,7 +26,7 @@ check: && lint-scripts lint-rust
 
 # Run Clippy, with and without the optional features, and check the API documentation
 lint-rust:
-    cargo clippy --locked --all-targets -- -D warnings
+    cargo clippy --locked --all-targets --features count -- -D warnings
     cargo clippy --locked --no-default-features -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
 
@@ -34,8 +34,8 @@ lint-rust:
 lint-scripts:
     shellcheck .ci/* scripts/{build-image,setup,test-programs}.sh tests/kubernetes/forward-api-server
     actionlint
-    ruff check bench/large bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
-    cd bench && mypy --strict --follow-imports=skip large {{ typed_bench_scripts }} ../scripts/package.py
+    ruff check bench/{count,large} bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
+    cd bench && mypy --strict --follow-imports=skip --scripts-are-modules count large {{ typed_bench_scripts }} ../scripts/package.py
     mypy --strict tests/kubernetes/*.py
     diff tests/clients/go/main.go <(gofmt tests/clients/go/main.go)
     cargo deny --locked check bans licenses sources
@@ -114,6 +114,10 @@ screenshots:
 # Compare throughput, latency and memory with etcd
 bench *args:
     bench/compare {{ args }}
+
+# Count instructions per operation on a simulated cluster, and compare them with the baseline
+count *args:
+    bench/count {{ args }}
 
 # Build the archives, Debian packages and images in dist/
 package:

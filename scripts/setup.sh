@@ -33,6 +33,7 @@ packages=(
     chromium chromium-driver             # drives the web page
     e2fsprogs iproute2 nftables strace   # fault injection
     containernetworking-plugins iptables # the pod network of the Kubernetes tests
+    valgrind                             # counts instructions
     bsdutils curl jq openssh-client openssl python3-venv shellcheck systemd
 )
 # Docker's own packages bring a containerd that conflicts with Debian's.

@@ -55,7 +55,7 @@
 //!
 //! # Modules
 //!
-//! A module imports only modules that are above it in this table. The test-only `simulation` drives them all.
+//! A module imports only modules that are above it in this table. `simulation` and `count` drive them all.
 //!
 //! | module | contents |
 //! |---|---|
@@ -83,6 +83,8 @@ mod archive;
 mod backup;
 pub mod cli;
 mod config;
+#[cfg(feature = "count")]
+mod count;
 mod http;
 mod journal;
 mod lifecycle;
@@ -110,6 +112,8 @@ extern crate self as pontoon;
 #[doc(hidden)]
 pub mod internals {
     pub use crate::backup::Backup;
+    #[cfg(feature = "count")]
+    pub use crate::count::run as count;
     pub use crate::raft::entry::new_log_id;
     pub use crate::raft::{CommandBytes, Entry};
     pub use crate::state::{EntryPosition, Options, Persister, State};

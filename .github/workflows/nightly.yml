@@ -30,6 +30,8 @@ jobs:
             recipes: test-kubernetes "$SEED"
           - name: Dockerfile
             recipes: image test-compose pontoon:dev
+          - name: instruction counts
+            recipes: count
           - name: advisories
             recipes: audit
     steps:
