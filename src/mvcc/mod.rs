@@ -19,7 +19,7 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `revision`, `key_range` | the basic types: a revision (main.sub), and a range of keys |
+//! | `revision`, `revision_set`, `key_range` | the basic types: a revision (main.sub), a set of them, a range of keys |
 //! | [`index`] | key → metadata of its versions; in memory, rebuilt at startup |
 //! | [`versions`] | versions and their values: recent ones in memory, the rest in the engine; caches |
 //! | `lease_index` | lease → its keys |
@@ -50,6 +50,7 @@ mod persist;
 mod read_budget;
 pub mod repair;
 mod revision;
+mod revision_set;
 #[cfg(test)]
 mod scripts;
 mod snapshot;

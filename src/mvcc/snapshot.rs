@@ -11,11 +11,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::persist::{decode_store_meta, encode_store_meta, put_meta};
+use super::revision_set::RevisionSet;
 use super::versions::block::{Block, BlockBuilder};
 use super::versions::entry::Entry;
 use super::versions::version::Version;
@@ -107,6 +108,7 @@ impl Store {
             records,
             unsaved,
             view,
+            oldest_readable: OnceLock::new(),
         }
     }
 }
@@ -142,6 +144,8 @@ pub struct SnapshotSource {
     /// later.
     engine: Arc<dyn Engine>,
     view: View,
+    /// One scan of the index is much faster than a lookup for each version.
+    oldest_readable: OnceLock<RevisionSet>,
 }
 
 impl SnapshotSource {
@@ -179,8 +183,14 @@ impl SnapshotSource {
         all.filter(|version| {
             version
                 .as_ref()
-                .map_or(true, |version| self.view.is_live(version))
+                .map_or(true, |version| self.is_live(version.revision()))
         })
+    }
+
+    /// Whether a version can be read, or watched from the compacted revision on.
+    fn is_live(&self, revision: Revision) -> bool {
+        let oldest_readable = || self.oldest_readable.get_or_init(|| self.view.oldest_readable());
+        revision.main >= self.view.compacted || oldest_readable().contains(revision)
     }
 
     /// Returns all records inline, without references to value files.

@@ -14,8 +14,8 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::Key;
 use super::read_budget::in_slices;
+use super::revision_set::RevisionSet;
 use super::version_reader::{Caching, VERSIONS_PER_LOCK};
-use super::versions::entry::Entry;
 use super::versions::pair;
 use super::{KeyRange, KeyVisitor, ReadBudget, Revision, Store, Versions};
 use crate::storage::{Error, Result};
@@ -247,23 +247,10 @@ impl View {
         (page, last.map(|last| range.rest_after(last)))
     }
 
-    /// Whether a version can be read, or watched from the compacted revision on.
-    pub(super) fn is_live(&self, version: &Entry) -> bool {
-        // Everything from the compacted revision on is retained: no lookup needed.
-        version.revision().main >= self.compacted || self.is_oldest_readable(version)
-    }
-
-    /// Whether `version` is the version that its key had at the compacted revision.
-    fn is_oldest_readable(&self, version: &Entry) -> bool {
-        let inner = self.store.read();
-        let versions = inner.index.get(version.key());
-        versions.is_some_and(|versions| {
-            versions.readable_since(self.compacted, |readable| {
-                readable
-                    .first()
-                    .is_some_and(|oldest| oldest.revision == version.revision())
-            })
-        })
+    /// The versions that the keys had at the compacted revision. All other versions before it are garbage.
+    pub(super) fn oldest_readable(&self) -> RevisionSet {
+        let all_keys = KeyRange::new(&Bytes::new(), &Bytes::from_static(&[0]));
+        RevisionSet::collect(|add| self.find(&all_keys, self.compacted, &mut |_, meta| add(meta.revision)))
     }
 
     /// Computes a checksum of everything that is readable at `main`: keys, values and earlier versions.
