@@ -25,7 +25,7 @@ use std::ops::{Bound, Range};
 
 use self::key_versions::KeyVersions;
 use self::leaf::IndexLeaf;
-use self::split_key::{Key, SplitKey};
+use self::split_key::{LeafBound, SplitKey};
 use super::revision::Revision;
 
 /// The bounds of a range query on a map.
@@ -34,13 +34,13 @@ pub type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 #[derive(Debug)]
 pub struct Index {
     /// The first leaf always exists, and its lower bound is the empty key. No other leaf is ever empty.
-    leaves: BTreeMap<Key, IndexLeaf>,
+    leaves: BTreeMap<LeafBound, IndexLeaf>,
 }
 
 impl Default for Index {
     fn default() -> Self {
         Index {
-            leaves: BTreeMap::from([(Key::default(), IndexLeaf::default())]),
+            leaves: BTreeMap::from([(LeafBound::default(), IndexLeaf::default())]),
         }
     }
 }
@@ -52,7 +52,7 @@ impl Index {
     }
 
     /// Returns the leaf that contains `key` or would contain it.
-    fn leaf(&self, key: &[u8]) -> (&Key, &IndexLeaf) {
+    fn leaf(&self, key: &[u8]) -> (&LeafBound, &IndexLeaf) {
         let upto = (Bound::Unbounded, Bound::Included(key));
         self.leaves.range::<[u8], _>(upto).next_back().expect(FIRST_LEAF)
     }
@@ -83,9 +83,12 @@ impl Index {
             Ok(at) => drop(change(Some(leaf.versions_at_mut(at)))),
             Err(at) => {
                 let Some(versions) = change(None) else { return };
-                let new_leaf = leaf.insert(at, key, versions);
-                let new_leaf = new_leaf.and_then(|new_leaf| Some((new_leaf.key_at(0)?.to_key(), new_leaf)));
-                self.leaves.extend(new_leaf);
+                if let Some(new_leaf) = leaf.insert(at, key, versions)
+                    && let Some(first) = new_leaf.key_at(0)
+                {
+                    self.leaves
+                        .insert(LeafBound::from(&first.to_bytes()[..]), new_leaf);
+                }
             }
         }
     }
@@ -227,6 +230,7 @@ mod tests {
 
     use super::key_versions::VersionMeta;
     use super::leaf::LEAF_KEYS;
+    use super::split_key::Key;
     use super::*;
 
     fn versions(main: i64) -> KeyVersions {
@@ -282,7 +286,7 @@ mod tests {
                 _ => format!(
                     "{:03}/{}{}",
                     number % 20,
-                    "x".repeat(number % 40),
+                    "x".repeat(number % 70),
                     number * 7 % 300
                 )
                 .into_bytes()

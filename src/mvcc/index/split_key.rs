@@ -10,20 +10,22 @@ use std::ops::Deref;
 
 use bytes::Bytes;
 
-/// Keys up to this length are stored inline. This is the most that fits in three words.
-const INLINE_LEN: usize = 22;
+/// A key in three words.
+pub type Key = SmallKey<22>;
+/// The lower bound of a leaf. It has no prefix removed, and a search compares dozens of them.
+pub type LeafBound = SmallKey<54>;
 
-/// A key, ordered by its bytes.
+/// A key, ordered by its bytes. Up to `N` bytes are stored inline.
 #[derive(Clone)]
-pub struct Key(Repr);
+pub struct SmallKey<const N: usize>(Repr<N>);
 
 #[derive(Clone)]
-enum Repr {
-    Inline(u8, [u8; INLINE_LEN]),
+enum Repr<const N: usize> {
+    Inline(u8, [u8; N]),
     Boxed(Box<[u8]>),
 }
 
-impl Key {
+impl<const N: usize> SmallKey<N> {
     pub fn to_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self)
     }
@@ -58,26 +60,26 @@ impl<'a> SplitKey<'a> {
     }
 }
 
-impl Default for Key {
-    fn default() -> Key {
-        Key::from(&[][..])
+impl<const N: usize> Default for SmallKey<N> {
+    fn default() -> Self {
+        Self::from(&[][..])
     }
 }
 
-impl From<&[u8]> for Key {
-    fn from(bytes: &[u8]) -> Key {
-        let mut short = [0; INLINE_LEN];
+impl<const N: usize> From<&[u8]> for SmallKey<N> {
+    fn from(bytes: &[u8]) -> Self {
+        let mut short = [0; N];
         match short.get_mut(..bytes.len()) {
             Some(buffer) => {
                 buffer.copy_from_slice(bytes);
-                Key(Repr::Inline(bytes.len() as u8, short))
+                SmallKey(Repr::Inline(bytes.len() as u8, short))
             }
-            None => Key(Repr::Boxed(bytes.into())),
+            None => SmallKey(Repr::Boxed(bytes.into())),
         }
     }
 }
 
-impl Deref for Key {
+impl<const N: usize> Deref for SmallKey<N> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -88,34 +90,34 @@ impl Deref for Key {
     }
 }
 
-impl Borrow<[u8]> for Key {
+impl<const N: usize> Borrow<[u8]> for SmallKey<N> {
     fn borrow(&self) -> &[u8] {
         self
     }
 }
 
-impl fmt::Debug for Key {
+impl<const N: usize> fmt::Debug for SmallKey<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.to_bytes())
     }
 }
 
-impl PartialEq for Key {
-    fn eq(&self, other: &Key) -> bool {
+impl<const N: usize> PartialEq for SmallKey<N> {
+    fn eq(&self, other: &Self) -> bool {
         self[..] == other[..]
     }
 }
 
-impl Eq for Key {}
+impl<const N: usize> Eq for SmallKey<N> {}
 
-impl PartialOrd for Key {
-    fn partial_cmp(&self, other: &Key) -> Option<Ordering> {
+impl<const N: usize> PartialOrd for SmallKey<N> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Key {
-    fn cmp(&self, other: &Key) -> Ordering {
+impl<const N: usize> Ord for SmallKey<N> {
+    fn cmp(&self, other: &Self) -> Ordering {
         self[..].cmp(&other[..])
     }
 }
@@ -126,15 +128,15 @@ mod tests {
 
     #[test]
     fn keys_sort_in_byte_order() {
-        let long = [7; 3 * INLINE_LEN];
+        let long = [7; 3 * 22];
         let texts: Vec<&[u8]> = vec![
             b"",
             b"\0",
             b"a",
             b"a\0",
             b"ab",
-            &long[..INLINE_LEN],
-            &long[..INLINE_LEN + 1],
+            &long[..22],
+            &long[..22 + 1],
             &long,
             b"\xff",
         ];
