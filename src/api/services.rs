@@ -13,7 +13,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
-use super::kv::range;
+use super::kv::unary::FastMethod;
 use super::{Api, ResponseFuture, credentials_in, policy, status};
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
@@ -39,7 +39,7 @@ fn refusal(path: &str, refused: Error) -> Status {
 /// The combined service. Cheap to clone.
 #[derive(Clone)]
 pub struct Services {
-    /// Used by the fast path of the Range method.
+    /// Used by the fast path of the KV service.
     pub(super) api: Arc<Api>,
     /// The maximum size of a request, in bytes.
     pub(super) limit: usize,
@@ -59,16 +59,15 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> ResponseFuture {
-        // As in etcd, an uncompressed request gets an uncompressed response, even if the client accepts
-        // compression.
-        let is_compressed = is_compressed(request.headers());
-        if !is_compressed {
+        if !is_compressed(request.headers()) {
+            if let Some(method) = FastMethod::of(request.uri().path()) {
+                return method.call(self.api.clone(), self.limit, request.map(Body::new));
+            }
+            // As in etcd, an uncompressed request gets an uncompressed response, even if the client accepts
+            // compression.
             request.headers_mut().remove(&ACCEPT_ENCODING);
         }
         let path = request.uri().path();
-        if range::is_range(path) && !is_compressed {
-            return range::call(self.api.clone(), self.limit, request);
-        }
         let is_guarded = self.api.server.reader().auth().enabled();
         let Some(policy) = is_guarded.then(|| policy::required_role(path)).flatten() else {
             return Box::pin(self.routes.call(request));

@@ -32,7 +32,7 @@ pub fn pace_if_bulk(mut response: http::Response<Body>) -> http::Response<Body> 
 /// `body` must contain one message and be ready immediately.
 fn paced(body: Body, long_work: LongWork) -> Body {
     let frames = async move {
-        // tonic encodes a message when its body is first polled.
+        // A message is encoded when its body is first polled.
         let encode = || BodyStream::new(body).try_collect::<Vec<_>>().now_or_never();
         let frames = long_work.run_slice(usize::MAX, encode).await.map_err(status)?;
         let frames = frames.ok_or_else(|| Status::internal("a response is malformed"))??;

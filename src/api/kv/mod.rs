@@ -4,14 +4,15 @@
 //! a view of the local store. Potentially slow reads run separately from small requests
 //! ([`LongWork`](crate::server::runtimes::LongWork)).
 //!
-//! [`range`] is the fast path for Range, the most frequent method. [`range_stream`] implements RangeStream,
-//! [`deferred_ranges`] moves the ranges that writes return out of apply, and [`bulk_response`] sends very
-//! large responses.
+//! [`unary`] is the fast path for the most frequent methods, and [`range`] encodes the responses of Range.
+//! [`range_stream`] implements RangeStream, [`deferred_ranges`] moves the ranges that writes return out of
+//! apply, and [`bulk_response`] sends very large responses.
 
 pub mod bulk_response;
 pub mod deferred_ranges;
 pub mod range;
 pub mod range_stream;
+pub mod unary;
 
 use std::sync::Arc;
 use std::time::Duration;
