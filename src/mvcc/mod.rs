@@ -61,7 +61,7 @@ mod write;
 mod write_budget;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::ControlFlow;
+use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -324,6 +324,13 @@ impl Inner {
         before
     }
 
+    fn has_record(&self, prefix: &[u8]) -> bool {
+        let mut records = self
+            .records
+            .range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        records.next().is_some_and(|(key, _)| key.starts_with(prefix))
+    }
+
     fn find_one(&self, key: &Bytes, upto: Revision, visit: KeyVisitor<'_>) {
         if let Some(meta) = self.index.get(key).and_then(|versions| versions.upto(upto)) {
             let _ = visit(SplitKey::whole(key), &meta);
@@ -486,8 +493,8 @@ impl Store {
         self.read().published.revision
     }
 
-    /// Whether a range has any unversioned record.
-    pub fn has_record(&self, range: std::ops::Range<Bytes>) -> bool {
-        self.read().records.range(range).next().is_some()
+    /// Whether the key of any unversioned record starts with `prefix`.
+    pub fn has_record(&self, prefix: &[u8]) -> bool {
+        self.read().has_record(prefix)
     }
 }

@@ -232,6 +232,11 @@ impl Write<'_> {
         self.inner.records.get(key)
     }
 
+    /// See [`Store::has_record`].
+    pub fn has_record(&self, prefix: &[u8]) -> bool {
+        self.inner.has_record(prefix)
+    }
+
     pub fn records(&self, range: Range<Bytes>) -> impl Iterator<Item = (&Bytes, &Bytes)> {
         self.inner.records.range(range)
     }

@@ -53,17 +53,19 @@ pub fn apply(write: &mut Write<'_>, request: &AlarmRequest) -> AlarmResponse {
 
 /// Rejects a command that an active alarm forbids.
 pub fn admit(write: &Write<'_>, op: Option<&Op>) -> Result<(), Error> {
-    let active =
-        |alarm| kind(alarm).is_some_and(|kind| write.records(keys::alarms_of(kind)).next().is_some());
-    check_alarms(op, &active)
+    check_alarms(op, |prefix| write.has_record(prefix))
 }
 
 /// Like `admit`, for a command that has not been proposed yet.
 pub fn admit_proposal(store: &Store, op: &Op) -> Result<(), Error> {
-    check_alarms(Some(op), &|alarm| is_active(store, alarm))
+    check_alarms(Some(op), |prefix| store.has_record(prefix))
 }
 
-fn check_alarms(op: Option<&Op>, active: &dyn Fn(AlarmType) -> bool) -> Result<(), Error> {
+fn check_alarms(op: Option<&Op>, has_record: impl Fn(&[u8]) -> bool) -> Result<(), Error> {
+    if !has_record(keys::ALARMS_PREFIX) {
+        return Ok(());
+    }
+    let active = |alarm: AlarmType| has_record(&keys::alarms_prefix_of(alarm as u8));
     match op {
         Some(op) if accesses_keys(op) && active(AlarmType::Corrupt) => Err(Error::Corrupt),
         Some(op) if quota_cost(op) > 0 && active(AlarmType::Nospace) => Err(Error::NoSpace),
@@ -86,7 +88,7 @@ pub fn accesses_keys(op: &Op) -> bool {
 }
 
 pub fn is_active(store: &Store, alarm: AlarmType) -> bool {
-    kind(alarm).is_some_and(|kind| store.has_record(keys::alarms_of(kind)))
+    kind(alarm).is_some_and(|kind| store.has_record(&keys::alarms_prefix_of(kind)))
 }
 
 /// Returns all alarms, sorted by type and then by member.

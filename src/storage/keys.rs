@@ -182,6 +182,13 @@ pub fn alarm(kind: u8, member: u64) -> Bytes {
     key.freeze()
 }
 
+/// The prefix of all alarms.
+pub const ALARMS_PREFIX: &[u8] = &[ALARM];
+
+pub fn alarms_prefix_of(kind: u8) -> [u8; 2] {
+    [ALARM, kind]
+}
+
 pub fn alarms_of(kind: u8) -> Range<Bytes> {
     Bytes::from(vec![ALARM, kind])..Bytes::from(vec![ALARM, kind + 1])
 }
