@@ -47,8 +47,12 @@ pub fn check_delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
 /// Checks a transaction: both branches, and nested transactions.
 pub fn check_txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     check_ops(request, max_ops)?;
-    check_duplicates(&request.success)?;
-    check_duplicates(&request.failure)?;
+    for branch in [&request.success, &request.failure] {
+        let is_nested = |op: &RequestOp| matches!(op.request, Some(Request::RequestTxn(_)));
+        if branch.len() > 1 || branch.iter().any(is_nested) {
+            check_duplicates(branch)?;
+        }
+    }
     Ok(())
 }
 

@@ -21,21 +21,44 @@ const MAX_CHANGES: usize = 1000;
 /// A response ends with the change that makes it larger than this.
 const ENOUGH_BYTES: usize = 1 << 20;
 
-/// Returns the stamp for the versions that a command writes, or `None` if it cannot write any.
-pub(super) fn stamp(command: &Command) -> Option<EncodedStamp> {
-    let cause = match command.op.as_ref()? {
-        Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) => Cause::Request,
-        Op::LeaseRevoke(_) => Cause::LeaseRevoked,
-        Op::LeaseExpire(_) => Cause::LeaseExpired,
-        _ => return None,
-    };
-    let header = command.header.as_ref()?;
-    Some(EncodedStamp::new(&Stamp {
-        time_ms: header.time_ms,
-        user: header.user.clone(),
-        client: header.client.clone(),
-        cause: cause.into(),
-    }))
+/// Encodes stamps. The commands of a batch have the same time and often the same client, so they share one.
+#[derive(Default)]
+pub(super) struct Stamper {
+    last: Stamp,
+    encoded: Option<EncodedStamp>,
+}
+
+impl Stamper {
+    /// Returns the stamp for the versions that a command writes, or `None` if it cannot write any.
+    pub fn stamp(&mut self, command: &Command) -> Option<EncodedStamp> {
+        let new_cause = i32::from(match command.op.as_ref()? {
+            Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) => Cause::Request,
+            Op::LeaseRevoke(_) => Cause::LeaseRevoked,
+            Op::LeaseExpire(_) => Cause::LeaseExpired,
+            _ => return None,
+        });
+        let header = command.header.as_ref()?;
+        let Stamp {
+            time_ms,
+            user,
+            client,
+            cause,
+        } = &mut self.last;
+        if (*time_ms, *cause) != (header.time_ms, new_cause)
+            || *user != header.user
+            || *client != header.client
+        {
+            (*time_ms, *cause) = (header.time_ms, new_cause);
+            user.clone_from(&header.user);
+            client.clone_from(&header.client);
+            self.encoded = None;
+        }
+        Some(
+            self.encoded
+                .get_or_insert_with(|| EncodedStamp::new(&self.last))
+                .clone(),
+        )
+    }
 }
 
 impl Version {
@@ -114,5 +137,32 @@ impl Reader {
             next_time_ms: found.next_time_ms.unwrap_or(0),
             clock_set_back_revision: found.clock_set_back.unwrap_or(0),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stamp_does_not_depend_on_the_previous_command() {
+        let command = |bits: u8| Command {
+            header: Some(pontoon_proto::pb::pontoon::command::Header {
+                time_ms: i64::from(bits & 1),
+                user: "u".repeat(usize::from(bits & 2)),
+                client: "c".repeat(usize::from(bits & 4)),
+                ..Default::default()
+            }),
+            op: Some(match bits & 8 {
+                0 => Op::Put(Default::default()),
+                _ => Op::LeaseRevoke(Default::default()),
+            }),
+        };
+        let mut stamper = Stamper::default();
+        for (one, other) in (0..16).flat_map(|one| (0..16).map(move |other| (one, other))) {
+            let stamps = [one, other].map(|bits| stamper.stamp(&command(bits)));
+            assert_eq!(stamps[0] == stamps[1], one == other);
+            assert_eq!(stamps[1], Stamper::default().stamp(&command(other)));
+        }
     }
 }

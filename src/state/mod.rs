@@ -96,6 +96,7 @@ pub struct State {
     feature_level: u32,
     /// The time in the stamp of the newest revision.
     newest_time_ms: Option<i64>,
+    stamper: history::Stamper,
     current: Arc<ArcSwap<Store>>,
     /// The published auth state, for readers.
     current_auth: Arc<ArcSwap<Auth>>,
@@ -143,6 +144,7 @@ impl State {
             newest_time_ms,
             current: Arc::new(ArcSwap::new(store.clone())),
             current_auth: Arc::new(ArcSwap::new(auth.clone())),
+            stamper: history::Stamper::default(),
             refuses_clients: Arc::default(),
             feature_level: feature_level::current(&store),
             store,
@@ -171,7 +173,7 @@ impl State {
     ) -> storage::Result<Option<ApplyOutcome>> {
         let mut write = self.store.write_within(budget);
         if self.feature_level >= HISTORY_LEVEL {
-            write.set_stamp(history::stamp(command));
+            write.set_stamp(self.stamper.stamp(command));
         }
         let mut leases = LeaseChanges::new();
         let mut counts = OpCounts::default();
