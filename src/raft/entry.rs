@@ -166,6 +166,15 @@ impl Entry {
         }
     }
 
+    pub fn decode_all(encoded: impl ExactSizeIterator<Item = Bytes>) -> io::Result<Vec<Entry>> {
+        // Collecting results would grow the vector step by step.
+        let mut entries = Vec::with_capacity(encoded.len());
+        for bytes in encoded {
+            entries.push(Entry::decode(bytes)?);
+        }
+        Ok(entries)
+    }
+
     /// Decodes an entry. A command shares the given buffer.
     pub fn decode(bytes: Bytes) -> io::Result<Entry> {
         if bytes.len() < HEADER_LEN {

@@ -554,7 +554,7 @@ async fn append(
 }
 
 fn append_request(message: peer::AppendRequest) -> Result<AppendEntriesRequest<Types>, Status> {
-    let entries: Result<Vec<Entry>, _> = message.entries.into_iter().map(Entry::decode).collect();
+    let entries = Entry::decode_all(message.entries.into_iter());
     Ok(AppendEntriesRequest {
         vote: message
             .vote

@@ -285,10 +285,7 @@ impl LogStore {
 }
 
 fn decode_all(entries: Vec<(u64, Bytes)>) -> io::Result<Vec<Entry>> {
-    entries
-        .into_iter()
-        .map(|(_, bytes)| Entry::decode(bytes))
-        .collect()
+    Entry::decode_all(entries.into_iter().map(|(_, bytes)| bytes))
 }
 
 impl RaftLogReader<Types> for LogStore {

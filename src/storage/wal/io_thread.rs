@@ -73,7 +73,6 @@ pub(super) struct IoThread {
 }
 
 /// The bytes of a batch, and the locations of its entries.
-#[derive(Default)]
 struct Batch {
     bytes: BytesMut,
     locations: Vec<(u64, u64, RecordLocation)>,
@@ -203,16 +202,16 @@ impl IoThread {
     }
 
     fn write_batch(&mut self, shared: &Shared, records: &[(Record, u64)]) -> io::Result<()> {
-        let mut batch = Batch::default();
+        let sync = Record::Sync(self.tail.durable);
+        let length: usize = records.iter().map(|(record, _)| record.len()).sum();
+        let mut batch = Batch {
+            bytes: BytesMut::with_capacity(sync.len() + length),
+            locations: Vec::with_capacity(records.len()),
+            purges: false,
+        };
         let mut chain = self.tail.chain;
         let mut at = self.tail.at;
-        self.put(
-            &mut batch,
-            &Record::Sync(self.tail.durable),
-            0,
-            &mut chain,
-            &mut at,
-        );
+        self.put(&mut batch, &sync, 0, &mut chain, &mut at);
         for (record, append) in records {
             self.put(&mut batch, record, *append, &mut chain, &mut at);
         }

@@ -153,7 +153,10 @@ impl ValueLog {
     /// Appends values in batched writes, marks them as live, and returns their pointers in the same order.
     pub(crate) fn append(&self, pairs: &[Pair]) -> Result<Vec<ValuePointer>> {
         let mut pointers = Vec::with_capacity(pairs.len());
-        let mut records = BytesMut::new();
+        let lengths = pairs
+            .iter()
+            .map(|(key, value)| HEADER_LEN + key.len() + value.len());
+        let mut records = BytesMut::with_capacity(lengths.sum::<usize>().min(2 * WRITE_BYTES));
         let (mut file, mut at) = self.newest();
         for (key, value) in pairs {
             let value_offset = at + (records.len() + HEADER_LEN + key.len()) as u64;
