@@ -67,6 +67,24 @@ impl Wake for TaskWaker {
     }
 }
 
+/// The connection's own waker. Polling an idle HTTP/2 connection takes thousands of instructions, so a round
+/// skips it unless it was woken.
+struct ConnectionWaker {
+    is_woken: AtomicBool,
+    task: Arc<TaskWaker>,
+}
+
+impl Wake for ConnectionWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.is_woken.store(true, Ordering::SeqCst);
+        self.task.wake_by_ref();
+    }
+}
+
 /// Polls a connection and its requests until the connection ends. Unfinished requests are then dropped.
 pub struct ConnectionTask<C, S> {
     connection: Pin<Box<C>>,
@@ -74,23 +92,29 @@ pub struct ConnectionTask<C, S> {
     new_requests: InlineExecutor,
     running: FuturesUnordered<Request>,
     task_waker: Arc<TaskWaker>,
+    connection_waker: Arc<ConnectionWaker>,
 }
 
 impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
     /// `new_requests` must be the executor of `connection`, and `flush_handle` that of its stream.
     pub fn new(connection: C, new_requests: InlineExecutor, flush_handle: FlushHandle<S>) -> Self {
+        let task_waker = Arc::<TaskWaker>::default();
         ConnectionTask {
             connection: Box::pin(connection),
             flush_handle,
             new_requests,
             running: FuturesUnordered::new(),
-            task_waker: Arc::default(),
+            connection_waker: Arc::new(ConnectionWaker {
+                is_woken: AtomicBool::new(true),
+                task: task_waker.clone(),
+            }),
+            task_waker,
         }
     }
 
     /// Returns the connection, and schedules it to be polled afterwards.
     pub fn connection(&mut self) -> Pin<&mut C> {
-        self.task_waker.wake_by_ref();
+        self.connection_waker.wake_by_ref();
         self.connection.as_mut()
     }
 
@@ -117,14 +141,16 @@ impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
         }
     }
 
-    fn poll_rounds(&mut self, task: &Waker) -> Poll<C::Output> {
+    fn poll_rounds(&mut self, task: &Waker, connection_cx: &mut Context<'_>) -> Poll<C::Output> {
         self.task_waker.task.register(task);
         let waker = Waker::from(self.task_waker.clone());
         let cx = &mut Context::from_waker(&waker);
         for _ in 0..MAX_ROUNDS {
             self.task_waker.is_asleep.store(false, Ordering::SeqCst);
             self.poll_running(cx);
-            if let Poll::Ready(outcome) = self.connection.as_mut().poll(cx) {
+            if self.connection_waker.is_woken.swap(false, Ordering::SeqCst)
+                && let Poll::Ready(outcome) = self.connection.as_mut().poll(connection_cx)
+            {
                 return Poll::Ready(outcome);
             }
             self.take_new_requests();
@@ -156,10 +182,11 @@ impl<C: Future, S: AsyncWrite + Unpin> Future for ConnectionTask<C, S> {
     type Output = C::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
-        let polled = self.poll_rounds(cx.waker());
+        let waker = Waker::from(self.connection_waker.clone());
+        let connection_cx = &mut Context::from_waker(&waker);
+        let polled = self.poll_rounds(cx.waker(), connection_cx);
         // If data can't be written now, or the write fails, the connection is polled again.
-        let waker = Waker::from(self.task_waker.clone());
-        self.flush_handle.flush(&mut Context::from_waker(&waker));
+        self.flush_handle.flush(connection_cx);
         polled
     }
 }
@@ -263,12 +290,15 @@ mod tests {
             );
             (turns.load(Ordering::Relaxed), woken.0.load(Ordering::Relaxed))
         };
-        // Two polls, because a new request is pending after the first.
-        assert_eq!(poll(), (2, 0));
+        assert_eq!(
+            poll(),
+            (1, 0),
+            "the round for the new request skips the connection"
+        );
         sender.send(()).unwrap();
         assert_eq!(
             poll(),
-            (3, 1),
+            (2, 1),
             "the request woke the connection, not the task again"
         );
     }
