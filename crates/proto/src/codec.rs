@@ -6,6 +6,7 @@
 use std::marker::PhantomData;
 
 use prost::Message;
+use prost::bytes::Buf;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
@@ -72,7 +73,9 @@ impl<U: Message + Default> Decoder for ProtobufDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        let message = U::decode(buf).map_err(|error| Status::internal(error.to_string()))?;
+        // prost reads `Bytes` faster than tonic's buffer. Despite its name, this does not copy.
+        let bytes = buf.copy_to_bytes(buf.remaining());
+        let message = U::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Some(message))
     }
 
