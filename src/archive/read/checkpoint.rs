@@ -30,8 +30,7 @@ const MAX_CLOCK_DIFFERENCE_MS: i64 = 300_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     format: u32,
-    /// The longest `--keep` that the archive has had. Whoever controls the archive could report a shorter
-    /// one.
+    /// The longest `--keep` that the archive has had. The value in the archive itself could be forged.
     keep_ms: Option<i64>,
     timelines: Vec<CoveredTimeline>,
 }
