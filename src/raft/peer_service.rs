@@ -17,7 +17,7 @@ use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_server::{Peer, PeerServer};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::network::{MAX_MESSAGE, wire_vote};
@@ -318,30 +318,9 @@ impl Peer for PeerService {
         let mut chunks = request.into_inner();
         let (head, first) = SnapshotStore::receive_head(&mut chunks).await?;
         check_target(&self.replica, head.target)?;
-        let vote = wire_vote(head.vote)?;
-        self.replica
-            .check_leader(&vote, head.last.map(from_wire_log_id).into_iter())?;
-        let began = Instant::now();
-        let received = self.replica.snapshots().receive(&head, first, &mut chunks).await;
-        self.replica.record_snapshot_received(
-            vote.leader_id.node_id,
-            &head,
-            received.as_ref().err(),
-            began.elapsed(),
-        );
-        let snapshot = received?;
-        let loader = self.replica.snapshot_loader();
-        let snapshot = loader
-            .load_ahead(
-                snapshot,
-                self.replica.snapshots().clone(),
-                self.replica.reader().clone(),
-            )
-            .await?;
-        let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-        let reply = installed.map_err(stopping)?;
+        let vote = self.replica.install_snapshot(head, first, chunks).await?;
         Ok(Response::new(peer::SnapshotReply {
-            vote: Some(to_wire_vote(&reply.vote)),
+            vote: Some(to_wire_vote(&vote)),
         }))
     }
 
@@ -588,6 +567,6 @@ fn with_position(reply: peer::AppendReply, replica: &Replica) -> peer::AppendRep
     }
 }
 
-fn stopping(error: impl std::fmt::Display) -> Status {
+pub(super) fn stopping(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("this member is stopping: {error}"))
 }

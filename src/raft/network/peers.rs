@@ -262,7 +262,12 @@ impl Peers {
         node: &Node,
         kind: ChannelKind,
     ) -> Result<PeerClient<MeteredClient>, Status> {
-        let channel = self.channel_at(&self.url(id, node), kind)?;
+        let mut channel = self.channel_at(&self.url(id, node), kind)?;
+        if kind == ChannelKind::Snapshot {
+            // A wiped member and its replacement have the same URL. A snapshot for the former is misdirected,
+            // which closes its connection, so it must not share one with the transfer to the latter.
+            channel = channel.duplicate();
+        }
         let to = (PeerMetrics::new(id, self.metrics.clone()), self.health.clone());
         Ok(self.client_over(channel, Some(to)))
     }

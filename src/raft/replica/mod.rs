@@ -35,6 +35,7 @@ mod progress;
 pub mod repair;
 mod rollback;
 mod scrub;
+mod snapshot_install;
 mod supervisor;
 pub(in crate::raft) mod votes;
 
@@ -229,6 +230,8 @@ struct Inner {
     disk_budget: DiskBudget,
     /// See [`Replica::reclaim_disk_space`].
     reclaim: Notify,
+    /// Held while a received snapshot is loaded and installed.
+    installing: tokio::sync::Mutex<()>,
     /// The same moment as this crate's instant and as openraft's.
     started_at: (Instant, InstantOf<Types>),
     leader_priority: i32,
@@ -334,6 +337,7 @@ impl Replica {
             headroom: disk_space::Headroom::default(),
             disk_budget: options.engines.budget,
             reclaim: Notify::new(),
+            installing: tokio::sync::Mutex::default(),
             started_at: (Instant::now(), InstantOf::<Types>::now()),
             leader_priority: options.leader_priority,
             transfer_subscriber: OnceLock::new(),

@@ -8,7 +8,7 @@ use crate::tasks::threads;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Owns the state's engine until the state is installed. An install can be abandoned at any point: the
-/// leader's request is cancelled, a write fails, or Raft no longer needs the snapshot. In each case this
+/// member shuts down, a write fails, or Raft no longer needs the snapshot. In each case this
 /// value is dropped, which removes the engine from the disk.
 pub struct LoadedState {
     /// `None` once it is installed.

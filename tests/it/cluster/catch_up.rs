@@ -1,8 +1,9 @@
 //! A member that is far behind catches up from a snapshot.
 
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::files::{engines, files_below};
 use crate::support::http;
 use crate::support::process::wait_for;
@@ -84,6 +85,68 @@ async fn log_is_kept_while_a_snapshot_is_in_transit() {
         .matches("received a snapshot")
         .count();
     assert_eq!(received, 1);
+}
+
+/// From the member's next start, verifying a received snapshot takes longer than a ping may, as it
+/// does with gigabytes of data.
+async fn slow_down_installs(cluster: &mut Cluster, leader: usize, member: usize) {
+    let status = wait_for(PATIENCE, "a status", || cluster.status(leader)).await;
+    let snapshots = cluster.members[member].own_path("snapshots");
+    let mut script =
+        "#!/bin/sh\nexec strace -Dfqq --seccomp-bpf -e trace=statx -e inject=statx:delay_enter=3s"
+            .to_string();
+    for index in status.raft_index - 40..status.raft_index + 20 {
+        for temp in 0..3 {
+            let name = format!("{:016x}-{index:016x}.snapshot.{temp}.new", status.raft_term);
+            script += &format!(" -P '{}'", snapshots.join(name).display());
+        }
+    }
+    let wrapper = cluster.dir().join("slow-pontoon");
+    std::fs::write(&wrapper, format!("{script} '{BINARY}' \"$@\"\n")).unwrap();
+    std::fs::set_permissions(&wrapper, PermissionsExt::from_mode(0o755)).unwrap();
+    cluster.members[member].binary = wrapper;
+}
+
+async fn assert_installs_one_snapshot(cluster: &Cluster, member: usize) {
+    wait_for(4 * PATIENCE, "the member to catch up", || async {
+        cluster.client(member).get("large/89").await.ok()?
+    })
+    .await;
+    let log = cluster.members[member].log();
+    assert!(log.contains("(DELAYED)"), "{log}");
+    assert_eq!(log.matches("received a snapshot").count(), 1, "{log}");
+}
+
+/// Meanwhile, the leader also sends snapshots for the wiped member's old ID to the same URL.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs strace"]
+async fn slow_install_on_a_wiped_member_is_not_interrupted() {
+    let (mut cluster, leader, behind) = start_with_member_behind().await;
+    cluster.wipe(behind);
+    slow_down_installs(&mut cluster, leader, behind).await;
+    cluster.spawn(behind);
+    assert_installs_one_snapshot(&cluster, behind).await;
+    let log = cluster.members[leader].log();
+    let mut failures = log
+        .lines()
+        .filter(|line| line.contains("could not send a snapshot"));
+    assert!(!failures.any(|line| line.contains("dispatch task")), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs strace"]
+async fn connection_reset_during_an_install_does_not_repeat_it() {
+    let (mut cluster, leader, behind) = start_with_member_behind().await;
+    slow_down_installs(&mut cluster, leader, behind).await;
+    cluster.spawn(behind);
+    cluster.await_logged(behind, "received a snapshot").await;
+    cluster.set_link(behind, Link::Cut);
+    wait_for(PATIENCE, "the connections to close", || async {
+        (cluster.peer_connections(behind) == 0).then_some(())
+    })
+    .await;
+    cluster.set_link(behind, Link::Up);
+    assert_installs_one_snapshot(&cluster, behind).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,61 @@
+//! Receives a snapshot from the leader, and installs it.
+//!
+//! For a large state that takes minutes, so it has its own task. In the connection's task, its disk work would
+//! block the responses to pings, and the leader would close the connection and start over.
+//!
+//! Once the snapshot has arrived, the task continues even if the connection ends. The leader's next attempt
+//! waits for it, instead of filling the disk and the memory with another copy of the state.
+
+use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
+use tokio::time::Instant;
+use tonic::{Status, Streaming};
+
+use super::Replica;
+use crate::raft::Vote;
+use crate::raft::entry::from_wire_log_id;
+use crate::raft::network::wire_vote;
+use crate::raft::peer_service::stopping;
+
+impl Replica {
+    /// Returns this member's vote once the snapshot is installed, or is not needed.
+    pub(in crate::raft) async fn install_snapshot(
+        &self,
+        head: SnapshotHead,
+        first: SnapshotChunk,
+        rest: Streaming<SnapshotChunk>,
+    ) -> Result<Vote, Status> {
+        let leader = wire_vote(head.vote)?;
+        let last = head.last.map(from_wire_log_id);
+        self.check_leader(&leader, last.into_iter())?;
+        // The lock is not held during the transfer, where a partitioned leader could keep it from the next one.
+        drop(self.inner.installing.lock().await);
+        if self.snapshots().last_log_id() >= last && self.vote()? == Some(leader) {
+            return Ok(leader);
+        }
+        let install = self.clone().receive_and_install(leader, head, first, rest);
+        tokio::spawn(install).await.map_err(stopping)?
+    }
+
+    async fn receive_and_install(
+        self,
+        leader: Vote,
+        head: SnapshotHead,
+        first: SnapshotChunk,
+        mut rest: Streaming<SnapshotChunk>,
+    ) -> Result<Vote, Status> {
+        let began = Instant::now();
+        let received = self.snapshots().receive(&head, first, &mut rest).await;
+        self.record_snapshot_received(
+            leader.leader_id.node_id,
+            &head,
+            received.as_ref().err(),
+            began.elapsed(),
+        );
+        let received = received?;
+        let _installing = self.inner.installing.lock().await;
+        let loader = self.snapshot_loader();
+        let loaded = loader.load_ahead(received, self.snapshots().clone(), self.reader().clone());
+        let installed = self.raft().install_full_snapshot(leader, loaded.await?).await;
+        Ok(installed.map_err(stopping)?.vote)
+    }
+}
