@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::request_op::Request;
-use pontoon::pb::etcdserverpb::{CompactionRequest, RequestOp, TxnRequest};
+use pontoon::pb::etcdserverpb::{
+    AuthRoleAddRequest, AuthRoleDeleteRequest, CompactionRequest, RequestOp, TxnRequest,
+};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tonic::transport::Channel;
@@ -115,14 +118,30 @@ async fn writes_resume_after_a_delete_and_a_compaction() {
     await_writes(&cluster).await;
     assert!(cluster.client(0).get(&key(count - 1)).await.unwrap().is_some());
     wait_for(RECOVERY, "doctor to report the alarm", || async {
-        let mut doctor = tokio::process::Command::new(env!("CARGO_BIN_EXE_pontoon"));
-        doctor.args(["doctor", "--endpoints", &cluster.members[0].client_url]);
-        let report = doctor.output().await.unwrap().stdout;
-        String::from_utf8_lossy(&report)
+        cluster
+            .pontoon(0, &["doctor"])
+            .await
             .contains("cleared its NOSPACE alarm")
             .then_some(())
     })
     .await;
+}
+
+/// Roles are stored in sled, which does not shrink its files when they are deleted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waste_in_sled_is_defragmented_automatically() {
+    let cluster = Cluster::start_with(1, &[QUOTA]).await;
+    let mut auth = AuthClient::new(channel(&cluster.members[0].client_url));
+    let names = (0..400).map(|number| key(number).repeat(3000));
+    for name in names.clone() {
+        auth.role_add(AuthRoleAddRequest { name }).await.unwrap();
+    }
+    cluster.await_logged(0, "raised its NOSPACE alarm").await;
+    for role in names {
+        auth.role_delete(AuthRoleDeleteRequest { role }).await.unwrap();
+    }
+    cluster.await_logged(0, "defragmented from").await;
+    await_writes(&cluster).await;
 }
 
 /// The member that does clear its alarm restarts last, so the others have had longer to clear theirs.

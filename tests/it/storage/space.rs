@@ -84,6 +84,24 @@ async fn small_volume_accepts_more_writes_than_its_size() {
     overwrite(&cluster, 100).await;
 }
 
+#[tokio::test]
+#[ignore = "needs root"]
+async fn doctor_warns_when_a_volume_cannot_receive_a_snapshot() {
+    let (_disks, cluster) = start_on_volumes(2, "96m").await;
+    let warns = || async {
+        cluster
+            .pontoon(0, &["doctor"])
+            .await
+            .contains("to receive a snapshot")
+    };
+    assert!(!warns().await);
+    let value = "v".repeat(100_000);
+    for number in 0..250 {
+        cluster.client(0).put(&number.to_string(), &value).await.unwrap();
+    }
+    wait_for(PATIENCE, "the warning", || async { warns().await.then_some(()) }).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
     let mut cluster = Cluster::start(3).await;
