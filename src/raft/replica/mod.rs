@@ -16,6 +16,7 @@
 //! | `peer_rpc` | requests to other members besides Raft's own |
 //! | `disk_space` | free disk space on this member and its peers |
 //! | `housekeeping` | takes snapshots and purges the log |
+//! | `snapshot_install` | receives and installs a snapshot from the leader |
 //! | `checksum`, `divergence` | compare the contents of members |
 //! | `progress` | the role and log positions that openraft reports |
 
