@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use tokio::runtime::Builder;
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::Notify;
 pub use tokio::sync::mpsc::{
     UnboundedReceiver as Receiver, UnboundedSender as Sender, unbounded_channel as channel,
@@ -107,6 +107,13 @@ pub fn spawn_blocking<T: Send + 'static>(
         });
     }
     tokio::task::spawn_blocking(work)
+}
+
+/// Drops a value whose destructor blocks. Outside a runtime, it is dropped immediately.
+pub fn drop_in_background(value: impl Send + 'static) {
+    if Handle::try_current().is_ok() {
+        spawn_blocking(move || drop(value));
+    }
 }
 
 /// Runs blocking work in the current task without blocking other tasks.

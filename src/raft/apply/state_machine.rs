@@ -303,7 +303,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 applier.replace(loaded.install(), applied_meta)
             })
             .await?;
-        threads::spawn_blocking(move || drop(old));
+        threads::drop_in_background(old);
         Ok(())
     }
 

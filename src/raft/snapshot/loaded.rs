@@ -1,7 +1,6 @@
 //! The state of a snapshot that is not installed yet.
 
 use bytes::Bytes;
-use tokio::runtime::Handle;
 
 use crate::state::State;
 use crate::tasks::threads;
@@ -47,8 +46,6 @@ impl Drop for LoadedState {
             state.discard();
         }
         // Dropping the state takes time proportional to its size, and this may be the consensus thread.
-        if Handle::try_current().is_ok() {
-            threads::spawn_blocking(move || drop(state));
-        }
+        threads::drop_in_background(state);
     }
 }

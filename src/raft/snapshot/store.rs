@@ -354,8 +354,28 @@ impl SnapshotStore {
         };
         self.check_room(head.size)?;
         let temp_file = self.new_temp_file(&meta);
-        let path = temp_file.path.clone();
-        let file = self.fs.create(&path).map_err(disk_error)?;
+        let error = match self.receive_into(&temp_file.path, head, first, chunks).await {
+            Ok(mut found) if found.meta == meta => {
+                found.snapshot.temp_file = Some(Arc::new(temp_file));
+                return Ok(found);
+            }
+            Ok(_) => Status::data_loss("the snapshot does not match its metadata"),
+            Err(error) => error,
+        };
+        // Removing a large file takes seconds.
+        block_in_place(|| drop(temp_file));
+        Err(error)
+    }
+
+    /// Writes the chunks to a new file, and verifies it.
+    async fn receive_into(
+        &self,
+        path: &Path,
+        head: &SnapshotHead,
+        first: SnapshotChunk,
+        chunks: &mut Streaming<SnapshotChunk>,
+    ) -> Result<Snapshot, Status> {
+        let file = self.fs.create(path).map_err(disk_error)?;
         let mut offset = 0;
         let progress = Progress::start("receiving a snapshot", head.size);
         let mut next = Some(first);
@@ -373,12 +393,7 @@ impl SnapshotStore {
             )));
         }
         block_in_place(|| file.sync_data()).map_err(disk_error)?;
-        let mut found = block_in_place(|| verify(&self.fs, &path)).map_err(data_loss)?;
-        if found.meta != meta {
-            return Err(Status::data_loss("the snapshot does not match its metadata"));
-        }
-        found.snapshot.temp_file = Some(Arc::new(temp_file));
-        Ok(found)
+        block_in_place(|| verify(&self.fs, path)).map_err(data_loss)
     }
 
     /// Rejects a snapshot that would fill the disk. Its file and the state loaded from it briefly coexist.

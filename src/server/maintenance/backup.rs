@@ -131,7 +131,7 @@ impl Backups {
             skipped,
             revision,
             size,
-            file: Arc::new(file),
+            file: Some(Arc::new(file)),
             sent: 0,
             hash: Sha256::new(),
             _slot: slot,
@@ -158,7 +158,8 @@ pub struct SpooledBackup {
     pub skipped: DamagedVersions,
     revision: i64,
     size: u64,
-    file: Arc<File>,
+    /// `None` only during the drop.
+    file: Option<Arc<File>>,
     sent: u64,
     hash: Sha256,
     _slot: OwnedSemaphorePermit,
@@ -181,7 +182,7 @@ impl SpooledBackup {
         if length == 0 {
             return Ok(None);
         }
-        let file = self.file.clone();
+        let file = self.file.clone().expect("only `drop` takes the file");
         let offset = self.sent;
         let read = threads::spawn_blocking(move || {
             let mut chunk = BytesMut::zeroed(length);
@@ -197,5 +198,12 @@ impl SpooledBackup {
     /// The SHA-256 of the bytes sent so far.
     pub fn checksum(&self) -> Bytes {
         Bytes::copy_from_slice(&self.hash.clone().finalize())
+    }
+}
+
+impl Drop for SpooledBackup {
+    fn drop(&mut self) {
+        // Closing the file frees its blocks, which can take a second per GiB.
+        threads::drop_in_background(self.file.take());
     }
 }

@@ -8,7 +8,7 @@ use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::{all, call, fails, fill, save, save_under_load, status, text};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
-use crate::support::process::{kill_and_reap, spawn_logged, wait_for};
+use crate::support::process::{Process, kill_and_reap, spawn_logged, wait_for};
 use crate::support::proxy::{Link, Proxy};
 use crate::support::rpc::{Request, channel, put_request};
 
@@ -17,6 +17,39 @@ use crate::support::rpc::{Request, channel, put_request};
 async fn backup_under_load_has_the_hash_of_its_member() {
     let cluster = Cluster::start(3).await;
     save_under_load(&cluster, &cluster.dir().join("backup")).await;
+}
+
+/// Closing a staged backup of several GiB takes seconds. Here it takes until the end of the test.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs strace"]
+async fn deleting_the_staged_backup_blocks_no_request() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0);
+    // More than flow control allows in flight, so that the file stays open.
+    for key in 0..48 {
+        let put = put_request(format!("{key}").as_bytes(), &vec![key; 1 << 20]);
+        call(&mut client, Request::Put(put)).await;
+    }
+    let stream = client.snapshot().await.unwrap();
+
+    let pid = cluster.members[0].process_id().unwrap();
+    let mut command = Command::new("strace");
+    command.args(["-f", "--trace=close", "--inject=close:delay_enter=1000s"]);
+    command.arg(format!("--attach={pid}"));
+    for descriptor in std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten() {
+        let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
+        if let Some(path) = text(&target).strip_suffix(" (deleted)") {
+            // Versions of strace differ in whether they match the suffix.
+            command.args(["-P", path, "-P", text(&target)]);
+        }
+    }
+    let strace = Process::spawn(command, tempfile::tempdir().unwrap());
+    let has_logged = |line| std::future::ready(strace.log_tail().contains(line).then_some(()));
+    wait_for(PATIENCE, "strace to attach", || has_logged("attached")).await;
+    drop(stream);
+    wait_for(PATIENCE, "the close to begin", || has_logged("close(")).await;
+    let read = tokio::time::timeout(PATIENCE, client.get("0")).await;
+    assert!(read.unwrap().unwrap().is_some());
 }
 
 /// Whenever the command is killed or its connection drops, the file is either absent or complete.
