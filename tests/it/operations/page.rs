@@ -186,44 +186,36 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
              return found !== null && found.textContent === '0'",
         )
         .await;
-    let shown = browser
-        .run("return document.getElementById('failover').textContent")
-        .await;
-    let shown = shown.as_str().unwrap_or_default();
-    assert!(
-        shown.contains("longest gap between writes") && !shown.contains("of 0 checked"),
-        "{shown}"
-    );
-    assert!(
-        shown.contains(") crashed.") && shown.contains("Before the failover, writes were"),
-        "{shown}"
-    );
+    // The page revises the cause and the times as the members' records and clock readings arrive.
+    for text in [
+        "longest gap between writes",
+        ") crashed.",
+        "Before the failover, writes were",
+    ] {
+        browser.wait(text, &includes("failover", text)).await;
+    }
+    assert_eq!(browser.run(&includes("failover", "of 0 checked")).await, false);
     // However short the failover was, it takes up a good part of the close-up.
-    let share = browser.run(SHADED_SHARE).await;
-    assert!(
-        share.as_f64().is_some_and(|share| share > 0.1 && share < 0.6),
-        "{share}"
-    );
+    wait_for(PATIENCE, "the close-up to fit the pause", || async {
+        let share = browser.run(SHADED_SHARE).await.as_f64()?;
+        (share > 0.1 && share < 0.6).then_some(())
+    })
+    .await;
     for (dark, kind) in [(false, "light"), (true, "dark")] {
         browser.prefer_dark(dark).await;
         let seen = format!("return matchMedia('(prefers-color-scheme: dark)').matches === {dark}");
         browser.wait("the colours", &seen).await;
         screenshot(&browser, &format!("failover-{kind}")).await;
     }
-    // The timeline shows the old leader in the past, and the new leader in the live view.
-    let look_back = "const scrub = document.getElementById('scrub'); scrub.value = arguments_value; \
-                     scrub.dispatchEvent(new Event('input')); \
-                     return document.getElementById('head-leader').textContent";
-    let leader_at = async |value: u32| {
-        browser
-            .run(&look_back.replace("arguments_value", &value.to_string()))
-            .await
-    };
-    let mut was_leader = false;
-    for value in (0..1000).rev().step_by(20) {
-        was_leader |= leader_at(value).await == "node1";
-    }
-    assert!(was_leader, "the timeline never shows node1 as the leader");
+    // The timeline shows the old leader in the past, and the new leader in the live view. The old leader's
+    // term may be shorter than a step, so each attempt starts at another offset.
+    let look_back = "const scrub = document.getElementById('scrub'); \
+        window.offset = ((window.offset ?? 0) + 7) % 20; \
+        for (let value = 980 + offset; value >= 0; value -= 20) { \
+            scrub.value = value; scrub.dispatchEvent(new Event('input')); \
+            if (document.getElementById('head-leader').textContent === 'node1') return true; \
+        }";
+    browser.wait("node1 to lead in the past", look_back).await;
     browser.click("#live").await;
     let leader = browser
         .run("return document.getElementById('head-leader').textContent")
