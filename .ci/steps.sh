@@ -82,6 +82,7 @@ summary() {
     while read -r name; do
         if grep -qs '^FAILED ' "$steps/$name.result"; then
             printf '\n=== end of %s\n' "$name"
+            grep -a -m 3 -A 2 ' panicked at ' "$steps/$name.log" | cut -c -300 || true
             tail -n 3 "$steps/$name.log" | cut -c -300
         fi
     done <"$steps/order"
