@@ -19,7 +19,7 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `revision`, `revision_set`, `key_range` | the basic types: a revision (main.sub), a set of them, a range of keys |
+//! | `revision`, `revision_set`, `key_range` | a revision (main.sub), a set of them, a range of keys |
 //! | [`index`] | key → metadata of its versions; in memory, rebuilt at startup |
 //! | [`versions`] | versions and their values: recent ones in memory, the rest in the engine; caches |
 //! | `lease_index` | lease → its keys |

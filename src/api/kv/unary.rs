@@ -1,7 +1,7 @@
 //! A fast path for the most frequent methods: Range, Put and Txn, without compression.
 //!
 //! tonic routes a call, and passes its one message in each direction through a stream with its own buffer.
-//! That takes a tenth of a put's instructions. Here a request that fills exactly one frame is decoded in place.
+//! That takes a tenth of a put's instructions. A request that fills exactly one frame is decoded in place.
 //! tonic still decodes every other request, so it reports all malformed and oversized ones.
 
 use std::iter::once_with;

@@ -1,7 +1,7 @@
 //! Receives a snapshot from the leader, and installs it.
 //!
-//! For a large state that takes minutes, so it has its own task. In the connection's task, its disk work would
-//! block the responses to pings, and the leader would close the connection and start over.
+//! For a large state that takes minutes, so it has its own task. In the connection's task, its disk work
+//! would block the responses to pings, and the leader would close the connection and start over.
 //!
 //! Once the snapshot has arrived, the task continues even if the connection ends. The leader's next attempt
 //! waits for it, instead of filling the disk and the memory with another copy of the state.
@@ -27,7 +27,7 @@ impl Replica {
         let leader = wire_vote(head.vote)?;
         let last = head.last.map(from_wire_log_id);
         self.check_leader(&leader, last.into_iter())?;
-        // The lock is not held during the transfer, where a partitioned leader could keep it from the next one.
+        // If the lock covered the transfer, a partitioned leader could keep it from the next leader.
         drop(self.inner.installing.lock().await);
         if self.snapshots().last_log_id() >= last && self.vote()? == Some(leader) {
             return Ok(leader);
