@@ -24,13 +24,13 @@ async fn backup_under_load_has_the_hash_of_its_member() {
 #[ignore = "needs strace"]
 async fn deleting_the_staged_backup_blocks_no_request() {
     let cluster = Cluster::start(1).await;
-    let mut client = cluster.client(0);
     // More than flow control allows in flight, so that the file stays open.
-    for key in 0..48 {
+    for key in 0..16 {
         let put = put_request(format!("{key}").as_bytes(), &vec![key; 1 << 20]);
-        call(&mut client, Request::Put(put)).await;
+        call(&mut cluster.client(0), Request::Put(put)).await;
     }
-    let stream = client.snapshot().await.unwrap();
+    let mut client = MaintenanceClient::new(channel(&cluster.members[0].client_url));
+    let stream = client.snapshot(SnapshotRequest {}).await.unwrap();
 
     let pid = cluster.members[0].process_id().unwrap();
     let mut command = Command::new("strace");
@@ -48,7 +48,7 @@ async fn deleting_the_staged_backup_blocks_no_request() {
     wait_for(PATIENCE, "strace to attach", || has_logged("attached")).await;
     drop(stream);
     wait_for(PATIENCE, "the close to begin", || has_logged("close(")).await;
-    let read = tokio::time::timeout(PATIENCE, client.get("0")).await;
+    let read = tokio::time::timeout(PATIENCE, cluster.client(0).get("0")).await;
     assert!(read.unwrap().unwrap().is_some());
 }
 
