@@ -34,8 +34,10 @@ use super::address::Address;
 use super::tls::ClientTls;
 use super::{ConnectionTask, InlineExecutor, defer_flushes, tls};
 
-/// An idle connection is pinged at this interval, and closed if no response arrives within another interval.
+/// An idle connection is pinged at this interval.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// By default, a connection is closed if a ping gets no response within this time.
+pub const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The flow-control window of a stream, in bytes. The connection's window is twice as large.
 const WINDOW: u32 = 8 << 20;
 
@@ -58,6 +60,7 @@ struct Inner {
     address: Address,
     tls: Option<Arc<ClientTls>>,
     connect_timeout: Duration,
+    ping_timeout: Duration,
     /// The runtime that drives the connection, regardless of where requests are sent from.
     runtime: Handle,
     current: Mutex<Option<SharedConnect>>,
@@ -75,6 +78,7 @@ impl PeerChannel {
             address: Address::parse(url)?,
             tls,
             connect_timeout,
+            ping_timeout: PING_TIMEOUT,
             runtime,
             current: Mutex::default(),
         })))
@@ -82,10 +86,16 @@ impl PeerChannel {
 
     /// A channel to the same address, with a connection of its own.
     pub fn duplicate(&self) -> PeerChannel {
+        self.duplicate_with_ping_timeout(self.0.ping_timeout)
+    }
+
+    /// Like [`PeerChannel::duplicate`], with another timeout for pings.
+    pub fn duplicate_with_ping_timeout(&self, ping_timeout: Duration) -> PeerChannel {
         PeerChannel(Arc::new(Inner {
             address: self.0.address.clone(),
             tls: self.0.tls.clone(),
             connect_timeout: self.0.connect_timeout,
+            ping_timeout,
             runtime: self.0.runtime.clone(),
             current: Mutex::default(),
         }))
@@ -120,6 +130,7 @@ impl PeerChannel {
             self.0.address.clone(),
             self.0.tls.clone(),
             self.0.connect_timeout,
+            self.0.ping_timeout,
         ));
         let attempt =
             attempt.map(|result| result.unwrap_or_else(|_| Err(Arc::new(io::ErrorKind::Interrupted.into()))));
@@ -166,8 +177,9 @@ async fn connect(
     address: Address,
     tls: Option<Arc<ClientTls>>,
     limit: Duration,
+    ping_timeout: Duration,
 ) -> Result<Connection, Arc<io::Error>> {
-    let result = timeout(limit, dial(address.clone(), tls)).await;
+    let result = timeout(limit, dial(address.clone(), tls, ping_timeout)).await;
     let (requests, connection) = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
     let task = tokio::spawn(async move {
         if let Err(error) = connection.await {
@@ -181,6 +193,7 @@ async fn connect(
 async fn dial(
     address: Address,
     tls: Option<Arc<ClientTls>>,
+    ping_timeout: Duration,
 ) -> io::Result<(RequestSender, impl Future<Output = hyper::Result<()>>)> {
     let stream = tls::dial_address(&address, tls).await?;
     let executor = InlineExecutor::default();
@@ -190,7 +203,7 @@ async fn dial(
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(2 * WINDOW)
         .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_INTERVAL)
+        .keep_alive_timeout(ping_timeout)
         .keep_alive_while_idle(true)
         .handshake(TokioIo::new(stream))
         .await

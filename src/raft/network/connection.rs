@@ -23,6 +23,7 @@ use openraft::raft::{
 };
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
+use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -46,6 +47,9 @@ const SNAPSHOT_BACKOFF: [Duration; 2] = [Duration::from_millis(200), Duration::f
 /// How long a snapshot waits for an unreachable peer, which may only be very slow.
 const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(10);
 
+/// Enough for a flow-control window to cross a link of 300 kbit/s.
+const MAX_SNAPSHOT_PING_TIMEOUT: Duration = Duration::from_secs(128);
+
 /// One kind of connection to one peer.
 pub struct PeerConnection {
     pub(super) peers: Arc<Peers>,
@@ -54,6 +58,7 @@ pub struct PeerConnection {
     pub(super) node: Node,
     pub(super) kind: ChannelKind,
     pub(super) heartbeats: Heartbeats,
+    pub(super) snapshot_ping_timeout: Duration,
 }
 
 impl PeerConnection {
@@ -86,7 +91,11 @@ impl PeerConnection {
     }
 
     /// Sends a snapshot once the peer responds.
-    async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, Status> {
+    async fn send_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<SnapshotResponse<Types>, Status> {
         // Open the snapshot before waiting, because a newer one may replace it meanwhile.
         let chunks = snapshot.snapshot.chunks(Some(self.target()), Some(&vote));
         let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;
@@ -101,6 +110,12 @@ impl PeerConnection {
         let began = Instant::now();
         let bytes = snapshot.snapshot.size();
         let sent = self.try_snapshot(&snapshot, chunks).await;
+        let was_interrupted = sent.as_ref().is_err_and(|status| !is_connect_error(status));
+        if was_interrupted && began.elapsed() > self.snapshot_ping_timeout {
+            // A ping waits for megabytes of queued data, so on a slow link every attempt would time out. The
+            // timeout starts short, because it also detects a partition.
+            self.snapshot_ping_timeout = (4 * self.snapshot_ping_timeout).min(MAX_SNAPSHOT_PING_TIMEOUT);
+        }
         if sent.is_ok() {
             // The grace period lasts until openraft has recorded the peer's new position and the peer
             // responds to heartbeats again.
@@ -132,7 +147,8 @@ impl PeerConnection {
         let upto = snapshot.meta.last_log_id;
         tracing::info!(to = %self.node.name, bytes, ?upto, "sending a snapshot");
         let reply = self
-            .client(ChannelKind::Snapshot)?
+            .peers
+            .snapshot_client(self.target, &self.node, self.snapshot_ping_timeout)?
             .snapshot(chunks)
             .await?
             .into_inner();

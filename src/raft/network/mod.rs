@@ -27,6 +27,7 @@ mod votes;
 use std::sync::Arc;
 
 use openraft::network::RaftNetworkFactory;
+use pontoon_transport::peer_channel::PING_TIMEOUT;
 
 pub use self::connection::{PeerConnection, wire_vote};
 use self::heartbeats::Heartbeats;
@@ -57,6 +58,7 @@ impl Network {
             node: node.clone(),
             kind,
             heartbeats: Heartbeats::default(),
+            snapshot_ping_timeout: PING_TIMEOUT,
         }
     }
 }

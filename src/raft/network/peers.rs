@@ -262,14 +262,26 @@ impl Peers {
         node: &Node,
         kind: ChannelKind,
     ) -> Result<PeerClient<MeteredClient>, Status> {
-        let mut channel = self.channel_at(&self.url(id, node), kind)?;
-        if kind == ChannelKind::Snapshot {
-            // A wiped member and its replacement have the same URL. A snapshot for the former is misdirected,
-            // which closes its connection, so it must not share one with the transfer to the latter.
-            channel = channel.duplicate();
-        }
+        Ok(self.metered_client(id, self.channel_at(&self.url(id, node), kind)?))
+    }
+
+    /// A client with its own connection, for one snapshot transfer.
+    ///
+    /// A wiped member and its replacement have the same URL. A snapshot for the former is misdirected, which
+    /// closes its connection, so it must not share one with the transfer to the latter.
+    pub(super) fn snapshot_client(
+        &self,
+        id: u64,
+        node: &Node,
+        ping_timeout: Duration,
+    ) -> Result<PeerClient<MeteredClient>, Status> {
+        let channel = self.channel_at(&self.url(id, node), ChannelKind::Snapshot)?;
+        Ok(self.metered_client(id, channel.duplicate_with_ping_timeout(ping_timeout)))
+    }
+
+    fn metered_client(&self, id: u64, channel: PeerChannel) -> PeerClient<MeteredClient> {
         let to = (PeerMetrics::new(id, self.metrics.clone()), self.health.clone());
-        Ok(self.client_over(channel, Some(to)))
+        self.client_over(channel, Some(to))
     }
 
     /// Sends a request to member `id`. Only a response shows that a connection works, as TLS 1.3 rejects a

@@ -87,6 +87,23 @@ async fn log_is_kept_while_a_snapshot_is_in_transit() {
     assert_eq!(received, 1);
 }
 
+/// A ping waits four seconds for the data ahead of it. An attempt that times out delivers at most 8 MiB.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn snapshot_transfer_progresses_on_a_slow_link() {
+    let (mut cluster, _, behind) = start_with_member_behind().await;
+    cluster.set_link(behind, Link::Throttled);
+    cluster.spawn(behind);
+    let snapshots = cluster.members[behind].own_path("snapshots");
+    wait_for(4 * PATIENCE, "16 MiB to arrive", || async {
+        let mut files = files_below(&snapshots, "new").into_iter();
+        files.find(|file| file.metadata().is_ok_and(|file| file.len() > 16 << 20))
+    })
+    .await;
+    cluster.set_link(behind, Link::Up);
+    cluster.await_serving(behind).await;
+}
+
 /// From the member's next start, verifying a received snapshot takes longer than a ping may, as it
 /// does with gigabytes of data.
 async fn slow_down_installs(cluster: &mut Cluster, leader: usize, member: usize) {
