@@ -10,6 +10,8 @@ use crate::status::member::MemberStatus;
 const DAY_S: u64 = 86_400;
 /// The most space that a member keeps free for its log while it receives a snapshot.
 const LOG_FLOOR: u64 = 32 << 20;
+/// The memory that replaying the log takes, even if the store is small.
+const REBUILD_BUFFERS: u64 = 128 << 20;
 
 pub fn check(cluster: &ClusterView) -> Vec<Finding> {
     let members = cluster.state.as_ref().map_or(&[][..], |state| &state.members);
@@ -31,7 +33,7 @@ pub fn check(cluster: &ClusterView) -> Vec<Finding> {
 fn restart(status: &MemberStatus) -> Option<Finding> {
     let used = ByteSize(status.resources.memory?);
     let limit = ByteSize(status.resources.memory_limit?);
-    let peak = ByteSize(used.0 / 2 * 3);
+    let peak = ByteSize(used.0 / 2 * 3 + REBUILD_BUFFERS);
     (peak > limit).then(|| {
         let found = format!("uses {used}, and may need {peak} to restart, but its memory limit is {limit}");
         Finding::warn("memory", found, "raise the limit, or lower --cache-bytes")
@@ -70,9 +72,19 @@ mod tests {
     fn restart_needs_half_as_much_memory_again() {
         let mut status = MemberStatus::default();
         status.resources.memory = Some(2 * GIB);
-        for (limit, warns) in [(None, false), (Some(3 * GIB), false), (Some(3 * GIB - 1), true)] {
+        for (limit, warns) in [(None, false), (Some(4 * GIB), false), (Some(3 * GIB), true)] {
             status.resources.memory_limit = limit;
             assert_eq!(restart(&status).is_some(), warns, "{limit:?}");
+        }
+    }
+
+    #[test]
+    fn small_member_needs_memory_for_a_rebuild() {
+        let mut status = MemberStatus::default();
+        status.resources.memory = Some(50 << 20);
+        for (limit, warns) in [(160 << 20, true), (256 << 20, false)] {
+            status.resources.memory_limit = Some(limit);
+            assert_eq!(restart(&status).is_some(), warns, "{limit}");
         }
     }
 
