@@ -2,7 +2,7 @@
 //! leadership transfer.
 
 use std::pin::Pin;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::Stream;
 use pontoon_proto::error::Error;
@@ -20,10 +20,14 @@ use pontoon_proto::pb::pontoon::command::reply;
 use pontoon_proto::{ETCD_VERSION, SKIP_DAMAGED};
 use tonic::{Request, Response, Status};
 
+use super::stall_timeout::with_stall_timeout;
 use super::{Api, credentials, header, read_error, status, unexpected};
 use crate::raft::apply::defragmenter::DefragmentError;
 use crate::server::maintenance::backup::{BackupError, SpooledBackup};
 use crate::tasks::threads;
+
+/// How long a client may hold a backup without reading. The archiver pauses while it uploads a part.
+const MAX_BACKUP_STALL: Duration = Duration::from_secs(600);
 
 fn backup_error(error: BackupError) -> Status {
     match error {
@@ -206,8 +210,9 @@ impl Service for Api {
         self.server.permit_root(&creds).await.map_err(status)?;
         let header = header(&self.server, backup.revision());
         let skipped = backup.skipped.describe();
-        let mut response: Response<Self::SnapshotStream> =
-            Response::new(Box::pin(snapshot_stream(backup, header)));
+        let (task, chunks) = with_stall_timeout(snapshot_stream(backup, header), MAX_BACKUP_STALL);
+        tokio::spawn(task);
+        let mut response: Response<Self::SnapshotStream> = Response::new(Box::pin(chunks));
         if let Some(skipped) = skipped {
             let skipped = skipped.parse().expect("the description is printable ASCII");
             response.metadata_mut().insert(SKIP_DAMAGED, skipped);

@@ -12,7 +12,7 @@
 //! | `policy` | the authorization policy of each method |
 //! | `services` | combines all services into one |
 //! | `learner_filter`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
-//! | `message_size_error`, `terminable_body` | helpers for responses |
+//! | `message_size_error`, `stall_timeout`, `terminable_body` | helpers for responses |
 
 mod auth;
 mod cluster;
@@ -28,6 +28,7 @@ mod message_size_error;
 mod policy;
 mod require_leader;
 mod services;
+mod stall_timeout;
 mod terminable_body;
 mod watch;
 
