@@ -157,6 +157,14 @@ pub(super) const OTHERS: &[Other] = &[
         next: "Check that --endpoints lists the members of one cluster.",
     },
     Other {
+        code: "missing-message",
+        texts: &["Missing request message"],
+        grpc: "Internal",
+        meaning: "A gRPC call ended without a message. It had no effect.",
+        cause: "A custom client or a proxy sent only the headers.",
+        next: "Send one length-prefixed message, even if all of its fields are empty.",
+    },
+    Other {
         code: "bad-timeout",
         texts: &["malformed grpc-timeout"],
         grpc: "Internal",
