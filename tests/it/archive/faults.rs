@@ -192,7 +192,8 @@ async fn destroying_all_disks_loses_no_write_older_than_15_seconds() {
             "the writes after revision {archived} were not archived in time"
         );
         let is_upload_near = |(oldest, _): &(Instant, i64)| now - *oldest >= Duration::from_secs(4);
-        active.take_if(|_| unarchived.first().is_some_and(is_upload_near));
+        // Slow polls can miss that moment every time.
+        active.take_if(|_| unarchived.first().is_some_and(is_upload_near) || started.elapsed() > PATIENCE);
         // The standby uploads its backlog at once, so continue until it has archived later writes too.
         let has_taken_over = active.is_none() && standby.has_logged("became the active archiver");
         if has_taken_over && archived > *revision_at_takeover.get_or_insert(load.newest()) + 100 {

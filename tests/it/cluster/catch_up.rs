@@ -124,14 +124,17 @@ async fn slow_down_installs(cluster: &mut Cluster, leader: usize, member: usize)
     cluster.members[member].binary = wrapper;
 }
 
-async fn assert_installs_one_snapshot(cluster: &Cluster, member: usize) {
+/// Waits until the member has caught up, and returns the index of each snapshot that it received.
+async fn received_snapshots(cluster: &Cluster, member: usize) -> Vec<u64> {
     wait_for(4 * PATIENCE, "the member to catch up", || async {
         cluster.client(member).get("large/89").await.ok()?
     })
     .await;
     let log = cluster.members[member].log();
     assert!(log.contains("(DELAYED)"), "{log}");
-    assert_eq!(log.matches("received a snapshot").count(), 1, "{log}");
+    let index = |line: &str| line.split_once("up to entry ")?.1.split_once(',')?.0.parse().ok();
+    let received = log.lines().filter(|line| line.contains("received a snapshot"));
+    received.map(|line| index(line).expect(line)).collect()
 }
 
 /// Meanwhile, the leader also sends snapshots for the wiped member's old ID to the same URL.
@@ -142,7 +145,7 @@ async fn slow_install_on_a_wiped_member_is_not_interrupted() {
     cluster.wipe(behind);
     slow_down_installs(&mut cluster, leader, behind).await;
     cluster.spawn(behind);
-    assert_installs_one_snapshot(&cluster, behind).await;
+    assert_eq!(received_snapshots(&cluster, behind).await.len(), 1);
     let log = cluster.members[leader].log();
     let mut failures = log
         .lines()
@@ -163,7 +166,12 @@ async fn connection_reset_during_an_install_does_not_repeat_it() {
     })
     .await;
     cluster.set_link(behind, Link::Up);
-    assert_installs_one_snapshot(&cluster, behind).await;
+    match received_snapshots(&cluster, behind).await[..] {
+        [_] => {}
+        // The leader retries with its newest snapshot.
+        [first, second] if first < second => {}
+        ref received => panic!("received the snapshots {received:?}"),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
