@@ -7,7 +7,7 @@
   nodes     read and write throughput, with a CPU limit for each member (needs root, for cgroups)
 
 Without a subcommand, it measures all four, which takes about five minutes. It exits with 1 if a measurement
-fails or has a warning. It needs Linux and Python 3.10. docs/benchmarks.md describes the method.
+fails or has a warning. It needs Linux and Python 3.10. bench/README.md describes the method.
 """
 
 from __future__ import annotations
