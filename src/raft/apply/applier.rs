@@ -55,8 +55,9 @@ use crate::state::{
 use crate::storage;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
-/// Apply waits while more than this many applied bytes have not been written to the engine.
-const MAX_UNPERSISTED_BYTES: usize = 128 << 20;
+/// Apply waits while more than this many applied bytes have not been written to the engine. A member that
+/// replays or catches up always reaches this limit, and a commit briefly holds a second copy of the bytes.
+const MAX_UNPERSISTED_BYTES: usize = 32 << 20;
 
 /// The work limit for one command under a deadline, in bytes: about a thousand keys, or a millisecond. The
 /// state machine has no clock, so the deadline itself is checked only between commands.
