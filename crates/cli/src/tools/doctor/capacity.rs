@@ -12,6 +12,8 @@ const DAY_S: u64 = 86_400;
 const LOG_FLOOR: u64 = 32 << 20;
 /// The memory that replaying the log takes, even if the store is small.
 const REBUILD_BUFFERS: u64 = 128 << 20;
+/// The most memory that receiving the missed entries adds to that.
+const MAX_CATCH_UP_BUFFERS: u64 = 128 << 20;
 
 pub fn check(cluster: &ClusterView) -> Vec<Finding> {
     let members = cluster.state.as_ref().map_or(&[][..], |state| &state.members);
@@ -33,7 +35,9 @@ pub fn check(cluster: &ClusterView) -> Vec<Finding> {
 fn restart(status: &MemberStatus) -> Option<Finding> {
     let used = ByteSize(status.resources.memory?);
     let limit = ByteSize(status.resources.memory_limit?);
-    let peak = ByteSize(used.0 / 2 * 3 + REBUILD_BUFFERS);
+    // The leader's log keeps an eighth of the state's size.
+    let catch_up = (status.bytes / 8).min(MAX_CATCH_UP_BUFFERS);
+    let peak = ByteSize(used.0 / 2 * 3 + REBUILD_BUFFERS + catch_up);
     (peak > limit).then(|| {
         let found = format!("uses {used}, and may need {peak} to restart, but its memory limit is {limit}");
         Finding::warn("memory", found, "raise the limit, or lower --cache-bytes")
@@ -75,6 +79,20 @@ mod tests {
         for (limit, warns) in [(None, false), (Some(4 * GIB), false), (Some(3 * GIB), true)] {
             status.resources.memory_limit = limit;
             assert_eq!(restart(&status).is_some(), warns, "{limit:?}");
+        }
+    }
+
+    /// In `bench/large values`, such a member peaks at 544 MiB.
+    #[test]
+    fn member_with_large_values_needs_memory_to_catch_up() {
+        let mut status = MemberStatus {
+            bytes: 2 * GIB,
+            ..MemberStatus::default()
+        };
+        status.resources.memory = Some(271 << 20);
+        for (limit, warns) in [(540 << 20, true), (700 << 20, false)] {
+            status.resources.memory_limit = Some(limit);
+            assert_eq!(restart(&status).is_some(), warns, "{limit}");
         }
     }
 
