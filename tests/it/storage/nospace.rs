@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 
 use crate::support::cluster::Cluster;
 use crate::support::process::wait_for;
+use crate::support::proxy::Link;
 use crate::support::rpc::{channel, put_request};
 use crate::support::{from_env, http, stressed};
 
@@ -125,6 +126,32 @@ async fn writes_resume_after_a_delete_and_a_compaction() {
             .then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lagging_member_raises_no_alarm_for_deleted_data() {
+    const LAGGING: usize = 2;
+    let mut cluster = Cluster::start_with(3, &[LARGER_QUOTA]).await;
+    let mut client = kv(&cluster);
+    for number in 0..40 {
+        put(&mut client, &[number], 512 << 10).await.unwrap();
+    }
+    cluster.await_serving(LAGGING).await;
+    cluster.terminate(LAGGING).await;
+    cluster.pontoon(0, &["del", &key(0), &key(40)]).await;
+    compact(&cluster).await;
+
+    cluster.set_link(LAGGING, Link::Cut);
+    cluster.set_flags(&[QUOTA]);
+    cluster.spawn(LAGGING);
+    cluster.await_logged(LAGGING, "the quota is nearly reached").await;
+    cluster.set_link(LAGGING, Link::Up);
+    wait_for(RECOVERY, "a write through the member", || async {
+        cluster.client(LAGGING).put("small", "v").await.ok()
+    })
+    .await;
+    let log = cluster.members[LAGGING].log();
+    assert!(!log.contains("NOSPACE"), "{log}");
 }
 
 /// Roles are stored in sled, which does not shrink its files when they are deleted.

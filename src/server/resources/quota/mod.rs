@@ -24,7 +24,8 @@
 //! while it exceeds its quota it rejects writes that add data.
 //!
 //! Before either limit raises the alarm, space is reclaimed as fast as possible from compacted versions, the
-//! log, and value files that only the snapshot links.
+//! log, and value files that only the snapshot links. The quota raises it only once the member has caught up,
+//! because the cluster may have deleted the data since.
 //!
 //! Measuring sizes costs system calls, so it is done periodically. In between, each admitted write is charged
 //! its estimated cost: once against the quota, and against the disk once for each copy that is written.
@@ -92,6 +93,7 @@ pub struct QuotaGuard {
 struct Inner {
     replica: Replica,
     proposer: Proposer,
+    barrier: ReadBarrier,
     limits: QuotaConfig,
     /// The bytes that counted against the quota at the last measurement.
     size: AtomicU64,
@@ -117,7 +119,7 @@ impl QuotaGuard {
         let alarm = OwnAlarm::new(
             replica.clone(),
             proposer.clone(),
-            barrier,
+            barrier.clone(),
             limits.fs.clone(),
             &limits.data_dir,
         );
@@ -125,6 +127,7 @@ impl QuotaGuard {
             inner: Arc::new(Inner {
                 replica,
                 proposer,
+                barrier,
                 limits,
                 size: AtomicU64::new(0),
                 charged: AtomicU64::new(0),
@@ -179,13 +182,23 @@ impl QuotaGuard {
         }
         // Space may have been freed. After a defragmentation, the next put must not raise the alarm again.
         self.refresh();
-        if self.try_charge(cost) || self.reclaim(cost).await {
+        if self.try_charge(cost) {
             return Ok(());
         }
-        if self.raise_alarm(cost).await {
-            Err(Error::NoSpace)
-        } else {
+        self.make_room(cost).await
+    }
+
+    /// Frees space for `cost`, or else raises the alarm. Fails if writes must be rejected.
+    async fn make_room(&self, cost: u64) -> Result<(), Error> {
+        // A member that is short of disk space may be unable to catch up.
+        if self.disk_fits(cost) && !own_alarm::is_active(&self.inner.replica) {
+            self.inner.barrier.wait_linearizable().await?;
+            self.refresh();
+        }
+        if self.try_charge(cost) || self.reclaim(cost).await || !self.raise_alarm(cost).await {
             Ok(())
+        } else {
+            Err(Error::NoSpace)
         }
     }
 
@@ -274,8 +287,9 @@ impl QuotaGuard {
                     .await;
             }
             recovery.step(&self.inner.alarm).await;
-            if !self.try_charge(0) && !self.reclaim(0).await {
-                self.raise_alarm(0).await;
+            if !self.try_charge(0) {
+                // There is no write to reject, and the next round retries.
+                let _ = self.make_room(0).await;
             }
         }
     }
@@ -351,7 +365,7 @@ impl QuotaGuard {
             replica.step_down(TransferReason::LowDisk).await;
             return false;
         }
-        if alarm.is_active() {
+        if own_alarm::is_active(replica) {
             return true;
         }
         if self.quota_fits(cost) {

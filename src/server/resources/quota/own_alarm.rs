@@ -64,13 +64,6 @@ impl OwnAlarm {
         }
     }
 
-    pub fn is_active(&self) -> bool {
-        self.replica.reader().alarms().contains(&AlarmMember {
-            member_id: self.replica.identity().member_id(),
-            alarm: AlarmType::Nospace as i32,
-        })
-    }
-
     pub async fn raise(&mut self) -> Result<(), Error> {
         self.set_claim(Some(Claim::Proposed)).await;
         self.propose(AlarmAction::Activate, "raised its NOSPACE alarm")
@@ -98,7 +91,7 @@ impl OwnAlarm {
         let Some(claim) = self.claim else { return Ok(false) };
         self.barrier.wait_linearizable().await?;
         let applied = *self.replica.applied().borrow();
-        let is_own = self.is_active()
+        let is_own = is_active(&self.replica)
             && match claim {
                 Claim::Proposed => true,
                 Claim::Applied(index) => {
@@ -157,6 +150,14 @@ fn has_no_activation(replica: &Replica, mut after: u64, upto: u64) -> io::Result
         after += entries.len() as u64;
     }
     Ok(true)
+}
+
+/// Whether NOSPACE is active for this member, regardless of who raised it.
+pub(super) fn is_active(replica: &Replica) -> bool {
+    replica.reader().alarms().contains(&AlarmMember {
+        member_id: replica.identity().member_id(),
+        alarm: AlarmType::Nospace as i32,
+    })
 }
 
 fn request(replica: &Replica, action: AlarmAction) -> AlarmRequest {
