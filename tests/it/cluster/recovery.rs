@@ -126,11 +126,9 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
     cluster.spawn(0);
     wait_for(PATIENCE, "the old member to start", || cluster.status(0)).await;
     assert_eq!(cluster_id(&cluster, 0).await, old);
-    wait_for(PATIENCE, "the new cluster to reject its vote request", || async {
-        let is_rejection = |line: &str| line.contains("vote from n3") && line.contains("request for");
-        cluster.members[0].log().lines().any(is_rejection).then_some(())
-    })
-    .await;
+    // Pre-votes are retried, but only the first failure is logged, which may be a closed connection.
+    cluster.await_logged(0, "no vote from n3").await;
+    cluster.await_logged(0, "found another cluster").await;
     client.put("key at last", "x").await.unwrap();
     assert_eq!(cluster.status(2).await.unwrap().raft_term, term);
     cluster.kill(0);
