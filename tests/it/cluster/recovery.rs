@@ -128,6 +128,7 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
     assert_eq!(cluster_id(&cluster, 0).await, old);
     // Pre-votes are retried, but only the first failure is logged, which may be a closed connection.
     cluster.await_logged(0, "no vote from n3").await;
+    cluster.await_logged(0, "request for").await;
     cluster.await_logged(0, "found another cluster").await;
     client.put("key at last", "x").await.unwrap();
     assert_eq!(cluster.status(2).await.unwrap().raft_term, term);
