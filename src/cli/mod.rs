@@ -12,10 +12,10 @@ mod local_data;
 mod logging;
 mod recover;
 mod reference;
+mod runtime;
 mod snapshot;
 
 use std::ffi::OsString;
-use std::num::NonZero;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -29,7 +29,6 @@ use pontoon_cli::terminal::time::Time;
 use pontoon_cli::tools::cluster;
 use pontoon_cli::tools::cluster::playground::{self, Playground};
 use rustix::fs::Mode;
-use tokio::runtime::Runtime;
 
 use self::local_data::Files;
 use crate::config::{self, Values};
@@ -69,7 +68,7 @@ enum Invocation {
     Subcommand(PontoonCommand, Box<GlobalOptions>),
 }
 
-/// Parses the arguments, runs the command and returns its exit code.
+/// Parses the arguments, runs the command and returns its exit code. The process should then exit.
 pub fn run() -> ExitCode {
     let invocation = match parse(std::env::args_os().collect()) {
         Ok(invocation) => invocation,
@@ -80,17 +79,10 @@ pub fn run() -> ExitCode {
         }
     };
     abort_on_panic();
-    let runtime = match runtime() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("pontoon: cannot start: {error}");
-            return ExitCode::from(exit::ERROR);
-        }
-    };
-    let code = runtime.block_on(dispatch(invocation));
-    // A request that is still blocking a thread must not delay the exit.
-    runtime.shutdown_background();
-    code
+    runtime::run(dispatch(invocation)).unwrap_or_else(|error| {
+        eprintln!("pontoon: cannot start: {error}");
+        ExitCode::from(exit::ERROR)
+    })
 }
 
 fn parse(mut args: Vec<OsString>) -> Result<Invocation, clap::Error> {
@@ -110,18 +102,6 @@ fn parse(mut args: Vec<OsString>) -> Result<Invocation, clap::Error> {
             Box::new(GlobalOptions::resolve(&matches)?),
         ),
     })
-}
-
-/// Uses one worker fewer than there are cores, which leaves a core for the threads that write the log, sync,
-/// persist and send watch events. An additional worker would mostly wake up to find no work.
-/// `TOKIO_WORKER_THREADS` overrides this.
-fn runtime() -> std::io::Result<Runtime> {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
-        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        builder.worker_threads(cores.saturating_sub(1).max(1));
-    }
-    builder.enable_all().build()
 }
 
 /// etcdctl exits with 128 for invalid arguments, and with 1 for unknown options and subcommands.
