@@ -17,8 +17,8 @@ use crate::storage::Usage;
 const EAGER_PERCENT: u64 = 75;
 const FULL_PERCENT: u64 = 90;
 const DEFRAG_INTERVAL: Duration = Duration::from_secs(3600);
-/// How long the data must fit before the alarm is cleared. The delay doubles whenever the alarm returns within
-/// the maximum.
+/// How long the data must fit before the alarm is cleared. The delay doubles whenever a cleared alarm returns
+/// within the maximum.
 const MIN_CLEAR_DELAY: Duration = Duration::from_secs(10);
 const MAX_CLEAR_DELAY: Duration = Duration::from_secs(600);
 
@@ -67,8 +67,8 @@ pub(super) struct Policy {
     /// The delay for the active alarm.
     delay: Option<Duration>,
     fits_since: Option<Instant>,
-    /// When the last alarm ended, and its delay.
-    ended: Option<(Instant, Duration)>,
+    /// When the member last cleared its alarm, and after which delay.
+    cleared: Option<(Instant, Duration)>,
 }
 
 impl Policy {
@@ -89,18 +89,18 @@ impl Policy {
     }
 
     /// Records that the alarm is not active.
-    pub fn end_alarm(&mut self, now: Instant) {
+    pub fn end_alarm(&mut self) {
         self.fits_since = None;
-        self.ended = self.delay.take().map(|delay| (now, delay)).or(self.ended);
+        self.delay = None;
     }
 
     /// Whether to clear the alarm now. Must also be called while there is none.
     pub fn clears_alarm(&mut self, space: &Space, has_own_alarm: bool, now: Instant) -> bool {
         if !has_own_alarm {
-            self.end_alarm(now);
+            self.end_alarm();
             return false;
         }
-        let delay = *self.delay.get_or_insert(match self.ended {
+        let delay = *self.delay.get_or_insert(match self.cleared {
             Some((at, delay)) if now - at < MAX_CLEAR_DELAY => MAX_CLEAR_DELAY.min(2 * delay),
             _ => MIN_CLEAR_DELAY,
         });
@@ -108,7 +108,11 @@ impl Policy {
             self.fits_since = None;
             return false;
         }
-        now - *self.fits_since.get_or_insert(now) >= delay
+        let clears = now - *self.fits_since.get_or_insert(now) >= delay;
+        if clears {
+            self.cleared = Some((now, delay));
+        }
+        clears
     }
 }
 
@@ -165,6 +169,16 @@ mod tests {
             assert_eq!(clear_time(&mut policy, &mut now, |_| space(0)), Some(seconds));
         }
         now += MAX_CLEAR_DELAY;
+        assert_eq!(clear_time(&mut policy, &mut now, |_| space(0)), Some(10));
+    }
+
+    #[test]
+    fn disarming_does_not_double_the_delay() {
+        let mut policy = Policy::default();
+        let mut now = Instant::now();
+        for has_own_alarm in [true, false] {
+            assert!(!policy.clears_alarm(&space(1000), has_own_alarm, now));
+        }
         assert_eq!(clear_time(&mut policy, &mut now, |_| space(0)), Some(10));
     }
 

@@ -59,7 +59,7 @@ impl Recovery {
         self.defragment_if_due(&space);
         if is_own.is_ok_and(|is_own| self.policy.clears_alarm(&space, is_own, Instant::now())) {
             match alarm.clear().await {
-                Ok(()) => self.policy.end_alarm(Instant::now()),
+                Ok(()) => self.policy.end_alarm(),
                 Err(error) => tracing::warn!(%error, "cannot clear the NOSPACE alarm yet"),
             }
         }
