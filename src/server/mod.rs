@@ -186,7 +186,7 @@ impl Server {
 
     /// Writes through the log on behalf of the cluster itself: not subject to permissions.
     pub async fn propose(&self, op: Op) -> Result<Response, Error> {
-        self.quota_guard.admit(&op).await?;
+        let _charge = self.quota_guard.admit(&op).await?;
         self.proposer.propose(op).await
     }
 
@@ -194,7 +194,7 @@ impl Server {
     /// checked again.
     pub async fn propose_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
         self.long_work.throttle().note_other_request();
-        self.quota_guard.admit(&op).await?;
+        let _charge = self.quota_guard.admit(&op).await?;
         let client = credentials.client.as_ref();
         if !self.reader().auth().enabled() {
             return self

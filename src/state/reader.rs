@@ -229,7 +229,8 @@ impl Reader {
 
     /// The size on disk, plus the bytes that are applied but not persisted yet.
     pub fn size(&self) -> u64 {
-        self.size_on_disk() + self.unsaved_bytes()
+        // In this order, data that is written in between counts twice instead of not at all.
+        self.unsaved_bytes() + self.size_on_disk()
     }
 
     /// Total size of the keys and values of all retained versions.

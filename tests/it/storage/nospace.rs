@@ -22,6 +22,7 @@ use crate::support::{from_env, http, stressed};
 const QUOTA_BYTES: usize = 16 << 20;
 const QUOTA: &str = "--quota-backend-bytes=16MiB";
 const LARGER_QUOTA: &str = "--quota-backend-bytes=64MiB";
+const BURST_VALUE_BYTES: usize = 256 << 10;
 const RECOVERY: Duration = Duration::from_secs(30);
 
 fn kv(cluster: &Cluster) -> KvClient<Channel> {
@@ -32,14 +33,15 @@ fn key(number: usize) -> String {
     format!("{number:08}")
 }
 
+fn put_op(number: usize, bytes: usize) -> RequestOp {
+    let put = put_request(key(number).as_bytes(), &vec![b'v'; bytes]);
+    RequestOp {
+        request: Some(Request::RequestPut(put)),
+    }
+}
+
 async fn put(client: &mut KvClient<Channel>, keys: &[usize], bytes: usize) -> Result<(), Status> {
-    let put = |number: &usize| RequestOp {
-        request: Some(Request::RequestPut(put_request(
-            key(*number).as_bytes(),
-            &vec![b'v'; bytes],
-        ))),
-    };
-    let success = keys.iter().map(put).collect();
+    let success = keys.iter().map(|number| put_op(*number, bytes)).collect();
     client
         .txn(TxnRequest {
             success,
@@ -108,6 +110,46 @@ async fn updates_of_three_quarters_of_the_quota_raise_no_alarm() {
         }
         assert!(!cluster.members[0].log().contains("NOSPACE"));
     }
+}
+
+/// Sends three times the quota at once.
+async fn burst(cluster: &Cluster, request: impl Fn(RequestOp) -> TxnRequest) -> Vec<Result<(), Status>> {
+    let client = kv(cluster);
+    let writes = (0..3 * QUOTA_BYTES / BURST_VALUE_BYTES).map(|number| {
+        let mut client = client.clone();
+        let request = request(put_op(number, BURST_VALUE_BYTES));
+        async move { client.txn(request).await.map(drop) }
+    });
+    futures::future::join_all(writes).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_of_writes_does_not_exceed_the_quota() {
+    let cluster = Cluster::start_with(3, &[QUOTA]).await;
+    let results = burst(&cluster, |put| TxnRequest {
+        success: vec![put],
+        ..TxnRequest::default()
+    })
+    .await;
+    assert!(results.iter().any(Result::is_err));
+    // A write that timed out may have been applied too.
+    let writes = cluster.status(0).await.unwrap().header.unwrap().revision - 1;
+    let stored = writes as usize * BURST_VALUE_BYTES;
+    assert!((1..=QUOTA_BYTES).contains(&stored), "{stored}");
+}
+
+/// A transaction is charged for its larger branch, which does not run here.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_that_adds_no_data_raises_no_alarm() {
+    let cluster = Cluster::start_with(1, &[QUOTA]).await;
+    let results = burst(&cluster, |put| TxnRequest {
+        failure: vec![put],
+        ..TxnRequest::default()
+    })
+    .await;
+    let log = cluster.members[0].log();
+    assert!(!log.contains("NOSPACE"), "{log}");
+    assert!(results.iter().flatten().count() * BURST_VALUE_BYTES > QUOTA_BYTES);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

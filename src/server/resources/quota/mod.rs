@@ -27,9 +27,11 @@
 //! log, and value files that only the snapshot links. The quota raises it only once the member has caught up,
 //! because the cluster may have deleted the data since.
 //!
-//! Measuring sizes costs system calls, so it is done periodically. In between, each admitted write is charged
-//! its estimated cost: once against the quota, and against the disk once for each copy that is written.
+//! Measuring sizes costs system calls, so it is done periodically. Until a measurement includes an admitted
+//! write, its estimated cost is [charged](charges): once against the quota, and against the disk once for
+//! each copy that is written. Charges are only estimates, so they delay other writes but raise no alarm.
 
+mod charges;
 mod own_alarm;
 mod policy;
 mod recovery;
@@ -46,6 +48,7 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use self::charges::{Charge, Charges};
 use self::own_alarm::OwnAlarm;
 use self::recovery::Recovery;
 use crate::journal::event::TransferReason;
@@ -57,9 +60,9 @@ use crate::storage::fs::Fs;
 
 /// How often sizes are measured. A disk that writes 1 GB/s fills the default reserve in this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a write may wait for garbage collection before the alarm is raised.
-const MAX_RECLAIM: Duration = Duration::from_secs(5);
-const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a write may wait for garbage collection, or for other writes to finish.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The storage limits.
 #[derive(Clone)]
@@ -97,8 +100,7 @@ struct Inner {
     limits: QuotaConfig,
     /// The bytes that counted against the quota at the last measurement.
     size: AtomicU64,
-    /// The cost of the writes admitted since the last measurement.
-    charged: AtomicU64,
+    charges: Charges,
     /// The free disk space at the last measurement, minus the reserve and pending writes. `u64::MAX` if disk
     /// space is not checked.
     disk_room: AtomicU64,
@@ -130,7 +132,7 @@ impl QuotaGuard {
                 barrier,
                 limits,
                 size: AtomicU64::new(0),
-                charged: AtomicU64::new(0),
+                charges: Charges::default(),
                 disk_room: AtomicU64::new(u64::MAX),
                 is_needed: AtomicBool::new(false),
                 alarm: Mutex::new(alarm),
@@ -165,59 +167,64 @@ impl QuotaGuard {
     }
 
     /// Rejects a write for which there is no space, and raises the alarm. As in etcd, an alarm that is
-    /// already active is checked when the command is proposed.
-    pub async fn admit(&self, op: &Op) -> Result<(), Error> {
+    /// already active is checked when the command is proposed. The caller keeps the charge until the write
+    /// has finished.
+    pub async fn admit(&self, op: &Op) -> Result<Option<Charge<'_>>, Error> {
         let cost = state::quota_cost(op);
-        if cost == 0 || self.try_charge(cost) {
-            return Ok(());
+        if cost == 0 {
+            return Ok(None);
         }
-        // Boxed to keep the future of every write small.
-        Box::pin(self.admit_when_full(cost)).await
+        match self.try_charge(cost) {
+            Some(charge) => Ok(Some(charge)),
+            // Boxed to keep the future of every write small.
+            None => Box::pin(self.admit_when_full(cost)).await.map(Some),
+        }
     }
 
-    async fn admit_when_full(&self, cost: u64) -> Result<(), Error> {
+    async fn admit_when_full(&self, cost: u64) -> Result<Charge<'_>, Error> {
         if self.inner.alarm.try_lock().is_err() && self.inner.replica.reader().has_alarm(AlarmType::Nospace) {
             // The holder may be waiting for a quorum.
             return Err(Error::NoSpace);
         }
         // Space may have been freed. After a defragmentation, the next put must not raise the alarm again.
         self.refresh();
-        if self.try_charge(cost) {
-            return Ok(());
+        match self.try_charge(cost) {
+            Some(charge) => Ok(charge),
+            None => self.make_room(cost).await,
         }
-        self.make_room(cost).await
     }
 
-    /// Frees space for `cost`, or else raises the alarm. Fails if writes must be rejected.
-    async fn make_room(&self, cost: u64) -> Result<(), Error> {
+    /// Waits for space for `cost`, or else raises the alarm. Fails if the write must be rejected.
+    async fn make_room(&self, cost: u64) -> Result<Charge<'_>, Error> {
+        let inner = &*self.inner;
         // A member that is short of disk space may be unable to catch up.
-        if self.disk_fits(cost) && !own_alarm::is_active(&self.inner.replica) {
-            self.inner.barrier.wait_linearizable().await?;
+        if self.disk_fits(cost) && !own_alarm::is_active(&inner.replica) {
+            inner.barrier.wait_linearizable().await?;
             self.refresh();
         }
-        if self.try_charge(cost) || self.reclaim(cost).await || !self.raise_alarm(cost).await {
-            Ok(())
-        } else {
-            Err(Error::NoSpace)
-        }
-    }
-
-    /// Waits until enough space is freed for `cost`, if that is possible. Does not wait if the alarm is
-    /// already active.
-    async fn reclaim(&self, cost: u64) -> bool {
-        let reader = self.inner.replica.reader();
-        if reader.has_alarm(AlarmType::Nospace) {
-            return false;
-        }
-        let deadline = Instant::now() + MAX_RECLAIM;
-        while self.request_space(cost) && Instant::now() < deadline {
-            tokio::time::sleep(RECLAIM_POLL_INTERVAL).await;
-            self.refresh();
-            if self.try_charge(cost) {
-                return true;
+        let deadline = Instant::now() + MAX_WAIT;
+        loop {
+            if let Some(charge) = self.try_charge(cost) {
+                return Ok(charge);
             }
+            let has_alarm = inner.replica.reader().has_alarm(AlarmType::Nospace);
+            let is_late = Instant::now() >= deadline;
+            if self.fits(cost) && !has_alarm {
+                // Only the charges of other writes are in the way.
+                if is_late {
+                    return Err(Error::TooManyRequests);
+                }
+            } else if has_alarm || is_late || !self.request_space(cost) {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.refresh();
         }
-        false
+        if self.raise_alarm(cost).await {
+            Err(Error::NoSpace)
+        } else {
+            Ok(inner.charges.add(cost))
+        }
     }
 
     /// Starts freeing space for `cost`. Returns whether there is any to free.
@@ -227,14 +234,12 @@ impl QuotaGuard {
         (!self.disk_fits(cost) && replica.reclaim_disk_space()) || has_garbage
     }
 
-    fn try_charge(&self, cost: u64) -> bool {
-        let inner = &*self.inner;
-        let charged = inner.charged.load(Ordering::Relaxed) + cost;
-        let fits = self.disk_fits(charged) && self.quota_fits(charged);
-        if fits {
-            inner.charged.fetch_add(cost, Ordering::Relaxed);
-        }
-        fits
+    fn try_charge(&self, cost: u64) -> Option<Charge<'_>> {
+        self.inner.charges.try_add(cost, |total| self.fits(total))
+    }
+
+    fn fits(&self, charged: u64) -> bool {
+        self.disk_fits(charged) && self.quota_fits(charged)
     }
 
     fn quota_fits(&self, charged: u64) -> bool {
@@ -287,7 +292,7 @@ impl QuotaGuard {
                     .await;
             }
             recovery.step(&self.inner.alarm).await;
-            if !self.try_charge(0) {
+            if !self.fits(0) {
                 // There is no write to reject, and the next round retries.
                 let _ = self.make_room(0).await;
             }
@@ -300,13 +305,16 @@ impl QuotaGuard {
         let reader = inner.replica.reader();
         // Data that is not written yet also needs space.
         let unsaved = reader.unsaved_bytes();
-        let size = match inner.limits.quota.filter(|_| inner.limits.auto_recover) {
-            Some(quota) => policy::counted_bytes(reader.size(), reader.store().usage().dead_values, quota),
-            None => reader.size(),
-        };
-        // Store the size before resetting the charges: a write may briefly count twice, but is never missed.
-        inner.size.store(size, Ordering::Relaxed);
-        inner.charged.store(0, Ordering::Relaxed);
+        // A write may briefly count twice, but is never missed.
+        inner.charges.settle(|| {
+            let size = match inner.limits.quota.filter(|_| inner.limits.auto_recover) {
+                Some(quota) => {
+                    policy::counted_bytes(reader.size(), reader.store().usage().dead_values, quota)
+                }
+                None => reader.size(),
+            };
+            inner.size.store(size, Ordering::Relaxed);
+        });
         if inner.limits.reserve == 0 {
             return;
         }
@@ -358,6 +366,10 @@ impl QuotaGuard {
     async fn raise_alarm(&self, cost: u64) -> bool {
         let mut alarm = self.inner.alarm.lock().await;
         let replica = &self.inner.replica;
+        // Space may have been freed during the wait for the lock.
+        if self.fits(cost) {
+            return false;
+        }
         if replica.is_read_replica() {
             return !self.quota_fits(cost);
         }
