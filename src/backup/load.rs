@@ -54,6 +54,8 @@ pub struct Status {
     pub revision: i64,
     /// Number of key-value pairs in all buckets.
     pub total_key: u64,
+    /// Number of versions of keys, including deletions.
+    pub versions: u64,
     /// Size of the database in bytes.
     pub total_size: u64,
 }
@@ -104,6 +106,7 @@ impl Backup {
         let mut hash = 0;
         let mut revision = 0;
         let mut total_key = 0;
+        let mut versions = 0;
         let progress = Progress::start("verifying the structure", self.database.size());
         for (name, bucket) in &self.buckets {
             hash = crc32c::crc32c_append(hash, name);
@@ -113,6 +116,7 @@ impl Backup {
                 total_key += 1;
                 progress.advance(key.len() + value.len());
                 if name == KEY {
+                    versions += 1;
                     revision = parse_revision_key(&key).map_or(revision, |(at, _)| at.main);
                 }
             }
@@ -121,6 +125,7 @@ impl Backup {
             hash,
             revision,
             total_key,
+            versions,
             total_size: self.database.size(),
         })
     }

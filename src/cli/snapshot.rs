@@ -111,9 +111,9 @@ async fn save(context: &Context, file: &Path, skip_damaged: bool) -> Result<(), 
         }
     };
     output::error_line(format!(
-        "revision {}, {} keys, {} in {:.1?}; checksum and structure are valid",
+        "revision {}, {} versions, {} in {:.1?}; checksum and structure are valid",
         status.revision,
-        status.total_key,
+        status.versions,
         format::size(status.total_size as i64),
         started.elapsed()
     ));
@@ -162,7 +162,7 @@ async fn receive(context: &Context, partial_file: &Path, skip_damaged: bool) -> 
     loop {
         let message = tokio::time::timeout(STREAM_TIMEOUT, stream.message()).await;
         let message = message.map_err(|_| CommandError::other("the server stopped sending the backup"))?;
-        let Some(message) = message.map_err(|status| CommandError::other(status.message()))? else {
+        let Some(message) = message.map_err(stream_error)? else {
             break;
         };
         complete = message.remaining_bytes == 0;
@@ -177,6 +177,14 @@ async fn receive(context: &Context, partial_file: &Path, skip_damaged: bool) -> 
             "the backup is not complete: the stream ended early",
         ))
     }
+}
+
+fn stream_error(status: tonic::Status) -> CommandError {
+    // A status that the server has sent has no source.
+    CommandError::other(match std::error::Error::source(&status) {
+        Some(cause) => format!("the connection was lost during the backup: {cause}"),
+        None => status.message().to_string(),
+    })
 }
 
 /// Verifies the backup by reading it back, then renames it into place.

@@ -89,9 +89,10 @@ async fn interrupted_save_leaves_no_partial_file() {
         proxy.set(Link::Up);
     }
     // Losing the server is an error, and leaves no partial file either.
+    let _ = std::fs::remove_file(&part);
     let mut saving = command();
     wait_for(PATIENCE, "the transfer to start", || {
-        let begun = part.exists();
+        let begun = part.exists() || file.exists();
         async move { begun.then_some(()) }
     })
     .await;
@@ -100,8 +101,24 @@ async fn interrupted_save_leaves_no_partial_file() {
     assert_eq!(ended.success(), file.exists());
     if file.exists() {
         status(&file);
+    } else {
+        let log = std::fs::read_to_string(cluster.dir().join("save.log")).unwrap();
+        assert!(log.contains("pontoon explain backup-interrupted"), "{log}");
     }
     assert!(!part.exists(), "the partial file was not removed");
+}
+
+#[tokio::test]
+async fn summary_counts_only_the_versions_of_keys() {
+    let cluster = Cluster::start(1).await;
+    for key in ["a", "a", "b"] {
+        cluster.client(0).put(key, "v").await.unwrap();
+    }
+    let mut command = tokio::process::Command::new(BINARY);
+    command.args(["snapshot", "save", text(&cluster.dir().join("backup"))]);
+    command.args(["--endpoints", &cluster.members[0].client_url]);
+    let summary = String::from_utf8(command.output().await.unwrap().stderr).unwrap();
+    assert!(summary.contains("revision 4, 3 versions, "), "{summary}");
 }
 
 /// Only the owner can read a backup file, and saving fails rather than use the disk reserve.

@@ -248,6 +248,17 @@ pub(super) const OTHERS: &[Other] = &[
         next: "Free up space on the disk that holds its --data-dir, or take the backup from another member.",
     },
     Other {
+        code: "backup-interrupted",
+        texts: &[
+            "the connection was lost during the backup",
+            "stopped sending the backup",
+        ],
+        grpc: "none",
+        meaning: "The transfer of a backup did not finish. An existing file of that name is unchanged.",
+        cause: "The member stopped or restarted, or the network failed.",
+        next: "Save the backup again, from any member.",
+    },
+    Other {
         code: "no-room-to-defragment",
         texts: &["defragmenting needs"],
         grpc: "ResourceExhausted",
