@@ -20,7 +20,7 @@ mod tests;
 use std::io;
 
 use bytes::{BufMut, Bytes, BytesMut};
-pub use load::{Backup, OpenError, RESTORED_LOG_INDEX, Status};
+pub use load::{Backup, OpenError, RESTORED_LOG_INDEX};
 pub use save::{BackupWriter, Origin, save, save_skipping_damaged};
 
 use crate::mvcc::Revision;

@@ -10,6 +10,7 @@ mod faulty_disk;
 mod go_flags;
 mod local_data;
 mod logging;
+mod partial_file;
 mod recover;
 mod reference;
 mod runtime;

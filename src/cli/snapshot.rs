@@ -1,8 +1,6 @@
 //! `snapshot`: save, status, hashkv, restore.
 
-use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -11,7 +9,8 @@ use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::{format, output};
 use serde_json::Value;
 
-use crate::backup::{Backup, OpenError, Status};
+use super::partial_file::PartialFile;
+use crate::backup::{Backup, OpenError};
 use crate::config;
 use crate::lifecycle::data_dir::restore::Restore;
 use crate::storage::fs::PacedWriter;
@@ -96,20 +95,14 @@ pub async fn run(context: &Context, command: Command) -> Result<(), CommandError
 async fn save(context: &Context, file: &Path, skip_damaged: bool) -> Result<(), CommandError> {
     let started = Instant::now();
     let file = &replaceable(file)?;
-    let partial_file = PathBuf::from(format!("{}.part", file.display()));
-    let saved = match receive(context, &partial_file, skip_damaged).await {
-        Ok(()) => verify_and_rename(&partial_file, file)
-            .map_err(|error| CommandError::other(format!("{}: {error}", file.display()))),
-        Err(failed) => Err(failed),
-    };
-    let status = match saved {
-        Ok(status) => status,
-        Err(failed) => {
-            // If this fails, the next backup removes the partial file.
-            let _ = std::fs::remove_file(&partial_file);
-            return Err(failed);
-        }
-    };
+    let path = PathBuf::from(format!("{}.part", file.display()));
+    let partial = receive(context, &path, skip_damaged).await?;
+    let status = Backup::open(&path, false).and_then(|backup| {
+        let status = backup.status()?;
+        partial.rename(file)?;
+        Ok(status)
+    });
+    let status = status.map_err(read_error(file))?;
     output::error_line(format!(
         "revision {}, {} versions, {} in {:.1?}; checksum and structure are valid",
         status.revision,
@@ -135,9 +128,9 @@ fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
     }
 }
 
-async fn receive(context: &Context, partial_file: &Path, skip_damaged: bool) -> Result<(), CommandError> {
+async fn receive(context: &Context, path: &Path, skip_damaged: bool) -> Result<PartialFile, CommandError> {
     let write_error =
-        |error: io::Error| CommandError::other(format!("cannot write {}: {error}", partial_file.display()));
+        |error: io::Error| CommandError::other(format!("cannot write {}: {error}", path.display()));
     let waiting = Progress::start("waiting for the member to write the backup", 0);
     let (mut stream, skipped) = if skip_damaged {
         context.client.snapshot_skipping_damaged().await?
@@ -150,13 +143,8 @@ async fn receive(context: &Context, partial_file: &Path, skip_damaged: bool) -> 
             "warning: the backup has deletions in place of these damaged versions: {skipped}"
         ));
     }
-    // A leftover file may be a symlink or readable by others, and the backup holds all keys and password
-    // hashes. If the leftover can't be removed, `create_new` fails.
-    let _ = std::fs::remove_file(partial_file);
-    let mut options = OpenOptions::new();
-    let file = options.write(true).create_new(true).mode(0o600);
-    let file = file.open(partial_file).map_err(write_error)?;
-    let mut writer = PacedWriter::new(&file);
+    let partial = PartialFile::create(path).map_err(write_error)?;
+    let mut writer = PacedWriter::new(partial.file());
     let mut progress = None;
     let mut complete = false;
     loop {
@@ -171,7 +159,8 @@ async fn receive(context: &Context, partial_file: &Path, skip_damaged: bool) -> 
         progress.get_or_insert_with(start).advance(message.blob.len());
     }
     if complete {
-        file.sync_all().map_err(write_error)
+        partial.file().sync_all().map_err(write_error)?;
+        Ok(partial)
     } else {
         Err(CommandError::other(
             "the backup is not complete: the stream ended early",
@@ -185,15 +174,6 @@ fn stream_error(status: tonic::Status) -> CommandError {
         Some(cause) => format!("the connection was lost during the backup: {cause}"),
         None => status.message().to_string(),
     })
-}
-
-/// Verifies the backup by reading it back, then renames it into place.
-fn verify_and_rename(partial_file: &Path, file: &Path) -> Result<Status, OpenError> {
-    let status = Backup::open(partial_file, false)?.status()?;
-    std::fs::rename(partial_file, file)?;
-    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
-    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
-    Ok(status)
 }
 
 /// Opens a backup. A file without a checksum is accepted with a warning.
