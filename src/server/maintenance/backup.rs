@@ -14,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::Parent;
 use sha2::{Digest, Sha256};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::damaged_versions::DamagedVersions;
@@ -42,6 +42,8 @@ const WRITE_BYTES: usize = 1 << 20;
 pub struct Backups {
     dir: PathBuf,
     slots: Arc<Semaphore>,
+    /// Backups are written one at a time, so that each checks the free space that the others have left.
+    writer: Arc<Mutex<()>>,
     replica: Replica,
     quota_guard: QuotaGuard,
 }
@@ -67,6 +69,7 @@ impl Backups {
         Ok(Backups {
             dir,
             slots: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
+            writer: Arc::default(),
             replica,
             quota_guard,
         })
@@ -80,6 +83,7 @@ impl Backups {
         self.replica.reader().check_serving()?;
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| Error::TooManyRequests)?;
+        let writer = self.writer.clone().lock_owned().await;
         // Pages are not full, and small keys are outweighed by their metadata.
         let reader = self.replica.reader();
         let size = reader.size_in_use() / 4 * 5 + reader.key_count() as u64 * METADATA_BYTES;
@@ -104,8 +108,9 @@ impl Backups {
         };
         let revision = source.revision();
         let dir = self.dir.clone();
-        // Move the slot into the task, as the file is written to completion even if the client disconnects.
+        // Move the guards into the task, as the file is written to completion even if the client disconnects.
         let written = threads::spawn_blocking(move || {
+            let _writer = writer;
             let file = create_unlinked_file(&dir)?;
             let out = BufWriter::with_capacity(WRITE_BYTES, PacedWriter::new(&file));
             let mut skipped = DamagedVersions::default();
