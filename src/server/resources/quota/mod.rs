@@ -291,7 +291,8 @@ impl QuotaGuard {
                     .propose(Op::Alarm(AlarmRequest::default()))
                     .await;
             }
-            recovery.step(&self.inner.alarm).await;
+            let is_needed = self.inner.is_needed.load(Ordering::Relaxed);
+            recovery.step(&self.inner.alarm, is_needed).await;
             if !self.fits(0) {
                 // There is no write to reject, and the next round retries.
                 let _ = self.make_room(0).await;

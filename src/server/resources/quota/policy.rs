@@ -4,7 +4,7 @@
 //! |---|---|
 //! | above 75% of the quota, or the disk is low | collect all garbage |
 //! | above 90%, and sled holds the waste | defragment |
-//! | below 90% for ten seconds, and the disk has its reserve | clear the member's own alarm |
+//! | below 90% for ten seconds, and this disk or a quorum of the others has its reserve | clear the member's own alarm |
 //!
 //! History is never compacted here: that destroys data, and is the operator's decision.
 
@@ -38,6 +38,8 @@ pub(super) struct Space {
     /// The size of sled's files.
     pub tree_files: u64,
     pub is_disk_low: bool,
+    /// The disk is low, and the other members cannot commit without this one.
+    pub is_needed: bool,
 }
 
 impl Space {
@@ -104,7 +106,7 @@ impl Policy {
             Some((at, delay)) if now - at < MAX_CLEAR_DELAY => MAX_CLEAR_DELAY.min(2 * delay),
             _ => MIN_CLEAR_DELAY,
         });
-        if space.is_disk_low || space.is_nearly_full() {
+        if space.is_needed || space.is_nearly_full() {
             self.fits_since = None;
             return false;
         }
@@ -145,13 +147,15 @@ mod tests {
         assert_eq!(time(|_| space(899)), Some(10));
         assert_eq!(time(|_| space(901)), None);
         assert_eq!(time(|second| space(if second == 5 { 901 } else { 0 })), Some(16));
-        assert_eq!(
-            time(|_| Space {
+        fn low_disk(is_needed: bool) -> Space {
+            Space {
                 is_disk_low: true,
+                is_needed,
                 ..space(0)
-            }),
-            None
-        );
+            }
+        }
+        assert_eq!(time(|_| low_disk(true)), None);
+        assert_eq!(time(|_| low_disk(false)), Some(10));
         assert_eq!(
             time(|_| Space {
                 quota: None,

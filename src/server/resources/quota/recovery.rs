@@ -37,12 +37,15 @@ impl Recovery {
         }
     }
 
-    pub async fn step(&mut self, alarm: &Mutex<OwnAlarm>) {
+    /// `is_needed` means that the disk is low, and the other members cannot commit without this one.
+    pub async fn step(&mut self, alarm: &Mutex<OwnAlarm>, is_needed: bool) {
         let mut alarm = alarm.lock().await;
         // Without a quorum, nothing is known about the alarm. The next step retries.
         let is_own = alarm.is_own().await;
         // An unknown size is no evidence that the data fits.
-        let Some(space) = self.measure() else { return };
+        let Some(space) = self.measure(is_needed) else {
+            return;
+        };
         if space.is_short() {
             // A deferred collection must not cause an alarm, even without automatic recovery.
             let pace = if space.exceeds(100) {
@@ -65,7 +68,7 @@ impl Recovery {
         }
     }
 
-    fn measure(&self) -> Option<Space> {
+    fn measure(&self, is_needed: bool) -> Option<Space> {
         let store = self.replica.reader().store();
         let on_disk = store.size_on_disk().ok()?;
         Some(Space {
@@ -74,6 +77,7 @@ impl Recovery {
             usage: store.usage(),
             tree_files: on_disk.saturating_sub(store.linkable_bytes()),
             is_disk_low: self.replica.disk_space() != DiskSpace::Enough,
+            is_needed,
         })
     }
 
