@@ -237,13 +237,13 @@ impl Peer for PeerService {
             .chain(rest)
             .map(move |request| {
                 replica.record_leader_contact(request.vote);
-                let has_room = replica.has_room_for(&request.entries);
+                let room = replica.reserve_room_for(&request.entries);
                 let replica = replica.clone();
                 async move {
-                    if !has_room {
+                    let Some(_room) = room else {
                         // The leader backs off before it retries.
                         return Err(Status::unavailable("this member's disk is full"));
-                    }
+                    };
                     let reply = append_reply(append(&replica, request).await?);
                     Ok(with_position(reply, &replica))
                 }

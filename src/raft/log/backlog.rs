@@ -42,6 +42,11 @@ impl Backlog {
         });
     }
 
+    /// The total size of the writes.
+    pub fn bytes(&self) -> u64 {
+        self.0.borrow().bytes as u64
+    }
+
     /// How long the oldest write has waited.
     pub fn lag(&self) -> Duration {
         let oldest = self.0.borrow().queue.front().copied();

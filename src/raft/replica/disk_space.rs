@@ -1,6 +1,7 @@
 //! Tracks whether this member and its peers have disk space for more log entries.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -37,24 +38,55 @@ pub enum DiskSpace {
 /// A write goes to the log and to the applied state.
 pub const WRITES_PER_COMMAND: u64 = 2;
 
+/// Only this many of the newest entries count as unapplied, because they are added up under the log's lock.
+const MAX_COUNTED_ENTRIES: u64 = 16_384;
+
 /// The free space above the log's floor: the last measurement, minus what has been accepted since. A member
 /// that is catching up can fill a small disk between two measurements.
-pub(super) struct Headroom(AtomicU64);
+pub(super) struct Headroom {
+    room: AtomicU64,
+    /// The cost of the accepted entries that are not in the log yet.
+    appending: Arc<AtomicU64>,
+}
+
+/// The disk space of accepted entries. It is kept until they are in the log.
+pub struct Reservation {
+    appending: Arc<AtomicU64>,
+    cost: u64,
+}
 
 impl Default for Headroom {
     fn default() -> Self {
-        Headroom(AtomicU64::new(u64::MAX))
+        Headroom {
+            room: AtomicU64::new(u64::MAX),
+            appending: Arc::default(),
+        }
     }
 }
 
 impl Headroom {
-    /// Subtracts the space that the entries need. Returns false, and subtracts nothing, if they do not fit.
-    fn try_charge(&self, entries: &[Bytes]) -> bool {
+    /// Subtracts the space that the entries need. Returns `None`, and subtracts nothing, if they do not fit.
+    fn try_reserve(&self, entries: &[Bytes]) -> Option<Reservation> {
         let cost = WRITES_PER_COMMAND * entries.iter().map(|entry| entry.len() as u64).sum::<u64>();
         let charge = |room: u64| room.checked_sub(cost);
-        self.0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge)
-            .is_ok()
+        let charged = self
+            .room
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge);
+        charged.is_ok().then(|| self.reserve(cost))
+    }
+
+    fn reserve(&self, cost: u64) -> Reservation {
+        self.appending.fetch_add(cost, Ordering::Relaxed);
+        Reservation {
+            appending: self.appending.clone(),
+            cost,
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.appending.fetch_sub(self.cost, Ordering::Relaxed);
     }
 }
 
@@ -64,16 +96,32 @@ impl Replica {
         self.inner.disk_budget
     }
 
-    /// Whether the log accepts these encoded entries. Running out of space in the log stops the member, so it
-    /// rejects entries before that happens and lags until space is available.
-    pub(in crate::raft) fn has_room_for(&self, entries: &[Bytes]) -> bool {
+    /// Reserves space for these encoded entries, if the log accepts them. Running out of space in the log stops
+    /// the member, so it rejects entries before that happens and lags until space is available.
+    pub(in crate::raft) fn reserve_room_for(&self, entries: &[Bytes]) -> Option<Reservation> {
+        let headroom = &self.inner.headroom;
+        let without_data = || (!entries.iter().any(adds_data)).then(|| headroom.reserve(0));
         match self.disk_space() {
-            DiskSpace::Enough | DiskSpace::Low => {
-                self.inner.headroom.try_charge(entries) || !entries.iter().any(adds_data)
-            }
-            DiskSpace::Critical => !entries.iter().any(adds_data),
-            DiskSpace::Full => entries.is_empty(),
+            DiskSpace::Enough | DiskSpace::Low => headroom.try_reserve(entries).or_else(without_data),
+            DiskSpace::Critical => without_data(),
+            DiskSpace::Full => entries.is_empty().then(|| headroom.reserve(0)),
         }
+    }
+
+    /// The disk space that the leader's entries need once they have been accepted, until they are in the log.
+    pub fn appending_bytes(&self) -> u64 {
+        self.inner.headroom.appending.load(Ordering::Relaxed)
+    }
+
+    /// The size of the entries in the log that are not applied yet.
+    pub fn unapplied_bytes(&self) -> u64 {
+        // An entry has no size in the log until it is written.
+        let unwritten = self.log().backlog().bytes();
+        let wal = &self.inner.wal;
+        let applied = *self.inner.applied.borrow();
+        let entries = wal.state().last.unwrap_or(0).saturating_sub(applied);
+        let (_, written) = wal.newest(entries.min(MAX_COUNTED_ENTRIES), u64::MAX);
+        unwritten + written
     }
 
     /// The most recently measured level.
@@ -88,7 +136,7 @@ impl Replica {
 
     /// Records a measurement, with the free bytes above the log's floor. Returns the previous level.
     pub fn set_disk_space(&self, space: DiskSpace, headroom: u64) -> DiskSpace {
-        self.inner.headroom.0.store(headroom, Ordering::Relaxed);
+        self.inner.headroom.room.store(headroom, Ordering::Relaxed);
         let before = self.disk_space();
         self.inner.disk_space.store(space as u8, Ordering::Relaxed);
         before
@@ -138,10 +186,14 @@ mod tests {
 
     #[test]
     fn burst_between_measurements_is_limited_to_the_headroom() {
-        let headroom = Headroom(AtomicU64::new(1000));
-        let entry = |bytes| [Bytes::from(vec![0; bytes])];
-        assert!(headroom.try_charge(&entry(200)) && headroom.try_charge(&entry(200)));
-        assert!(!headroom.try_charge(&entry(200)));
-        assert!(headroom.try_charge(&entry(100)) && headroom.try_charge(&[]));
+        let headroom = Headroom::default();
+        headroom.room.store(1000, Ordering::Relaxed);
+        let reserve = |bytes| headroom.try_reserve(&[Bytes::from(vec![0; bytes])]);
+        let in_flight = reserve(200).unwrap();
+        assert!(reserve(200).is_some() && reserve(200).is_none());
+        assert!(reserve(100).is_some() && reserve(0).is_some());
+        assert_eq!(headroom.appending.load(Ordering::Relaxed), 400);
+        drop(in_flight);
+        assert_eq!(headroom.appending.load(Ordering::Relaxed), 0);
     }
 }

@@ -38,11 +38,12 @@ impl Charges {
     }
 
     /// Runs a measurement, and then removes the charges of the writes that had finished before it.
-    pub fn settle(&self, measure: impl FnOnce()) {
+    pub fn settle<T>(&self, measure: impl FnOnce() -> T) -> T {
         let _measuring = self.measuring.lock().ignore_poison();
         let finished = self.finished.swap(0, SeqCst);
-        measure();
+        let measured = measure();
         self.total.fetch_sub(finished, SeqCst);
+        measured
     }
 }
 

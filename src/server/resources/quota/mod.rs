@@ -100,6 +100,9 @@ struct Inner {
     limits: QuotaConfig,
     /// The bytes that counted against the quota at the last measurement.
     size: AtomicU64,
+    /// The log entries that were not applied at the last measurement. They count like charges, because they
+    /// include the writes of other members, and those whose clients have given up.
+    unapplied: AtomicU64,
     charges: Charges,
     /// The free disk space at the last measurement, minus the reserve and pending writes. `u64::MAX` if disk
     /// space is not checked.
@@ -132,6 +135,7 @@ impl QuotaGuard {
                 barrier,
                 limits,
                 size: AtomicU64::new(0),
+                unapplied: AtomicU64::new(0),
                 charges: Charges::default(),
                 disk_room: AtomicU64::new(u64::MAX),
                 is_needed: AtomicBool::new(false),
@@ -210,7 +214,7 @@ impl QuotaGuard {
             let has_alarm = inner.replica.reader().has_alarm(AlarmType::Nospace);
             let is_late = Instant::now() >= deadline;
             if self.fits(cost) && !has_alarm {
-                // Only the charges of other writes are in the way.
+                // Only other writes in flight are in the way.
                 if is_late {
                     return Err(Error::TooManyRequests);
                 }
@@ -235,7 +239,9 @@ impl QuotaGuard {
     }
 
     fn try_charge(&self, cost: u64) -> Option<Charge<'_>> {
-        self.inner.charges.try_add(cost, |total| self.fits(total))
+        let inner = &*self.inner;
+        let fits = |total| self.fits(total + inner.unapplied.load(Ordering::Relaxed));
+        inner.charges.try_add(cost, fits)
     }
 
     fn fits(&self, charged: u64) -> bool {
@@ -304,10 +310,10 @@ impl QuotaGuard {
     fn refresh(&self) {
         let inner = &*self.inner;
         let reader = inner.replica.reader();
-        // Data that is not written yet also needs space.
-        let unsaved = reader.unsaved_bytes();
-        // A write may briefly count twice, but is never missed.
-        inner.charges.settle(|| {
+        // The stages of a write are measured in order, so that it may count twice, but is never missed.
+        let appending = inner.replica.appending_bytes();
+        let unapplied = inner.charges.settle(|| {
+            let unapplied = inner.replica.unapplied_bytes();
             let size = match inner.limits.quota.filter(|_| inner.limits.auto_recover) {
                 Some(quota) => {
                     policy::counted_bytes(reader.size(), reader.store().usage().dead_values, quota)
@@ -315,7 +321,10 @@ impl QuotaGuard {
                 None => reader.size(),
             };
             inner.size.store(size, Ordering::Relaxed);
+            inner.unapplied.store(unapplied, Ordering::Relaxed);
+            unapplied
         });
+        let unsaved = reader.unsaved_bytes();
         if inner.limits.reserve == 0 {
             return;
         }
@@ -335,11 +344,8 @@ impl QuotaGuard {
             left if left < inner.limits.reserve => DiskSpace::Low,
             _ => DiskSpace::Enough,
         };
-        if inner
-            .replica
-            .set_disk_space(space, free.saturating_sub(unsaved + floor))
-            != space
-        {
+        let headroom = free.saturating_sub(appending + unapplied + unsaved + floor);
+        if inner.replica.set_disk_space(space, headroom) != space {
             self.log_disk_space(space, free);
         }
     }
