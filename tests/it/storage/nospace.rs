@@ -6,7 +6,7 @@ use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::request_op::Request;
 use pontoon::pb::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleDeleteRequest, CompactionRequest, RequestOp, TxnRequest,
+    AuthRoleAddRequest, AuthRoleDeleteRequest, CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest,
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -112,6 +112,23 @@ async fn updates_of_three_quarters_of_the_quota_raise_no_alarm() {
     }
 }
 
+/// Counts the writes in the store, because one that timed out may have been applied.
+async fn assert_within_the_quota(cluster: &Cluster) {
+    // An entry that follows all the writes.
+    wait_for(RECOVERY, "a delete", || async {
+        let delete = DeleteRangeRequest {
+            key: "none".into(),
+            ..DeleteRangeRequest::default()
+        };
+        kv(cluster).delete_range(delete).await.ok()
+    })
+    .await;
+    let writes = cluster.status(0).await.unwrap().header.unwrap().revision - 1;
+    let stored = writes as usize * BURST_VALUE_BYTES;
+    // A write is not counted between the moment that its client gives up and its arrival in the log.
+    assert!((1..=QUOTA_BYTES / 4 * 5).contains(&stored), "{stored}");
+}
+
 /// Sends three times the quota at once.
 async fn burst(cluster: &Cluster, request: impl Fn(RequestOp) -> TxnRequest) -> Vec<Result<(), Status>> {
     let client = kv(cluster);
@@ -132,10 +149,22 @@ async fn burst_of_writes_does_not_exceed_the_quota() {
     })
     .await;
     assert!(results.iter().any(Result::is_err));
-    // A write that timed out may have been applied too.
-    let writes = cluster.status(0).await.unwrap().header.unwrap().revision - 1;
-    let stored = writes as usize * BURST_VALUE_BYTES;
-    assert!((1..=QUOTA_BYTES).contains(&stored), "{stored}");
+    assert_within_the_quota(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn abandoned_writes_do_not_exceed_the_quota() {
+    let cluster = Cluster::start_with(2, &[QUOTA, "--election-timeout=5000"]).await;
+    let leader = cluster.leader().await;
+    let mut client = KvClient::new(channel(&cluster.members[leader].client_url));
+    cluster.pause(1 - leader);
+    for number in 0..2 * QUOTA_BYTES / BURST_VALUE_BYTES {
+        let keys = [number];
+        let write = put(&mut client, &keys, BURST_VALUE_BYTES);
+        let _ = tokio::time::timeout(Duration::from_millis(30), write).await;
+    }
+    cluster.resume(1 - leader);
+    assert_within_the_quota(&cluster).await;
 }
 
 /// A transaction is charged for its larger branch, which does not run here.
@@ -194,6 +223,17 @@ async fn lagging_member_raises_no_alarm_for_deleted_data() {
     .await;
     let log = cluster.members[LAGGING].log();
     assert!(!log.contains("NOSPACE"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn alarm_for_one_low_disk_clears_when_the_other_members_are_back() {
+    let mut cluster = Cluster::start(3).await;
+    restart_with(&mut cluster, 2, &["--disk-reserve-bytes=9000000000000000"]).await;
+    cluster.set_flags(&[]);
+    cluster.terminate(1).await;
+    cluster.await_logged(2, "raised its NOSPACE alarm").await;
+    cluster.restart(1).await;
+    await_writes(&cluster).await;
 }
 
 /// Roles are stored in sled, which does not shrink its files when they are deleted.

@@ -1,8 +1,12 @@
 //! Small quotas and volumes work, and space is reclaimed after they fill up.
 
+use std::time::Duration;
+
+use futures::future::join_all;
 use pontoon::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon::pb::etcdserverpb::{AlarmMember, AlarmRequest, DeleteRangeRequest};
+use pontoon::pb::etcdserverpb::{AlarmMember, AlarmRequest, DeleteRangeRequest, SnapshotRequest};
+use tokio::task::JoinSet;
 use tonic::Code;
 
 use crate::support::cluster::{Cluster, PATIENCE};
@@ -56,7 +60,11 @@ async fn overwrite(cluster: &Cluster, mebibytes: usize) {
 
 /// Starts members on their own volumes. The cluster must be dropped before the volumes.
 async fn start_on_volumes(members: usize, size: &str) -> (Vec<SmallDisk>, Cluster) {
-    let mut cluster = Cluster::prepare(members, &[]).await;
+    start_on_volumes_with(members, size, &[]).await
+}
+
+async fn start_on_volumes_with(members: usize, size: &str, flags: &[&str]) -> (Vec<SmallDisk>, Cluster) {
+    let mut cluster = Cluster::prepare(members, flags).await;
     let disks = cluster
         .members
         .iter()
@@ -100,6 +108,52 @@ async fn doctor_warns_when_a_volume_cannot_receive_a_snapshot() {
         cluster.client(0).put(&number.to_string(), &value).await.unwrap();
     }
     wait_for(PATIENCE, "the warning", || async { warns().await.then_some(()) }).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn concurrent_backups_do_not_fill_the_volume() {
+    let (_disks, cluster) = start_on_volumes(1, "96m").await;
+    let value = "v".repeat(500_000);
+    for number in 0..40 {
+        cluster.client(0).put(&number.to_string(), &value).await.unwrap();
+    }
+    let backups = (0..4).map(|_| async {
+        let mut client = MaintenanceClient::new(channel(&cluster.members[0].client_url));
+        client.snapshot(SnapshotRequest {}).await
+    });
+    let backups = join_all(backups).await;
+    assert!(backups.iter().any(Result::is_ok) && backups.iter().any(Result::is_err));
+    for error in backups.iter().filter_map(|backup| backup.as_ref().err()) {
+        assert!(error.message().contains("--disk-reserve-bytes"), "{error}");
+    }
+}
+
+/// Without a quorum, entries reach the follower's log, and are all applied later.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn follower_keeps_space_for_its_unapplied_entries() {
+    let (disks, mut cluster) = start_on_volumes_with(4, "128m", &["--election-timeout=5000"]).await;
+    let leader = cluster.leader().await;
+    let [follower, paused @ ..] = [1, 2, 3].map(|offset| (leader + offset) % 4);
+    std::fs::write(disks[follower].path().join("filler"), vec![0; 98 << 20]).unwrap();
+
+    paused.into_iter().for_each(|member| cluster.pause(member));
+    let mut puts = JoinSet::new();
+    for number in 0..60 {
+        let mut client = cluster.client(leader);
+        puts.spawn(async move { client.put(&number.to_string(), &"v".repeat(512 << 10)).await });
+        // The puts must span several measurements of the disk.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    paused.into_iter().for_each(|member| cluster.resume(member));
+    puts.join_all().await;
+    wait_for(PATIENCE, "the follower to apply entries", || async {
+        (cluster.status(follower).await?.header?.revision > 1).then_some(())
+    })
+    .await;
+    // A graceful shutdown persists the applied state.
+    assert!(cluster.terminate(follower).await.success());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
