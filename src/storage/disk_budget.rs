@@ -61,6 +61,12 @@ impl DiskBudget {
         2 * self.segment_bytes
     }
 
+    /// An upper bound for the disk space of an entry in the log. A segment's end stays unused if the next entry
+    /// does not fit, which doubles the cost of an entry of half a segment.
+    pub fn log_bytes_of(&self, entry_bytes: u64) -> u64 {
+        entry_bytes + entry_bytes.min(2 * entry_bytes * entry_bytes / self.segment_bytes)
+    }
+
     /// Bytes of log growth that trigger a snapshot when the state is small. The same amount of log is
     /// retained after a snapshot.
     pub fn snapshot_interval(&self) -> u64 {
@@ -79,6 +85,20 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn entries_that_fill_a_segment_are_charged_for_all_of_it() {
+        let budget = DiskBudget::new(0, None);
+        for bytes in (1000..2 * MIB).step_by(1000) {
+            let entries = (budget.segment_bytes / bytes).max(1);
+            // Allow for rounding.
+            assert!(
+                entries * (budget.log_bytes_of(bytes) + 1) >= budget.segment_bytes,
+                "{bytes}"
+            );
+        }
+        assert_eq!(budget.log_bytes_of(100), 100);
+    }
 
     #[test]
     fn sizes_scale_with_the_volume_and_the_quota() {

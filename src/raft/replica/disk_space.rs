@@ -41,7 +41,7 @@ pub const WRITES_PER_COMMAND: u64 = 2;
 /// Only this many of the newest entries count as unapplied, because they are added up under the log's lock.
 const MAX_COUNTED_ENTRIES: u64 = 16_384;
 
-/// The free space above the log's floor: the last measurement, minus what has been accepted since. A member
+/// The free space for new data: the last measurement, minus what has been accepted since. A member
 /// that is catching up can fill a small disk between two measurements.
 pub(super) struct Headroom {
     room: AtomicU64,
@@ -65,9 +65,8 @@ impl Default for Headroom {
 }
 
 impl Headroom {
-    /// Subtracts the space that the entries need. Returns `None`, and subtracts nothing, if they do not fit.
-    fn try_reserve(&self, entries: &[Bytes]) -> Option<Reservation> {
-        let cost = WRITES_PER_COMMAND * entries.iter().map(|entry| entry.len() as u64).sum::<u64>();
+    /// Subtracts the space that entries need. Returns `None`, and subtracts nothing, if they do not fit.
+    fn try_reserve(&self, cost: u64) -> Option<Reservation> {
         let charge = |room: u64| room.checked_sub(cost);
         let charged = self
             .room
@@ -101,8 +100,12 @@ impl Replica {
     pub(in crate::raft) fn reserve_room_for(&self, entries: &[Bytes]) -> Option<Reservation> {
         let headroom = &self.inner.headroom;
         let without_data = || (!entries.iter().any(adds_data)).then(|| headroom.reserve(0));
+        let sizes = entries.iter().map(|entry| entry.len() as u64);
+        let cost = sizes
+            .map(|size| self.disk_budget().log_bytes_of(size) + size)
+            .sum();
         match self.disk_space() {
-            DiskSpace::Enough | DiskSpace::Low => headroom.try_reserve(entries).or_else(without_data),
+            DiskSpace::Enough | DiskSpace::Low => headroom.try_reserve(cost).or_else(without_data),
             DiskSpace::Critical => without_data(),
             DiskSpace::Full => entries.is_empty().then(|| headroom.reserve(0)),
         }
@@ -134,7 +137,7 @@ impl Replica {
         }
     }
 
-    /// Records a measurement, with the free bytes above the log's floor. Returns the previous level.
+    /// Records a measurement, with the free bytes for new data. Returns the previous level.
     pub fn set_disk_space(&self, space: DiskSpace, headroom: u64) -> DiskSpace {
         self.inner.headroom.room.store(headroom, Ordering::Relaxed);
         let before = self.disk_space();
@@ -188,10 +191,10 @@ mod tests {
     fn burst_between_measurements_is_limited_to_the_headroom() {
         let headroom = Headroom::default();
         headroom.room.store(1000, Ordering::Relaxed);
-        let reserve = |bytes| headroom.try_reserve(&[Bytes::from(vec![0; bytes])]);
-        let in_flight = reserve(200).unwrap();
-        assert!(reserve(200).is_some() && reserve(200).is_none());
-        assert!(reserve(100).is_some() && reserve(0).is_some());
+        let reserve = |cost| headroom.try_reserve(cost);
+        let in_flight = reserve(400).unwrap();
+        assert!(reserve(400).is_some() && reserve(400).is_none());
+        assert!(reserve(200).is_some() && reserve(0).is_some());
         assert_eq!(headroom.appending.load(Ordering::Relaxed), 400);
         drop(in_flight);
         assert_eq!(headroom.appending.load(Ordering::Relaxed), 0);

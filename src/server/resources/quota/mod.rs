@@ -338,13 +338,19 @@ impl QuotaGuard {
             .store(free.saturating_sub(wanted), Ordering::Relaxed);
         let half = inner.limits.reserve / 2;
         let floor = half.min(inner.replica.disk_budget().log_floor());
+        // The member accepts entries that add data down to this much free space.
+        let data_floor = if inner.is_needed.load(Ordering::Relaxed) {
+            floor
+        } else {
+            half
+        };
         let space = match free.saturating_sub(unsaved) {
             left if left < floor => DiskSpace::Full,
-            left if left < half && !inner.is_needed.load(Ordering::Relaxed) => DiskSpace::Critical,
+            left if left < data_floor => DiskSpace::Critical,
             left if left < inner.limits.reserve => DiskSpace::Low,
             _ => DiskSpace::Enough,
         };
-        let headroom = free.saturating_sub(appending + unapplied + unsaved + floor);
+        let headroom = free.saturating_sub(appending + unapplied + unsaved + data_floor);
         if inner.replica.set_disk_space(space, headroom) != space {
             self.log_disk_space(space, free);
         }
