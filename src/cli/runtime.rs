@@ -16,8 +16,8 @@ pub fn run<T>(command: impl Future<Output = T>) -> io::Result<T> {
     }
     let runtime = builder.enable_all().build()?;
     let result = runtime.block_on(command);
-    // The runtime is never shut down. Waiting for its threads would let a blocked task delay the exit. Without
-    // waiting, that task panics at its next timer, which turns a clean exit into an abort.
+    // The runtime is never shut down. Waiting for its threads would let a blocked task delay the exit.
+    // Without waiting, that task panics at its next timer, which turns a clean exit into an abort.
     std::mem::forget(runtime);
     Ok(result)
 }

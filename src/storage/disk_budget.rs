@@ -61,8 +61,8 @@ impl DiskBudget {
         2 * self.segment_bytes
     }
 
-    /// An upper bound for the disk space of an entry in the log. A segment's end stays unused if the next entry
-    /// does not fit, which doubles the cost of an entry of half a segment.
+    /// An upper bound for the disk space of an entry in the log. A segment's end stays unused if the next
+    /// entry does not fit, which doubles the cost of an entry of half a segment.
     pub fn log_bytes_of(&self, entry_bytes: u64) -> u64 {
         entry_bytes + entry_bytes.min(2 * entry_bytes * entry_bytes / self.segment_bytes)
     }

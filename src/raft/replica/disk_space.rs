@@ -95,8 +95,8 @@ impl Replica {
         self.inner.disk_budget
     }
 
-    /// Reserves space for these encoded entries, if the log accepts them. Running out of space in the log stops
-    /// the member, so it rejects entries before that happens and lags until space is available.
+    /// Reserves space for these encoded entries, if the log accepts them. Running out of space in the log
+    /// stops the member, so it rejects entries before that happens and lags until space is available.
     pub(in crate::raft) fn reserve_room_for(&self, entries: &[Bytes]) -> Option<Reservation> {
         let headroom = &self.inner.headroom;
         let without_data = || (!entries.iter().any(adds_data)).then(|| headroom.reserve(0));

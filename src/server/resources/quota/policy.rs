@@ -4,7 +4,7 @@
 //! |---|---|
 //! | above 75% of the quota, or the disk is low | collect all garbage |
 //! | above 90%, and sled holds the waste | defragment |
-//! | below 90% for ten seconds, and this disk or a quorum of the others has its reserve | clear the member's own alarm |
+//! | below 90% for ten seconds, and a quorum or this member has its disk reserve | clear its own alarm |
 //!
 //! History is never compacted here: that destroys data, and is the operator's decision.
 
