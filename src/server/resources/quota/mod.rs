@@ -350,7 +350,10 @@ impl QuotaGuard {
             left if left < inner.limits.reserve => DiskSpace::Low,
             _ => DiskSpace::Enough,
         };
-        let headroom = free.saturating_sub(appending + unapplied + unsaved + data_floor);
+        // A burst may pass that level, or the member would lag without ever reporting a full disk. It stops
+        // well above the hard floor, because snapshots also take space.
+        let burst_floor = data_floor.midpoint(floor);
+        let headroom = free.saturating_sub(appending + unapplied + unsaved + burst_floor);
         if inner.replica.set_disk_space(space, headroom) != space {
             self.log_disk_space(space, free);
         }
