@@ -149,6 +149,7 @@ async fn empty_member_catches_up_although_the_leaders_snapshot_is_damaged() {
 
     cluster.spawn(empty);
     cluster.await_logged(leader, "repaired damaged data from n").await;
+    cluster.await_logged(empty, "received a snapshot").await;
     for member in 0..3 {
         assert_serves_value(&cluster, member).await;
     }
