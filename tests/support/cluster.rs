@@ -6,7 +6,8 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
-use std::time::Duration;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use pontoon::pb::etcdserverpb::cluster_client::ClusterClient;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -48,6 +49,7 @@ pub struct Member {
     /// The flags with which the member finds its cluster.
     bootstrap_flags: Vec<String>,
     child: Option<Child>,
+    is_paused: AtomicBool,
     proxy: Proxy,
 }
 
@@ -205,6 +207,7 @@ impl Cluster {
         let mut command = self.command(member);
         let member = &mut self.members[member];
         assert!(member.child.is_none(), "{} is already running", member.name);
+        member.is_paused.store(false, Relaxed);
         member.child = Some(spawn_logged(&mut command, &member.log_file()));
     }
 
@@ -241,6 +244,7 @@ impl Cluster {
 
     /// Pauses a member with SIGSTOP, which the process cannot detect.
     pub fn pause(&self, member: usize) {
+        self.members[member].is_paused.store(true, Relaxed);
         freeze(
             self.members[member]
                 .child
@@ -251,6 +255,7 @@ impl Cluster {
 
     /// Resumes a member with SIGCONT.
     pub fn resume(&self, member: usize) {
+        self.members[member].is_paused.store(false, Relaxed);
         signal(
             self.members[member]
                 .child
@@ -308,14 +313,17 @@ impl Cluster {
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
 
-    /// Returns a member's status, if it responds promptly.
-    pub async fn status(&self, member: usize) -> Option<StatusResponse> {
+    /// Waits until a member returns its status.
+    pub async fn status(&self, member: usize) -> StatusResponse {
+        let what = format!("the status of {}", self.members[member].name);
+        wait_for(PATIENCE, &what, || self.try_status(member)).await
+    }
+
+    /// Requests a member's status once. A slow response is not a failure.
+    pub async fn try_status(&self, member: usize) -> Option<StatusResponse> {
         let mut client = MaintenanceClient::new(channel(&self.members[member].client_url));
-        let answer = tokio::time::timeout(
-            Duration::from_millis(500),
-            client.status(StatusRequest::default()),
-        );
-        answer.await.ok()?.ok().map(tonic::Response::into_inner)
+        let response = client.status(StatusRequest::default()).await;
+        response.ok().map(tonic::Response::into_inner)
     }
 
     /// Returns a counter or gauge from a member's `/metrics`. `name` includes the labels.
@@ -351,10 +359,10 @@ impl Cluster {
     pub async fn leader_now(&self) -> Option<usize> {
         let mut found = None;
         for member in 0..self.members.len() {
-            if !self.members[member].is_running() {
+            if !self.members[member].is_running() || self.members[member].is_paused.load(Relaxed) {
                 continue;
             }
-            let Some(status) = self.status(member).await else {
+            let Some(status) = self.try_status(member).await else {
                 continue;
             };
             let id = status.header.as_ref().map_or(0, |header| header.member_id);
@@ -444,6 +452,7 @@ impl Member {
             dir,
             bootstrap_flags: Vec::new(),
             child: None,
+            is_paused: AtomicBool::new(false),
             proxy,
         }
     }

@@ -42,7 +42,7 @@ async fn health_endpoints_report_why_a_member_is_unhealthy() {
     })
     .await;
     assert_eq!(response.json()["health"], "false");
-    let status = cluster.status(member).await.unwrap();
+    let status = cluster.status(member).await;
     assert_eq!(
         (status.leader, &status.errors[..]),
         (0, &["etcdserver: no leader".to_string()][..])

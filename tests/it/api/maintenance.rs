@@ -10,7 +10,7 @@ use pontoon::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon::pb::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
-    HashKvRequest, HashKvResponse, HashRequest, PutRequest, StatusResponse,
+    HashKvRequest, HashKvResponse, HashRequest, PutRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -33,10 +33,6 @@ const LEFT: i64 = 2 << 20;
 
 fn maintenance(cluster: &Cluster, member: usize) -> MaintenanceClient<Channel> {
     MaintenanceClient::new(channel(&cluster.members[member].client_url))
-}
-
-async fn status(cluster: &Cluster, member: usize) -> StatusResponse {
-    wait_for(PATIENCE, "a status", || cluster.status(member)).await
 }
 
 async fn alarms(cluster: &Cluster, member: usize) -> Vec<AlarmMember> {
@@ -97,20 +93,20 @@ async fn fill(client: &mut Client) -> usize {
 
 /// Compacts all history and waits until every member has reclaimed it, leaving little more than the ten keys.
 async fn compact(cluster: &Cluster) {
-    let revision = status(cluster, 0).await.header.unwrap().revision;
+    let revision = cluster.status(0).await.header.unwrap().revision;
     let request = CompactionRequest {
         revision,
         physical: true,
     };
     cluster.client(0).call(Request::Compact(request)).await.unwrap();
-    let in_use = status(cluster, 0).await.db_size_in_use;
+    let in_use = cluster.status(0).await.db_size_in_use;
     assert!(
         in_use < LEFT,
         "{in_use} bytes are in use after a physical compaction"
     );
     for member in 1..cluster.members.len() {
         wait_for(PATIENCE, "the others to reclaim", || async move {
-            (status(cluster, member).await.db_size_in_use < LEFT).then_some(())
+            (cluster.status(member).await.db_size_in_use < LEFT).then_some(())
         })
         .await;
     }
@@ -171,7 +167,7 @@ async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
                 .expect("reads are served during the alarm")
                 .is_some()
         );
-        let status = status(&cluster, member).await;
+        let status = cluster.status(member).await;
         let line = format!("memberID:{} alarm:NOSPACE ", raised[0].member_id);
         assert!(status.errors.contains(&line), "{:?}", status.errors);
         assert_eq!(status.db_size_quota.to_string(), QUOTA);
@@ -229,7 +225,7 @@ async fn etcdctl_recovers_from_an_exceeded_quota() {
     assert!(!succeeded && output.contains(NO_SPACE), "{output}");
     let (_, output) = run(&["alarm", "list"]);
     assert!(output.contains("alarm:NOSPACE"), "{output}");
-    let revision = status(&cluster, 0).await.header.unwrap().revision.to_string();
+    let revision = cluster.status(0).await.header.unwrap().revision.to_string();
     for arguments in [
         &["compact", &revision, "--physical"][..],
         &["defrag"],
@@ -459,7 +455,7 @@ async fn revision_auto_compaction_keeps_the_newest_on_every_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn configured_etcd_version_is_reported_everywhere() {
     let cluster = Cluster::start_with(1, &["--reported-etcd-version", "3.6.5"]).await;
-    assert_eq!(status(&cluster, 0).await.version, "3.6.5");
+    assert_eq!(cluster.status(0).await.version, "3.6.5");
     let url = &cluster.members[0].client_url;
     let version = http::get(url, "/version").await.json();
     assert_eq!(

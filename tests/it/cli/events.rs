@@ -30,7 +30,7 @@ fn events(cluster: &Cluster, through: usize) -> Vec<Value> {
 }
 
 async fn id(cluster: &Cluster, member: usize) -> String {
-    let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
+    let status = cluster.status(member).await;
     format!("{:x}", status.header.unwrap().member_id)
 }
 

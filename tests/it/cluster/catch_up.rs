@@ -24,7 +24,7 @@ pub async fn fill_log(cluster: &Cluster, leader: usize) {
 
 /// Returns the last index of the log before the writes.
 async fn write_90_mib(cluster: &Cluster, leader: usize) -> u64 {
-    let before = wait_for(PATIENCE, "a status", || cluster.status(leader)).await;
+    let before = cluster.status(leader).await;
     let value = "v".repeat(1 << 20);
     for number in 0..90 {
         let key = format!("large/{number}");
@@ -68,9 +68,7 @@ async fn log_is_kept_while_a_snapshot_is_in_transit() {
     write_90_mib(&cluster, leader).await;
     // Each snapshot is followed by a purge.
     for _ in 0..2 {
-        let last = wait_for(PATIENCE, "a status", || cluster.status(leader))
-            .await
-            .raft_index;
+        let last = cluster.status(leader).await.raft_index;
         wait_for(PATIENCE, "another snapshot", || async {
             cluster.client(leader).put("small", "v").await.unwrap();
             (figure(&cluster, leader, "snapshot").await? > last).then_some(())
@@ -107,7 +105,7 @@ async fn snapshot_transfer_progresses_on_a_slow_link() {
 /// From the member's next start, verifying a received snapshot takes longer than a ping may, as it
 /// does with gigabytes of data.
 async fn slow_down_installs(cluster: &mut Cluster, leader: usize, member: usize) {
-    let status = wait_for(PATIENCE, "a status", || cluster.status(leader)).await;
+    let status = cluster.status(leader).await;
     let snapshots = cluster.members[member].own_path("snapshots");
     let mut script =
         "#!/bin/sh\nexec strace -Dfqq --seccomp-bpf -e trace=statx -e inject=statx:delay_enter=3s"
@@ -204,7 +202,7 @@ async fn slow_read_replica_does_not_hold_back_the_log() {
         "entries to be purged that the replica lacks",
         || async {
             let first = figure(&cluster, 0, "first").await?;
-            let has_upto = cluster.status(replica).await?.raft_index;
+            let has_upto = cluster.status(replica).await.raft_index;
             (first > has_upto + 10).then_some(())
         },
     )

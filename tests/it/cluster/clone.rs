@@ -42,9 +42,7 @@ async fn assert_exits_as_a_copy(cluster: &mut Cluster, clone: usize, original: u
 }
 
 async fn term(cluster: &Cluster) -> u64 {
-    wait_for(PATIENCE, "a status", || cluster.status(0))
-        .await
-        .raft_term
+    cluster.status(0).await.raft_term
 }
 
 async fn assert_unharmed(cluster: &Cluster, term_before: u64) {
@@ -102,7 +100,7 @@ async fn requests_from_another_run_of_a_running_member_are_refused() {
     let cluster = Cluster::start_with(3, FLAGS).await;
     let before = term(&cluster).await;
     let header = async |member| {
-        let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
+        let status = cluster.status(member).await;
         status.header.unwrap()
     };
     let receiver = header(0).await;

@@ -62,7 +62,7 @@ async fn fill_with_lease(client: &Client, keys: usize, lease: i64) {
 }
 
 async fn term(cluster: &Cluster) -> u64 {
-    let status = wait_for(PATIENCE, "a status", || cluster.status(0)).await;
+    let status = cluster.status(0).await;
     status.raft_term
 }
 

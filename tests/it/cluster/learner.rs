@@ -136,7 +136,7 @@ async fn check_client_fails_over_to_a_voter(cluster: &Cluster) {
 
 async fn check_maintenance_endpoints(cluster: &Cluster) {
     let url = &cluster.members[LEARNER].client_url;
-    assert!(cluster.status(LEARNER).await.unwrap().is_learner);
+    assert!(cluster.status(LEARNER).await.is_learner);
     let mut client = MaintenanceClient::new(channel(url));
     let snapshot = client.snapshot(SnapshotRequest {}).await.unwrap();
     let mut snapshot = snapshot.into_inner();

@@ -19,7 +19,7 @@ fn client(cluster: &Cluster, member: usize) -> Arc<Client> {
 }
 
 async fn member_id(cluster: &Cluster, member: usize) -> u64 {
-    let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
+    let status = cluster.status(member).await;
     status.header.unwrap().member_id
 }
 
@@ -170,7 +170,7 @@ async fn read_replica_without_space_is_unready_and_raises_no_alarm() {
     await_readiness(&cluster, full, "[-]read_replica failed: its disk is nearly full").await;
 
     cluster.client(0).put("key", "value").await.unwrap();
-    assert_eq!(cluster.status(0).await.unwrap().errors, [""; 0]);
+    assert_eq!(cluster.status(0).await.errors, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -73,7 +73,7 @@ async fn assert_has_keys(cluster: &Cluster, member: usize, keys: usize) {
 }
 
 async fn cluster_id(cluster: &Cluster, member: usize) -> u64 {
-    let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
+    let status = cluster.status(member).await;
     status.header.unwrap().cluster_id
 }
 
@@ -122,16 +122,16 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
     client.put("key after", "x").await.unwrap();
 
     // An old member restarts. It belongs to the old cluster and does not disrupt the new one.
-    let term = cluster.status(2).await.unwrap().raft_term;
+    let term = cluster.status(2).await.raft_term;
     cluster.spawn(0);
-    wait_for(PATIENCE, "the old member to start", || cluster.status(0)).await;
+    cluster.status(0).await;
     assert_eq!(cluster_id(&cluster, 0).await, old);
     // Pre-votes are retried, but only the first failure is logged, which may be a closed connection.
     cluster.await_logged(0, "no vote from n3").await;
     cluster.await_logged(0, "request for").await;
     cluster.await_logged(0, "found another cluster").await;
     client.put("key at last", "x").await.unwrap();
-    assert_eq!(cluster.status(2).await.unwrap().raft_term, term);
+    assert_eq!(cluster.status(2).await.raft_term, term);
     cluster.kill(0);
 
     let url = cluster.members[2].client_url.clone();
@@ -179,7 +179,7 @@ async fn force_new_cluster_applies_only_once() {
 async fn removed_member_can_be_recovered_as_a_last_resort() {
     let mut cluster = Cluster::start(2).await;
     cluster.client(0).put("key 000", "x").await.unwrap();
-    let status = wait_for(PATIENCE, "a status", || cluster.status(1)).await;
+    let status = cluster.status(1).await;
     let id = status.header.unwrap().member_id;
     let mut client = ClusterClient::new(channel(&cluster.members[0].client_url));
     client.member_remove(MemberRemoveRequest { id }).await.unwrap();

@@ -41,7 +41,7 @@ async fn assert_each_key_was_written_once(cluster: &Cluster, member: usize) -> u
 #[tokio::test]
 async fn writes_lost_in_a_reset_are_sent_again() {
     let (cluster, leader, follower) = start().await;
-    let term = cluster.status(leader).await.unwrap().raft_term;
+    let term = cluster.status(leader).await.raft_term;
     cluster.set_link(leader, Link::Hold);
     let put = async |number: u64| cluster.client(follower).put(&number.to_string(), "").await;
     let fault = async {
@@ -53,7 +53,7 @@ async fn writes_lost_in_a_reset_are_sent_again() {
     assert!(responses.iter().all(Result::is_ok), "{responses:?}");
     let keys = assert_each_key_was_written_once(&cluster, follower).await;
     assert_eq!(keys as u64, 1 + WRITES);
-    assert_eq!(cluster.status(leader).await.unwrap().raft_term, term);
+    assert_eq!(cluster.status(leader).await.raft_term, term);
 }
 
 #[tokio::test]
@@ -66,7 +66,7 @@ async fn write_appended_before_a_reset_is_not_sent_again() {
         let mut members = state["members"].as_array().unwrap().iter();
         members.find(|member| member["here"] == true).unwrap()["figures"]["last"].as_u64()
     };
-    let before = cluster.status(leader).await.map(|status| status.raft_index);
+    let before = Some(cluster.status(leader).await.raft_index);
     // The leader appends the write, but cannot replicate it or respond.
     let followers = [follower, (follower + 1) % 3];
     for member in followers {

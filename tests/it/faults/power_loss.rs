@@ -26,7 +26,6 @@ use tonic::{Code, Status};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::leases::{Leases, attach};
 use crate::support::power::PoweredCluster;
-use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, Response, channel, op, put_request};
 use crate::support::stressed;
 use crate::support::{from_env, http};
@@ -247,7 +246,7 @@ impl Run {
 async fn member_ids(cluster: &Cluster) -> Vec<u64> {
     let mut ids = Vec::new();
     for member in 0..MEMBERS {
-        let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
+        let status = cluster.status(member).await;
         assert_eq!(status.errors, [""; 0], "n{} has alarms", member + 1);
         ids.push(status.header.unwrap().member_id);
     }

@@ -362,7 +362,7 @@ async fn peer_metrics_count_traffic_and_drop_removed_members() {
 async fn ids(cluster: &Cluster) -> Vec<String> {
     let mut ids = Vec::new();
     for member in 0..cluster.members.len() {
-        let status = cluster.status(member).await.unwrap();
+        let status = cluster.status(member).await;
         ids.push(format!("{:x}", status.header.unwrap().member_id));
     }
     ids

@@ -102,7 +102,7 @@ async fn outvoted_member_never_serves_the_wrong_value_and_repairs_itself() {
     std::fs::remove_dir_all(cluster.members[2].own_path("state")).unwrap();
     cluster.restart(2).await;
     assert_eq!(cluster.metric(2, "pontoon_repaired").await, 0);
-    let applied = cluster.status(2).await.unwrap().raft_applied_index;
+    let applied = cluster.status(2).await.raft_applied_index;
     wait_for(PATIENCE, "a confirmed digest", || async {
         (cluster.metric(2, "pontoon_digest_checked_index").await >= applied).then_some(())
     })
@@ -347,7 +347,7 @@ async fn with_a_wrong_and_a_lost_entry() -> Cluster {
     .unwrap();
     std::fs::remove_dir_all(cluster.members[1].own_path("state")).unwrap();
     cluster.spawn(2);
-    wait_for(PATIENCE, "a status", || cluster.status(2)).await;
+    cluster.status(2).await;
     cluster
 }
 

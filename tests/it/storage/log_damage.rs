@@ -191,7 +191,7 @@ async fn recover_salvages_the_applied_state_when_the_vote_is_lost() {
 #[tokio::test]
 async fn recover_keeps_the_entries_before_the_damage_and_names_the_rest() {
     let mut cluster = start(1).await;
-    let last = cluster.status(0).await.unwrap().raft_index;
+    let last = cluster.status(0).await.raft_index;
     assert!(cluster.terminate(0).await.success());
     damage_entry(&cluster, 0, KEYS - 3);
     std::fs::write(cluster.members[0].own_path("running"), "another boot").unwrap();

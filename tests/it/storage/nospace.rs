@@ -64,7 +64,7 @@ async fn fill(cluster: &Cluster) -> usize {
 }
 
 async fn compact(cluster: &Cluster) {
-    let revision = cluster.status(0).await.unwrap().header.unwrap().revision;
+    let revision = cluster.status(0).await.header.unwrap().revision;
     kv(cluster)
         .compact(CompactionRequest {
             revision,
@@ -82,7 +82,7 @@ async fn await_writes(cluster: &Cluster) {
 }
 
 async fn member_id(cluster: &Cluster, member: usize) -> u64 {
-    cluster.status(member).await.unwrap().header.unwrap().member_id
+    cluster.status(member).await.header.unwrap().member_id
 }
 
 async fn has_alarm(cluster: &Cluster, member: usize) -> bool {
@@ -123,7 +123,7 @@ async fn assert_within_the_quota(cluster: &Cluster) {
         kv(cluster).delete_range(delete).await.ok()
     })
     .await;
-    let writes = cluster.status(0).await.unwrap().header.unwrap().revision - 1;
+    let writes = cluster.status(0).await.header.unwrap().revision - 1;
     let stored = writes as usize * BURST_VALUE_BYTES;
     // A write is not counted between the moment that its client gives up and its arrival in the log.
     assert!((1..=QUOTA_BYTES / 4 * 5).contains(&stored), "{stored}");

@@ -63,7 +63,7 @@ pub(super) async fn leave_only_on_disk(cluster: &mut Cluster, needle: &str) {
         cluster.restart(member).await;
     }
     let cluster = &*cluster;
-    let applied = cluster.status(cluster.leader().await).await.unwrap().raft_index;
+    let applied = cluster.status(cluster.leader().await).await.raft_index;
     for member in 0..cluster.members.len() {
         wait_for(PATIENCE, "a snapshot that links the value", || async {
             cluster.client(0).put("filler", "v").await.unwrap();
@@ -97,7 +97,7 @@ async fn assert_serves_value(cluster: &Cluster, member: usize) {
 }
 
 pub(super) async fn member_id(cluster: &Cluster, member: usize) -> u64 {
-    let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
+    let status = cluster.status(member).await;
     status.header.unwrap().member_id
 }
 

@@ -49,7 +49,7 @@ async fn assert_refuses_to_run(cluster: &mut Cluster, member: usize) -> String {
 
 /// Waits until a member has received new replies to its probes from the peer with this index.
 async fn await_probes(cluster: &Cluster, member: usize, peer: usize) {
-    let status = wait_for(PATIENCE, "a status", || cluster.status(peer)).await;
+    let status = cluster.status(peer).await;
     let id = status.header.unwrap().member_id;
     let name = format!("etcd_network_peer_round_trip_time_seconds_count{{To=\"{id:x}\"}} ");
     let replies = || async {

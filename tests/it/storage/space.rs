@@ -149,7 +149,7 @@ async fn follower_keeps_space_for_its_unapplied_entries() {
     paused.into_iter().for_each(|member| cluster.resume(member));
     puts.join_all().await;
     wait_for(PATIENCE, "the follower to apply entries", || async {
-        (cluster.status(follower).await?.header?.revision > 1).then_some(())
+        (cluster.status(follower).await.header?.revision > 1).then_some(())
     })
     .await;
     // A graceful shutdown persists the applied state.

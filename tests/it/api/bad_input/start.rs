@@ -223,8 +223,7 @@ async fn member_with_foreign_data_directory_does_not_mix_clusters() {
     cluster.spawn(victim);
     // The member is the leader of its own single-member cluster, and the other two continue without it.
     wait_for(PATIENCE, "the member to serve its own cluster", || async {
-        let status = cluster.status(victim).await;
-        status.filter(|status| status.leader != 0)
+        (cluster.status(victim).await.leader != 0).then_some(())
     })
     .await;
     let healthy = (victim + 1) % 3;
@@ -234,7 +233,6 @@ async fn member_with_foreign_data_directory_does_not_mix_clusters() {
     let ids: Vec<u64> = futures::future::join_all((0..3).map(|member| cluster.status(member)))
         .await
         .into_iter()
-        .flatten()
         .map(|status| status.header.unwrap().cluster_id)
         .collect();
     let have = |id: &u64| ids.iter().filter(|other| *other == id).count();

@@ -49,7 +49,7 @@ async fn learner_does_not_count_toward_the_quorum() {
         },
     )
     .await;
-    let status = cluster.status(new).await.unwrap();
+    let status = cluster.status(new).await;
     assert!(status.is_learner);
     assert_ne!(status.leader, status.header.unwrap().member_id);
     cluster.restart(0).await;
@@ -151,7 +151,7 @@ async fn wiped_initial_member_does_not_bootstrap_again() {
         log.contains("expects a member at").then_some(())
     })
     .await;
-    assert!(cluster.status(0).await.is_none(), "it does not serve");
+    assert!(cluster.try_status(0).await.is_none(), "it does not serve");
     cluster.terminate(0).await;
     let url = cluster.members[1].client_url.clone();
     join(&mut cluster, 0, &url);
@@ -179,7 +179,7 @@ async fn removed_members_exit_and_log_the_reason() {
         remove(&cluster, witness, absent_id).await.ok()
     })
     .await;
-    let term = cluster.status(witness).await.unwrap().raft_term;
+    let term = cluster.status(witness).await.raft_term;
     // Start it twice, to check that the removal is persisted.
     for _ in 0..2 {
         cluster.spawn(absent);
@@ -189,7 +189,7 @@ async fn removed_members_exit_and_log_the_reason() {
     assert_eq!(cluster.ends(follower).await.code(), Some(REMOVED));
     let log = std::fs::read_to_string(cluster.members[absent].log_file()).unwrap();
     assert!(log.contains("was removed from its cluster"), "{log}");
-    let status = cluster.status(witness).await.unwrap();
+    let status = cluster.status(witness).await;
     assert_eq!(status.raft_term, term, "a removed member triggered an election");
     await_put(&cluster, witness, "key", "before").await;
     let start = Instant::now();

@@ -104,7 +104,7 @@ async fn await_list(cluster: &Cluster, member: usize, expected: &str) {
 }
 
 async fn id_of(cluster: &Cluster, member: usize) -> u64 {
-    let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
+    let status = cluster.status(member).await;
     status.header.unwrap().member_id
 }
 

@@ -232,7 +232,7 @@ async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
         Code::FailedPrecondition,
         NOT_FOR_LEARNERS,
     );
-    assert!(cluster.status(learner).await.unwrap().is_learner);
+    assert!(cluster.status(learner).await.is_learner);
     // The leader considers the learner to be lagging.
     let id = id_of(&cluster, learner).await;
     let leader = cluster.leader().await;

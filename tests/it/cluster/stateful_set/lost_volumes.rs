@@ -118,7 +118,7 @@ async fn lost_majority_is_recovered_once() {
     assert_has_value(&cluster, 0, "old").await;
 
     cluster.client(0).put("key", "new").await.unwrap();
-    let cluster_id = async |cluster: &Cluster| cluster.status(0).await.unwrap().header.unwrap().cluster_id;
+    let cluster_id = async |cluster: &Cluster| cluster.status(0).await.header.unwrap().cluster_id;
     let recovered = cluster_id(&cluster).await;
     restart_all(&mut cluster).await;
     assert_eq!(cluster_id(&cluster).await, recovered);
@@ -129,7 +129,7 @@ async fn lost_majority_is_recovered_once() {
 async fn recover_leaves_a_cluster_that_can_have_a_quorum_alone() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
-    let id = cluster.status(0).await.unwrap().header.unwrap().cluster_id;
+    let id = cluster.status(0).await.header.unwrap().cluster_id;
     set_flags(&mut cluster, &api, &[&format!("--recover=db-0/{id:x}")]);
     (0..3).for_each(|pod| cluster.kill(pod));
     cluster.spawn(0);
@@ -137,7 +137,7 @@ async fn recover_leaves_a_cluster_that_can_have_a_quorum_alone() {
     cluster.spawn(1);
     cluster.spawn(2);
     cluster.await_ready().await;
-    assert_eq!(cluster.status(0).await.unwrap().header.unwrap().cluster_id, id);
+    assert_eq!(cluster.status(0).await.header.unwrap().cluster_id, id);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -244,11 +244,7 @@ async fn voter_whose_writes_a_restored_quorum_lacks_stops_and_keeps_them() {
     for _ in 0..20 {
         cluster.client(0).put("key", "lost").await.unwrap();
     }
-    let term = async |cluster: &Cluster, pod| {
-        wait_for(PATIENCE, "a status", || cluster.status(pod))
-            .await
-            .raft_term
-    };
+    let term = async |cluster: &Cluster, pod| cluster.status(pod).await.raft_term;
     let old_term = term(&cluster, 0).await;
     cluster.kill(0);
     (1..3).for_each(|pod| restore_snapshot(&mut cluster, pod));

@@ -135,7 +135,7 @@ async fn voters_follow_the_replica_count_in_both_directions() {
 }
 
 async fn member_id(cluster: &Cluster, pod: usize) -> String {
-    let status = wait_for(PATIENCE, "a status", || cluster.status(pod)).await;
+    let status = cluster.status(pod).await;
     format!("{:x}", status.header.unwrap().member_id)
 }
 

@@ -38,9 +38,7 @@ async fn put_somewhere(cluster: &Cluster, key: &str, value: &str) {
 }
 
 async fn term(cluster: &Cluster, member: usize) -> u64 {
-    wait_for(PATIENCE, "a status", || cluster.status(member))
-        .await
-        .raft_term
+    cluster.status(member).await.raft_term
 }
 
 /// Waits until a member's own status in `/ui/state` meets a condition.
@@ -85,7 +83,7 @@ async fn grant_lease(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
 }
 
 async fn move_leader(cluster: &Cluster, to: usize) {
-    let target_id = cluster.status(to).await.unwrap().header.unwrap().member_id;
+    let target_id = cluster.status(to).await.header.unwrap().member_id;
     let client = library_client(cluster, cluster.leader().await);
     client.move_leader(MoveLeaderRequest { target_id }).await.unwrap();
 }
@@ -203,13 +201,13 @@ async fn restarted_follower_does_not_depose_the_leader() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
-    let term = cluster.status(leader).await.unwrap().raft_term;
+    let term = cluster.status(leader).await.raft_term;
     for _ in 0..3 {
         cluster.kill(follower);
         put_somewhere(&cluster, "while it is gone", "1").await;
         cluster.restart(follower).await;
         await_local(&cluster, follower, "while it is gone", "1").await;
-        let now = cluster.status(leader).await.unwrap();
+        let now = cluster.status(leader).await;
         assert_eq!((now.leader, now.raft_term), (now.header.unwrap().member_id, term));
     }
 }
@@ -433,12 +431,12 @@ async fn wiped_member_rejoins_under_a_new_id() {
             .unwrap();
     }
     let wiped = 2;
-    let id_before = cluster.status(wiped).await.unwrap().header.unwrap().member_id;
+    let id_before = cluster.status(wiped).await.header.unwrap().member_id;
     cluster.kill(wiped);
     cluster.wipe(wiped);
     cluster.restart(wiped).await;
     await_local(&cluster, wiped, "key 49", "599").await;
-    let id = cluster.status(wiped).await.unwrap().header.unwrap().member_id;
+    let id = cluster.status(wiped).await.header.unwrap().member_id;
     assert_ne!(
         id, id_before,
         "a member that lost its votes must not reuse its ID"
