@@ -303,14 +303,25 @@ impl Cluster {
         Client::new(&self.members[member].client_url)
     }
 
-    /// Runs a subcommand against one member, and returns stdout followed by stderr.
+    /// Runs a subcommand against one member, asserts that it succeeds, and returns stdout followed by stderr.
     pub async fn pontoon(&self, member: usize, args: &[&str]) -> String {
+        let result = self.try_pontoon(member, args).await;
+        result.unwrap_or_else(|output| panic!("pontoon {args:?} failed: {output}"))
+    }
+
+    /// Like `pontoon`, but returns the output of a failed command as the error.
+    pub async fn try_pontoon(&self, member: usize, args: &[&str]) -> Result<String, String> {
         let mut command = tokio::process::Command::new(BINARY);
         command.args(["--endpoints", &self.members[member].client_url]);
         let output = command.args(args).env_clear().kill_on_drop(true).output();
         let output = tokio::time::timeout(PATIENCE, output).await;
         let output = output.expect("the command did not exit").unwrap();
-        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if output.status.success() {
+            Ok(text)
+        } else {
+            Err(text)
+        }
     }
 
     /// Waits until a member returns its status.

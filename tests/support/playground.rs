@@ -157,15 +157,25 @@ impl Playground {
         .await
     }
 
-    /// The output of a subcommand, with all members as its endpoints.
+    /// Runs a subcommand with all members as its endpoints, asserts that it succeeds, and returns stdout.
     pub fn pontoon(&self, args: &[&str]) -> String {
+        let result = self.try_pontoon(args);
+        result.unwrap_or_else(|error| panic!("pontoon {args:?} failed: {error}"))
+    }
+
+    /// Like `pontoon`, but returns the stderr of a failed command as the error.
+    pub fn try_pontoon(&self, args: &[&str]) -> Result<String, String> {
         let endpoints: Vec<String> = (1..=3).map(|member| self.url(member)).collect();
         let output = Command::new(BINARY)
             .args(args)
             .args(["--endpoints", &endpoints.join(",")])
             .output();
         let output = output.unwrap();
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        if output.status.success() {
+            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        } else {
+            Err(String::from_utf8_lossy(&output.stderr).into_owned())
+        }
     }
 }
 

@@ -39,8 +39,9 @@ async fn root_password_file_enables_authentication_and_keeps_a_changed_password(
     cluster.await_logged(0, "enabled authentication").await;
     wait_for(PATIENCE, "the old password to be required", || async {
         let status = cluster
-            .pontoon(0, &["--user=root:from the file", "auth", "status"])
-            .await;
+            .try_pontoon(0, &["--user=root:from the file", "auth", "status"])
+            .await
+            .ok()?;
         status.contains("Status: true").then_some(())
     })
     .await;

@@ -161,11 +161,11 @@ async fn events_name_the_degraded_leader_and_the_cause() {
     let faulty = playground.leader().await;
     let name = format!("node{faulty}");
     playground.set(faulty, "disk", "hung").await;
-    let run = |args: &[&str]| tokio::task::block_in_place(|| playground.pontoon(args));
+    let run = |args: &[&str]| tokio::task::block_in_place(|| playground.try_pontoon(args)).ok();
     let headline = wait_for(PATIENCE, "a failover with its cause", || async {
         // A hung disk only shows once there is something to sync.
         run(&["put", "key", "value", "--command-timeout", "1s"]);
-        let headline = run(&["events"]).lines().next()?.to_string();
+        let headline = run(&["events"])?.lines().next()?.to_string();
         (headline.contains("slow or hung disk") && headline.contains("was elected after")).then_some(headline)
     })
     .await;
@@ -173,7 +173,7 @@ async fn events_name_the_degraded_leader_and_the_cause() {
 
     playground.set(faulty, "disk", "ok").await;
     let events = wait_for(PATIENCE, "the problem to be cleared", || async {
-        let text = run(&["events", "-w", "json"]);
+        let text = run(&["events", "-w", "json"])?;
         let events: Vec<Value> = text
             .lines()
             .map(|line| serde_json::from_str(line).unwrap())

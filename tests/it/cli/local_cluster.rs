@@ -21,7 +21,7 @@ fn is_running(process: &str) -> bool {
 /// Whether a put through any member is acknowledged within the timeout.
 fn put_succeeds(playground: &Playground, timeout: &str) -> bool {
     let put = ["put", "key", "value", "--command-timeout", timeout];
-    tokio::task::block_in_place(|| playground.pontoon(&put)) == "OK\n"
+    tokio::task::block_in_place(|| playground.try_pontoon(&put)).is_ok()
 }
 
 async fn set_all_disks(playground: &Playground, mode: &str) {

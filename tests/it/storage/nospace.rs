@@ -191,8 +191,9 @@ async fn writes_resume_after_a_delete_and_a_compaction() {
     assert!(cluster.client(0).get(&key(count - 1)).await.unwrap().is_some());
     wait_for(RECOVERY, "doctor to report the alarm", || async {
         cluster
-            .pontoon(0, &["doctor"])
+            .try_pontoon(0, &["doctor"])
             .await
+            .ok()?
             .contains("cleared its NOSPACE alarm")
             .then_some(())
     })

@@ -170,7 +170,7 @@ async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted()
         &["put", "key-1", "--ignore-value"],
         &["snapshot", "save", backup],
     ] {
-        let output = cluster.pontoon(0, args).await;
+        let output = cluster.try_pontoon(0, args).await.unwrap_err();
         assert!(
             output.contains(LOST) && !output.contains("number"),
             "{args:?}: {output}"
@@ -184,7 +184,10 @@ async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted()
         "{saved}"
     );
 
-    let output = cluster.pontoon(0, &["put", "key-1", "new", "--prev-kv"]).await;
+    let output = cluster
+        .try_pontoon(0, &["put", "key-1", "new", "--prev-kv"])
+        .await
+        .unwrap_err();
     assert!(output.contains("the write was applied"), "{output}");
     assert_eq!(cluster.client(0).get("key-1").await.unwrap().unwrap(), "new");
     let revision = cluster.client(0).put("last", "v").await.unwrap();
