@@ -7,7 +7,8 @@ use jiff::Timestamp;
 use jiff::tz::{TimeZone, offset};
 use pontoon::pb::etcdserverpb::TxnRequest;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::pontoon::client::ListHistoryResponse;
+use pontoon::pb::pontoon::client::history_client::HistoryClient;
+use pontoon::pb::pontoon::client::{ListHistoryResponse, SummarizeRequest};
 use prost::Message;
 use serde_json::Value;
 
@@ -16,7 +17,7 @@ use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::leases::{Leases, attach};
 use crate::support::process::{remove_settings, wait_for};
-use crate::support::rpc::{Client, Request, op, put_request};
+use crate::support::rpc::{Client, Request, channel, op, put_request};
 
 /// Runs `pontoon` against one endpoint. Arguments are given as a line, and split at spaces.
 pub struct Cli {
@@ -162,6 +163,14 @@ async fn summaries_continue_after_a_page_of_large_values() {
     for _ in 0..10 {
         client.put("large", &"x".repeat(1 << 20)).await.unwrap();
     }
+    let mut history = HistoryClient::new(channel(&cluster.members[0].client_url));
+    let request = SummarizeRequest {
+        key: "large".into(),
+        ..SummarizeRequest::default()
+    };
+    let first_page = history.summarize(request).await.unwrap().into_inner();
+    assert!(first_page.summaries.len() < 10, "there is no second page");
+
     let expected: Vec<_> = (2..=11)
         .rev()
         .map(|revision| format!("{revision} - 127.0.0.1 large written"))

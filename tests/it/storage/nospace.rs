@@ -1,5 +1,6 @@
 //! NOSPACE is raised only when the retained data does not fit, and clears when it fits again.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
@@ -10,10 +11,11 @@ use pontoon::pb::etcdserverpb::{
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
 use crate::support::rpc::{channel, put_request};
@@ -23,6 +25,9 @@ const QUOTA_BYTES: usize = 16 << 20;
 const QUOTA: &str = "--quota-backend-bytes=16MiB";
 const LARGER_QUOTA: &str = "--quota-backend-bytes=64MiB";
 const BURST_VALUE_BYTES: usize = 256 << 10;
+/// The number of such values that would fill the quota, if they had no overhead.
+const WRITES_PER_QUOTA: usize = QUOTA_BYTES / BURST_VALUE_BYTES;
+const PENDING: &str = "etcd_server_proposals_pending";
 const RECOVERY: Duration = Duration::from_secs(30);
 
 fn kv(cluster: &Cluster) -> KvClient<Channel> {
@@ -126,59 +131,106 @@ async fn assert_within_the_quota(cluster: &Cluster) {
     let writes = cluster.status(0).await.header.unwrap().revision - 1;
     let stored = writes as usize * BURST_VALUE_BYTES;
     // A write is not counted between the moment that its client gives up and its arrival in the log.
-    assert!((1..=QUOTA_BYTES / 4 * 5).contains(&stored), "{stored}");
+    assert!(
+        (QUOTA_BYTES / 2..=QUOTA_BYTES / 4 * 5).contains(&stored),
+        "{stored}"
+    );
 }
 
-/// Sends three times the quota at once.
-async fn burst(cluster: &Cluster, request: impl Fn(RequestOp) -> TxnRequest) -> Vec<Result<(), Status>> {
-    let client = kv(cluster);
-    let writes = (0..3 * QUOTA_BYTES / BURST_VALUE_BYTES).map(|number| {
+fn storing(put: RequestOp) -> TxnRequest {
+    TxnRequest {
+        success: vec![put],
+        ..TxnRequest::default()
+    }
+}
+
+/// Sends a write for each key at once, and waits until the member has received all of them.
+async fn burst(
+    cluster: &Cluster,
+    member: usize,
+    keys: Range<usize>,
+    request: impl Fn(RequestOp) -> TxnRequest,
+) -> JoinSet<Result<(), Status>> {
+    let received = || cluster.metric(member, "etcd_network_client_grpc_received_bytes_total");
+    let expected = received().await + (keys.len() * BURST_VALUE_BYTES) as u64;
+    let client = KvClient::new(channel(&cluster.members[member].client_url));
+    let mut writes = JoinSet::new();
+    for number in keys {
         let mut client = client.clone();
         let request = request(put_op(number, BURST_VALUE_BYTES));
-        async move { client.txn(request).await.map(drop) }
-    });
-    futures::future::join_all(writes).await
+        writes.spawn(async move { client.txn(request).await.map(drop) });
+    }
+    wait_for(PATIENCE, "the writes to arrive", || async {
+        (received().await >= expected).then_some(())
+    })
+    .await;
+    writes
+}
+
+/// Returns a cluster, its leader and its paused follower. Writes stay in flight until the follower resumes.
+async fn start_with_paused_follower() -> (Cluster, usize, usize) {
+    let cluster = Cluster::start_with(2, &[QUOTA, "--election-timeout=10000"]).await;
+    let leader = cluster.leader().await;
+    cluster.client(leader).put("small", "v").await.unwrap();
+    cluster.pause(1 - leader);
+    (cluster, leader, 1 - leader)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_of_writes_does_not_exceed_the_quota() {
     let cluster = Cluster::start_with(3, &[QUOTA]).await;
-    let results = burst(&cluster, |put| TxnRequest {
-        success: vec![put],
-        ..TxnRequest::default()
-    })
-    .await;
-    assert!(results.iter().any(Result::is_err));
+    let writes = burst(&cluster, 0, 0..3 * WRITES_PER_QUOTA, storing).await;
+    assert!(writes.join_all().await.iter().any(Result::is_err));
     assert_within_the_quota(&cluster).await;
 }
 
+/// Each of the two bursts would fit on its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_writes_do_not_exceed_the_quota() {
-    let cluster = Cluster::start_with(2, &[QUOTA, "--election-timeout=5000"]).await;
-    let leader = cluster.leader().await;
-    let mut client = KvClient::new(channel(&cluster.members[leader].client_url));
-    cluster.pause(1 - leader);
-    for number in 0..2 * QUOTA_BYTES / BURST_VALUE_BYTES {
-        let keys = [number];
-        let write = put(&mut client, &keys, BURST_VALUE_BYTES);
-        let _ = tokio::time::timeout(Duration::from_millis(30), write).await;
-    }
-    cluster.resume(1 - leader);
+    const WRITES: usize = WRITES_PER_QUOTA / 4 * 3;
+    let (cluster, leader, follower) = start_with_paused_follower().await;
+    let abandoned = burst(&cluster, leader, 0..WRITES, storing).await;
+    wait_for(PATIENCE, "the writes to reach the log", || async {
+        let logged = cluster.metric(leader, "etcd_disk_wal_write_bytes_total").await;
+        (logged as usize >= WRITES * BURST_VALUE_BYTES).then_some(())
+    })
+    .await;
+    drop(abandoned);
+    cluster.await_metric(leader, PENDING, 0).await;
+
+    let writes = burst(&cluster, leader, WRITES..2 * WRITES, storing).await;
+    cluster.resume(follower);
+    let mut errors = writes.join_all().await.into_iter().filter_map(Result::err);
+    assert!(
+        errors.any(|error| error.code() == Code::ResourceExhausted),
+        "no write was refused"
+    );
     assert_within_the_quota(&cluster).await;
 }
 
 /// A transaction is charged for its larger branch, which does not run here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_that_adds_no_data_raises_no_alarm() {
-    let cluster = Cluster::start_with(1, &[QUOTA]).await;
-    let results = burst(&cluster, |put| TxnRequest {
+    let (cluster, leader, follower) = start_with_paused_follower().await;
+    let writes = burst(&cluster, leader, 0..3 * WRITES_PER_QUOTA, |put| TxnRequest {
         failure: vec![put],
         ..TxnRequest::default()
     })
     .await;
-    let log = cluster.members[0].log();
+    let admitted = cluster.metric(leader, PENDING).await as usize;
+    assert!(
+        admitted <= WRITES_PER_QUOTA,
+        "{admitted} writes did not wait for the quota"
+    );
+
+    cluster.resume(follower);
+    let results = writes.join_all().await;
+    let log = cluster.members[leader].log();
     assert!(!log.contains("NOSPACE"), "{log}");
-    assert!(results.iter().flatten().count() * BURST_VALUE_BYTES > QUOTA_BYTES);
+    assert!(results.iter().flatten().count() > WRITES_PER_QUOTA);
+    for error in results.into_iter().filter_map(Result::err) {
+        assert_eq!(error.message(), "etcdserver: too many requests");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

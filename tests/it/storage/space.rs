@@ -1,8 +1,9 @@
 //! Small quotas and volumes work, and space is reclaimed after they fill up.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use pontoon::internals::free_bytes;
 use pontoon::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon::pb::etcdserverpb::{AlarmMember, AlarmRequest, DeleteRangeRequest, SnapshotRequest};
@@ -133,23 +134,50 @@ async fn concurrent_backups_do_not_fill_the_volume() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn follower_keeps_space_for_its_unapplied_entries() {
-    let (disks, mut cluster) = start_on_volumes_with(4, "128m", &["--election-timeout=5000"]).await;
+    const VALUE_BYTES: u64 = 512 << 10;
+    let (disks, mut cluster) = start_on_volumes_with(4, "128m", &["--election-timeout=20000"]).await;
     let leader = cluster.leader().await;
     let [follower, paused @ ..] = [1, 2, 3].map(|offset| (leader + offset) % 4);
     std::fs::write(disks[follower].path().join("filler"), vec![0; 98 << 20]).unwrap();
+    let leader_id = cluster.status(leader).await.leader;
+    let received_bytes = format!("etcd_network_peer_received_bytes_total{{From=\"{leader_id:x}\"}}");
+    let values = async |metric| cluster.metric(follower, metric).await / VALUE_BYTES;
 
     paused.into_iter().for_each(|member| cluster.pause(member));
     let mut puts = JoinSet::new();
-    for number in 0..60 {
+    let mut accepted = 0;
+    loop {
+        let received = values(&received_bytes).await;
+        let sent_at = Instant::now();
         let mut client = cluster.client(leader);
-        puts.spawn(async move { client.put(&number.to_string(), &"v".repeat(512 << 10)).await });
-        // The puts must span several measurements of the disk.
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        puts.spawn(async move {
+            client
+                .put(&accepted.to_string(), &"v".repeat(VALUE_BYTES as usize))
+                .await
+        });
+        let is_accepted = wait_for(PATIENCE, "the follower to accept or refuse a put", || async {
+            if values("etcd_disk_wal_write_bytes_total").await > accepted {
+                return Some(true);
+            }
+            // The leader resends a refused entry. The refusal must outlast several measurements of the disk.
+            let attempts = values(&received_bytes).await - received;
+            (attempts > 3 && sent_at.elapsed() > Duration::from_secs(1)).then_some(false)
+        });
+        if !is_accepted.await {
+            break;
+        }
+        accepted += 1;
     }
+    let room = free_bytes(disks[follower].path()).unwrap() / VALUE_BYTES;
+    assert!(
+        (1..=room).contains(&accepted),
+        "{accepted} values were accepted, and {room} can be applied"
+    );
+
     paused.into_iter().for_each(|member| cluster.resume(member));
     puts.join_all().await;
-    wait_for(PATIENCE, "the follower to apply entries", || async {
-        (cluster.status(follower).await.header?.revision > 1).then_some(())
+    wait_for(PATIENCE, "the follower to apply its entries", || async {
+        (cluster.status(follower).await.header?.revision > accepted as i64).then_some(())
     })
     .await;
     // A graceful shutdown persists the applied state.
