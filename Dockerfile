@@ -11,6 +11,8 @@ COPY crates/base2histogram /crates/base2histogram
 COPY crates/cli/Cargo.toml /crates/cli/
 COPY crates/client/Cargo.toml /crates/client/
 COPY crates/proto/Cargo.toml /crates/proto/
+COPY crates/test/Cargo.toml /crates/test/
+COPY crates/test-macro/Cargo.toml /crates/test-macro/
 COPY crates/transport/Cargo.toml /crates/transport/
 
 FROM ${BUILDER} AS build

@@ -86,7 +86,7 @@ image:
 
 # Run randomized tests `factor` times as long, or repeat a failure from its seed
 stress filter factor="10" seed="":
-    PONTOON_PREVIOUS={{ previous_binary }} PONTOON_STRESS={{ factor }} {{ if seed == "" { "" } else { "PONTOON_SEED=" + seed } }} \
+    PONTOON_PREVIOUS={{ previous_binary }} PONTOON_STRESS={{ factor }} PONTOON_TEST_TIMEOUT=$((300 * {{ factor }})) {{ if seed == "" { "" } else { "PONTOON_SEED=" + seed } }} \
         cargo test --tests {{ filter }} -- --include-ignored --nocapture
 
 # Search for failing simulator seeds for some time, from a random seed or from the given one
@@ -101,7 +101,7 @@ replay seed bug="" omit="":
 
 # Fuzz every parser for some time
 fuzz seconds="60":
-    PONTOON_FUZZ_SECONDS={{ seconds }} cargo test --release --lib damaged -- --test-threads 12 --nocapture
+    PONTOON_FUZZ_SECONDS={{ seconds }} PONTOON_TEST_TIMEOUT=0 cargo test --release --lib damaged -- --test-threads 12 --nocapture
 
 # Regenerate the command, settings and metrics reference, and the outputs of the script tests
 generate:

@@ -78,6 +78,11 @@
 // The documentation of a module also links to its private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+// Gives every `#[test]` a time limit.
+#[cfg(test)]
+#[macro_use]
+extern crate pontoon_test;
+
 mod api;
 mod archive;
 mod backup;

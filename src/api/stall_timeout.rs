@@ -60,18 +60,18 @@ mod tests {
         messages.collect().await
     }
 
-    #[tokio::test(start_paused = true)]
+    #[test(start_paused)]
     async fn stalled_client_stream_is_aborted() {
         let received = read(vec![Ok(1); 9], MAX_STALL * 2).await;
         assert_eq!(received, [Ok(1), Ok(1), Err(Code::Aborted)]);
     }
 
-    #[tokio::test(start_paused = true)]
+    #[test(start_paused)]
     async fn slow_client_receives_every_message() {
         assert_eq!(read(vec![Ok(1); 9], MAX_STALL / 2).await, [Ok(1); 9]);
     }
 
-    #[tokio::test(start_paused = true)]
+    #[test(start_paused)]
     async fn first_error_ends_the_stream() {
         let source = vec![Ok(1), Err(Status::new(Code::DataLoss, String::new())), Ok(2)];
         assert_eq!(read(source, Duration::ZERO).await, [Ok(1), Err(Code::DataLoss)]);

@@ -304,7 +304,7 @@ mod tests {
         check.detected().map(|rollback| rollback.witnesses.clone())
     }
 
-    #[tokio::test]
+    #[test]
     async fn lost_vote_is_a_rollback_but_a_crash_is_not() {
         let fs = SimFs::default();
         let first_run = open(fs.clone());
@@ -328,7 +328,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[test]
     async fn non_voter_stops_only_for_a_quorum_of_restored_voters() {
         let voter = open(SimFs::default());
         vote(&voter, 1).await;
@@ -355,7 +355,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[test]
     async fn only_a_current_leader_must_have_the_committed_entries() {
         let replica = open(SimFs::default());
         vote(&replica, 5).await;

@@ -137,7 +137,7 @@ impl StoreBuilder<Types, LogStore, Gapless> for Builder {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test(multi_thread)]
 async fn stores_pass_openraft_conformance_suite() {
     Suite::test_all(Builder).await.unwrap();
 }
@@ -183,7 +183,7 @@ fn put(key: u32, value: u32) -> Op {
     })
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test(multi_thread)]
 async fn installed_snapshot_reproduces_the_state() {
     let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
     let mut from = state_machine(fs.clone());
@@ -230,7 +230,7 @@ async fn installed_snapshot_reproduces_the_state() {
 
 /// openraft neither votes nor responds to heartbeats while it installs a snapshot, so loading must finish
 /// beforehand.
-#[tokio::test(flavor = "multi_thread")]
+#[test(multi_thread)]
 async fn preloaded_snapshot_is_installed_without_reloading() {
     let mut from = state_machine(Arc::new(SimFs::default()));
     let last = apply(&mut from, (0..100).map(|at| put(at, at))).await;
@@ -283,7 +283,7 @@ async fn preloaded_snapshot_is_installed_without_reloading() {
     assert!(found.snapshot.records().unwrap().all(|record| record.is_ok()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test(multi_thread)]
 async fn next_change_ignores_earlier_changes() {
     let cluster = Cluster::start(Duration::from_millis(500), false, false).await;
     let warm = cluster.must_put(0, "warm").await;
@@ -295,7 +295,7 @@ async fn next_change_ignores_earlier_changes() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test(multi_thread)]
 async fn stopped_raft_reports_no_changes() {
     let cluster = Cluster::start(Duration::from_millis(500), false, false).await;
     let raft = &cluster.members[0].raft;

@@ -3,6 +3,8 @@
 //!
 //! `docs/internals/simulation.md` explains how to select the runs.
 
+// The built-in attribute, because each run has its own time limits and no real clock.
+use core::prelude::v1::test;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::os::unix::process::ExitStatusExt;
@@ -277,9 +279,11 @@ fn print_fault_coverage(passed: &[String]) {
 #[test]
 fn one_seed_passes_all_checks() {
     if std::env::var_os("PONTOON_ENTROPY").is_none() {
-        let (_dir, entropy) = entropy();
-        let outcome = plain_outcome(1, &entropy);
-        return assert!(outcome.has_passed, "{}", outcome.trace);
+        return pontoon_test::run(|| {
+            let (_dir, entropy) = entropy();
+            let outcome = plain_outcome(1, &entropy);
+            assert!(outcome.has_passed, "{}", outcome.trace);
+        });
     }
     let limit = Rlimit {
         current: Some(CPU_LIMIT_SECONDS),

@@ -26,7 +26,7 @@ pub(crate) async fn gather<T>(queue: &mut mpsc::Receiver<T>, batch: &mut Vec<T>,
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[test]
     async fn batch_includes_items_from_ready_tasks() {
         let (items, mut queue) = mpsc::channel(8);
         let mut batch = Vec::new();
@@ -38,7 +38,7 @@ mod tests {
         assert!(!gather(&mut queue, &mut batch, 8).await, "closed and empty");
     }
 
-    #[tokio::test]
+    #[test]
     async fn batch_respects_limit_and_keeps_leftover_items() {
         let (items, mut queue) = mpsc::channel(8);
         for item in 1..=5 {

@@ -322,7 +322,7 @@ mod tests {
         assert!(queue.is_closed());
     }
 
-    #[tokio::test(start_paused = true)]
+    #[test(start_paused)]
     async fn simulated_thread_runs_as_task() {
         simulated::enable();
         let (queue, mut queued) = channel();
@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(block_in_place(|| 7), 7);
     }
 
-    #[tokio::test]
+    #[test]
     async fn simulation_fails_on_disk_reads_that_could_block_consensus() {
         use simulated::{check_raft_read, check_state_read};
         simulated::enable();

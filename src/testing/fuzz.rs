@@ -4,7 +4,7 @@
 //! changed, moved, removed or duplicated. It must return a result or an error, and must not panic or hang.
 //!
 //! Each input is derived from a seed, which is printed on failure. `PONTOON_FUZZ=NUMBER` runs only that seed.
-//! `PONTOON_FUZZ_SECONDS=3600` runs for an hour from a random seed, and prints the number of inputs tried.
+//! `just fuzz 3600` runs for an hour from a random seed, and prints the number of inputs tried.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};

@@ -239,7 +239,7 @@ mod tests {
         Breakdown(&timeline.phases(began.elapsed())).to_string()
     }
 
-    #[tokio::test(start_paused = true)]
+    #[test(start_paused)]
     async fn phases_add_up_and_may_be_backdated() {
         let began = Instant::now();
         let mut timeline = Timeline::default();
@@ -260,7 +260,7 @@ mod tests {
         );
     }
 
-    #[tokio::test(start_paused = true)]
+    #[test(start_paused)]
     async fn requests_in_one_task_keep_their_phases_when_cancelled() {
         let began = Instant::now();
         let stay_in = |stuck| async move {

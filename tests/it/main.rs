@@ -4,6 +4,10 @@
 //! `cargo test` runs the tests that are quick and need only the Rust toolchain. The others are marked
 //! `#[ignore]` with the reason, and run with `cargo test -- --ignored`. They fail if a program is missing.
 
+// Gives every `#[test]` a time limit.
+#[macro_use]
+extern crate pontoon_test;
+
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -6,6 +6,11 @@
 // The documentation of a module also links to its private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
+// Gives every `#[test]` a time limit.
+#[cfg(test)]
+#[macro_use]
+extern crate pontoon_test;
+
 pub mod commands;
 pub mod status;
 pub mod terminal;

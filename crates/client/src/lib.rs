@@ -41,6 +41,11 @@
 //!
 //! For calls that concern one member (status, defragment, hash, move leader), use [`Client::of`].
 
+// Gives every `#[test]` a time limit.
+#[cfg(test)]
+#[macro_use]
+extern crate pontoon_test;
+
 mod auth;
 mod calls;
 mod error;

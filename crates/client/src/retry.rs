@@ -93,7 +93,7 @@ mod tests {
         (outcome.map_err(|error| error.to_string()), count.get())
     }
 
-    #[tokio::test]
+    #[test]
     async fn only_transient_errors_are_retried() {
         let busy = Status::resource_exhausted("etcdserver: too many requests");
         assert_eq!(

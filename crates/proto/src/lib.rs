@@ -2,6 +2,11 @@
 //!
 //! This crate does no I/O. `build.rs` generates [`pb`] from the `proto/` directory of the repository.
 
+// Gives every `#[test]` a time limit.
+#[cfg(test)]
+#[macro_use]
+extern crate pontoon_test;
+
 pub mod codec;
 pub mod error;
 pub mod input;

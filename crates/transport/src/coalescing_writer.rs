@@ -160,7 +160,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn small_writes_are_coalesced_with_next_large_write() {
         let mut writer = narrow(usize::MAX);
         for part in [&b"head"[..], b"body"] {
@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(writer.inner.writes, [8, 4 + 3 * MAX_HELD]);
     }
 
-    #[tokio::test]
+    #[test]
     async fn bytes_keep_their_order_with_partial_writes() {
         let sizes = [
             1,
@@ -201,7 +201,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn zero_byte_write_fails_and_reads_pass_through() {
         let mut writer = narrow(0);
         writer.write_all(b"held").await.unwrap();

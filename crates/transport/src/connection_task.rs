@@ -303,7 +303,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[test]
     async fn waking_pending_request_wakes_connection_task() {
         let (new_requests, (send, receive)) = (
             InlineExecutor::default(),
@@ -322,7 +322,7 @@ mod tests {
     }
 
     /// On the client side, hyper runs the HTTP/2 connection as one of the requests, which has its own waker.
-    #[tokio::test]
+    #[test]
     async fn blocked_writer_resumes_when_the_socket_drains() {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

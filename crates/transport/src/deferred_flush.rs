@@ -146,7 +146,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[test]
     async fn data_is_written_when_the_handle_flushes() {
         let (near, mut far) = tokio::io::duplex(4 * MAX_HELD);
         let (mut connection, handle) = defer_flushes(near);
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(far.read(&mut read).await.unwrap(), 0);
     }
 
-    #[tokio::test]
+    #[test]
     async fn without_the_handle_the_stream_flushes_itself() {
         let (near, mut far) = tokio::io::duplex(16);
         let (mut connection, handle) = defer_flushes(near);
@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(far.read(&mut [0; 16]).await.unwrap(), 3);
     }
 
-    #[tokio::test]
+    #[test]
     async fn write_over_turn_limit_waits_for_flush() {
         let (near, _far) = tokio::io::duplex(4 * TURN_BYTES);
         let (mut connection, handle) = defer_flushes(near);
@@ -201,7 +201,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn failed_deferred_write_is_reported() {
         let (near, far) = tokio::io::duplex(16);
         let (mut connection, handle) = defer_flushes(near);

@@ -357,7 +357,7 @@ mod tests {
         "http://c.example.com:1",
     ];
 
-    #[tokio::test]
+    #[test]
     async fn urls_are_sorted_even_if_the_response_is_truncated() {
         for truncate in [false, true] {
             let resolver = Resolver::new(&[name_server(RECORDS, truncate).await]);
@@ -368,7 +368,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn lookup_tries_next_server_and_reports_failures() {
         let closed_port = {
             let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();

@@ -372,7 +372,7 @@ mod tests {
         Err(io::Error::other("SERVFAIL"))
     }
 
-    #[tokio::test]
+    #[test]
     async fn lookup_outlives_its_attempts() {
         let (_listener, address) = listening();
         let fixture = Fixture::new();
@@ -384,7 +384,7 @@ mod tests {
         assert_eq!(fixture.connect().await.unwrap(), address);
     }
 
-    #[tokio::test]
+    #[test]
     async fn failed_lookup_names_the_host() {
         let fixture = Fixture::new();
         fixture.answers.send(servfail()).unwrap();
@@ -392,7 +392,7 @@ mod tests {
         assert_eq!(error.to_string(), "DNS lookup of member.test failed: SERVFAIL");
     }
 
-    #[tokio::test]
+    #[test]
     async fn failed_lookup_falls_back_and_is_reported_until_one_succeeds() {
         let (_listener, address) = listening();
         let fixture = Fixture::connected(&[address]).await;
@@ -403,7 +403,7 @@ mod tests {
         assert_eq!(fixture.host.lookup_error(), None);
     }
 
-    #[tokio::test]
+    #[test]
     async fn new_address_replaces_one_that_still_accepts() {
         let (old_listener, old) = listening();
         let (_listener, new) = listening();
@@ -417,7 +417,7 @@ mod tests {
         assert_eq!(tokio::join!(fixture.connect(), answer).0.unwrap(), new);
     }
 
-    #[tokio::test]
+    #[test]
     async fn new_address_interrupts_attempt_at_a_silent_one() {
         let (_silent, old) = silent().await;
         let (_listener, new) = listening();
@@ -427,7 +427,7 @@ mod tests {
         assert_eq!(connected.unwrap(), new);
     }
 
-    #[tokio::test]
+    #[test]
     async fn silent_and_refusing_addresses_do_not_hide_a_working_one() {
         let (_silent, silent) = silent().await;
         let (_socket, refusing) = refusing();
@@ -437,7 +437,7 @@ mod tests {
         assert_eq!(fixture.connect().await.unwrap(), working);
     }
 
-    #[tokio::test]
+    #[test]
     async fn refusal_waits_for_neither_lookup_nor_silent_address() {
         let (_silent, silent) = silent().await;
         let (listener, address) = listening();
@@ -452,7 +452,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn other_address_is_found_after_the_last_good_one_refuses() {
         let (listener, first) = listening();
         let (_listener, second) = listening();

@@ -17,6 +17,11 @@
 //! | [`dns`] | looks up SRV records |
 //! | [`root_cause`](mod@root_cause) | explains why a connection failed |
 
+// Gives every `#[test]` a time limit.
+#[cfg(test)]
+#[macro_use]
+extern crate pontoon_test;
+
 pub mod address;
 pub mod coalescing_writer;
 pub mod connection_task;

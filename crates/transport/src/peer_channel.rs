@@ -258,7 +258,7 @@ mod tests {
         channel.call(request.unwrap()).await.map(drop)
     }
 
-    #[tokio::test]
+    #[test]
     async fn one_connection_serves_all_requests_until_it_ends() {
         let listener = listener().await;
         let channel = channel_at(&listener);
@@ -279,7 +279,7 @@ mod tests {
         served.await.unwrap();
     }
 
-    #[tokio::test]
+    #[test]
     async fn failed_connection_reports_request_as_not_sent() {
         let listener = listener().await;
         let channel = channel_at(&listener);
@@ -296,7 +296,7 @@ mod tests {
         served.await.unwrap();
     }
 
-    #[tokio::test]
+    #[test]
     async fn close_fails_waiting_requests_and_spares_a_duplicate() {
         let listener = listener().await;
         let channel = channel_at(&listener);
@@ -315,7 +315,7 @@ mod tests {
         send(duplicate).await.unwrap();
     }
 
-    #[tokio::test]
+    #[test]
     async fn connection_attempt_survives_cancelled_requests() {
         let listener = listener().await;
         let channel = channel_at(&listener);

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
     use crate::mvcc::versions::pair;
 
-    #[tokio::test]
+    #[test]
     async fn encoded_response_decodes_with_tonic() {
         let pairs: Vec<KeyValue> = (1..4)
             .map(|number| KeyValue {

@@ -180,7 +180,7 @@ mod tests {
         (head.headers, body.trailers().cloned(), body.to_bytes())
     }
 
-    #[tokio::test]
+    #[test]
     async fn every_framing_gets_the_same_response_as_from_tonic() {
         let valid: &[u8] = b"\0\0\0\0\x06\x0a\x01k\x12\x01v";
         let mut inputs = vec![

@@ -131,7 +131,7 @@ fn at(members: &[(&str, &str)]) -> BootstrapConfig {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn paused_bootstrap_cannot_claim_members_of_another_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let (a, a_url, _) = member_without_cluster(dir.path(), "a", ME).await;
@@ -149,7 +149,7 @@ async fn paused_bootstrap_cannot_claim_members_of_another_cluster() {
     assert!(message.contains("If that cluster is gone, restart"), "{message}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
     let dir = tempfile::tempdir().unwrap();
     let (a, a_url, _) = member_without_cluster(dir.path(), "a", ME).await;
@@ -184,7 +184,7 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
     assert_eq!(a.identity().cluster_id(), 5);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn another_process_with_this_name_prevents_a_bootstrap() {
     let dir = tempfile::tempdir().unwrap();
     let (a, _, _) = member_without_cluster(dir.path(), "a", ME).await;

@@ -332,7 +332,7 @@ mod tests {
         received
     }
 
-    #[tokio::test]
+    #[test]
     async fn url_authority_is_replaced() {
         // "http://127.0.0.1:2379" as Go's client encodes it.
         let coded: &[u8] = &[
@@ -369,7 +369,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn authority_is_found_after_padding_and_priority() {
         let fields = request(&plain("http://a:1"));
         let repaired = request(PLACEHOLDER);
@@ -381,7 +381,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn valid_and_unknown_input_passes_unchanged() {
         let valid = frame(HEADERS, 4, &request(&plain("127.0.0.1:2379")));
         let later = frame(HEADERS, 4, &request(&plain("http://a:1")));

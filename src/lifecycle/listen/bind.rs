@@ -181,7 +181,7 @@ mod tests {
         bind(&urls, "--listen", &urls).await.unwrap()
     }
 
-    #[tokio::test]
+    #[test]
     async fn url_scheme_selects_tls() {
         let dir = tempfile::TempDir::new().unwrap();
         let files = self_signed(dir.path(), vec!["localhost".to_string()]).unwrap();
@@ -205,14 +205,14 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[test]
     async fn https_without_certificates_is_rejected() {
         let error = BoundListener::encrypt(bound(&["https://127.0.0.1:0"]).await, None).err();
         let error = error.unwrap().to_string();
         assert!(error.contains("no certificates are configured for it"), "{error}");
     }
 
-    #[tokio::test]
+    #[test]
     async fn port_conflict_error_names_flag_and_address() {
         let first = bound(&["http://127.0.0.1:0"]).await;
         let address = first[0].listener.address();

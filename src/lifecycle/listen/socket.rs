@@ -134,7 +134,7 @@ fn is_abandoned(path: &Path) -> bool {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[test]
     async fn socket_file_is_removed_on_drop() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.sock");
@@ -145,7 +145,7 @@ mod tests {
         assert!(!path.exists());
     }
 
-    #[tokio::test]
+    #[test]
     async fn stale_socket_file_is_replaced() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.sock");
@@ -154,7 +154,7 @@ mod tests {
         assert!(Listener::unix(&path).is_ok());
     }
 
-    #[tokio::test]
+    #[test]
     async fn regular_file_at_socket_path_is_kept() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("notes");

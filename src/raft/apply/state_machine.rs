@@ -364,7 +364,7 @@ mod tests {
     use crate::raft::entry::new_log_id;
     use crate::raft::{CommandBytes, Entry};
 
-    #[tokio::test(start_paused = true)]
+    #[test(start_paused)]
     async fn permission_change_ends_batch() {
         let put = || Op::Put(PutRequest::default());
         let ops = [put(), Op::Auth(AuthChange::default()), put(), put()];

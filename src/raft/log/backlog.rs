@@ -72,7 +72,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
+    #[test(start_paused)]
     async fn full_backlog_blocks_until_a_write_completes() {
         let backlog = Backlog::default();
         backlog.push(MAX_BYTES);

@@ -126,7 +126,7 @@ mod tests {
         Some((request.leader_commit?.index, request.entries.len()))
     }
 
-    #[tokio::test]
+    #[test]
     async fn commit_index_is_sent_with_the_next_entries() {
         let leader = Leader::new();
         let appended = watch::Sender::new(1);
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(sent(&mut stream), None);
     }
 
-    #[tokio::test]
+    #[test]
     async fn commit_index_is_sent_alone_if_no_entries_follow() {
         let leader = Leader::new();
         let shared = leader.clone();
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(request.leader_commit, Some(new_log_id(1, 1, 2)));
     }
 
-    #[tokio::test]
+    #[test]
     async fn empty_request_does_not_delay_the_next() {
         // A new leader probes for the match index with several streams of one request each.
         let Poll::Ready(request) = Leader::new().lock().unwrap().request() else {

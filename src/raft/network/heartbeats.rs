@@ -101,7 +101,7 @@ mod tests {
         Ok(Err(StreamAppendError::Conflict(at)))
     }
 
-    #[tokio::test]
+    #[test]
     async fn late_response_counts_for_the_next_heartbeat() {
         let heartbeats = Heartbeats::default();
         let mut pending = Vec::new();
@@ -120,7 +120,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn conflict_is_reported_only_for_the_same_log_id() {
         let heartbeats = Heartbeats::default();
         let old = new_log_id(1, 1, 5);

@@ -281,7 +281,7 @@ mod tests {
         Ok(Response::new(Full::new(body.slice(..3))))
     }
 
-    #[tokio::test]
+    #[test]
     async fn requests_are_counted_per_sender() {
         let metrics = Arc::new(Metrics::default());
         metrics.peer_traffic.set_peers(&BTreeSet::from([0xa1]));
@@ -304,7 +304,7 @@ mod tests {
         assert!(metrics.peer_traffic.peer(0xb2).is_none());
     }
 
-    #[tokio::test]
+    #[test]
     async fn stream_is_counted_once_its_sender_is_a_known_member() {
         let metrics = Arc::new(Metrics::default());
         let parts = futures::stream::iter(["one", "three"])

@@ -410,7 +410,7 @@ mod tests {
         Peers::new(identity(1), timing, None, Arc::default())
     }
 
-    #[tokio::test]
+    #[test]
     async fn connection_to_another_member_is_closed() {
         let peers = peers();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -428,7 +428,7 @@ mod tests {
         assert!(!channel.is_open());
     }
 
-    #[tokio::test]
+    #[test]
     async fn latest_urls_are_used_in_rotation() {
         let peers = peers();
         let node = Node {

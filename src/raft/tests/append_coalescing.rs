@@ -29,7 +29,7 @@ async fn applies(cluster: &Cluster, id: u64, entry: LogId) {
     until("the entry to be applied", || cluster.applied(id) >= Some(entry)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn entries_up_to_the_commit_index_are_applied() {
     let cluster = without_commit_index().await;
     let first = cluster.must_put(0, "first").await;
@@ -50,7 +50,7 @@ async fn entries_up_to_the_commit_index_are_applied() {
     applies(&cluster, 2, second).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn committed_entry_is_applied_when_it_arrives() {
     let cluster = without_commit_index().await;
     cluster.network.link(0, 2, false);
@@ -60,7 +60,7 @@ async fn committed_entry_is_applied_when_it_arrives() {
     applies(&cluster, 2, entry).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn late_response_from_former_leader_is_ignored() {
     let cluster = without_commit_index().await;
     let former = cluster.must_put(0, "former").await;

@@ -84,7 +84,7 @@ fn restart(disk: Disk) -> Found {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn log_is_purged_only_up_to_a_durable_snapshot() {
     let fs = SimFs::default();
     fs.record();
@@ -122,7 +122,7 @@ async fn log_is_purged_only_up_to_a_durable_snapshot() {
 
 /// A received snapshot is durable before the log entries that it replaces are removed. A crash in between
 /// leaves both.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn entries_that_a_snapshot_replaced_stay_removed() {
     let mut sender = state_machine(Arc::new(SimFs::default()));
     let apply = |index| (new_log_id(2, 1, index), put(index as u32, 2));

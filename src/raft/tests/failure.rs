@@ -65,7 +65,7 @@ async fn single_member(dir: &Path) -> Replica {
     replica
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn unappliable_command_stops_the_member() {
     let dir = tempfile::tempdir().unwrap();
     let replica = single_member(dir.path()).await;
@@ -79,7 +79,7 @@ async fn unappliable_command_stops_the_member() {
     assert!(why.starts_with("cannot apply an entry: "), "{why}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn graceful_shutdown_is_not_a_fatal_error() {
     let dir = tempfile::tempdir().unwrap();
     let replica = single_member(dir.path()).await;
@@ -89,7 +89,7 @@ async fn graceful_shutdown_is_not_a_fatal_error() {
     assert_eq!(replica.failure().wait().now_or_never(), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn non_consecutive_entry_stops_the_member() {
     let failure = FatalErrorSignal::default();
     let snapshots = SnapshotStore::open(Arc::new(SimFs::default()), Path::new("/snapshots")).unwrap();

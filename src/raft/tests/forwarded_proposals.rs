@@ -78,7 +78,7 @@ async fn forward_without_response(
     outcome
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn entry_held_only_by_deposed_leader_is_not_applied() {
     let (cluster, leader) = led_by_0().await;
     for other in [1, 2] {
@@ -93,7 +93,7 @@ async fn entry_held_only_by_deposed_leader_is_not_applied() {
     assert!((0..3).all(|id| !cluster.holds(id, "kept")));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn entry_committed_by_next_leader_is_applied() {
     let (cluster, leader) = led_by_0().await;
     // Member 1 gets the entry, but its response is lost.
@@ -115,7 +115,7 @@ async fn entry_committed_by_next_leader_is_applied() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn command_arriving_in_a_later_term_is_rejected() {
     let (cluster, leader) = led_by_0().await;
     cluster.elect(1).await;
@@ -143,7 +143,7 @@ async fn command_arriving_in_a_later_term_is_rejected() {
     assert!(matches!(outcome.await, Ok(Err(ProposeError::NotProposed(_)))));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn fence_follows_queued_commands_and_refuses_later_ones() {
     let (cluster, leader) = led_by_0().await;
     let proposals = &cluster.members[0].proposals;
@@ -161,7 +161,7 @@ async fn fence_follows_queued_commands_and_refuses_later_ones() {
     assert!(cluster.holds(0, "next") && !cluster.holds(0, "late"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn only_the_leader_of_the_term_grants_a_fence() {
     let (mut cluster, leader) = led_by_0().await;
     let stream = ForwardStreamId {
@@ -341,7 +341,7 @@ async fn run_with_faults(seed: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn retried_command_is_applied_exactly_once() {
     for seed in 0..4 {

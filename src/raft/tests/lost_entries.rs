@@ -54,7 +54,7 @@ async fn a_leader_loses_what_its_followers_have(leader_restore: bool) -> Outcome
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_that_lost_entries_restarts_as_a_follower() {
     let outcome = a_leader_loses_what_its_followers_have(false).await;
     assert!(outcome.held_by_all && outcome.members_agree && !outcome.same_log_id);
@@ -62,7 +62,7 @@ async fn leader_that_lost_entries_restarts_as_a_follower() {
 
 /// The same scenario with openraft's default, which [`crate::raft::Timing::config`] turns off. It shows that
 /// the test above detects the problem.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn members_diverge_if_leader_that_lost_entries_resumes_its_term() {
     let outcome = a_leader_loses_what_its_followers_have(true).await;
     assert!(outcome.same_log_id, "two entries have the same log id");
@@ -156,7 +156,7 @@ async fn run_with_faults(seed: u64) -> (usize, u64) {
 }
 
 /// `PONTOON_SEED` sets the first seed, and `PONTOON_STRESS` multiplies the number of seeds.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn members_converge_and_keep_acknowledged_writes_after_random_faults() {
     let number = |name: &str, default| {
@@ -177,7 +177,7 @@ async fn members_converge_and_keep_acknowledged_writes_after_random_faults() {
 }
 
 /// A disk error stops its member. The others continue, and after a restart the member catches up.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn disk_error_stops_only_the_leader() {
     let mut cluster = Cluster::start(ELECTION, true, false).await;
     cluster.must_put(0, "before").await;

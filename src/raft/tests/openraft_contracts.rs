@@ -47,7 +47,7 @@ async fn await_acknowledgments(cluster: &Cluster, leader: usize) {
 
 /// `network/heartbeats.rs` returns the response to another heartbeat, and `peer_service.rs` acknowledges a
 /// heartbeat without checking the log.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn heartbeat_response_is_not_replication_progress() {
     let (cluster, first) = start().await;
     until("member 2 to match", || matched(&cluster, 0, 2) == Some(first)).await;
@@ -63,7 +63,7 @@ async fn heartbeat_response_is_not_replication_progress() {
 }
 
 /// `network/voter_logs.rs` acknowledges entries of earlier terms on behalf of a voter.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn progress_on_entries_of_earlier_terms_commits_nothing() {
     let (cluster, first) = start().await;
     cluster.network.silence(1, 0);
@@ -88,7 +88,7 @@ async fn progress_on_entries_of_earlier_terms_commits_nothing() {
 }
 
 /// `vote_despite_lease` marks every vote request as a leadership transfer.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn transfer_flag_skips_the_leader_lease_but_no_other_check() {
     let (cluster, last) = start().await;
     let (voter, term) = (&cluster.members[2].raft, last.leader_id.term);
@@ -102,7 +102,7 @@ async fn transfer_flag_skips_the_leader_lease_but_no_other_check() {
 }
 
 /// `adopt_vote` requests a vote for another candidate, with the log of the voter itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn adopted_vote_is_not_granted_to_a_candidate_with_a_shorter_log() {
     let (cluster, last) = start().await;
     let (voter, vote) = (&cluster.members[2], Vote::new(last.leader_id.term + 1, 1));

@@ -39,7 +39,7 @@ fn assert_not_older(result: Result<LogId, ReadIndexError>, acknowledged: &LogId)
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_is_confirmed_while_all_disks_stall() {
     let cluster = led_by_0(ELECTION).await;
     let acknowledged = cluster.must_put(0, "acknowledged").await;
@@ -53,7 +53,7 @@ async fn leader_is_confirmed_while_all_disks_stall() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn partitioned_and_replaced_leader_is_not_confirmed() {
     let cluster = led_by_0(ELECTION).await;
     let new = replace_0_by_1(&cluster).await;
@@ -73,7 +73,7 @@ async fn partitioned_and_replaced_leader_is_not_confirmed() {
 }
 
 /// Either follower may be unreachable. After the first round, only the responsive one is queried.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_is_confirmed_by_any_majority() {
     for away in [1, 2] {
         let cluster = led_by_0(4 * ELECTION).await;
@@ -93,7 +93,7 @@ async fn leader_is_confirmed_by_any_majority() {
 }
 
 /// A follower's request carries its vote. With the leader's own vote that is a majority of three.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn follower_request_confirms_the_leader() {
     let cluster = led_by_0(ELECTION).await;
     let acknowledged = cluster.must_put(0, "acknowledged").await;
@@ -113,7 +113,7 @@ async fn follower_request_confirms_the_leader() {
     assert!(*cluster.network.vote_requests.borrow() > 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn follower_with_a_later_vote_does_not_confirm_the_former_leader() {
     let cluster = led_by_0(ELECTION).await;
     let new = replace_0_by_1(&cluster).await;
@@ -137,7 +137,7 @@ fn saved_vote(cluster: &Cluster, id: u64) -> Option<Vote> {
 }
 
 /// The leader is replaced after it has read its state and before the responses arrive.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_replaced_during_its_round_is_not_confirmed() {
     let cluster = led_by_0(ELECTION).await;
     cluster.network.hold_vote_responses(true);
@@ -159,7 +159,7 @@ async fn leader_replaced_during_its_round_is_not_confirmed() {
 
 /// A voter that restarts keeps its vote, but forgets the lease that it granted, so it elects a new leader
 /// while the old one still trusts its lease. A lease read would be stale, but a read index is refused.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_lease_does_not_confirm_reads_after_voter_restart() {
     for attempt in 0..10 {
         let mut cluster = led_by_0(16 * ELECTION).await;
@@ -190,7 +190,7 @@ async fn leader_lease_does_not_confirm_reads_after_voter_restart() {
 }
 
 /// Its log holds its vote for itself, but it does not resume leadership.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restarted_leader_is_not_confirmed() {
     let mut cluster = led_by_0(ELECTION).await;
     cluster.lose_power(0, |_| false).await;

@@ -52,7 +52,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    #[tokio::test(start_paused = true)]
+    #[test(start_paused)]
     async fn outage_counts_only_up_to_the_tolerance() {
         let mut time = ServingTime::new(2 * SECOND);
         let start = time.now();

@@ -328,7 +328,7 @@ mod tests {
         batches
     }
 
-    #[tokio::test]
+    #[test]
     async fn batches_respect_count_and_size_limits() {
         assert_eq!(batches(&[10, 20, 30]).await, [[0, 1, 2]]);
         let half = BATCH_BYTES / 2;

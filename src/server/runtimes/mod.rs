@@ -245,7 +245,7 @@ mod tests {
         assert!(begun.load(Ordering::SeqCst) <= work.bulk.handle.metrics().num_workers());
     }
 
-    #[tokio::test]
+    #[test]
     async fn blocking_task_is_recorded_as_consensus_delay() {
         let consensus = ConsensusRuntime::start().unwrap();
         let metrics = Arc::<Metrics>::default();

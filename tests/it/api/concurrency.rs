@@ -164,7 +164,7 @@ async fn ended<T>(waiting: JoinHandle<Result<T, Status>>) -> Result<T, Status> {
     ended.unwrap().unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lock_is_granted_in_arrival_order() {
     let cluster = Cluster::start(3).await;
     let mut first = Participant::with_lease(&cluster, 0, 0xa).await;
@@ -198,7 +198,7 @@ async fn lock_is_granted_in_arrival_order() {
     assert_eq!(keys(&mut cluster.client(1)).await, ["job/d"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn waiter_fails_when_its_lease_is_revoked() {
     let cluster = Cluster::start(1).await;
     let mut owner = Participant::with_lease(&cluster, 0, 0xa).await;
@@ -225,7 +225,7 @@ async fn waiter_fails_when_its_lease_is_revoked() {
     owner.resign(Some(leader)).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn observers_see_each_leader_in_order() {
     let cluster = Cluster::start(3).await;
     let mut first = Participant::with_lease(&cluster, 0, 0xa).await;
@@ -273,7 +273,7 @@ async fn observers_see_each_leader_in_order() {
     assert_eq!(refused.message(), "election: no leader");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lock_passes_to_the_next_waiter_after_a_leader_kill() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -298,7 +298,7 @@ async fn lock_passes_to_the_next_waiter_after_a_leader_kill() {
 }
 
 /// The cleanup of a canceled request must not affect the queue position of a later request.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn waiters_keep_their_position_when_their_member_pauses_or_stops() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -442,7 +442,7 @@ async fn script(endpoint: &str) -> Vec<String> {
     transcript
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn responses_match_etcd() {
     crate::support::etcd::answers_are_etcds(script).await;
@@ -496,7 +496,7 @@ impl Drop for Etcdctl {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcdctl"]
 async fn etcdctl_shares_lock_and_election_queues() {
     let cluster = Cluster::start(3).await;
@@ -540,7 +540,7 @@ async fn etcdctl_shares_lock_and_election_queues() {
 }
 
 /// Unrelated keys under the lock's prefix count too: the key that was created first is the head of the queue.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn any_key_under_the_prefix_joins_the_queue() {
     let cluster = Cluster::start(1).await;
     let mut participant = Participant::with_lease(&cluster, 0, 0xa).await;

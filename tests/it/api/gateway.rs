@@ -180,7 +180,7 @@ fn strip(value: &mut Value) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn json_responses_match_etcd() {
     let cluster = Cluster::start(1).await;
@@ -225,7 +225,7 @@ async fn json_responses_match_etcd() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn any_content_type_is_accepted_and_tokens_are_forwarded() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
@@ -288,7 +288,7 @@ async fn any_content_type_is_accepted_and_tokens_are_forwarded() {
     assert_eq!(get(url, "/health").await.status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn snapshot_is_streamed_as_json_lines() {
     let cluster = Cluster::start(1).await;
     let mut http = Http::connect(&cluster.members[0].client_url).await;
@@ -309,7 +309,7 @@ async fn snapshot_is_streamed_as_json_lines() {
     assert_eq!(http.answer().await.unwrap().status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn gateway_can_be_disabled_and_hosts_and_origins_restricted() {
     let flags = [
         "--enable-grpc-gateway=false",
@@ -362,7 +362,7 @@ async fn watched(endpoint: &str, body: &str, lines: usize) -> (u16, Vec<Value>) 
     (head.status, responses)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn watch_stream_matches_etcd_chunk_by_chunk() {
     let cluster = Cluster::start(1).await;
@@ -403,7 +403,7 @@ async fn watch_stream_matches_etcd_chunk_by_chunk() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_outlives_its_request_body_and_accepts_more_requests() {
     let cluster = Cluster::start(3).await;
     let url = &cluster.members[cluster.follower().await].client_url;
@@ -522,13 +522,13 @@ async fn locks_elections_and_members(endpoint: &str) -> Vec<Value> {
     responses
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn lock_election_and_member_responses_match_etcd() {
     crate::support::etcd::answers_are_etcds(locks_elections_and_members).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn gateway_serves_locks_elections_and_members() {
     let cluster = Cluster::start(1).await;
     let responses = locks_elections_and_members(&cluster.members[0].client_url).await;

@@ -17,7 +17,7 @@ use crate::support::http::{Http, ask, post};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Request, Response, channel, everything, put_request};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn health_reflection_and_large_responses_work() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
@@ -169,7 +169,7 @@ async fn exceed_deadlines(endpoint: &str) -> Vec<String> {
     responses
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn server_enforces_client_deadlines() {
     let cluster = Cluster::start(1).await;
     let expected = [
@@ -179,7 +179,7 @@ async fn server_enforces_client_deadlines() {
     assert_eq!(exceed_deadlines(&cluster.members[0].client_url).await, expected);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn etcd_also_enforces_client_deadlines() {
     let etcd = Etcd::start(&Etcd::binary()).await;
@@ -193,7 +193,7 @@ async fn etcd_also_enforces_client_deadlines() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn writes_over_the_in_flight_limit_are_rejected_and_not_applied() {
     let cluster = Cluster::start_with(1, &["--max-in-flight", "1"]).await;
     let client = cluster.client(0);
@@ -230,7 +230,7 @@ async fn writes_over_the_in_flight_limit_are_rejected_and_not_applied() {
     assert_eq!(range.count, applied, "{refused} were refused");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn unsupported_http_paths_return_404() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;

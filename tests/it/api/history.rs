@@ -57,7 +57,7 @@ pub fn summaries(changes: &[Change]) -> Vec<String> {
     changes.iter().rev().map(summary).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn every_member_records_the_same_time_client_and_cause() {
     let mut cluster = Cluster::start(3).await;
     let url = cluster.members[cluster.follower().await].client_url.clone();
@@ -103,7 +103,7 @@ async fn every_member_records_the_same_time_client_and_cause() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn client_certificate_is_recorded_without_authentication() {
     let dir = tempfile::tempdir().unwrap();
     let ca = Authority::new(dir.path(), "ca");
@@ -122,7 +122,7 @@ async fn client_certificate_is_recorded_without_authentication() {
 }
 
 /// Compares pages and time lookups with the list of all changes, before and after a compaction.
-#[tokio::test]
+#[test]
 async fn queries_match_the_full_history_after_compaction_and_restore() {
     let seed = from_env("PONTOON_SEED", 1);
     println!("seed {seed}");

@@ -13,7 +13,7 @@ use crate::support::http::{Answer, Http, ask, get, post};
 use crate::support::process::{free_port, wait_for};
 use crate::support::rpc::{channel, enable_auth, everything, put_request};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn health_endpoints_report_why_a_member_is_unhealthy() {
     let mut cluster = Cluster::start(3).await;
     let member = cluster.follower().await;
@@ -66,7 +66,7 @@ async fn health_endpoints_report_why_a_member_is_unhealthy() {
     assert_eq!(get(&url, "/readyz?exclude=linearizable_read").await.status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn health_endpoints_name_the_peers_missing_for_bootstrap() {
     let mut cluster = Cluster::prepare(2, &[]).await;
     let port = free_port();
@@ -102,7 +102,7 @@ async fn health_endpoints_name_the_peers_missing_for_bootstrap() {
 }
 
 /// The kubelet and Prometheus use a pod's IP address, which is not known in advance.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn host_whitelist_exempts_the_metrics_port() {
     let mut cluster = Cluster::prepare(2, &[]).await;
     let metrics = format!("http://127.0.0.1:{}", free_port());
@@ -129,7 +129,7 @@ async fn host_whitelist_exempts_the_metrics_port() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn kv_endpoint_reads_and_writes_without_json() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower().await;
@@ -233,7 +233,7 @@ fn split_times(response: &Answer) -> (Vec<String>, Vec<String>) {
     response.text().lines().map(split).unzip()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn kv_history_lists_changes_in_pages() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
@@ -301,7 +301,7 @@ async fn kv_history_lists_changes_in_pages() {
     assert_eq!(split_times(&as_root).1, ["8|root|127.0.0.1|DELETE|other"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn kv_read_at_a_time_names_its_revision() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
@@ -343,7 +343,7 @@ async fn kv_read_at_a_time_names_its_revision() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn unlisted_origins_cannot_write() {
     let cluster = Cluster::start_with(1, &["--cors", "https://listed.example"]).await;
     let url = &cluster.members[0].client_url;
@@ -362,7 +362,7 @@ async fn unlisted_origins_cannot_write() {
     assert_eq!(get(url, "/kv/a").await.text(), "3");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn malformed_http_requests_are_harmless() {
     let cluster = Cluster::start_with(1, &["--max-request-bytes", "10000"]).await;
     let url = &cluster.members[0].client_url;
@@ -425,7 +425,7 @@ async fn malformed_http_requests_are_harmless() {
     assert_eq!(get(url, "/kv/still").await.text(), "here");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn member_shuts_down_with_open_connections() {
     let mut cluster = Cluster::start(1).await;
     let url = cluster.members[0].client_url.clone();
@@ -443,7 +443,7 @@ async fn member_shuts_down_with_open_connections() {
     assert!(began.elapsed() < Duration::from_secs(30));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn kv_endpoint_supports_watches_and_ttls() {
     let cluster = Cluster::start(3).await;
     let url = &cluster.members[cluster.follower().await].client_url;
@@ -496,7 +496,7 @@ async fn kv_endpoint_supports_watches_and_ttls() {
     assert_eq!(ask(url, "PUT", "/kv/none?lease=xyz", &[], b"").await.status, 400);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn max_concurrent_streams_is_advertised_only_if_set() {
     // An empty HTTP/2 SETTINGS frame, and the identifier of SETTINGS_MAX_CONCURRENT_STREAMS.
     const EMPTY_SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
@@ -529,7 +529,7 @@ async fn max_concurrent_streams_is_advertised_only_if_set() {
 }
 
 /// gRPC has no use for the `date` and `content-length` headers, so only plain HTTP responses have them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn grpc_responses_omit_date_and_content_length() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
@@ -547,7 +547,7 @@ async fn grpc_responses_omit_date_and_content_length() {
 
 /// After a failover, many clients reconnect at once. The kernel drops connections that exceed the listen
 /// backlog, and their clients retry only a second later.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn burst_of_connections_fits_the_listen_backlog() {
     let kernel_limit = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
     let burst = kernel_limit.trim().parse::<usize>().unwrap().min(1000);

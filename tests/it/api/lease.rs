@@ -65,7 +65,7 @@ fn refusal<T: std::fmt::Debug>(response: Result<T, Status>) -> (Code, String) {
     (status.code(), status.message().to_string())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lease_lifecycle_is_the_same_on_every_member() {
     let cluster = Cluster::start(3).await;
     for member in 0..3 {
@@ -206,13 +206,13 @@ async fn script(endpoint: &str) -> Vec<String> {
     transcript
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn responses_match_etcd() {
     crate::support::etcd::answers_are_etcds(script).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn expiry_deletes_all_keys_in_one_revision() {
     let cluster = Cluster::start(3).await;
     let mut leases = leases(&cluster, 0);
@@ -247,7 +247,7 @@ async fn expiry_deletes_all_keys_in_one_revision() {
     assert_eq!(plain(response.header), before + 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn keep_alive_works_through_any_member_after_a_leader_kill() {
     let mut cluster = Cluster::start(3).await;
@@ -271,7 +271,7 @@ async fn keep_alive_works_through_any_member_after_a_leader_kill() {
     assert_eq!(held.len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn keep_alive_stream_fails_without_a_leader() {
     let mut cluster = Cluster::start(3).await;
     leases(&cluster, 0).grant(7, 1000).await.unwrap();
@@ -283,7 +283,7 @@ async fn keep_alive_stream_fails_without_a_leader() {
     assert_eq!(status.code(), Code::Unavailable, "{status:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn shutdown_closes_keep_alive_streams() {
     let mut cluster = Cluster::start(3).await;
     leases(&cluster, 0).grant(7, 1000).await.unwrap();
@@ -295,7 +295,7 @@ async fn shutdown_closes_keep_alive_streams() {
     assert_eq!(status.code(), Code::Unavailable, "{status:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn deposed_leader_does_not_renew_leases() {
     let cluster = Cluster::start(3).await;
     leases(&cluster, 0).grant(7, 1000).await.unwrap();
@@ -331,7 +331,7 @@ async fn remaining(cluster: &Cluster) -> i64 {
     on_any_member(cluster, "the time left", times).await.ttl
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn remaining_ttl_survives_failover_and_restart() {
     let mut cluster = Cluster::start_with(3, &["--lease-checkpoint-interval", "1s"]).await;
     leases(&cluster, 0).grant(7, 60).await.unwrap();
@@ -420,7 +420,7 @@ async fn keep(endpoints: Vec<String>, id: i64, ttl: i64, length: Duration, seed:
     seen
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn no_lease_expires_early_under_member_faults() {
     let seed = from_env("PONTOON_SEED", 1);
@@ -499,7 +499,7 @@ fn memory(cluster: &Cluster, member: usize) -> u64 {
         .unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn many_leases_are_granted_listed_and_renewed() {
     let count = stressed(5000) as i64;
     let cluster = Cluster::start(3).await;

@@ -137,7 +137,7 @@ fn state_bytes(cluster: &Cluster, member: usize) -> u64 {
     bytes_below(&cluster.members[member].data_dir().join("member/pontoon/state"))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
     let mut cluster =
         Cluster::start_with(3, &["--quota-backend-bytes", QUOTA, "--auto-recover-space=false"]).await;
@@ -202,7 +202,7 @@ async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
     assert_eq!(alarms(&cluster, 0).await, []);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcdctl"]
 async fn etcdctl_recovers_from_an_exceeded_quota() {
     let etcdctl = require("etcdctl");
@@ -275,7 +275,7 @@ async fn fragment(cluster: &Cluster, rounds: usize) {
     compact(cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn defragmentation_under_load_shrinks_files_and_loses_nothing() {
     let mut cluster = Cluster::start(1).await;
     fragment(&cluster, 400).await;
@@ -312,7 +312,7 @@ async fn defragmentation_under_load_shrinks_files_and_loses_nothing() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn kill_during_defragmentation_loses_nothing() {
     let mut cluster = Cluster::start(1).await;
     fragment(&cluster, 200).await;
@@ -343,7 +343,7 @@ async fn kill_during_defragmentation_loses_nothing() {
     println!("{halfway} of 6 kills interrupted a copy");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn hashes_match_on_all_members_and_report_their_revisions() {
     let cluster = Cluster::start(3).await;
     let mut client = cluster.client(0);
@@ -412,7 +412,7 @@ async fn compacted(cluster: &Cluster, member: usize) -> i64 {
         .map_or(-1, |response| response.compact_revision)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn periodic_auto_compaction_discards_old_revisions() {
     let cluster = Cluster::start_with(1, &["--auto-compaction-retention", "1s"]).await;
     let mut client = cluster.client(0);
@@ -432,7 +432,7 @@ async fn periodic_auto_compaction_discards_old_revisions() {
     assert_eq!(client.get("k").await.unwrap().as_deref(), Some("new"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn revision_auto_compaction_keeps_the_newest_on_every_member() {
     let flags = [
         ["--auto-compaction-mode", "revision"],
@@ -452,7 +452,7 @@ async fn revision_auto_compaction_keeps_the_newest_on_every_member() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn configured_etcd_version_is_reported_everywhere() {
     let cluster = Cluster::start_with(1, &["--reported-etcd-version", "3.6.5"]).await;
     assert_eq!(cluster.status(0).await.version, "3.6.5");

@@ -37,7 +37,7 @@ fn whole(chunks: Vec<RangeResponse>) -> RangeResponse {
     whole
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn streamed_range_equals_unary_range() {
     let cluster = Cluster::start(1).await;
     let mut client =
@@ -83,7 +83,7 @@ async fn streamed_range_equals_unary_range() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn stream_reads_one_revision_and_rejects_unsupported_options() {
     let cluster = Cluster::start(1).await;
     let mut client = KvClient::new(channel(&cluster.members[0].client_url));
@@ -132,7 +132,7 @@ async fn stream_reads_one_revision_and_rejects_unsupported_options() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn random_requests_are_streamed_like_range_or_left_to_it() {
     let seed = crate::support::from_env("PONTOON_SEED", 1);
     println!("seed {seed}");

@@ -46,7 +46,7 @@ fn header_revision(response: &WatchResponse) -> i64 {
     response.header.as_ref().map_or(0, |header| header.revision)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_starts_at_a_past_current_or_future_revision() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -73,7 +73,7 @@ async fn watch_starts_at_a_past_current_or_future_revision() {
     assert_eq!(received, [vec![2, 3, 4, 6], vec![4, 6], vec![6]]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn events_of_one_revision_arrive_in_one_message() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -122,7 +122,7 @@ async fn events_of_one_revision_arrive_in_one_message() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn compacted_start_revision_cancels_the_watch() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -148,7 +148,7 @@ async fn compacted_start_revision_cancels_the_watch() {
 
 /// This matches the newest etcd releases. Those before 3.6 treat a negative revision as the oldest one, or as
 /// compacted.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn negative_start_revision_is_rejected() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -172,7 +172,7 @@ async fn negative_start_revision_is_rejected() {
     assert_eq!(stream.short_events(1).await, [format!("+a=1 @{last}")]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_ids_are_client_chosen_or_sequential() {
     let cluster = Cluster::start(1).await;
     let mut stream = open(&cluster, 0).await;
@@ -206,7 +206,7 @@ async fn watch_ids_are_client_chosen_or_sequential() {
     assert_eq!(open(&cluster, 0).await.create(with_id(0)).await.watch_id, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn filters_and_prev_kv_apply_to_events() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -251,7 +251,7 @@ async fn filters_and_prev_kv_apply_to_events() {
     assert_eq!(past.short_events(3).await, ["+a=3 @5", "-a<3 @6", "+a=4 @6"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn progress_is_reported_only_after_all_events_are_sent() {
     let cluster = Cluster::start_with(1, &["--watch-progress-notify-interval", "500ms"]).await;
     let mut client = cluster.client(0);
@@ -305,7 +305,7 @@ async fn progress_is_reported_only_after_all_events_are_sent() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn large_revision_is_fragmented_on_request() {
     let cluster = Cluster::start_with(1, &["--max-request-bytes", "20000"]).await;
     let mut client = cluster.client(0);
@@ -345,7 +345,7 @@ async fn large_revision_is_fragmented_on_request() {
     assert_eq!(events, whole.events);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn stream_survives_half_close_and_ends_on_shutdown() {
     let mut cluster = Cluster::start(1).await;
     let mut stream = open(&cluster, 0).await;
@@ -397,7 +397,7 @@ async fn await_writable(cluster: &Cluster, member: usize) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn every_member_sends_all_events_once_and_in_order() {
     let cluster = Cluster::start(3).await;
     let mut streams = Vec::new();
@@ -422,7 +422,7 @@ async fn every_member_sends_all_events_once_and_in_order() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_resumes_at_any_retained_revision_on_any_member() {
     let mut cluster = Cluster::start(3).await;
     put_many(&cluster, &[0], 60, "x").await;
@@ -461,7 +461,7 @@ async fn assert_receives_all(stream: &mut WatchStream, last: i64) {
     assert_eq!(received, (2..=last).collect::<Vec<_>>());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_survives_a_leader_kill_and_resumes_on_another_member() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -500,7 +500,7 @@ async fn watch_survives_a_leader_kill_and_resumes_on_another_member() {
 /// snapshot.
 const KEPT_ENTRIES: usize = 10_000;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_survives_a_snapshot_install() {
     let cluster = Cluster::start_with(3, &["--snapshot-count", "1000"]).await;
     let leader = cluster.leader().await;
@@ -530,7 +530,7 @@ async fn watch_survives_a_snapshot_install() {
     assert!(engines.iter().all(|dir| dir.file_name() != "1"), "{engines:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn slow_watcher_does_not_block_others_or_miss_events() {
     let cluster = Cluster::start(1).await;
     let mut slow = open(&cluster, 0).await;
@@ -550,7 +550,7 @@ async fn slow_watcher_does_not_block_others_or_miss_events() {
     assert_eq!(received, (2..=301).collect::<Vec<_>>());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn ten_thousand_watchers_each_get_their_events() {
     const STREAMS: usize = 50;
     const EACH: usize = 200;
@@ -592,7 +592,7 @@ async fn ten_thousand_watchers_each_get_their_events() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn require_leader_requests_fail_without_a_leader() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;

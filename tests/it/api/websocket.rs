@@ -42,7 +42,7 @@ impl Socket {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_sends_events_until_the_socket_is_closed() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
@@ -70,7 +70,7 @@ async fn watch_sends_events_until_the_socket_is_closed() {
     assert!(refusal.contains("create_request.key"), "{refusal}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn websocket_accepts_a_token_and_rejects_foreign_origins() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4", "--cors", "http://known.example"]).await;
     let url = &cluster.members[0].client_url;

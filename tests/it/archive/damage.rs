@@ -24,7 +24,7 @@ async fn three_segments() -> (Cluster, Archive) {
     (cluster, archive)
 }
 
-#[tokio::test]
+#[test]
 async fn damaged_file_is_reported_by_name() {
     let (_cluster, archive) = three_segments().await;
     for file in archive.files("base").iter().chain(&archive.files("changes")[1..]) {
@@ -39,7 +39,7 @@ async fn damaged_file_is_reported_by_name() {
     succeeds(archive.command("verify", &[])).await;
 }
 
-#[tokio::test]
+#[test]
 async fn missing_file_is_reported_by_name() {
     let (_cluster, archive) = three_segments().await;
     let aside = archive.dir.join("aside");
@@ -56,7 +56,7 @@ async fn missing_file_is_reported_by_name() {
     assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "3");
 }
 
-#[tokio::test]
+#[test]
 async fn extract_falls_back_to_an_earlier_base() {
     let (cluster, archive, archiver) = archived_member(&["--base-interval", "1h"]).await;
     cluster.client(0).put("k", "v").await.unwrap();
@@ -79,7 +79,7 @@ async fn extract_falls_back_to_an_earlier_base() {
     assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "v");
 }
 
-#[tokio::test]
+#[test]
 async fn unreadable_file_is_not_reported_as_damage() {
     let (_cluster, archive) = three_segments().await;
     let segment = &archive.files("changes")[1];
@@ -91,7 +91,7 @@ async fn unreadable_file_is_not_reported_as_damage() {
     assert_eq!(report["problems"][0]["kind"], "unreadable");
 }
 
-#[tokio::test]
+#[test]
 async fn extract_replaces_only_a_snapshot() {
     let (_cluster, archive) = three_segments().await;
     let file = archive.extract(&[]).await;
@@ -102,7 +102,7 @@ async fn extract_replaces_only_a_snapshot() {
     assert_eq!(std::fs::read(&file).unwrap().len(), 32);
 }
 
-#[tokio::test]
+#[test]
 async fn compaction_during_downtime_leaves_a_gap_and_a_new_base() {
     let (cluster, archive) = three_segments().await;
     let mut client = cluster.client(0);
@@ -127,7 +127,7 @@ async fn compaction_during_downtime_leaves_a_gap_and_a_new_base() {
     assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "7");
 }
 
-#[tokio::test]
+#[test]
 async fn encrypted_archive_needs_its_key() {
     let cluster = Cluster::start(1).await;
     let without_key = Archive::of(&cluster);

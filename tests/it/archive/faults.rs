@@ -102,7 +102,7 @@ fn seeded() -> StdRng {
     StdRng::seed_from_u64(seed)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs rclone"]
 async fn extracts_equal_reads_despite_faults() {
     let mut rng = seeded();
@@ -162,7 +162,7 @@ async fn extracts_equal_reads_despite_faults() {
 ///
 /// The age of a write is counted in polls of the archive. On a busy machine, polls slow down together with
 /// the archiver, as they run the same binary against the same bucket.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs rclone"]
 async fn destroying_all_disks_loses_no_write_older_than_15_seconds() {
     const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -21,7 +21,7 @@ async fn follow(endpoint: &str, from_revision: i64) -> Result<Streaming<FollowRe
         .into_inner())
 }
 
-#[tokio::test]
+#[test]
 async fn huge_revision_is_sent_in_pieces_and_archived_whole() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     let mut client = cluster.client(0);
@@ -54,7 +54,7 @@ async fn huge_revision_is_sent_in_pieces_and_archived_whole() {
     assert_eq!(pairs_in(&archive.extract(&["--rev", "6"]).await), []);
 }
 
-#[tokio::test]
+#[test]
 async fn stream_survives_compaction_and_requires_root() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;
@@ -81,7 +81,7 @@ async fn stream_survives_compaction_and_requires_root() {
     }
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "slow"]
 async fn stream_ends_when_the_member_loses_its_quorum() {
     let mut cluster = Cluster::start(3).await;
@@ -92,7 +92,7 @@ async fn stream_ends_when_the_member_loses_its_quorum() {
     tokio::time::timeout(PATIENCE, ended).await.unwrap();
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "slow"]
 async fn large_base_is_split_and_its_missing_last_part_is_reported() {
     let cluster = Cluster::start(1).await;

@@ -12,7 +12,7 @@ async fn await_metric(cluster: &Cluster, line: &str) {
     .await;
 }
 
-#[tokio::test]
+#[test]
 async fn damaged_base_is_found_and_replaced() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     let revision = cluster.client(0).put("k", "v").await.unwrap();
@@ -39,7 +39,7 @@ async fn damaged_base_is_found_and_replaced() {
     );
 }
 
-#[tokio::test]
+#[test]
 async fn vanished_directory_is_reported_and_not_created_again() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     let revision = cluster.client(0).put("k", "v").await.unwrap();
@@ -55,7 +55,7 @@ async fn vanished_directory_is_reported_and_not_created_again() {
     assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "v");
 }
 
-#[tokio::test]
+#[test]
 async fn idle_archive_stays_complete_while_its_archiver_runs() {
     let (cluster, archive, _archiver) = archived_member(&[]).await;
     archive
@@ -73,7 +73,7 @@ async fn idle_archive_stays_complete_while_its_archiver_runs() {
     );
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "slow"]
 async fn status_fails_once_the_archiver_has_stopped() {
     let (_cluster, archive, archiver) = archived_member(&[]).await;
@@ -86,7 +86,7 @@ async fn status_fails_once_the_archiver_has_stopped() {
     assert!(String::from_utf8_lossy(&error.await).contains("is complete only up to"));
 }
 
-#[tokio::test]
+#[test]
 async fn status_fails_for_another_cluster_and_for_an_empty_base() {
     // A long interval keeps the mark current after the archiver has stopped.
     let (mut cluster, archive, archiver) = archived_member(&["--interval", "1m"]).await;

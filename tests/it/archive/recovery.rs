@@ -30,7 +30,7 @@ async fn write_history(cluster: &Cluster, archive: &Archive) -> i64 {
     client.put("app/a", "third").await.unwrap()
 }
 
-#[tokio::test]
+#[test]
 async fn extract_equals_a_read_at_every_revision() {
     let (mut cluster, archive, _archiver) = archived_member(&[]).await;
     let last = write_history(&cluster, &archive).await;
@@ -69,7 +69,7 @@ async fn extract_equals_a_read_at_every_revision() {
     assert_eq!(lease.unwrap().into_inner().granted_ttl, 5000);
 }
 
-#[tokio::test]
+#[test]
 async fn time_resolves_to_the_revision_that_was_current() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     let before = cluster.client(0).put("k", "before").await.unwrap();
@@ -101,7 +101,7 @@ async fn time_resolves_to_the_revision_that_was_current() {
     assert!(error.contains("precedes the archive"), "{error}");
 }
 
-#[tokio::test]
+#[test]
 async fn compacted_keys_are_listed_and_reverted_from_the_archive() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     let last = write_history(&cluster, &archive).await;
@@ -132,7 +132,7 @@ async fn compacted_keys_are_listed_and_reverted_from_the_archive() {
     assert_eq!(cluster.client(0).get("app/b").await.unwrap().unwrap(), "kept");
 }
 
-#[tokio::test]
+#[test]
 async fn standby_takes_over_after_a_shutdown_that_flushes() {
     let (cluster, archive, active) = archived_member(&["--interval", "1h"]).await;
     let standby = archive.start(&[]);
@@ -150,7 +150,7 @@ async fn standby_takes_over_after_a_shutdown_that_flushes() {
     succeeds(archive.command("verify", &[])).await;
 }
 
-#[tokio::test]
+#[test]
 async fn old_files_expire_only_when_two_later_bases_exist() {
     let (cluster, archive, archiver) = archived_member(&["--keep", "50ms"]).await;
     let mut last = 0;
@@ -179,7 +179,7 @@ async fn old_files_expire_only_when_two_later_bases_exist() {
     assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "4");
 }
 
-#[tokio::test]
+#[test]
 async fn users_are_restored_and_outdated_ones_cause_a_warning() {
     let (mut cluster, archive, archiver) = archived_member(&[]).await;
     archiver.terminate().await;
@@ -204,7 +204,7 @@ async fn users_are_restored_and_outdated_ones_cause_a_warning() {
     fails(archive.pontoon(&["get", "k"])).await;
 }
 
-#[tokio::test]
+#[test]
 async fn user_deleted_during_an_outage_is_dated_by_its_change() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     wait_for(PATIENCE, "feature level 5", || async {
@@ -239,7 +239,7 @@ async fn user_deleted_during_an_outage_is_dated_by_its_change() {
     }
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs etcd"]
 async fn etcd_restores_an_extract() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
@@ -275,7 +275,7 @@ async fn etcd_restores_an_extract() {
 }
 
 /// The fixture is encrypted, and has a base at revision 3 followed by a put, a deletion and a leased key.
-#[tokio::test]
+#[test]
 async fn format_1_archive_stays_readable() {
     let cluster = Cluster::prepare(1, &[]).await;
     let archive = Archive::of(&cluster).with_key('a');
@@ -290,7 +290,7 @@ async fn format_1_archive_stays_readable() {
 
 /// The fixture is encrypted. Its first cluster wrote `k` = 1, 2 and `discarded`, was rolled back to revision
 /// 3, and wrote 3. The second cluster was restored from that, and wrote 4.
-#[tokio::test]
+#[test]
 async fn format_2_archive_stays_readable() {
     let cluster = Cluster::prepare(1, &[]).await;
     let archive = Archive::of(&cluster).with_key('a');
@@ -301,7 +301,7 @@ async fn format_2_archive_stays_readable() {
     }
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs the previous release"]
 async fn archive_of_the_previous_release_continues() {
     let cluster = Cluster::start(1).await;
@@ -329,7 +329,7 @@ async fn archive_of_the_previous_release_continues() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn base_does_not_wait_for_the_interval() {
     let (cluster, archive, _archiver) =
         archived_member(&["--interval", "1h", "--base-interval", "1ms"]).await;
@@ -339,7 +339,7 @@ async fn base_does_not_wait_for_the_interval() {
 }
 
 /// The alarm forbids lease grants, so the archiver cannot take its lock.
-#[tokio::test]
+#[test]
 async fn archiver_starts_during_a_nospace_alarm() {
     let cluster = Cluster::start(1).await;
     cluster.client(0).put("k", "v").await.unwrap();
@@ -353,7 +353,7 @@ async fn archiver_starts_during_a_nospace_alarm() {
     archive.await_revision(3).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restore_from_applies_only_to_a_new_cluster() {
     let mut cluster = Cluster::start(3).await;
     let archive = Archive::of(&cluster).with_key('a');
@@ -392,7 +392,7 @@ async fn restore_from_applies_only_to_a_new_cluster() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn archive_is_restored_if_the_last_disk_is_lost_later_or_one_member_has_the_flag() {
     let mut cluster = Cluster::start(3).await;
     let archive = Archive::of(&cluster);

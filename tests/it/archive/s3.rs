@@ -54,7 +54,7 @@ impl Bucket {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn missing_credentials_fail_without_any_request() {
     // If the check were broken, requests would arrive here instead of at a real service.
     let listener = crate::support::process::free_listener();
@@ -77,7 +77,7 @@ async fn missing_credentials_fail_without_any_request() {
     assert!(listener.accept().is_err());
 }
 
-#[tokio::test]
+#[test]
 #[cfg(feature = "s3")]
 async fn invalid_setting_is_named() {
     let listener = crate::support::process::free_listener();
@@ -90,7 +90,7 @@ async fn invalid_setting_is_named() {
     assert!(error.contains("AWS_ENDPOINT_URL is invalid"), "{error}");
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs rclone"]
 async fn files_expire_in_a_bucket_and_errors_have_no_secrets() {
     let cluster = Cluster::start(1).await;

@@ -32,7 +32,7 @@ async fn restore_with_bump(cluster: &mut Cluster, archive: &Archive, args: &[&st
     bump
 }
 
-#[tokio::test]
+#[test]
 async fn rollback_starts_a_timeline_even_if_the_cluster_has_caught_up() {
     let mut cluster = Cluster::start(1).await;
     let archive = Archive::of(&cluster);
@@ -65,7 +65,7 @@ async fn rollback_starts_a_timeline_even_if_the_cluster_has_caught_up() {
     );
 }
 
-#[tokio::test]
+#[test]
 async fn commands_follow_restores_and_no_revision_is_reused() {
     let mut cluster = Cluster::start(1).await;
     let archive = Archive::of(&cluster);
@@ -103,7 +103,7 @@ async fn commands_follow_restores_and_no_revision_is_reused() {
     assert_eq!(newest_value(&archive, &[]).await, "again");
 }
 
-#[tokio::test]
+#[test]
 async fn unrelated_clusters_share_the_key_and_are_never_chosen() {
     let (first, second) = (Cluster::start(1).await, Cluster::start(1).await);
     let archive = Archive::of(&first).with_key('a');
@@ -135,7 +135,7 @@ async fn unrelated_clusters_share_the_key_and_are_never_chosen() {
     );
 }
 
-#[tokio::test]
+#[test]
 async fn repeated_restore_of_an_old_point_needs_a_confirmation() {
     let mut cluster = Cluster::start(1).await;
     let archive = Archive::of(&cluster);

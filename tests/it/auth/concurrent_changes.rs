@@ -13,7 +13,7 @@ use crate::support::process::wait_for;
 use crate::support::proxy::Link;
 use crate::support::rpc::{channel, enable_auth, put_request};
 
-#[tokio::test]
+#[test]
 async fn unrelated_roles_do_not_starve_logins_and_writes() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
     let leader = cluster.leader().await;

@@ -156,7 +156,7 @@ fn forge(algorithm: Algorithm, key: &EncodingKey, revision: u64, ttl: i64) -> St
     jsonwebtoken::encode(&Header::new(algorithm), &claims, key).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn token_is_valid_on_every_member_until_expiry_or_auth_change() {
     let dir = tempfile::tempdir().unwrap();
     let keys = Keys::generate(dir.path());
@@ -231,7 +231,7 @@ async fn token_is_valid_on_every_member_until_expiry_or_auth_change() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn time_claims_are_validated() {
     let dir = tempfile::tempdir().unwrap();
     let flags = hmac_flags(dir.path());
@@ -239,7 +239,7 @@ async fn time_claims_are_validated() {
     check_time_claims(&cluster.members[0].client_url, false).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn etcd_validates_time_claims_the_same_way() {
     let dir = tempfile::tempdir().unwrap();
@@ -319,13 +319,13 @@ async fn check_forged_tokens(cluster: &Cluster, keys: &Keys, token: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn every_signing_method_verifies_its_own_tokens() {
     let dir = tempfile::tempdir().unwrap();
     check_signing_methods(&Keys::generate(dir.path()), &[]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs openssl"]
 async fn every_signing_method_accepts_openssl_keys() {
     let dir = tempfile::tempdir().unwrap();
@@ -397,7 +397,7 @@ async fn check_expiry(cluster: &mut Cluster, keys: &Keys) {
     assert_eq!((status.code(), status.message()), BAD);
 }
 
-#[tokio::test]
+#[test]
 async fn invalid_keys_and_options_fail_startup() {
     use crate::support::cluster::BINARY;
     let dir = tempfile::tempdir().unwrap();

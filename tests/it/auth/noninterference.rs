@@ -329,7 +329,7 @@ async fn check_pages_omit_hidden_names(url: &str, token: &str, hidden: &[String]
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn hidden_data_does_not_affect_responses() {
     let seed = from_env("PONTOON_SEED", 1);
     let requests = stressed(REQUESTS);

@@ -356,7 +356,7 @@ async fn mismatches(server: &Server, compare: impl Fn(Etcd34) -> bool) -> Vec<St
     mismatches
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn every_call_enforces_its_permissions() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let mut ours = Server::new(&cluster.members[0].client_url);
@@ -369,7 +369,7 @@ async fn every_call_enforces_its_permissions() {
     check_idle_token_expires(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn etcd_enforces_the_same_permissions() {
     for binary in Etcd::find_all() {

@@ -139,7 +139,7 @@ const EMPTY: &str = "etcdserver: user name is empty";
 const DENIED: &str = "etcdserver: permission denied";
 const BAD_TOKEN: &str = "etcdserver: invalid auth token";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn permissions_are_enforced_on_every_member() {
     let mut cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
     let (root, alice) = enable_auth(&cluster).await;
@@ -223,7 +223,7 @@ async fn check_txn_authorizes_both_branches(cluster: &Cluster, alice: &str) {
     assert_rejected(answer.map(drop), Code::PermissionDenied, DENIED);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn password_change_and_user_deletion_invalidate_tokens() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
     let (root, alice) = enable_auth(&cluster).await;
@@ -272,7 +272,7 @@ async fn password_change_and_user_deletion_invalidate_tokens() {
         .expect("tokens are ignored while authentication is disabled");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_requires_read_permission_and_ends_when_revoked() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;
@@ -353,7 +353,7 @@ async fn watch_requires_read_permission_and_ends_when_revoked() {
     assert_eq!(roots.short_events(2).await, ["+b=value @2", "+b=value @3"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn election_observe_ends_when_permission_is_revoked() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let (root, alice) = enable_auth(&cluster).await;
@@ -380,7 +380,7 @@ async fn election_observe_ends_when_permission_is_revoked() {
     assert_rejected(end.unwrap().map(drop), Code::Unknown, DENIED);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn unknown_tokens_do_not_block_other_requests() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
@@ -429,7 +429,7 @@ async fn await_token_expiry(cluster: &Cluster, ttl: Duration) {
 }
 
 /// A client with a password keeps working, even in a call that outlives the token TTL.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn token_expiry_is_transparent_to_clients() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
     enable_auth(&cluster).await;
@@ -488,7 +488,7 @@ async fn token_expiry_is_transparent_to_clients() {
 }
 
 /// Some pauses are longer than the token TTL and some shorter.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn calls_succeed_while_tokens_expire() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
@@ -533,7 +533,7 @@ async fn calls_succeed_while_tokens_expire() {
 }
 
 /// The user name may belong to someone else by the time the lock is released.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn password_change_fails_a_waiting_lock_call() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let (root, alice) = enable_auth(&cluster).await;
@@ -575,7 +575,7 @@ async fn password_change_fails_a_waiting_lock_call() {
     assert_rejected(end.unwrap().map(drop), Code::Unknown, BAD_TOKEN);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn empty_password_never_authenticates() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let (root, _) = enable_auth(&cluster).await;
@@ -608,7 +608,7 @@ async fn empty_password_never_authenticates() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs script"]
 async fn control_characters_are_escaped_on_a_terminal() {
     const NAME: &str = "a\x1b]0;title\x07\u{9b}";

@@ -12,7 +12,7 @@ async fn await_authentication_required(cluster: &Cluster, member: usize) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn root_password_file_enables_authentication_and_keeps_a_changed_password() {
     let mut cluster = Cluster::prepare(3, &[]).await;
     let file = cluster.dir().join("password");
@@ -47,7 +47,7 @@ async fn root_password_file_enables_authentication_and_keeps_a_changed_password(
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn invalid_root_password_file_fails_startup() {
     let mut cluster = Cluster::prepare(1, &[]).await;
     let file = cluster.dir().join("password");

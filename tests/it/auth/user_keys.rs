@@ -100,7 +100,7 @@ impl Shell {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn login_proof_is_single_use_and_fails_after_key_revocation() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
     let shell = Shell::new(&cluster);
@@ -140,7 +140,7 @@ async fn login_proof_is_single_use_and_fails_after_key_revocation() {
     assert!(error.contains("authentication failed"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs OpenSSH and etcdctl"]
 async fn public_key_authenticates_instead_of_a_password() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
@@ -289,7 +289,7 @@ async fn check_manual_proof(shell: &Shell) {
 }
 
 /// Many commands log in concurrently with the same key, and deleting the user deletes the key.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs ssh-keygen"]
 async fn one_key_serves_concurrent_logins() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;

@@ -84,7 +84,7 @@ async fn revision(cluster: &Cluster) -> i64 {
     Response::Range(all(cluster).await).revision()
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "slow"]
 async fn every_workload_matches_its_report() {
     let cluster = Cluster::start(3).await;
@@ -124,7 +124,7 @@ async fn every_workload_matches_its_report() {
     bench.succeeds("lease-keep-alive").await;
 }
 
-#[tokio::test]
+#[test]
 async fn every_watcher_gets_every_event() {
     let cluster = Cluster::start(1).await;
     let report = Bench::new(&cluster)
@@ -138,7 +138,7 @@ async fn every_watcher_gets_every_event() {
     assert_eq!(report["errors"], serde_json::json!({}), "{report:#}");
 }
 
-#[tokio::test]
+#[test]
 async fn kubernetes_workload_matches_its_report() {
     let cluster = Cluster::start(1).await;
     let bench = Bench::new(&cluster);
@@ -180,7 +180,7 @@ async fn kubernetes_workload_matches_its_report() {
     assert!(objects.iter().all(|kv| (2048..=8192).contains(&kv.value.len())));
 }
 
-#[tokio::test]
+#[test]
 async fn report_includes_server_resource_usage() {
     let cluster = Cluster::start(1).await;
     let bench = Bench::new(&cluster);
@@ -195,7 +195,7 @@ async fn report_includes_server_resource_usage() {
     assert!(output.status.success() && table.contains("errors |"), "{table}");
 }
 
-#[tokio::test]
+#[test]
 async fn errors_are_counted_by_code_and_reported() {
     let cluster = Cluster::start_with(1, &["--max-request-bytes", "1000"]).await;
     let output = Bench::new(&cluster)
@@ -212,7 +212,7 @@ async fn errors_are_counted_by_code_and_reported() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("cannot read /proc/4294967295/stat"));
 }
 
-#[tokio::test]
+#[test]
 async fn unoptimized_builds_cause_warnings() {
     let cluster = Cluster::start(1).await;
     let output = Bench::new(&cluster).output("put --total 3 -w json").await;

@@ -73,7 +73,7 @@ fn assert_failed_over(report: &Value) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn cluster_survives_each_fault_without_data_loss() {
     let _machine = machine().await;
@@ -100,7 +100,7 @@ async fn cluster_survives_each_fault_without_data_loss() {
     assert_eq!(left, "", "the run left keys behind");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn degraded_leader_is_replaced_without_data_loss() {
     let _machine = machine().await;
@@ -125,7 +125,7 @@ async fn degraded_leader_is_replaced_without_data_loss() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn slow_kill_command_does_not_inflate_the_failover_time() {
     let cluster = Cluster::start(3).await;
@@ -208,7 +208,7 @@ fn pid_file(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{name}.pid"))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn custom_commands_inject_faults_into_an_external_cluster() {
     let cluster = Cluster::start(3).await;
@@ -305,7 +305,7 @@ async fn delete_acknowledged_writes(endpoints: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn lost_writes_and_stale_reads_are_detected() {
     let cluster = Cluster::start(3).await;
@@ -349,7 +349,7 @@ fn is_paused(dir: &Path, member: &str) -> bool {
         .is_some_and(|(_, rest)| rest.starts_with('T'))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn interrupted_run_heals_its_faults() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -382,7 +382,7 @@ async fn interrupted_run_heals_its_faults() {
     assert_eq!(left, "", "the run left keys behind");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn startup_errors_give_the_cause_and_the_fix() {
     let empty_dir = tempfile::tempdir().unwrap();
     let assert_fails = |args: &[&str], code: i32, parts: &[&str]| {

@@ -280,7 +280,7 @@ fn every_subcommand_has_help_completion_and_man_page() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn extensions_to_etcdctl_work() {
     let cluster = Cluster::start(1).await;
     let pontoon = Pontoon::of(&cluster);
@@ -368,7 +368,7 @@ async fn extensions_to_etcdctl_work() {
     assert_eq!(pontoon.stdout(&["get", "/pontoon-check-perf/", "--prefix"]), "");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_and_mirror_fail_over_to_another_member() {
     let mut cluster = Cluster::start(3).await;
     let pontoon = Pontoon::of(&cluster);
@@ -417,7 +417,7 @@ async fn watch_and_mirror_fail_over_to_another_member() {
     drop(mirror);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lock_is_released_however_its_holder_exits() {
     let cluster = Cluster::start(1).await;
     let pontoon = Pontoon::of(&cluster);
@@ -462,7 +462,7 @@ async fn lock_is_released_however_its_holder_exits() {
     assert_eq!([next.interrupt(), observer.interrupt()], [Some(0), Some(0)]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lock_survives_a_paused_member_and_reports_lease_loss() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower().await;
@@ -498,7 +498,7 @@ async fn lock_survives_a_paused_member_and_reports_lease_loss() {
     cluster.resume(follower);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn authentication_fails_over_to_another_member() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
     let follower = cluster.follower().await;
@@ -522,7 +522,7 @@ async fn authentication_fails_over_to_another_member() {
     assert_eq!(pontoon.stdout(&["get", "k", "--user", "root:r"]), "k\nv\n");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn interrupted_check_leaves_no_keys() {
     let cluster = Cluster::start(1).await;
     let pontoon = Pontoon::of(&cluster);

@@ -40,7 +40,7 @@ fn doctor(endpoints: &str, args: &[&str]) -> (Findings, Option<i32>) {
     (findings, output.status.code())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn quorum_check_warns_and_then_fails_as_members_die() {
     let mut cluster = Cluster::start(3).await;
     let endpoint = cluster.members[0].client_url.clone();
@@ -83,7 +83,7 @@ async fn quorum_check_warns_and_then_fails_as_members_die() {
     assert_eq!(code, Some(1));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn degraded_leader_is_diagnosed_with_advice() {
     let _machine = machine().await;
@@ -129,7 +129,7 @@ async fn degraded_leader_is_diagnosed_with_advice() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn partitioned_read_replica_is_not_a_lost_leader() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -163,7 +163,7 @@ async fn partitioned_read_replica_is_not_a_lost_leader() {
     assert!(events.starts_with("n1 has been the leader since"), "{events}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn closed_port_is_distinguished_from_another_service() {
     let free = format!("127.0.0.1:{}", free_port());
     let (findings, code) = doctor(&free, &[]);
@@ -188,7 +188,7 @@ async fn closed_port_is_distinguished_from_another_service() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn etcd_cluster_passes_the_checks() {
     let etcd = Etcd::start(&Etcd::binary()).await;
@@ -201,7 +201,7 @@ async fn etcd_cluster_passes_the_checks() {
     assert_eq!(code, Some(0), "{findings:#?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn missing_credentials_are_reported() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let endpoint = &cluster.members[0].client_url;
@@ -221,7 +221,7 @@ async fn missing_credentials_are_reported() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn error_names_its_explain_code() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;

@@ -47,7 +47,7 @@ async fn wait_for_event(
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restart_logs_each_event_once_and_no_false_term() {
     let mut cluster = Cluster::start(1).await;
     cluster.await_logged(0, "became leader in term 1").await;
@@ -66,7 +66,7 @@ async fn restart_logs_each_event_once_and_no_false_term() {
     assert_eq!(term["says"], format!("started in term {}", term["to"]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn failover_events_include_every_vote() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -154,7 +154,7 @@ async fn failover_events_include_every_vote() {
     assert_eq!(lost["why"], "superseded", "{lost}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn events_name_the_degraded_leader_and_the_cause() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -203,7 +203,7 @@ impl Drop for Follower {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn follow_fails_over_to_another_member_and_saves_events() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -247,7 +247,7 @@ async fn follow_fails_over_to_another_member_and_saves_events() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn state_is_served_without_a_leader_and_hides_keys_with_auth() {
     let mut cluster = Cluster::start(3).await;
     let through = cluster.follower().await;

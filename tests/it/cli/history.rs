@@ -118,7 +118,7 @@ fn rows(text: &str) -> Vec<String> {
     text.lines().skip(1).map(without_time).collect()
 }
 
-#[tokio::test]
+#[test]
 async fn history_is_filtered_and_summarized_by_revision() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -156,7 +156,7 @@ async fn history_is_filtered_and_summarized_by_revision() {
     assert_has(&cli.fails("history k --since 1m --until 2m"), "is after --until");
 }
 
-#[tokio::test]
+#[test]
 async fn summaries_continue_after_a_page_of_large_values() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -181,7 +181,7 @@ async fn summaries_continue_after_a_page_of_large_values() {
     );
 }
 
-#[tokio::test]
+#[test]
 async fn history_shows_every_change_in_every_format() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -235,7 +235,7 @@ async fn history_shows_every_change_in_every_format() {
     assert_has(&cli.fails("history other --key-file key"), "require --archive");
 }
 
-#[tokio::test]
+#[test]
 async fn history_pages_up_to_the_limit() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -256,7 +256,7 @@ async fn history_pages_up_to_the_limit() {
     assert_has(&some.err, "raise --limit");
 }
 
-#[tokio::test]
+#[test]
 async fn times_resolve_to_a_revision_in_the_local_time_zone() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -311,7 +311,7 @@ async fn times_resolve_to_a_revision_in_the_local_time_zone() {
     assert_has(&since.err, "is after revision 2");
 }
 
-#[tokio::test]
+#[test]
 async fn mistyped_time_reverts_nothing() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -330,7 +330,7 @@ async fn mistyped_time_reverts_nothing() {
     assert_eq!(cli.ok("get k").out, "k\nv\n");
 }
 
-#[tokio::test]
+#[test]
 async fn compacted_time_points_to_the_archive() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -357,7 +357,7 @@ async fn compacted_time_points_to_the_archive() {
     assert_has(&history.err, "history before revision 5 is compacted");
 }
 
-#[tokio::test]
+#[test]
 async fn versions_from_before_the_upgrade_have_no_time() {
     let mut cluster = Cluster::prepare(1, &[]).await;
     unpack("data-dir-1-clean.tar.gz", &cluster.members[0].data_dir());
@@ -374,7 +374,7 @@ async fn versions_from_before_the_upgrade_have_no_time() {
     );
 }
 
-#[tokio::test]
+#[test]
 async fn diff_is_unified_for_text_and_a_summary_for_binary_values() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -431,7 +431,7 @@ Binary value a/binary differs: 1 bytes -> 2 bytes
     assert_has(&cli.fails("diff a/ --rev 99"), "future revision");
 }
 
-#[tokio::test]
+#[test]
 async fn user_sees_only_readable_keys_and_own_authorship() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let cli = Cli::of(&cluster);
@@ -499,7 +499,7 @@ async fn user_sees_only_readable_keys_and_own_authorship() {
     cli.ok("revert app/ --prefix --rev 4 --yes --user alice:pw");
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs etcd"]
 async fn etcd_supports_revisions_but_not_times() {
     let etcd = Etcd::start(&Etcd::binary()).await;

@@ -39,7 +39,7 @@ async fn hang_all_disks(playground: &Playground) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn members_with_hung_disks_exit_with_their_supervisor() {
     let _machine = machine().await;
     for supervisor_signal in ["KILL", "TERM"] {
@@ -64,7 +64,7 @@ async fn members_with_hung_disks_exit_with_their_supervisor() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn disk_faults_last_across_restarts_until_healed() {
     let _machine = machine().await;
     let playground = tokio::task::block_in_place(Playground::start);
@@ -105,7 +105,7 @@ async fn disk_faults_last_across_restarts_until_healed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn firewall_blocks_peer_requests_in_one_direction() {
     let _machine = machine().await;
     let playground = tokio::task::block_in_place(Playground::start);
@@ -130,7 +130,7 @@ async fn firewall_blocks_peer_requests_in_one_direction() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn unwritable_stdout_stops_the_cluster_with_an_error() {
     let _machine = machine().await;
     let dir = tempfile::tempdir().unwrap();
@@ -158,7 +158,7 @@ async fn unwritable_stdout_stops_the_cluster_with_an_error() {
     assert!(left.is_empty(), "{left:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn read_replicas_start_with_the_cluster() {
     let _machine = machine().await;
     let args = ["--nodes", "1", "--replicas", "2"];

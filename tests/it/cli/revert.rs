@@ -87,7 +87,7 @@ impl PausedRevert {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn revert_prints_a_plan_applies_it_and_can_be_undone() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -141,7 +141,7 @@ Plan to restore revision 4: 1 to create, 1 to update, 1 to delete, 0 skipped
     assert_eq!(values(&mut client, 0).await, before);
 }
 
-#[tokio::test]
+#[test]
 async fn revert_neither_resurrects_nor_removes_a_lock() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -169,7 +169,7 @@ Reverted 1 key at revision 6
     assert_eq!(cli.ok("ls lock/").out, "lock/held\n");
 }
 
-#[tokio::test]
+#[test]
 async fn keys_with_a_live_lease_are_restored_on_request() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -196,7 +196,7 @@ async fn keys_with_a_live_lease_are_restored_on_request() {
     assert_eq!(read(&mut client, 0).await[&b"k/alive"[..]].lease, 1);
 }
 
-#[tokio::test]
+#[test]
 async fn large_plan_is_summarized_except_as_json() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -212,7 +212,7 @@ async fn large_plan_is_summarized_except_as_json() {
     assert_eq!(cli.ok(&format!("{line} -w json")).out.lines().count(), 302);
 }
 
-#[tokio::test]
+#[test]
 async fn concurrent_change_fails_the_whole_revert() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -247,7 +247,7 @@ async fn concurrent_change_fails_the_whole_revert() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn batches_keep_what_others_wrote_since_the_first_plan() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -289,7 +289,7 @@ async fn batches_keep_what_others_wrote_since_the_first_plan() {
     assert!(values(&mut client, 0).await == expected);
 }
 
-#[tokio::test]
+#[test]
 async fn transactions_follow_the_servers_limits() {
     let cluster = Cluster::start_with(1, &["--max-txn-ops", "150", "--max-request-bytes", "60000"]).await;
     let cli = Cli::of(&cluster);
@@ -314,7 +314,7 @@ async fn transactions_follow_the_servers_limits() {
     assert!(values(&mut client, 0).await == values(&mut client, target).await);
 }
 
-#[tokio::test]
+#[test]
 async fn closed_stdout_is_not_reported_as_success() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -326,7 +326,7 @@ async fn closed_stdout_is_not_reported_as_success() {
     assert_has(&Printed::of(&output).err, "nothing was written");
 }
 
-#[tokio::test]
+#[test]
 async fn revert_from_a_backup_restores_compacted_values() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -439,18 +439,18 @@ async fn revert_during_writes(
     written
 }
 
-#[tokio::test]
+#[test]
 async fn random_reverts_match_the_model() {
     revert_randomly(6).await;
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "slow"]
 async fn many_random_reverts_match_the_model() {
     revert_randomly(stressed(80)).await;
 }
 
-#[tokio::test]
+#[test]
 async fn undo_of_batches_keeps_earlier_and_later_writes() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -463,7 +463,7 @@ async fn undo_of_batches_keeps_earlier_and_later_writes() {
     assert_eq!(cli.ok("get k/ --prefix").out, "k/earlier\nv\nk/later\nv\n");
 }
 
-#[tokio::test]
+#[test]
 async fn batches_count_keys_whose_lease_ends_after_the_plan() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);

@@ -49,7 +49,7 @@ impl Drop for Terminal {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs script(1)"]
 async fn key_bindings_kill_start_and_pause_a_member() {
     let _machine = machine().await;
@@ -87,7 +87,7 @@ async fn key_bindings_kill_start_and_pause_a_member() {
     assert!(status.success());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs script(1)"]
 async fn blocked_leader_is_shown_with_direction_and_failover() {
     let _machine = machine().await;
@@ -132,7 +132,7 @@ fn missing_terminal_error_suggests_events_follow() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("pontoon events --follow"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs script(1)"]
 async fn read_replica_is_shown_as_such() {
     let _machine = machine().await;

@@ -33,7 +33,7 @@ async fn start_listening(dir: &TempDir, client_urls: String, flags: &[&str]) -> 
     member
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs IPv6"]
 async fn wildcards_accept_both_families() {
     let _machine = machine().await;
@@ -67,7 +67,7 @@ async fn wildcards_accept_both_families() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs IPv6"]
 async fn wildcard_keeps_ipv4_if_the_ipv6_port_is_in_use() {
     let _machine = machine().await;
@@ -88,7 +88,7 @@ async fn wildcard_keeps_ipv4_if_the_ipv6_port_is_in_use() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs IPv6"]
 async fn members_on_the_ipv4_wildcard_form_a_cluster_over_ipv6() {
     let mut cluster = Cluster::prepare(2, &[]).await;
@@ -102,7 +102,7 @@ async fn members_on_the_ipv4_wildcard_form_a_cluster_over_ipv6() {
 }
 
 /// Also passes on a host without IPv6, where `[::]` falls back to IPv4.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn ipv4_peer_of_a_wildcard_is_checked_and_logged_as_ipv4() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -162,7 +162,7 @@ async fn silent_listener(address: SocketAddr) -> impl Sized {
     (listener, queued)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs root and IPv6"]
 async fn silent_ipv6_address_does_not_hide_the_ipv4_address() {
     let mut cluster = Cluster::prepare(2, &[]).await;

@@ -51,7 +51,7 @@ async fn start_with_member_behind() -> (Cluster, usize, usize) {
     (cluster, leader, behind)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn log_is_kept_while_a_snapshot_is_in_transit() {
     let (mut cluster, leader, behind) = start_with_member_behind().await;
@@ -86,7 +86,7 @@ async fn log_is_kept_while_a_snapshot_is_in_transit() {
 }
 
 /// A ping waits four seconds for the data ahead of it. An attempt that times out delivers at most 8 MiB.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn snapshot_transfer_progresses_on_a_slow_link() {
     let (mut cluster, _, behind) = start_with_member_behind().await;
@@ -136,7 +136,7 @@ async fn received_snapshots(cluster: &Cluster, member: usize) -> Vec<u64> {
 }
 
 /// Meanwhile, the leader also sends snapshots for the wiped member's old ID to the same URL.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs strace"]
 async fn slow_install_on_a_wiped_member_is_not_interrupted() {
     let (mut cluster, leader, behind) = start_with_member_behind().await;
@@ -151,7 +151,7 @@ async fn slow_install_on_a_wiped_member_is_not_interrupted() {
     assert!(!failures.any(|line| line.contains("dispatch task")), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs strace"]
 async fn connection_reset_during_an_install_does_not_repeat_it() {
     let (mut cluster, leader, behind) = start_with_member_behind().await;
@@ -172,7 +172,7 @@ async fn connection_reset_during_an_install_does_not_repeat_it() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn interrupted_install_leaves_one_state_directory() {
     let (mut cluster, leader, behind) = start_with_member_behind().await;
     let state = cluster.members[behind].data_dir().join("member/pontoon/state");
@@ -188,7 +188,7 @@ async fn interrupted_install_leaves_one_state_directory() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn slow_read_replica_does_not_hold_back_the_log() {
     let mut cluster = Cluster::start_with(1, &FLAGS).await;

@@ -54,7 +54,7 @@ async fn assert_unharmed(cluster: &Cluster, term_before: u64) {
     assert_eq!(term(cluster).await, term_before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn cloned_members_exit_until_one_is_recovered() {
     let mut cluster = Cluster::start_with(3, FLAGS).await;
     cluster.client(0).put("k", "copied").await.unwrap();
@@ -82,7 +82,7 @@ async fn cloned_members_exit_until_one_is_recovered() {
 }
 
 /// A cloned VM keeps its settings, so only the other members can detect it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn clone_that_advertises_the_original_address_exits() {
     let mut cluster = Cluster::start_with(3, FLAGS).await;
     let before = term(&cluster).await;
@@ -95,7 +95,7 @@ async fn clone_that_advertises_the_original_address_exits() {
 }
 
 /// Sends the requests that a copy could send before it exits.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn requests_from_another_run_of_a_running_member_are_refused() {
     let cluster = Cluster::start_with(3, FLAGS).await;
     let before = term(&cluster).await;

@@ -80,7 +80,7 @@ fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn srv_discovery_bootstraps_and_rejoins() {
     let dns = NameServer::start().await;
     let server = dns.address.to_string();
@@ -168,7 +168,7 @@ async fn srv_discovery_bootstraps_and_rejoins() {
     assert!(log.contains("skipped --discovery-srv"), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn member_without_srv_record_does_not_bootstrap() {
     let dns = NameServer::start().await;

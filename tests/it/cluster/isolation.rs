@@ -66,7 +66,7 @@ async fn term(cluster: &Cluster) -> u64 {
     status.raft_term
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn large_requests_do_not_trigger_an_election() {
     let cluster = Cluster::start_with(3, &[LONG_TIMEOUT]).await;
@@ -121,7 +121,7 @@ fn memory_mib(cluster: &Cluster, member: usize, field: &str) -> u64 {
     kib.unwrap() >> 10
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
     const MEGABYTES: usize = 250;
@@ -153,7 +153,7 @@ async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
     assert_eq!(term(&cluster).await, term_before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lease_with_many_keys_does_not_stall_consensus() {
     const LEASE: i64 = 7;
     let cluster = Cluster::start_with(1, &["--bcrypt-cost=4", LONG_TIMEOUT]).await;
@@ -192,7 +192,7 @@ async fn lease_with_many_keys_does_not_stall_consensus() {
 }
 
 /// Cargo only warns if the patch in `crates/base2histogram` stops matching, which would add 26 MiB.
-#[tokio::test]
+#[test]
 async fn idle_member_allocates_little_memory() {
     let cluster = Cluster::start(1).await;
     cluster.client(0).put("key", "value").await.unwrap();
@@ -200,7 +200,7 @@ async fn idle_member_allocates_little_memory() {
     assert!(resident < 24, "{resident} MiB are resident");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn small_values_do_not_keep_large_log_entries_in_memory() {
     const MEGABYTES: u64 = 500;
     let cluster = Cluster::start(1).await;
@@ -226,7 +226,7 @@ async fn small_values_do_not_keep_large_log_entries_in_memory() {
     assert!(resident < MEGABYTES / 2, "{resident} MiB are resident");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
     let mut cluster = Cluster::start_with(1, &[LONG_TIMEOUT]).await;
@@ -325,7 +325,7 @@ async fn assert_no_consensus_stall<T>(cluster: &Cluster, work: impl Future<Outpu
 
 /// Judging by its few keys, the range is a short read. The server retries it as a long read, and then as a
 /// bulk read.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn few_large_values_are_returned_intact_by_every_api() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -351,7 +351,7 @@ async fn few_large_values_are_returned_intact_by_every_api() {
     assert!(pairs.iter().filter_map(|pair| pair["value"].as_str()).eq(encoded));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn long_read_completes_while_roles_keep_changing() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -379,7 +379,7 @@ async fn long_read_completes_while_roles_keep_changing() {
 }
 
 /// Bulk ranges are read after the transaction, or in place if they come between its writes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn bulk_ranges_in_a_transaction_see_only_earlier_writes() {
     const STORED: usize = 10_400;
     let cluster = Cluster::start(3).await;
@@ -428,7 +428,7 @@ async fn bulk_ranges_in_a_transaction_see_only_earlier_writes() {
     assert_eq!(new_keys.collect::<Vec<_>>(), ["a", "ab", "b", "bc", "bcd", ""]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn prev_kvs_of_deleted_ranges_reflect_earlier_operations_of_the_transaction() {
     let cluster = Cluster::start(3).await;
     let mut client = cluster.client(cluster.follower().await);
@@ -478,7 +478,7 @@ fn ranges_of(txn: TxnResponse) -> Vec<RangeResponse> {
     ranges.collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn connection_attempts_to_a_dead_member_are_rate_limited() {
     const ATTEMPTS: u32 = 60;
     /// The leader attempts ten heartbeats per second, and all other requests back off.
@@ -537,7 +537,7 @@ async fn late_timers(cluster: &Cluster) -> u64 {
 
 /// A round trip takes 80% of the election timeout, so a member that waits for a CPU is rightly presumed dead.
 /// The members are nearly idle, so late timers indicate a busy machine. Only then is the attempt repeated.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn high_latency_does_not_trigger_an_election() {
     /// Their round trips add up to ten election timeouts.
@@ -571,7 +571,7 @@ async fn high_latency_does_not_trigger_an_election() {
 
 /// Overwrites three keys. Compacted data is freed from the log too, even though the log has few entries and
 /// one member is not receiving any.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs root"]
 async fn disk_usage_stays_close_to_the_stored_data() {
     /// The limits on the log and on garbage are proportional to the volume. It can hold every write twice

@@ -29,7 +29,7 @@ async fn call(cluster: &Cluster, member: usize, path: &str, body: Value) -> Valu
     answer.json()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn learner_rejects_voter_only_requests_until_promoted() {
     let mut cluster = Cluster::start(1).await;
     cluster.client(0).put("key", "value").await.unwrap();

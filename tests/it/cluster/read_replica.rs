@@ -49,7 +49,7 @@ async fn await_readiness(cluster: &Cluster, member: usize, line: &str) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn read_replica_serves_the_whole_api() {
     let mut cluster = Cluster::start(3).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -92,7 +92,7 @@ async fn read_replica_serves_the_whole_api() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn read_replica_keeps_its_role_and_has_its_own_limit() {
     let mut cluster = Cluster::start_with(1, &["--max-read-replicas", "2"]).await;
     let first = cluster.add_read_replica(&[]).await;
@@ -141,7 +141,7 @@ async fn read_replica_keeps_its_role_and_has_its_own_limit() {
     assert_eq!(cluster.ends(second).await.code(), Some(6));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn read_replica_without_space_is_unready_and_raises_no_alarm() {
     let mut cluster = Cluster::start(1).await;
     let small = cluster.add_read_replica(&["--quota-backend-bytes", "2MiB"]).await;
@@ -173,7 +173,7 @@ async fn read_replica_without_space_is_unready_and_raises_no_alarm() {
     assert_eq!(cluster.status(0).await.errors, [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lagging_or_dead_read_replica_is_reported() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -198,7 +198,7 @@ async fn lagging_or_dead_read_replica_is_reported() {
     cluster.client(0).put("key", "value").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn unreachable_read_replica_names_its_peer_url() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.one_more().await;
@@ -214,7 +214,7 @@ async fn unreachable_read_replica_names_its_peer_url() {
     cluster.await_serving(replica).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn read_replica_replaces_a_dead_one_at_its_address() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -225,7 +225,7 @@ async fn read_replica_replaces_a_dead_one_at_its_address() {
     assert_eq!(roles(&cluster, 0).await.unwrap(), ["n1 voter", "other replica"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn read_replica_finds_the_cluster_after_all_peer_urls_change() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -240,7 +240,7 @@ async fn read_replica_finds_the_cluster_after_all_peer_urls_change() {
     cluster.restart(replica).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn read_replica_of_a_replaced_cluster_is_named_and_reports_the_next_step() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;

@@ -84,7 +84,7 @@ async fn names(cluster: &Cluster, member: usize) -> Vec<String> {
     names
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn survivor_recovers_with_all_data_and_grows_again() {
     const KEYS: usize = 250;
@@ -151,7 +151,7 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn force_new_cluster_applies_only_once() {
     const KEYS: usize = 30;
     let mut cluster = lose_two(KEYS, 0).await;
@@ -174,7 +174,7 @@ async fn force_new_cluster_applies_only_once() {
     assert_has_keys(&cluster, new, KEYS).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn removed_member_can_be_recovered_as_a_last_resort() {
     let mut cluster = Cluster::start(2).await;

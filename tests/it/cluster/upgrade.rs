@@ -105,7 +105,7 @@ async fn await_feature_level(cluster: &Cluster, level: u32) {
 }
 
 /// A stopped cluster can skip releases. Both with the stored applied state, and without it.
-#[tokio::test]
+#[test]
 async fn format_1_data_directory_opens_intact_and_reaches_the_current_feature_level() {
     let level = current_feature_level().await;
     for fixture in ["data-dir-1-clean.tar.gz", "data-dir-1-killed.tar.gz"] {
@@ -136,7 +136,7 @@ async fn format_1_data_directory_opens_intact_and_reaches_the_current_feature_le
 }
 
 /// Both with the stored applied state, and without it.
-#[tokio::test]
+#[test]
 async fn data_directory_of_0_2_0_opens_intact() {
     let level = current_feature_level().await;
     for is_state_deleted in [false, true] {
@@ -159,7 +159,7 @@ async fn data_directory_of_0_2_0_opens_intact() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn data_directory_with_a_history_id_opens_without_a_rebuild() {
     let mut cluster = Cluster::prepare(1, &[]).await;
     unpack("data-dir-history-id.tar.gz", &cluster.members[0].data_dir());
@@ -169,7 +169,7 @@ async fn data_directory_with_a_history_id_opens_without_a_rebuild() {
 }
 
 /// Both with the stored applied state, and without it.
-#[tokio::test]
+#[test]
 async fn format_2_data_directory_opens_with_its_history() {
     for is_state_deleted in [false, true] {
         let mut cluster = Cluster::prepare(1, &[]).await;
@@ -194,7 +194,7 @@ async fn format_2_data_directory_opens_with_its_history() {
 }
 
 /// Both with the stored applied state, and without it.
-#[tokio::test]
+#[test]
 async fn user_public_keys_survive_an_upgrade() {
     for is_state_deleted in [false, true] {
         let mut cluster = Cluster::prepare(1, &[]).await;
@@ -231,7 +231,7 @@ async fn user_public_keys_survive_an_upgrade() {
 }
 
 /// Both with the stored applied state, and without it.
-#[tokio::test]
+#[test]
 async fn format_3_data_directory_opens_with_its_users() {
     for is_state_deleted in [false, true] {
         let mut cluster = Cluster::prepare(1, &[]).await;
@@ -272,7 +272,7 @@ fn sled_files(dir: &Path) -> Vec<PathBuf> {
 
 /// sled's data can be rebuilt. sled may abort the process while it opens, in which case the next start
 /// succeeds.
-#[tokio::test]
+#[test]
 #[ignore = "slow"]
 async fn damage_in_the_applied_state_costs_at_most_one_restart() {
     let seed = from_env("PONTOON_SEED", 1);
@@ -320,7 +320,7 @@ pub fn previous_release() -> String {
 
 /// This release accepts the directories and snapshots of the previous one. The previous release refuses a
 /// directory of a higher feature level, but restores its backup.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn previous_release_and_this_one_exchange_their_data() {
     let previous = previous_release();
@@ -362,7 +362,7 @@ async fn previous_release_and_this_one_exchange_their_data() {
 }
 
 /// Upgrades two of three members, downgrades them, and then upgrades all three, while clients keep working.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     let previous = previous_release();

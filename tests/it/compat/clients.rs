@@ -81,25 +81,25 @@ async fn run(script: &str, command: Command) {
     assert!(output.iter().any(|line| line.starts_with("kill ")), "{output:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs the client programs"]
 async fn etcd3gw_survives_a_leader_kill_over_the_gateway() {
     run_python("over_json.py").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs the client programs"]
 async fn aetcd_survives_a_leader_kill_over_grpc() {
     run_python("over_grpc.py").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs the client programs"]
 async fn etcd_client_survives_a_leader_kill() {
     run("etcd-client", Command::new(program("over-rust"))).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs the client programs"]
 async fn clientv3_survives_a_leader_kill() {
     run("clientv3", Command::new(program("over-go"))).await;

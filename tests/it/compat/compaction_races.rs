@@ -441,13 +441,13 @@ fn pairs(answer: &Result<Response, Refusal>) -> BTreeMap<&str, &str> {
     pairs.collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn requests_racing_with_compaction_get_valid_responses() {
     check_races(&[]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn responses_after_racing_compactions_match_etcd() {
     check_races(&Etcd::one_of_each_version().await).await;

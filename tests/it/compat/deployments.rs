@@ -131,7 +131,7 @@ impl Drop for Machine {
 }
 
 /// Debian's and Kubespray's units have `Type=notify`.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn systemd_is_notified_of_readiness_and_shutdown() {
     let mut machine = Machine::new(1).await;
     let socket = machine.path("notify");
@@ -169,7 +169,7 @@ async fn systemd_is_notified_of_readiness_and_shutdown() {
 }
 
 /// kubeadm users restore with only `--data-dir`, then start with their usual flags.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn kubernetes_restore_procedure_works() {
     let mut machine = Machine::new(1).await;
@@ -192,7 +192,7 @@ async fn kubernetes_restore_procedure_works() {
 
 /// Follows etcd's disaster recovery page, which relies on the restore flags being stored in the data
 /// directories.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn etcd_disaster_recovery_procedure_works() {
     let mut machine = Machine::new(3).await;
     let mut command = machine.etcd(0, &["--name=m1", "--data-dir=old"]);
@@ -231,7 +231,7 @@ async fn etcd_disaster_recovery_procedure_works() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn etcdctl_endpoint_forms_and_abbreviations_are_accepted() {
     let mut machine = Machine::new(1).await;
     let limit = "--max-request-bytes=10485760";
@@ -303,7 +303,7 @@ async fn etcdctl_endpoint_forms_and_abbreviations_are_accepted() {
 }
 
 /// Third-party test suites and sidecars connect to their store through a Unix socket.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn client_and_peer_urls_accept_unix_sockets() {
     let mut machine = Machine::new(1).await;
     let mut start = || {
@@ -337,7 +337,7 @@ async fn client_and_peer_urls_accept_unix_sockets() {
 }
 
 /// The WAL can be on its own disk, and log output can go to its own file.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn wal_dir_and_log_outputs_are_honored() {
     let mut machine = Machine::new(1).await;
     let flags = [
@@ -379,7 +379,7 @@ async fn wal_dir_and_log_outputs_are_honored() {
 }
 
 /// Clients that compress their requests get compressed responses, which pays off for large ones.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn compressed_requests_get_compressed_responses() {
     let mut machine = Machine::new(1).await;
     let mut command = machine.etcd(0, &["--name=m1", "--data-dir=m1"]);

@@ -72,7 +72,7 @@ fn succeeded(args: &[&str], output: Output) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcdctl"]
 async fn etcdctl_reads_and_writes() {
     let cluster = Cluster::start(3).await;
@@ -136,7 +136,7 @@ async fn etcdctl_reads_and_writes() {
     assert_eq!(etcdctl.stdout(&["get", "from stdin"]), "from stdin\na value\n");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcdctl"]
 async fn etcdctl_json_output_has_etcd_fields() {
     let cluster = Cluster::start(1).await;
@@ -164,7 +164,7 @@ async fn etcdctl_json_output_has_etcd_fields() {
     assert_eq!(got["kvs"], serde_json::json!([kv]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcdctl"]
 async fn etcdctl_runs_transactions_and_compacts() {
     let cluster = Cluster::start(3).await;
@@ -205,7 +205,7 @@ async fn etcdctl_runs_transactions_and_compacts() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcdctl"]
 async fn etcdctl_lists_members_and_their_health() {
     let mut cluster = Cluster::start(3).await;

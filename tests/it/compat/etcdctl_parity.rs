@@ -525,14 +525,14 @@ fn compare(endpoint: &str) {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd and etcdctl"]
 async fn cli_matches_etcdctl_against_etcd() {
     let etcd = Etcd::start(&Etcd::binary()).await;
     compare(&etcd.endpoint);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcdctl"]
 async fn cli_matches_etcdctl_against_pontoon() {
     let cluster = Cluster::start(1).await;
@@ -557,7 +557,7 @@ fn tour(endpoint: &str) -> String {
         .replace("n1", "NAME")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd, etcdctl and bash"]
 async fn etcdctl_tour_output_matches_etcd() {
     let cluster = Cluster::start(1).await;

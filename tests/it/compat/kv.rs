@@ -195,7 +195,7 @@ async fn compare(mut stores: Vec<(String, Store)>, requests: u64) -> Coverage {
     coverage
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn kv_responses_match_the_model() {
     let cluster = Cluster::start(1).await;
     compare(
@@ -208,7 +208,7 @@ async fn kv_responses_match_the_model() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn kv_responses_match_the_model_and_etcd() {
     let cluster = Cluster::start(1).await;

@@ -111,7 +111,7 @@ async fn run(endpoint: &str, seed: u64) -> [Counts; 3] {
     ]
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn every_member_counts_the_operations_that_it_applies() {
     let seed = from_env("PONTOON_SEED", 1);
@@ -154,7 +154,7 @@ async fn every_member_counts_the_operations_that_it_applies() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn counters_match_etcd_for_the_same_calls() {
     let seed = from_env("PONTOON_SEED", 1);

@@ -175,7 +175,7 @@ fn random_watch(rng: &mut StdRng, keys: &[bytes::Bytes], near: Near) -> WatchCre
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn watch_events_match_etcd() {
     let cluster = Cluster::start(1).await;

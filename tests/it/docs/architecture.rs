@@ -163,3 +163,17 @@ fn source_has_no_debugging_leftovers_or_unsafe_code() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
+
+#[test]
+fn no_test_bypasses_the_time_limit() {
+    for (file, text) in ["src", "crates", "tests/it"].into_iter().flat_map(sources) {
+        let has_tokio_test = text
+            .lines()
+            .any(|line| line.trim_start().starts_with("#[tokio::test"));
+        assert!(
+            !has_tokio_test,
+            "{}: use #[test] or #[test(multi_thread)], which have a time limit",
+            file.display()
+        );
+    }
+}

@@ -34,7 +34,7 @@ async fn run(name: &str, cluster: &Cluster) -> Vec<String> {
         .collect()
 }
 
-#[tokio::test]
+#[test]
 async fn config_watch_sees_changes_made_before_the_watch_started() {
     let cluster = Cluster::start(3).await;
     assert_eq!(
@@ -47,7 +47,7 @@ async fn config_watch_sees_changes_made_before_the_watch_started() {
     );
 }
 
-#[tokio::test]
+#[test]
 async fn leader_election_elects_each_candidate_in_turn() {
     let cluster = Cluster::start(3).await;
     let lines = run("leader_election", &cluster).await;
@@ -64,7 +64,7 @@ async fn leader_election_elects_each_candidate_in_turn() {
     assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{lines:?}");
 }
 
-#[tokio::test]
+#[test]
 async fn compare_and_swap_loses_no_update() {
     let cluster = Cluster::start(3).await;
     for start in [0, 30] {

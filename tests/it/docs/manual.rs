@@ -214,13 +214,13 @@ async fn follow_readme(is_selected: impl Fn(&Block) -> bool) -> Vec<String> {
     kinds
 }
 
-#[tokio::test]
+#[test]
 async fn readme_shell_blocks_produce_the_expected_output() {
     let kinds = follow_readme(|block| block.program().is_none()).await;
     assert_eq!(kinds, ["", "undo", "break"]);
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs etcdctl and curl"]
 async fn readme_blocks_with_other_programs_produce_the_expected_output() {
     let kinds = follow_readme(|block| block.program().is_some()).await;
@@ -423,7 +423,7 @@ fn pages() -> Vec<PathBuf> {
     pages
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs etcd, etcdctl, curl, openssl and ssh-keygen"]
 async fn manual_pages_produce_the_documented_output() {
     let _ports = PORTS.lock().await;

@@ -127,7 +127,7 @@ pub async fn call_method(
 /// created.
 const OPEN_TO_ALL: [&str; 2] = ["Auth/AuthStatus", "Watch/Watch"];
 
-#[tokio::test(flavor = "multi_thread")]
+#[test(multi_thread)]
 async fn methods_require_a_token_when_auth_is_enabled() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     enable_auth(&cluster.members[0].client_url, "r").await;
@@ -147,7 +147,7 @@ async fn methods_require_a_token_when_auth_is_enabled() {
     assert!(unprotected.is_empty(), "served without a token: {unprotected:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test(multi_thread)]
 async fn every_method_is_served_as_documented() {
     let methods = methods();
     let documented_methods = documented_methods();
@@ -359,7 +359,7 @@ fn printed(page: &str, input: &str) -> String {
 }
 
 /// If `PONTOON_REFERENCE` is set, this test regenerates the pages instead.
-#[tokio::test(flavor = "multi_thread")]
+#[test(multi_thread)]
 async fn pages_of_the_reference_match_the_generated_output() {
     // A second member, certificates and extensive metrics make every metric appear.
     let mut cluster = Cluster::prepare(2, &[]).await;
@@ -418,7 +418,7 @@ fn paths(cell: &str) -> Vec<String> {
         .collect()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[test(multi_thread)]
 async fn every_documented_http_path_responds() {
     let mut listed = BTreeSet::new();
     for row in table(HTTP, "| path prefix |") {

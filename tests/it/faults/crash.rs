@@ -72,7 +72,7 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
     victims.len() as u64
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn kills_under_load_lose_nothing() {
     let seed = from_env("PONTOON_SEED", 1);

@@ -38,7 +38,7 @@ async fn assert_each_key_was_written_once(cluster: &Cluster, member: usize) -> u
     range.kvs.len()
 }
 
-#[tokio::test]
+#[test]
 async fn writes_lost_in_a_reset_are_sent_again() {
     let (cluster, leader, follower) = start().await;
     let term = cluster.status(leader).await.raft_term;
@@ -56,7 +56,7 @@ async fn writes_lost_in_a_reset_are_sent_again() {
     assert_eq!(cluster.status(leader).await.raft_term, term);
 }
 
-#[tokio::test]
+#[test]
 async fn write_appended_before_a_reset_is_not_sent_again() {
     let (cluster, leader, follower) = start().await;
     let last_index = async || {
@@ -89,7 +89,7 @@ async fn write_appended_before_a_reset_is_not_sent_again() {
     assert_eq!(assert_each_key_was_written_once(&cluster, follower).await, 3);
 }
 
-#[tokio::test]
+#[test]
 async fn concurrent_writes_are_applied_once_across_many_resets() {
     let (cluster, leader, follower) = start().await;
     let write = async |writer: u64| {

@@ -147,13 +147,13 @@ async fn check_mutual_exclusion(start_others: impl FnOnce(&[String]) -> Vec<Chil
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn lock_has_one_holder_under_member_faults() {
     check_mutual_exclusion(|_| Vec::new()).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcdctl and Python"]
 async fn lock_shared_with_etcd_clients_has_one_holder_under_member_faults() {
     let etcdctl = require("etcdctl");

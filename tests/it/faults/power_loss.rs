@@ -46,14 +46,14 @@ const FLAGS: [&str; 3] = [
 ];
 
 /// Without root, a cut is `kill -9` and a new boot ID, which still exercises the recovery from a power loss.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn members_recover_from_power_cuts() {
     let powered = PoweredCluster::start(MEMBERS, &FLAGS).await;
     cut_power_repeatedly(powered, Duration::from_secs(15)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs root, mkfs.ext4 and Python"]
 async fn power_cuts_lose_no_acknowledged_write() {
     let powered = PoweredCluster::start(MEMBERS, &FLAGS).await;

@@ -21,7 +21,7 @@ const KILLS: u64 = 5;
 /// Clients on each member.
 const CLIENTS: usize = 2;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn watchers_receive_the_full_history_through_kills_and_pauses() {
     let seed = from_env("PONTOON_SEED", 2);

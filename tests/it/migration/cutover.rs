@@ -93,12 +93,12 @@ async fn check_import_until_cutover(source: Etcd) {
     assert_same_keys(from, to).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn import_copies_and_follows_a_live_pontoon_until_cutover() {
     check_import_until_cutover(pontoon_as_etcd().await).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn import_copies_and_follows_a_live_etcd_until_cutover() {
     check_import_until_cutover(Etcd::start(&Etcd::binary()).await).await;
@@ -147,13 +147,13 @@ async fn check_import_failover(source: Etcd) {
     assert_same_keys(&source.endpoint, &cluster.members[other].client_url).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn import_from_pontoon_fails_over_to_another_member() {
     check_import_failover(pontoon_as_etcd().await).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn import_from_etcd_fails_over_to_another_member() {
     check_import_failover(Etcd::start(&Etcd::binary()).await).await;

@@ -158,13 +158,13 @@ async fn key_values(endpoint: &str, revision: i64) -> Vec<KeyValue> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn import_from_pontoon_keeps_the_order_of_leased_keys() {
     let source = Cluster::start(1).await;
     copy_resume_and_follow(Migration::from_pontoon(&source).await).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn import_from_etcd_keeps_the_order_of_leased_keys() {
     copy_resume_and_follow(Migration::from_etcd().await).await;
@@ -200,7 +200,7 @@ async fn copy_resume_and_follow(migration: Migration) {
 }
 
 /// etcd runs the requests of one connection concurrently, so it may reorder them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn leased_keys_keep_their_order_at_a_target_that_reorders_requests() {
     let mut migration = Migration::from_etcd().await;
@@ -212,7 +212,7 @@ async fn leased_keys_keep_their_order_at_a_target_that_reorders_requests() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn key_expires_at_the_target_if_its_lease_was_in_its_last_second() {
     let migration = Migration::from_etcd().await;
@@ -236,7 +236,7 @@ async fn key_expires_at_the_target_if_its_lease_was_in_its_last_second() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn key_is_never_written_without_its_lease_even_if_the_lease_is_gone() {
     let migration = Migration::from_etcd().await;
@@ -296,7 +296,7 @@ async fn write_randomly(endpoint: &str, seed: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn import_catches_up_with_a_source_that_keeps_writing() {
     let migration = Migration::from_etcd().await;

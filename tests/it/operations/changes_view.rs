@@ -44,7 +44,7 @@ async fn run_shown_command(page: &Page) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs Chromium"]
 async fn mass_delete_is_found_from_the_overview_and_undone_under_load() {
     let _machine = machine().await;
@@ -108,7 +108,7 @@ async fn mass_delete_is_found_from_the_overview_and_undone_under_load() {
     page.assert_no_script_errors().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs Chromium"]
 async fn changes_are_filtered_and_reverted_with_guards() {
     let _machine = machine().await;

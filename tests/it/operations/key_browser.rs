@@ -41,7 +41,7 @@ impl Page {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs Chromium"]
 async fn key_browser_shows_history_and_restores_versions() {
     let _machine = machine().await;

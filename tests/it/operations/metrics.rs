@@ -108,7 +108,7 @@ const ON_DASHBOARDS: &[&str] = &[
     "os_fd_limit",
 ];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn alarm_gauge_is_set_while_the_alarm_is_raised() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
@@ -125,7 +125,7 @@ async fn alarm_gauge_is_set_while_the_alarm_is_raised() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn metrics_have_etcd_names_and_track_requests() {
     let port = free_port();
     let metrics_url = format!("http://127.0.0.1:{port}");
@@ -259,7 +259,7 @@ const OTHER_KINDS: &[(&str, &str)] = &[(
     "it only grows, so it is a counter; etcd declares a gauge",
 )];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn every_etcd_metric_is_exported_or_has_a_listed_reason() {
     let cluster = Cluster::start(1).await;
@@ -296,7 +296,7 @@ async fn every_etcd_metric_is_exported_or_has_a_listed_reason() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn peer_metrics_count_traffic_and_drop_removed_members() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -368,7 +368,7 @@ async fn ids(cluster: &Cluster) -> Vec<String> {
     ids
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lease_expiry_is_counted_only_on_the_leader() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -403,7 +403,7 @@ async fn lease_expiry_is_counted_only_on_the_leader() {
     assert_eq!(follower["etcd_debugging_server_lease_expired_total"] as u64, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn deleted_keys_are_not_counted() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -423,7 +423,7 @@ async fn deleted_keys_are_not_counted() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn cache_gauges_report_cached_bytes() {
     let cluster = Cluster::start(1).await;
     cluster.client(0).put("key", &"v".repeat(100_000)).await.unwrap();
@@ -432,7 +432,7 @@ async fn cache_gauges_report_cached_bytes() {
     assert_eq!(["log", "recent", "pairs", "ranges"].map(copies), [1, 1, 0, 0]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn caches_stay_within_their_budget() {
     for budget in [0, 512 << 10] {
         let mut cluster = Cluster::start_with(3, &["--cache-bytes", &budget.to_string()]).await;
@@ -464,7 +464,7 @@ async fn caches_stay_within_their_budget() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn writes_evict_cached_data_that_is_no_longer_read() {
     const BUDGET: u32 = 256 << 10;
     let cluster = Cluster::start_with(1, &["--cache-bytes", &BUDGET.to_string()]).await;
@@ -502,7 +502,7 @@ async fn writes_evict_cached_data_that_is_no_longer_read() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn store_operations_are_counted_and_timed() {
     let cluster = Cluster::start(1).await;
     let url = cluster.members[0].client_url.clone();
@@ -550,7 +550,7 @@ async fn store_operations_are_counted_and_timed() {
     assert_eq!(page["etcd_disk_defrag_inflight"] as u64, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn snapshot_for_a_partitioned_member_is_delayed() {
     /// More entries than the log retains before a snapshot.

@@ -76,7 +76,7 @@ async fn screenshot(browser: &Browser, name: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs Chromium"]
 async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     let _machine = machine().await;
@@ -313,7 +313,7 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs Chromium"]
 async fn read_replica_is_labelled_while_it_runs_and_after_it_is_killed() {
     let _machine = machine().await;
@@ -333,7 +333,7 @@ async fn read_replica_is_labelled_while_it_runs_and_after_it_is_killed() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs Chromium"]
 async fn faults_injected_on_the_page_are_diagnosed_and_healed() {
     let _machine = machine().await;
@@ -400,7 +400,7 @@ async fn save_an_incident(file: &Path) -> (String, String) {
     (names[old].clone(), names[new].clone())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn saved_incident_is_readable_without_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
     save_an_incident(&dir.path().join("incident.jsonl")).await;
@@ -415,7 +415,7 @@ fn events(args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs Chromium"]
 async fn saved_incident_is_replayed_on_another_cluster() {
     let dir = tempfile::tempdir().unwrap();
@@ -551,7 +551,7 @@ async fn saved_incident_is_replayed_on_another_cluster() {
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs Chromium"]
 async fn keys_require_a_login_when_auth_is_enabled() {
     let _machine = machine().await;
@@ -609,7 +609,7 @@ async fn keys_require_a_login_when_auth_is_enabled() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn fault_injection_requires_the_token_and_a_member_origin() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -675,7 +675,7 @@ fn host_of(url: &str) -> String {
     url.trim_start_matches("http://").to_string()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn fault_injection_requires_loopback_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("log");
@@ -701,7 +701,7 @@ async fn fault_injection_requires_loopback_addresses() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn page_is_served_with_security_headers_and_can_be_disabled() {
     let mut cluster = Cluster::start_with(2, &["--cors", "http://elsewhere.example"]).await;
     let url = cluster.members[0].client_url.clone();

@@ -58,7 +58,7 @@ fn offline_defrag_succeeds_without_client_certificates() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn del_accepts_range_flag() {
     let cluster = Cluster::start(1).await;
     for key in ["a", "b", "c"] {
@@ -69,7 +69,7 @@ async fn del_accepts_range_flag() {
     assert_eq!(deleted.as_deref(), Ok("2\n"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn readiness_reaches_an_abstract_notify_socket_whose_queue_was_full() {
     let cluster = Cluster::prepare(1, &[]).await;
     let name = format!("pontoon-test-{}", std::process::id());
@@ -89,7 +89,7 @@ async fn readiness_reaches_an_abstract_notify_socket_whose_queue_was_full() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn member_with_data_ignores_an_outdated_initial_cluster() {
     let mut cluster = Cluster::start(1).await;
     cluster.client(0).put("k", "v").await.unwrap();
@@ -100,7 +100,7 @@ async fn member_with_data_ignores_an_outdated_initial_cluster() {
     assert_eq!(cluster.client(0).get("k").await.unwrap().as_deref(), Some("v"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leftover_force_new_cluster_flag_names_pontoon_recover() {
     let mut cluster = Cluster::prepare(1, &["--force-new-cluster"]).await;
     let log = cluster.members[0].log_file();
@@ -119,7 +119,7 @@ async fn leftover_force_new_cluster_flag_names_pontoon_recover() {
     assert!(log.contains("pontoon recover"), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn public_key_is_read_from_a_utf16_file() {
     let cluster = Cluster::start(1).await;
     let endpoints = format!("--endpoints={}", cluster.members[0].client_url);

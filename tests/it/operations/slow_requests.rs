@@ -40,7 +40,7 @@ async fn provoke<T>(
     .await
 }
 
-#[tokio::test]
+#[test]
 async fn slow_requests_name_their_slowest_phase() {
     let cluster = Cluster::start_with(3, &["--warning-unary-request-duration=50ms"]).await;
     let leader = cluster.leader().await;
@@ -75,7 +75,7 @@ async fn slow_requests_name_their_slowest_phase() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn abandoned_requests_are_logged_once_per_second_with_their_phase() {
     let started = Instant::now();
     let flags = ["--warning-unary-request-duration=50ms", "--election-timeout=2s"];
@@ -102,7 +102,7 @@ async fn abandoned_requests_are_logged_once_per_second_with_their_phase() {
     assert!(logged <= 1 + started.elapsed().as_secs(), "{logged} lines");
 }
 
-#[tokio::test]
+#[test]
 async fn waiting_for_a_lock_is_not_slow() {
     let cluster = Cluster::start_with(1, &["--warning-unary-request-duration=1s"]).await;
     let mut locks = LockClient::new(channel(&cluster.members[0].client_url));
@@ -122,7 +122,7 @@ async fn waiting_for_a_lock_is_not_slow() {
     );
 }
 
-#[tokio::test]
+#[test]
 async fn slow_apply_names_its_slowest_phase() {
     let flags = ["--experimental-warning-apply-duration=1ms", "--max-txn-ops=2000"];
     let cluster = Cluster::start_with(1, &flags).await;
@@ -194,7 +194,7 @@ fn settings_are_read_from_flags_variables_and_files_in_both_spellings() {
 }
 
 #[cfg(not(feature = "otlp"))]
-#[tokio::test]
+#[test]
 async fn tracing_fails_startup_without_the_feature() {
     let mut cluster = Cluster::prepare(1, &["--enable-distributed-tracing"]).await;
     cluster.spawn(0);

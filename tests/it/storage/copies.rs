@@ -92,7 +92,7 @@ async fn read_after_mixing(cluster: &mut Cluster, part: &str) -> String {
     read(cluster, "key").await
 }
 
-#[tokio::test]
+#[test]
 async fn new_directory_contains_only_member_and_reuses_its_state() {
     let mut cluster = prepare(None).await;
     write(&mut cluster, "value").await;
@@ -103,7 +103,7 @@ async fn new_directory_contains_only_member_and_reuses_its_state() {
     assert!(!cluster.members[0].log().contains("rebuilding"));
 }
 
-#[tokio::test]
+#[test]
 async fn restored_member_dir_serves_its_own_history() {
     for fixture in [None, Some(DIRECTORY_OF_0_2_0)] {
         let mut cluster = prepare(fixture).await;
@@ -111,7 +111,7 @@ async fn restored_member_dir_serves_its_own_history() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn state_of_another_history_is_rebuilt_from_the_log() {
     for (fixture, part, expected) in [
         (None, "member/pontoon/wal", "other"),
@@ -123,7 +123,7 @@ async fn state_of_another_history_is_rebuilt_from_the_log() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn state_is_tied_to_the_log_in_wal_dir() {
     let mut cluster = prepare(None).await;
     let wal_dir = cluster.members[0].data_dir().join("log");
@@ -132,7 +132,7 @@ async fn state_is_tied_to_the_log_in_wal_dir() {
 }
 
 /// The copy does not overwrite the engine with the highest number, which a defragmentation created.
-#[tokio::test]
+#[test]
 async fn copy_over_another_history_serves_its_own_history() {
     let mut cluster = prepare(None).await;
     fork(&mut cluster).await;
@@ -144,7 +144,7 @@ async fn copy_over_another_history_serves_its_own_history() {
 }
 
 /// `-rL` gives the same result as `zip -r`. `-rLl` stores duplicates as hard links, as `tar -h` does.
-#[tokio::test]
+#[test]
 async fn copy_that_follows_links_starts() {
     for flags in ["-rL", "-rLl"] {
         let mut cluster = prepare(Some(DIRECTORY_OF_0_2_0)).await;
@@ -156,7 +156,7 @@ async fn copy_that_follows_links_starts() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn copy_that_follows_the_link_to_wal_dir_starts() {
     let mut cluster = prepare(None).await;
     let data_dir = cluster.members[0].data_dir();
@@ -175,7 +175,7 @@ async fn copy_that_follows_the_link_to_wal_dir_starts() {
     assert_eq!(read(&mut cluster, "key").await, "old");
 }
 
-#[tokio::test]
+#[test]
 async fn copy_that_follows_links_can_be_recovered() {
     let mut cluster = prepare(Some(DIRECTORY_OF_0_2_0)).await;
     replace_with_copy(&cluster, "-rL");
@@ -189,7 +189,7 @@ async fn copy_that_follows_links_can_be_recovered() {
 }
 
 /// Both have the same member ID, but `member/` has a write that the top level lacks.
-#[tokio::test]
+#[test]
 async fn copies_that_differ_are_refused_and_both_kept() {
     let mut cluster = prepare(Some(DIRECTORY_OF_0_2_0)).await;
     let data_dir = cluster.members[0].data_dir();
@@ -208,7 +208,7 @@ async fn copies_that_differ_are_refused_and_both_kept() {
     assert_eq!(read(&mut cluster, "key").await, "newer");
 }
 
-#[tokio::test]
+#[test]
 async fn removing_member_wipes_a_directory_of_0_2_0() {
     let mut cluster = prepare(Some(DIRECTORY_OF_0_2_0)).await;
     let data_dir = cluster.members[0].data_dir();
@@ -218,7 +218,7 @@ async fn removing_member_wipes_a_directory_of_0_2_0() {
 }
 
 /// A script that copies only the paths of 0.1.0 misses `member/` and `state.id`.
-#[tokio::test]
+#[test]
 async fn copy_of_the_links_without_their_targets_is_refused() {
     let mut cluster = prepare(Some(DIRECTORY_OF_0_2_0)).await;
     let data_dir = cluster.members[0].data_dir();
@@ -230,7 +230,7 @@ async fn copy_of_the_links_without_their_targets_is_refused() {
     assert_eq!(read(&mut cluster, "key/001").await, "second 1");
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs root"]
 async fn recover_dry_run_works_on_a_read_only_mount() {
     let disk = SmallDisk::new("64m");

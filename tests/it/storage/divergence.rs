@@ -75,7 +75,7 @@ async fn assert_no_alarm(cluster: &Cluster) {
     assert_eq!(cluster.pontoon(0, &["alarm", "list"]).await.trim(), "");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn outvoted_member_never_serves_the_wrong_value_and_repairs_itself() {
     let mut cluster = start(3, &[]).await;
     let id = member_id(&cluster, 2).await;
@@ -159,7 +159,7 @@ async fn inject(cluster: &mut Cluster, member: usize, bug: Bug) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn every_kind_of_difference_is_repaired_on_a_follower() {
     for bug in BUGS {
@@ -173,7 +173,7 @@ async fn every_kind_of_difference_is_repaired_on_a_follower() {
 }
 
 /// With one voter down, the two others cannot determine which of them is wrong.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn every_kind_of_difference_is_repaired_on_the_leader_once_a_majority_exists() {
     for bug in BUGS {
@@ -203,7 +203,7 @@ async fn every_kind_of_difference_is_repaired_on_the_leader_once_a_majority_exis
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn repair_resumes_after_a_kill_at_each_step() {
     let mut cluster = start(3, &["--on-divergence", "exit"]).await;
@@ -246,7 +246,7 @@ async fn repair_resumes_after_a_kill_at_each_step() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn outvoted_member_keeps_serving_if_it_only_logs() {
     let mut cluster = start(3, &["--on-divergence", "log"]).await;
     edit_value(&mut cluster, 2).await;
@@ -258,7 +258,7 @@ async fn outvoted_member_keeps_serving_if_it_only_logs() {
     cluster.await_logged(0, "found that the data of n").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn full_check_repairs_an_old_version_on_a_read_replica() {
     let mut cluster = start(1, &["--corrupt-check-time", "300ms"]).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -276,7 +276,7 @@ async fn full_check_repairs_an_old_version_on_a_read_replica() {
     assert_no_alarm(&cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn lasting_mismatch_without_a_majority_raises_the_alarm() {
     let mut cluster = start(2, &[]).await;
@@ -296,7 +296,7 @@ async fn lasting_mismatch_without_a_majority_raises_the_alarm() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn diverged_member_and_its_copy_do_not_outvote_the_healthy_member() {
     let mut cluster = start_with_purged_logs(3, &[]).await;
@@ -351,7 +351,7 @@ async fn with_a_wrong_and_a_lost_entry() -> Cluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn member_with_a_lost_entry_settles_the_mismatch_of_the_others() {
     let mut cluster = with_a_wrong_and_a_lost_entry().await;
@@ -364,7 +364,7 @@ async fn member_with_a_lost_entry_settles_the_mismatch_of_the_others() {
     assert_serves_good_value(&cluster, 2).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn log_repair_takes_only_the_lost_entries_from_a_diverged_member() {
     let mut cluster = with_a_wrong_and_a_lost_entry().await;
     cluster.spawn(1);

@@ -77,7 +77,7 @@ fn recover(cluster: &Cluster, flags: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn running_members_heal_their_logs_alone() {
     let mut cluster = start(3).await;
@@ -99,7 +99,7 @@ async fn running_members_heal_their_logs_alone() {
     assert_eq!(cluster.metric(0, "pontoon_repaired").await, 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn stopped_members_with_different_damaged_entries_all_start() {
     let mut cluster = start(3).await;
     for member in 0..3 {
@@ -114,7 +114,7 @@ async fn stopped_members_with_different_damaged_entries_all_start() {
 }
 
 /// As after a power cut, no applied state can stand in for the entries.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn members_that_all_need_different_entries_repair_each_other() {
     let mut cluster = start(3).await;
     for member in 0..3 {
@@ -130,7 +130,7 @@ async fn members_that_all_need_different_entries_repair_each_other() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lost_entry_is_fetched_without_a_quorum() {
     let mut cluster = start(3).await;
     let id = member_id(&cluster, 1).await;
@@ -146,7 +146,7 @@ async fn lost_entry_is_fetched_without_a_quorum() {
 
 /// Member 2 lacks a write that only the damaged member and a stopped one had. If the two formed a quorum,
 /// that write would be lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn member_that_lost_the_end_of_its_log_waits_for_a_leader() {
     let mut cluster = start(3).await;
@@ -170,7 +170,7 @@ async fn member_that_lost_the_end_of_its_log_waits_for_a_leader() {
     assert!(cluster.client(1).get("acknowledged").await.unwrap().is_some());
 }
 
-#[tokio::test]
+#[test]
 async fn recover_salvages_the_applied_state_when_the_vote_is_lost() {
     let mut cluster = start(1).await;
     assert!(cluster.terminate(0).await.success());
@@ -188,7 +188,7 @@ async fn recover_salvages_the_applied_state_when_the_vote_is_lost() {
     assert_has_all_keys(&cluster, [0]).await;
 }
 
-#[tokio::test]
+#[test]
 async fn recover_keeps_the_entries_before_the_damage_and_names_the_rest() {
     let mut cluster = start(1).await;
     let last = cluster.status(0).await.raft_index;
@@ -214,7 +214,7 @@ async fn recover_keeps_the_entries_before_the_damage_and_names_the_rest() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn single_member_with_a_damaged_entry_and_a_damaged_value_loses_only_that_value() {
     let mut cluster = start(1).await;
     cluster
@@ -235,7 +235,7 @@ async fn single_member_with_a_damaged_entry_and_a_damaged_value_loses_only_that_
     assert!(!files_below(&cluster.members[0].own_path("wal"), "damaged").is_empty());
 }
 
-#[tokio::test]
+#[test]
 async fn applied_state_replaces_the_end_of_the_log_after_a_crash() {
     let mut cluster = start(1).await;
     // The files of a member that was killed after it had persisted its state.

@@ -95,7 +95,7 @@ async fn has_alarm(cluster: &Cluster, member: usize) -> bool {
     cluster.pontoon(member, &["alarm", "list"]).await.contains(&id)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn updates_of_three_quarters_of_the_quota_raise_no_alarm() {
     let seed = from_env("PONTOON_SEED", 1);
     println!("seed {seed}");
@@ -176,7 +176,7 @@ async fn start_with_paused_follower() -> (Cluster, usize, usize) {
     (cluster, leader, 1 - leader)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn burst_of_writes_does_not_exceed_the_quota() {
     let cluster = Cluster::start_with(3, &[QUOTA]).await;
     let writes = burst(&cluster, 0, 0..3 * WRITES_PER_QUOTA, storing).await;
@@ -185,7 +185,7 @@ async fn burst_of_writes_does_not_exceed_the_quota() {
 }
 
 /// Each of the two bursts would fit on its own.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn abandoned_writes_do_not_exceed_the_quota() {
     const WRITES: usize = WRITES_PER_QUOTA / 4 * 3;
     let (cluster, leader, follower) = start_with_paused_follower().await;
@@ -209,7 +209,7 @@ async fn abandoned_writes_do_not_exceed_the_quota() {
 }
 
 /// A transaction is charged for its larger branch, which does not run here.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn burst_that_adds_no_data_raises_no_alarm() {
     let (cluster, leader, follower) = start_with_paused_follower().await;
     let writes = burst(&cluster, leader, 0..3 * WRITES_PER_QUOTA, |put| TxnRequest {
@@ -233,7 +233,7 @@ async fn burst_that_adds_no_data_raises_no_alarm() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn writes_resume_after_a_delete_and_a_compaction() {
     let cluster = Cluster::start_with(3, &[QUOTA]).await;
     let count = fill(&cluster).await;
@@ -252,7 +252,7 @@ async fn writes_resume_after_a_delete_and_a_compaction() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lagging_member_raises_no_alarm_for_deleted_data() {
     const LAGGING: usize = 2;
     let mut cluster = Cluster::start_with(3, &[LARGER_QUOTA]).await;
@@ -278,7 +278,7 @@ async fn lagging_member_raises_no_alarm_for_deleted_data() {
     assert!(!log.contains("NOSPACE"), "{log}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn alarm_for_one_low_disk_clears_when_the_other_members_are_back() {
     let mut cluster = Cluster::start(3).await;
     restart_with(&mut cluster, 2, &["--disk-reserve-bytes=9000000000000000"]).await;
@@ -290,7 +290,7 @@ async fn alarm_for_one_low_disk_clears_when_the_other_members_are_back() {
 }
 
 /// Roles are stored in sled, which does not shrink its files when they are deleted.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn waste_in_sled_is_defragmented_automatically() {
     let cluster = Cluster::start_with(1, &[QUOTA]).await;
     let mut auth = AuthClient::new(channel(&cluster.members[0].client_url));
@@ -307,7 +307,7 @@ async fn waste_in_sled_is_defragmented_automatically() {
 }
 
 /// The member that does clear its alarm restarts last, so the others have had longer to clear theirs.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restart_with_a_larger_quota_clears_only_an_automatic_alarm() {
     const FULL: usize = 0;
     const MANUAL: usize = 1;

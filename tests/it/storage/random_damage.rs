@@ -205,7 +205,7 @@ impl Test {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn cluster_heals_any_damage_that_leaves_a_good_copy() {
     let seed = from_env("PONTOON_SEED", 1);

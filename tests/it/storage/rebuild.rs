@@ -54,7 +54,7 @@ async fn assert_values(cluster: &Cluster, expected: &[(&str, &str)]) {
 }
 
 /// Compaction removes the first version in a block, so the block has a different key after the rebuild.
-#[tokio::test]
+#[test]
 async fn rebuild_after_compaction_starts() {
     let mut cluster = Cluster::start_with(1, &FLAGS).await;
     let put = |key: &str| op(Op::RequestPut(put_request(key.as_bytes(), value(key).as_bytes())));
@@ -75,7 +75,7 @@ async fn rebuild_after_compaction_starts() {
     assert_values(&cluster, &[("a", "A"), ("b", "b"), ("c", "c")]).await;
 }
 
-#[tokio::test]
+#[test]
 async fn data_directory_stuck_under_0_1_0_starts() {
     let mut cluster = Cluster::prepare(1, &FLAGS).await;
     unpack("data-dir-1-stuck.tar.gz", &cluster.members[0].data_dir());
@@ -83,7 +83,7 @@ async fn data_directory_stuck_under_0_1_0_starts() {
     assert_values(&cluster, &[("a", "A"), ("b", "b"), ("c", "c")]).await;
 }
 
-#[tokio::test]
+#[test]
 async fn damaged_dead_record_is_ignored() {
     let mut cluster = Cluster::start_with(1, &FLAGS).await;
     cluster.client(0).put("k", &value("d")).await.unwrap();

@@ -114,7 +114,7 @@ pub(super) async fn await_output(cluster: &Cluster, member: usize, subcommand: &
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn scrubber_finds_damage_and_member_repairs_itself_from_a_peer() {
     let cluster = start_with_snapshot(3, &[]).await;
     let damaged = cluster.follower().await;
@@ -136,7 +136,7 @@ async fn scrubber_finds_damage_and_member_repairs_itself_from_a_peer() {
     await_output(&cluster, other, "doctor", &finding).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn empty_member_catches_up_although_the_leaders_snapshot_is_damaged() {
     let mut cluster = start_with_snapshot(3, &["--scrub-bytes-per-second", "0"]).await;
@@ -156,7 +156,7 @@ async fn empty_member_catches_up_although_the_leaders_snapshot_is_damaged() {
 }
 
 /// A repair does not need a quorum.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn two_damaged_members_repair_themselves_from_the_third() {
     let mut cluster = start_with_snapshot(3, &[]).await;
@@ -178,7 +178,7 @@ async fn two_damaged_members_repair_themselves_from_the_third() {
     assert_eq!(cluster.client(0).put("next", "v").await.unwrap(), revision + 1);
 }
 
-#[tokio::test]
+#[test]
 async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
     let mut cluster = with_snapshot(Cluster::start_with(1, &FLAGS).await).await;
     assert!(cluster.terminate(0).await.success());
@@ -195,7 +195,7 @@ async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
     assert_serves_value(&cluster, 0).await;
 }
 
-#[tokio::test]
+#[test]
 async fn damage_after_the_snapshot_is_repaired_from_the_log() {
     let mut cluster = Cluster::start(1).await;
     cluster.client(0).put("precious", &value()).await.unwrap();
@@ -208,7 +208,7 @@ async fn damage_after_the_snapshot_is_repaired_from_the_log() {
     assert_serves_value(&cluster, 0).await;
 }
 
-#[tokio::test]
+#[test]
 async fn complete_log_replaces_a_damaged_snapshot() {
     let cluster = with_snapshot(Cluster::start_with(1, &FLAGS).await).await;
     damage_value(&cluster, 0);
@@ -218,7 +218,7 @@ async fn complete_log_replaces_a_damaged_snapshot() {
     assert_serves_value(&cluster, 0).await;
 }
 
-#[tokio::test]
+#[test]
 async fn member_that_has_lost_a_key_does_not_start_and_keeps_its_files() {
     let mut cluster = start_with_snapshot(1, &[]).await;
     assert!(cluster.terminate(0).await.success());
@@ -249,7 +249,7 @@ async fn member_that_has_lost_a_key_does_not_start_and_keeps_its_files() {
     assert!(damaged.exists());
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "slow"]
 async fn running_member_replaces_its_missing_snapshot_directory() {
     let mut cluster = start_with_snapshot(1, &[]).await;

@@ -102,7 +102,7 @@ async fn assert_replica_stops_and_rejoins(cluster: &mut Cluster, replica: usize)
     assert_eq!(cluster.client(replica).get("k").await.unwrap(), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restored_member_refuses_to_run_until_wiped() {
     let mut cluster = Cluster::start(3).await;
     let member = cluster.follower().await;
@@ -130,7 +130,7 @@ async fn restored_member_refuses_to_run_until_wiped() {
 }
 
 /// An operator who undoes an upgrade may put back the directory along with the binary.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn previous_release_and_this_one_detect_each_others_rollback() {
     let previous = previous_release();
@@ -156,7 +156,7 @@ async fn previous_release_and_this_one_detect_each_others_rollback() {
 
 /// The new leader has no replication state for the member, so without this check it would catch up like any
 /// other.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn restored_member_is_detected_after_a_leader_change() {
     let mut cluster = Cluster::start(3).await;
@@ -178,7 +178,7 @@ async fn restored_member_is_detected_after_a_leader_change() {
     assert_refuses_to_run(&mut cluster, member).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn running_replica_stops_itself_instead_of_restored_voters() {
     let mut cluster = Cluster::start(3).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -188,7 +188,7 @@ async fn running_replica_stops_itself_instead_of_restored_voters() {
 }
 
 /// The restored voters send nothing to a replica that is not in their membership.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn replica_that_joined_after_the_copy_stops_itself() {
     let mut cluster = Cluster::start(3).await;
     let copies = copy_voters(&mut cluster).await;
@@ -197,7 +197,7 @@ async fn replica_that_joined_after_the_copy_stops_itself() {
     assert_replica_stops_and_rejoins(&mut cluster, replica).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restarted_replica_stops_itself_if_the_leader_lacks_a_committed_entry() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -218,7 +218,7 @@ async fn restarted_replica_stops_itself_if_the_leader_lacks_a_committed_entry() 
 }
 
 /// A rejection would hand the voter its own vote of a term that it has lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restarted_replica_stops_itself_if_the_leader_is_in_an_earlier_term() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -246,7 +246,7 @@ fn final_sync_record(segment: &[u8]) -> Option<usize> {
     matches!(segment[at + PAYLOAD + 8], 0 | COMMITTED).then_some(at)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn flipped_bit_in_the_final_sync_record_does_not_stop_the_member() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;

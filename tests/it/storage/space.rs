@@ -76,7 +76,7 @@ async fn start_on_volumes_with(members: usize, size: &str, flags: &[&str]) -> (V
     (disks, cluster)
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "slow"]
 async fn small_quota_is_not_used_up_by_garbage() {
     for quota in [32, 8] {
@@ -86,14 +86,14 @@ async fn small_quota_is_not_used_up_by_garbage() {
     }
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs root"]
 async fn small_volume_accepts_more_writes_than_its_size() {
     let (_disks, cluster) = start_on_volumes(1, "64m").await;
     overwrite(&cluster, 100).await;
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs root"]
 async fn doctor_warns_when_a_volume_cannot_receive_a_snapshot() {
     let (_disks, cluster) = start_on_volumes(2, "96m").await;
@@ -111,7 +111,7 @@ async fn doctor_warns_when_a_volume_cannot_receive_a_snapshot() {
     wait_for(PATIENCE, "the warning", || async { warns().await.then_some(()) }).await;
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs root"]
 async fn concurrent_backups_do_not_fill_the_volume() {
     let (_disks, cluster) = start_on_volumes(1, "96m").await;
@@ -131,7 +131,7 @@ async fn concurrent_backups_do_not_fill_the_volume() {
 }
 
 /// Without a quorum, entries reach the follower's log, and are all applied later.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs root"]
 async fn follower_keeps_space_for_its_unapplied_entries() {
     const VALUE_BYTES: u64 = 512 << 10;
@@ -184,7 +184,7 @@ async fn follower_keeps_space_for_its_unapplied_entries() {
     assert!(cluster.terminate(follower).await.success());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
     let mut cluster = Cluster::start(3).await;
     cluster.client(0).put("k", "v").await.unwrap();
@@ -204,7 +204,7 @@ async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
 
 /// Two thirds of the keys are deleted, so garbage collection has to copy the rest on disks that are nearly
 /// full.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs root"]
 async fn space_is_reclaimed_after_all_volumes_fill_up() {
     let (_disks, cluster) = start_on_volumes(3, "96m").await;

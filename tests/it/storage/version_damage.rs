@@ -80,7 +80,7 @@ async fn watch_from_start(cluster: &Cluster, member: usize, number: usize) -> Wa
         .unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn running_members_restore_different_versions_from_each_other() {
     let mut cluster = start(3, &NO_SCRUBBER).await;
     (0..3).for_each(|member| damage(&cluster, member, &value(member)));
@@ -109,7 +109,7 @@ async fn running_members_restore_different_versions_from_each_other() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn stopped_members_restore_different_versions_from_each_other() {
     let mut cluster = start(3, &NO_SCRUBBER).await;
     assert!(cluster.terminate(0).await.success());
@@ -124,7 +124,7 @@ async fn stopped_members_restore_different_versions_from_each_other() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn version_is_restored_when_the_member_with_its_copy_returns() {
     let mut cluster = start(3, &[]).await;
@@ -142,7 +142,7 @@ async fn version_is_restored_when_the_member_with_its_copy_returns() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted() {
     let mut cluster = start(1, &[]).await;
     cut_power(&mut cluster, 0);
@@ -207,7 +207,7 @@ async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted()
 }
 
 /// Small blocks are in the snapshot file itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn members_restore_small_versions_of_their_snapshots_from_each_other() {
     let mut cluster = start_with_purged_logs(3, &NO_SCRUBBER).await;
     for number in 0..3 {
@@ -237,7 +237,7 @@ async fn members_restore_small_versions_of_their_snapshots_from_each_other() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn compare_that_finds_damage_in_a_range_is_not_proposed() {
     let cluster = start(1, &NO_SCRUBBER).await;
     damage(&cluster, 0, &value(1));
@@ -260,7 +260,7 @@ async fn compare_that_finds_damage_in_a_range_is_not_proposed() {
     assert_eq!(cluster.client(0).get("k").await.unwrap(), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn version_that_all_members_have_lost_does_not_prevent_another_repair() {
     let mut cluster = start(3, &[]).await;

@@ -23,7 +23,7 @@ async fn await_rejected(url: &str, files: &Files) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn revoked_certificate_is_rejected() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -62,7 +62,7 @@ async fn revoked_certificate_is_rejected() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn revocation_fails_closed() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -103,7 +103,7 @@ async fn revocation_fails_closed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn each_crl_in_a_file_applies_only_to_its_own_ca() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -132,7 +132,7 @@ async fn each_crl_in_a_file_applies_only_to_its_own_ca() {
     assert!(!is_let_in(&addresses.clients[0], trusting_both(second.sign("alice"))).await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn invalid_crl_fails_startup() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -152,7 +152,7 @@ async fn invalid_crl_fails_startup() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn peer_address_must_match_its_certificate() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -192,7 +192,7 @@ async fn peer_address_must_match_its_certificate() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn allowed_cn_and_hostname_restrict_certificates() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();

@@ -80,7 +80,7 @@ fn start(addresses: &mut Addresses, dir: &Path, files: &Files) -> Running {
     addresses.start(0, dir, &flags_of("peer-", files))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn accepted_handshakes_run_off_the_consensus_thread() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -108,7 +108,7 @@ async fn accepted_handshakes_run_off_the_consensus_thread() {
     assert_runs_off_the_consensus_thread(&member, handshakes).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn dialed_handshakes_run_off_the_consensus_thread() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();

@@ -37,7 +37,7 @@ fn files(name: &str, ca: &str) -> Files {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn certificates_that_go_accepts_are_accepted() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -77,7 +77,7 @@ async fn certificates_that_go_accepts_are_accepted() {
     assert!(!is_let_in(&encrypted, files("version-1", "ca.pem")).await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn trusted_leaf_cannot_sign_for_peers_or_servers() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -108,7 +108,7 @@ async fn trusted_leaf_cannot_sign_for_peers_or_servers() {
     assert!(refused.message().ends_with(reason), "{refused:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn client_trusts_system_cas_without_cacert() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -155,7 +155,7 @@ async fn client_trusts_system_cas_without_cacert() {
 }
 
 /// A resumed session would skip the checks for expiry and revocation.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn client_certificate_is_verified_on_every_connection() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();

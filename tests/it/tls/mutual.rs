@@ -21,7 +21,7 @@ async fn lock(channel: &Channel) -> Result<(), Status> {
     LockClient::new(channel.clone()).lock(request).await.map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn mutual_tls_accepts_only_certificates_from_the_trusted_ca() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -90,7 +90,7 @@ async fn enable_auth(root: &Channel) -> AuthClient<Channel> {
 }
 
 /// A CA that is trusted only for TLS does not authenticate users.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn common_name_is_not_a_user_without_client_cert_auth() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -140,7 +140,7 @@ async fn check_certificate_reload(addresses: &Addresses, ours: &Authority, their
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn auto_tls_cluster_serves_requests() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -157,7 +157,7 @@ async fn auto_tls_cluster_serves_requests() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn auto_tls_keeps_its_files_under_fixtures() {
     let _machine = machine().await;
     // No certificate yet, one from etcd, and one from release 0.1.0.
@@ -187,7 +187,7 @@ async fn auto_tls_keeps_its_files_under_fixtures() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn incomplete_tls_settings_fail_startup() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();

@@ -33,7 +33,7 @@ async fn status(url: &str, path: &str, files: &Files) -> Option<StatusCode> {
     Some(ready.call(request).await.ok()?.status())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn url_scheme_selects_tls_for_each_listener() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -94,7 +94,7 @@ async fn url_scheme_selects_tls_for_each_listener() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn peers_with_different_schemes_form_a_cluster() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -116,7 +116,7 @@ async fn peers_with_different_schemes_form_a_cluster() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -169,7 +169,7 @@ async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn unsupported_tls_version_or_cipher_suite_fails_startup() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();

@@ -220,7 +220,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn certificate_must_match_client_address() {
         let rules = Admission {
             from_its_address: true,
@@ -251,7 +251,7 @@ mod tests {
         assert!(rules.check_address(None, remote()).await.is_ok());
     }
 
-    #[tokio::test]
+    #[test]
     async fn email_san_does_not_restrict_client_address() {
         let rules = Admission {
             from_its_address: true,

@@ -60,7 +60,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[test]
     async fn stalled_handshake_blocks_no_other_and_is_cancelled_with_its_caller() {
         let thread = HandshakeThread::start("handshakes").unwrap();
         let (socket, closed) = oneshot::channel::<()>();

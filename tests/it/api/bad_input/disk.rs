@@ -22,7 +22,7 @@ async fn await_serving(client: &Client) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs root"]
 async fn full_disk_loses_no_acknowledged_write() {
     let disk = SmallDisk::new("300m");
@@ -79,7 +79,7 @@ async fn full_disk_loses_no_acknowledged_write() {
     let _ = std::fs::remove_file(&log);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs root"]
 async fn nearly_full_disk_rejects_writes_but_member_keeps_running() {
     let disk = SmallDisk::new("300m");
@@ -154,7 +154,7 @@ async fn alarms(cluster: &Cluster, member: usize) -> usize {
 
 /// The other members keep serving, even if the full member is the leader. It falls behind, and catches up
 /// automatically once there is space.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs root"]
 async fn cluster_keeps_serving_when_one_disk_is_full() {
     const SMALL: usize = 0;

@@ -42,7 +42,7 @@ async fn assert_healthy(cluster: &mut Cluster) {
 
 /// The request decoder and the log decoder both accept 100 levels of nested messages, but the log wraps a
 /// request in one more level.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn deeply_nested_transactions_are_rejected() {
     let mut cluster = Cluster::start(1).await;
     put_sentinel(&cluster).await;
@@ -328,7 +328,7 @@ fn bad_requests() -> Vec<(&'static str, Request, Code, &'static str)> {
     ]
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn invalid_requests_get_etcd_error_code_and_text() {
     let mut cluster = Cluster::start(3).await;
     put_sentinel(&cluster).await;
@@ -361,7 +361,7 @@ async fn invalid_requests_get_etcd_error_code_and_text() {
     assert_healthy(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn oversized_message_is_rejected_as_in_grpc_go() {
     let mut cluster = Cluster::start(1).await;
     put_sentinel(&cluster).await;
@@ -378,7 +378,7 @@ async fn oversized_message_is_rejected_as_in_grpc_go() {
     assert_healthy(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn unsupported_methods_return_unimplemented() {
     let mut cluster = Cluster::start(1).await;
     put_sentinel(&cluster).await;

@@ -46,7 +46,7 @@ fn send_garbage(port: u16, noise: &[u8]) {
     let _ = stream.read(&mut [0; 4096]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn garbage_on_both_ports_is_harmless() {
     let mut cluster = Cluster::start(1).await;
     put_sentinel(&cluster).await;
@@ -116,7 +116,7 @@ pub async fn call_raw(url: &str, method: &str, message: Bytes) -> Result<Bytes, 
         .into_inner())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn malformed_messages_are_rejected_on_both_ports() {
     const KV: [&str; 5] = ["Range", "Put", "DeleteRange", "Txn", "Compact"];
     const PEER: [&str; 10] = [

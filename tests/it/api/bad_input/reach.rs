@@ -23,7 +23,7 @@ fn first_line(args: &[&str]) -> String {
     errors.lines().next().unwrap_or_default().to_string()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn both_sides_report_why_a_connection_failed() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -154,7 +154,7 @@ fn initial_member(dir: &Path, client: u16, peer: u16, initial_cluster: &str) -> 
     command
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn waiting_member_names_missing_peers_and_completes_queued_writes() {
     let _machine = machine().await;
     let [client, peer, other_client, other_peer] = [free_port(), free_port(), free_port(), free_port()];

@@ -95,7 +95,7 @@ impl<'a> Standalone<'a> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn data_directory_in_use_fails_startup() {
     let mut cluster = Cluster::start(1).await;
     put_sentinel(&cluster).await;
@@ -108,7 +108,7 @@ async fn data_directory_in_use_fails_startup() {
     assert_healthy(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn newer_or_corrupt_directory_format_fails_startup() {
     let mut cluster = Cluster::start(1).await;
     put_sentinel(&cluster).await;
@@ -130,7 +130,7 @@ async fn newer_or_corrupt_directory_format_fails_startup() {
     assert_healthy(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn port_in_use_fails_startup() {
     let dir = memory_dir();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -152,7 +152,7 @@ async fn port_in_use_fails_startup() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn unwritable_data_directory_fails_startup() {
     let dir = memory_dir();
     let file = dir.path().join("a file");
@@ -163,7 +163,7 @@ async fn unwritable_data_directory_fails_startup() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn peer_with_another_cluster_token_is_rejected() {
     let mut cluster = Cluster::start(1).await;
@@ -200,7 +200,7 @@ async fn peer_with_another_cluster_token_is_rejected() {
     assert_healthy(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn member_with_foreign_data_directory_does_not_mix_clusters() {
     let mut cluster = Cluster::start(3).await;
     put_sentinel(&cluster).await;
@@ -320,7 +320,7 @@ const WRONG_FLAGS: [(&str, &[&str], &[&str]); 11] = [
     ),
 ];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn startup_error_names_the_invalid_flag_in_its_first_line() {
     let dir = memory_dir();
     for (what, flags, words) in WRONG_FLAGS {

@@ -17,7 +17,7 @@ use crate::support::{from_env, http, stressed};
 /// The exit code of a removed member.
 const REMOVED: i32 = 6;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn learner_does_not_count_toward_the_quorum() {
     let mut cluster = Cluster::start(1).await;
     let new = cluster.one_more().await;
@@ -57,7 +57,7 @@ async fn learner_does_not_count_toward_the_quorum() {
     await_local(&cluster, new, "key", "3").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn join_flag_adds_restarts_and_replaces_a_member() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-count", "100"]).await;
     for number in 0..300 {
@@ -106,7 +106,7 @@ async fn join_flag_adds_restarts_and_replaces_a_member() {
 }
 
 /// Listing members requires a user, and a joining process has no credentials.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn member_joins_through_a_client_url_with_auth_enabled() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let url = cluster.members[0].client_url.clone();
@@ -129,7 +129,7 @@ async fn member_joins_through_a_client_url_with_auth_enabled() {
     auth.auth_disable(AuthDisableRequest {}).await.unwrap_err();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn wiped_initial_member_does_not_bootstrap_again() {
     let mut cluster = Cluster::start_with(1, &["--founding-wait", "2s"]).await;
@@ -160,7 +160,7 @@ async fn wiped_initial_member_does_not_bootstrap_again() {
     await_local(&cluster, 0, "key", "before").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn removed_members_exit_and_log_the_reason() {
     let mut cluster = Cluster::start(4).await;
     let all: Vec<usize> = (0..4).collect();
@@ -208,7 +208,7 @@ async fn removed_members_exit_and_log_the_reason() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn members_reconnect_after_their_addresses_change() {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "50"]).await;
@@ -273,7 +273,7 @@ async fn members_reconnect_after_their_addresses_change() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
     let seed = from_env("PONTOON_SEED", 1);
@@ -321,7 +321,7 @@ async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
     check_history(&cluster.client(0), &recorder, seed).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_crash_during_a_change_leaves_membership_consistent() {
     let rounds = stressed(3);
     let mut cluster = Cluster::start(3).await;
@@ -379,7 +379,7 @@ async fn leader_crash_during_a_change_leaves_membership_consistent() {
     await_put(&cluster, wiped, "key", "three again").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn members_that_saw_a_cluster_start_no_empty_one() {
     let mut cluster = Cluster::start_with(3, &["--founding-wait", "1ms"]).await;
     (0..2).for_each(|member| cluster.kill(member));

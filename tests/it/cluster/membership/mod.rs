@@ -152,7 +152,7 @@ fn join(cluster: &mut Cluster, member: usize, url: &str) {
     cluster.set_bootstrap_flags(member, &["--join", url]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn invalid_changes_fail_with_etcd_errors() {
     const NOT_STARTED: &str = "etcdserver: re-configuration failed due to not enough started members";
     const IN_USE: &str = "etcdserver: Peer URLs already exists";
@@ -228,7 +228,7 @@ async fn invalid_changes_fail_with_etcd_errors() {
     assert_eq!(list(&cluster, 0, false).await.unwrap(), "n1");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn change_that_risks_the_quorum_is_rejected() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -282,7 +282,7 @@ async fn change_that_risks_the_quorum_is_rejected() {
     await_put(&cluster, leader, "key", "two of two").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn max_learners_and_strict_reconfig_check_are_configurable() {
     let flags = ["--max-learners", "2", "--strict-reconfig-check=false"];
     let cluster = Cluster::start_with(1, &flags).await;

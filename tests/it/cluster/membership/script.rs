@@ -144,7 +144,7 @@ async fn follow_script(endpoint: &str) -> Vec<Result<Vec<String>, (Code, String)
     results
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn single_member_responses_match_etcd() {
     let cluster = Cluster::start(1).await;
@@ -189,7 +189,7 @@ fn etcdctl_member_add(cluster: &Cluster, name: &str, url: &str, learner: bool) -
     (id, flags.collect())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcdctl"]
 async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
     let mut cluster = Cluster::start(1).await;

@@ -83,7 +83,7 @@ async fn await_readiness(cluster: &Cluster, pod: usize, text: &str) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn kept_volumes_survive_the_loss_of_the_last_voter() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -103,7 +103,7 @@ async fn kept_volumes_survive_the_loss_of_the_last_voter() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn lost_majority_is_recovered_once() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..5).await;
@@ -125,7 +125,7 @@ async fn lost_majority_is_recovered_once() {
     assert_has_value(&cluster, 4, "new").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn recover_leaves_a_cluster_that_can_have_a_quorum_alone() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -140,7 +140,7 @@ async fn recover_leaves_a_cluster_that_can_have_a_quorum_alone() {
     assert_eq!(cluster.status(0).await.header.unwrap().cluster_id, id);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn sole_voter_is_recovered_from_its_read_replica() {
     let (mut cluster, api) = prepare().await;
     api.set_scale("db-replica", 1, 1);
@@ -156,7 +156,7 @@ async fn sole_voter_is_recovered_from_its_read_replica() {
     assert_has_value(&cluster, 0, "value").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn emptied_volume_starts_no_store_until_its_claim_is_deleted() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..1).await;
@@ -173,7 +173,7 @@ async fn emptied_volume_starts_no_store_until_its_claim_is_deleted() {
     grow(&mut cluster, &api, 0..1).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn pods_of_two_clusters_are_not_ready() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -197,7 +197,7 @@ async fn pods_of_two_clusters_are_not_ready() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn volumes_of_another_release_run_only_after_they_are_adopted() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -212,7 +212,7 @@ async fn volumes_of_another_release_run_only_after_they_are_adopted() {
     assert_has_value(&cluster, 2, "value").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn kept_volume_is_not_deleted_after_a_rollback_of_the_remaining_voters() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -234,7 +234,7 @@ async fn kept_volume_is_not_deleted_after_a_rollback_of_the_remaining_voters() {
     cluster.await_logged(2, "kept old data").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn voter_whose_writes_a_restored_quorum_lacks_stops_and_keeps_them() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;

@@ -101,7 +101,7 @@ async fn assert_has_value(cluster: &Cluster, pod: usize, value: &str) {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn voters_follow_the_replica_count_in_both_directions() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..1).await;
@@ -139,7 +139,7 @@ async fn member_id(cluster: &Cluster, pod: usize) -> String {
     format!("{:x}", status.header.unwrap().member_id)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn dead_surplus_members_are_removed_and_rejoin_with_their_old_volumes() {
     let (mut cluster, api) = prepare().await;
     api.set_scale("db-replica", 1, 1);
@@ -166,7 +166,7 @@ async fn dead_surplus_members_are_removed_and_rejoin_with_their_old_volumes() {
     await_members(&cluster, 3, 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn first_pod_that_loses_its_volume_during_a_scale_down_gets_the_data() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -180,7 +180,7 @@ async fn first_pod_that_loses_its_volume_during_a_scale_down_gets_the_data() {
     await_members(&cluster, 1, 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn cluster_that_was_scaled_to_zero_restarts_without_the_api_server() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -194,7 +194,7 @@ async fn cluster_that_was_scaled_to_zero_restarts_without_the_api_server() {
     assert!(cluster.terminate(2).await.success());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn new_pod_reports_what_it_waits_for_and_follows_a_changed_count() {
     let (mut cluster, api) = prepare().await;
     cluster.spawn(0);

@@ -4,7 +4,7 @@ use super::*;
 
 const DELAYED: &str = "the quorum depends on this member";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn rolling_update_waits_for_a_voter_that_is_down() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -19,7 +19,7 @@ async fn rolling_update_waits_for_a_voter_that_is_down() {
     cluster.await_ready().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn wait_ends_within_the_grace_period() {
     let (mut cluster, api) = prepare().await;
     set_flags(&mut cluster, &api, &["--termination-grace-period=6"]);
@@ -33,7 +33,7 @@ async fn wait_ends_within_the_grace_period() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn scale_down_during_an_api_outage_keeps_the_quorum() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..5).await;

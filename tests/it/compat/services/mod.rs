@@ -287,7 +287,7 @@ impl Run {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn responses_of_all_services_match_etcd() {
     let seed = from_env("PONTOON_SEED", 1);

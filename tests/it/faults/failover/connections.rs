@@ -19,7 +19,7 @@ fn put_large_value(cluster: &Cluster, member: usize) {
     tokio::spawn(async move { client.put("large", &"x".repeat(3000)).await });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_changes_need_no_new_connection() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     await_links(&cluster).await;
@@ -39,7 +39,7 @@ async fn leader_changes_need_no_new_connection() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn stalled_connections_are_replaced() {
     let cluster = Cluster::start(3).await;
     put_through_each(&cluster).await;
@@ -51,7 +51,7 @@ async fn stalled_connections_are_replaced() {
     cluster.client(follower).put("key", "value").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_whose_entries_are_dropped_is_replaced() {
     let cluster = Cluster::start(3).await;
     put_through_each(&cluster).await;
@@ -69,7 +69,7 @@ async fn leader_whose_entries_are_dropped_is_replaced() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn leader_that_receives_no_large_packets_is_replaced() {
     let cluster = Cluster::start(3).await;
@@ -84,7 +84,7 @@ async fn leader_that_receives_no_large_packets_is_replaced() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn health_checks_fail_while_nothing_commits() {
     let mut cluster = Cluster::start(3).await;

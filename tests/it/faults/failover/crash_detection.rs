@@ -38,7 +38,7 @@ async fn kill_leader(cluster: &mut Cluster) -> usize {
     leader
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn crashed_leader_is_replaced_without_a_timeout() {
     for size in [3, 5] {
         let mut cluster = Cluster::start_with(size, &SLOW_TIMERS).await;
@@ -68,7 +68,7 @@ async fn start_at(flags: &[&str], urls: impl Fn(&Cluster, usize) -> (String, Str
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn crash_is_detected_over_tls_with_host_names() {
     let mut cluster = start_at(&["--peer-auto-tls"], |cluster, member| {
         let url = &cluster.members[member].listen_peer_url;
@@ -81,7 +81,7 @@ async fn crash_is_detected_over_tls_with_host_names() {
     kill_leader(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn crash_is_detected_over_unix_sockets() {
     let mut cluster = start_at(&[], |cluster, member| {
         let url = format!("unix://{}/peer{member}.sock", cluster.dir().display());
@@ -91,7 +91,7 @@ async fn crash_is_detected_over_unix_sockets() {
     kill_leader(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn most_up_to_date_survivor_wins_in_one_round() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     for offset in [1, 2] {
@@ -110,7 +110,7 @@ async fn most_up_to_date_survivor_wins_in_one_round() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn reset_connections_do_not_depose_the_leader() {
     let cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     let leader = cluster.leader().await;

@@ -114,7 +114,7 @@ async fn await_local(cluster: &Cluster, member: usize, key: &str, value: &str) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn every_member_serves_writes_and_reads() {
     let cluster = Cluster::start(3).await;
     for writer in 0..3 {
@@ -134,7 +134,7 @@ async fn every_member_serves_writes_and_reads() {
 }
 
 /// As in etcd, a member responds to a write only after it has applied the write itself.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn serializable_read_sees_writes_made_through_the_same_member() {
     let cluster = Cluster::start(3).await;
@@ -152,7 +152,7 @@ async fn serializable_read_sees_writes_made_through_the_same_member() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn members_agree_on_the_member_list() {
     let cluster = Cluster::start(3).await;
     let lists = futures::future::join_all((0..3).map(|member| cluster.member_list(member))).await;
@@ -181,7 +181,7 @@ async fn members_agree_on_the_member_list() {
 /// for that timeout, and a busy machine cannot cause an election.
 const SLOW_TIMERS: [&str; 2] = ["--election-timeout=50000", "--heartbeat-interval=100"];
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn restarted_cluster_does_not_wait_for_the_election_timeout() {
     for (size, starts) in [(1, 1), (3, 8)] {
@@ -196,7 +196,7 @@ async fn restarted_cluster_does_not_wait_for_the_election_timeout() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restarted_follower_does_not_depose_the_leader() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     let leader = cluster.leader().await;
@@ -212,7 +212,7 @@ async fn restarted_follower_does_not_depose_the_leader() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn killed_leader_is_replaced_and_catches_up() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -225,7 +225,7 @@ async fn killed_leader_is_replaced_and_catches_up() {
     assert_eq!(local(&cluster, leader, "before").await.as_deref(), Some("1"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_transfers_leadership_on_graceful_shutdown() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     put_through_each(&cluster).await;
@@ -254,7 +254,7 @@ async fn leader_transfers_leadership_on_graceful_shutdown() {
     await_local(&cluster, leader, "after", "2").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn killing_all_members_at_once_loses_nothing() {
     let mut cluster = Cluster::start(3).await;
     let mut client = cluster.client(0);
@@ -289,7 +289,7 @@ async fn killing_all_members_at_once_loses_nothing() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn minority_rejects_writes_and_linearizable_reads() {
     let mut cluster = Cluster::start(3).await;
     put_somewhere(&cluster, "key", "1").await;
@@ -314,7 +314,7 @@ async fn minority_rejects_writes_and_linearizable_reads() {
     cluster.await_serving(0).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn paused_leader_serves_no_stale_read() {
     let cluster = Cluster::start(3).await;
     put_somewhere(&cluster, "key", "old").await;
@@ -387,7 +387,7 @@ async fn assert_put_once(cluster: &Cluster, count: usize) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn writes_forwarded_to_a_paused_leader_apply_once() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -401,7 +401,7 @@ async fn writes_forwarded_to_a_paused_leader_apply_once() {
     assert_put_once(&cluster, KEYS).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn writes_forwarded_to_a_killed_leader_apply_once() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     await_links(&cluster).await;
@@ -420,7 +420,7 @@ async fn writes_forwarded_to_a_killed_leader_apply_once() {
     assert_put_once(&cluster, KEYS).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn wiped_member_rejoins_under_a_new_id() {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "200"]).await;
     let mut client = cluster.client(0);
@@ -455,7 +455,7 @@ async fn wiped_member_rejoins_under_a_new_id() {
 }
 
 /// With these timers, a write fails if it waits for the leader to give up on the follower.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn unreachable_follower_does_not_block_writes() {
     let cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
@@ -477,7 +477,7 @@ async fn unreachable_follower_does_not_block_writes() {
 }
 
 /// The follower receives no heartbeats, but its own requests still reach the others.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn unreachable_follower_does_not_depose_the_leader() {
     for link in [Link::Cut, Link::Hold] {

@@ -17,7 +17,7 @@ use crate::support::process::wait_for;
 use crate::support::proxy::Link;
 use crate::support::rpc::{channel, put_request};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn leader_with_a_blocked_peer_port_transfers_leadership_and_fails_requests() {
     for link in [Link::Hold, Link::Cut] {
@@ -70,7 +70,7 @@ async fn leader_with_a_blocked_peer_port_transfers_leadership_and_fails_requests
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn leadership_moves_to_the_highest_priority() {
     let mut cluster = Cluster::start(3).await;
@@ -89,7 +89,7 @@ async fn leadership_moves_to_the_highest_priority() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn outage_of_the_quorum_does_not_count_against_a_lease() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -106,7 +106,7 @@ async fn outage_of_the_quorum_does_not_count_against_a_lease() {
     assert_eq!(renewal.await.ttl, 4);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
     let cluster = Cluster::start(3).await;
     let paused = cluster.leader().await;
@@ -137,7 +137,7 @@ async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
     assert_eq!(response.events.len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leadership_transfer_carries_the_remaining_ttl() {
     let cluster = Cluster::start(3).await;
     let successor = cluster.follower().await;

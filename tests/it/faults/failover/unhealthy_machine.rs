@@ -40,7 +40,7 @@ async fn await_leader_among(playground: &Playground, members: [u16; 2]) -> u16 {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_that_cannot_dial_out_is_replaced_while_followers_read() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -69,7 +69,7 @@ async fn leader_that_cannot_dial_out_is_replaced_while_followers_read() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn partition_between_leader_and_follower_makes_the_third_member_the_leader() {
     let _machine = machine().await;
@@ -85,7 +85,7 @@ async fn partition_between_leader_and_follower_makes_the_third_member_the_leader
     assert_eq!(playground.status(third).await["role"], "leader");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn leader_with_a_hung_disk_is_replaced_and_fails_requests() {
     let _machine = machine().await;
@@ -118,7 +118,7 @@ async fn leader_with_a_hung_disk_is_replaced_and_fails_requests() {
     await_service(&playground, [faulty, others(faulty)[0]]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn leader_with_a_slow_disk_transfers_leadership() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -127,7 +127,7 @@ async fn leader_with_a_slow_disk_transfers_leadership() {
     await_leader_among(&playground, others(faulty)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn slow_disks_everywhere_elect_a_leader_that_stays() {
     let _machine = machine().await;
@@ -148,7 +148,7 @@ async fn slow_disks_everywhere_elect_a_leader_that_stays() {
     assert_eq!(playground.status(leader).await["term"], term);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn transfer_to_a_distant_voter_is_not_overturned() {
     let _machine = machine().await;
     let playground = Playground::start();

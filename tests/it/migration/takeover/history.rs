@@ -23,7 +23,7 @@ use crate::support::{from_env, stressed};
 const STEPS: usize = 12;
 const MAX_MEMBERS: usize = 4;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn random_history_is_taken_over_unchanged() {
     let binaries: Vec<_> = Etcd::binaries_by_version().into_iter().collect();

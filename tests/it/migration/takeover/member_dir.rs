@@ -23,7 +23,7 @@ async fn restart_serves(site: &mut Site, value: &str) {
     site.stop_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn removed_member_joins_again_after_member_dir_is_wiped() {
     let mut site = pontoon(2).await;
     let removed = site.remove(1).await;
@@ -34,7 +34,7 @@ async fn removed_member_joins_again_after_member_dir_is_wiped() {
     site.put("k", "second").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn member_dir_carries_the_data_when_it_is_moved() {
     let mut site = pontoon(1).await;
     site.kill(0);
@@ -72,13 +72,13 @@ async fn check_restore_into_member_dir(mut site: Site, tool: &Path) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn restore_into_member_dir_replaces_the_data() {
     check_restore_into_member_dir(Site::new(PathBuf::new(), 1).await, Path::new(BINARY)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn etcdutl_restore_into_member_dir_replaces_the_data() {
     let site = Site::new(Etcd::binary(), 1).await;
@@ -86,7 +86,7 @@ async fn etcdutl_restore_into_member_dir_replaces_the_data() {
     check_restore_into_member_dir(site, &tool).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn etcd_does_not_start_in_a_pontoon_data_directory() {
     let mut site = Site::new(Etcd::binary(), 1).await;
@@ -97,7 +97,7 @@ async fn etcd_does_not_start_in_a_pontoon_data_directory() {
     site.fails_with(0, "not a directory").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restore_puts_the_log_into_wal_dir() {
     let mut site = pontoon(1).await;
     let file = site.save();
@@ -114,7 +114,7 @@ async fn restore_puts_the_log_into_wal_dir() {
     restart_serves(&mut site, "first").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn renamed_member_keeps_its_id_and_publishes_the_new_name() {
     let mut site = pontoon(1).await;
     let id = site.members().await[0].id;
@@ -132,7 +132,7 @@ async fn renamed_member_keeps_its_id_and_publishes_the_new_name() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn snapshot_save_does_not_write_through_a_part_link() {
     let site = pontoon(1).await;
     fs::write(site.path("other"), "kept").unwrap();
@@ -145,7 +145,7 @@ async fn snapshot_save_does_not_write_through_a_part_link() {
 }
 
 /// In the fixtures etcd wrote `k=etcd`, and Pontoon then wrote `k=pontoon`.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn earlier_takeovers_still_open_and_are_fenced() {
     for fixture in ["takeover-0.1.0.tar.gz", "takeover-0.2.0.tar.gz"] {
         let mut site = Site::new(PathBuf::new(), 1).await;
@@ -176,12 +176,12 @@ async fn check_restore_alongside_a_0_1_0_member(mut site: Site, tools: &[PathBuf
     restart_serves(&mut site, "pontoon").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn restore_alongside_a_0_1_0_member_is_rejected() {
     check_restore_alongside_a_0_1_0_member(pontoon(1).await, &[BINARY.into()]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn restore_of_an_etcd_snapshot_alongside_a_0_1_0_member_is_rejected() {
     let site = Site::with_etcd(1).await;
@@ -190,7 +190,7 @@ async fn restore_of_an_etcd_snapshot_alongside_a_0_1_0_member_is_rejected() {
 }
 
 /// Pontoon 0.1.0 took over `k=etcd` and failed to start. Then etcd wrote `k=later`.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn failed_takeover_by_0_1_0_is_repeated() {
     let mut site = Site::new(PathBuf::new(), 1).await;
     unpack("takeover-0.1.0-failed.tar.gz", &site.nodes[0].data_dir);

@@ -21,7 +21,7 @@ async fn take_over(site: &mut Site, value: &str) {
     assert_eq!(site.members().await.len(), site.nodes.len());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn running_or_crashed_etcd_is_rejected() {
     let mut site = Site::new(Etcd::binary(), 1).await;
@@ -48,7 +48,7 @@ async fn running_or_crashed_etcd_is_rejected() {
     take_over(&mut site, "recovered").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn second_attempt_serves_what_etcd_wrote_in_between() {
     let mut site = Site::with_etcd(2).await;
@@ -62,7 +62,7 @@ async fn second_attempt_serves_what_etcd_wrote_in_between() {
     take_over(&mut site, "later").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn etcd_starts_again_only_after_the_documented_steps() {
     let mut site = Site::with_etcd(1).await;
@@ -88,7 +88,7 @@ async fn etcd_starts_again_only_after_the_documented_steps() {
     take_over(&mut site, "etcd again").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn member_that_lost_its_own_files_rejoins_without_a_second_takeover() {
     let mut site = Site::with_etcd(3).await;
@@ -100,7 +100,7 @@ async fn member_that_lost_its_own_files_rejoins_without_a_second_takeover() {
     assert!(!site.log(2).contains("took over"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn voters_and_learner_with_one_name_and_no_flags_form_one_cluster() {
     let mut site = Site::with_etcd(2).await;
@@ -133,7 +133,7 @@ async fn voters_and_learner_with_one_name_and_no_flags_form_one_cluster() {
     site.put("k", "promoted").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn added_promoted_and_updated_members_form_one_cluster() {
     let mut site = Site::with_etcd(1).await;
@@ -157,7 +157,7 @@ async fn added_promoted_and_updated_members_form_one_cluster() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn lagging_voter_gets_the_newest_data_and_removed_voter_stays_out() {
     let mut site = Site::with_etcd(4).await;
@@ -175,7 +175,7 @@ async fn lagging_voter_gets_the_newest_data_and_removed_voter_stays_out() {
     assert_eq!(site.members().await.len(), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn empty_directory_replaces_a_lost_voter() {
     let mut site = Site::with_etcd(3).await;
@@ -184,7 +184,7 @@ async fn empty_directory_replaces_a_lost_voter() {
     take_over(&mut site, "etcd").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn members_restored_from_different_snapshots_do_not_serve() {
     let mut site = Site::with_etcd(1).await;
@@ -205,7 +205,7 @@ async fn members_restored_from_different_snapshots_do_not_serve() {
     take_over(&mut site, "new").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn etcd_with_wal_dir_and_compaction_at_zero_is_taken_over() {
     for wal_dir in ["wal", "n1/wal", "n1/member/wal"] {
@@ -244,7 +244,7 @@ async fn etcd_with_wal_dir_and_compaction_at_zero_is_taken_over() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn leftover_force_new_cluster_is_rejected_and_etcd_still_starts() {
     let mut site = Site::with_etcd(1).await;

@@ -38,7 +38,7 @@ async fn first_span(collector: &Collector) -> Span {
     .await
 }
 
-#[tokio::test]
+#[test]
 async fn resource_attributes_are_exported_unless_a_flag_overrides_them() {
     let attributes = " zone = a%2Cb+c ,no value,raw=50%,service.name=x,service.instance.id=pod,\
                       service.version=7,twice=1,twice=2=3";
@@ -61,7 +61,7 @@ async fn resource_attributes_are_exported_unless_a_flag_overrides_them() {
     }
 }
 
-#[tokio::test]
+#[test]
 async fn headers_are_sent_and_never_logged() {
     let collector = Collector::in_process().await;
     let headers = "Authorization = Bearer%20hunter2== ,hunter2,bad=hunter2%zz,key-bin=%00%ff";
@@ -83,7 +83,7 @@ async fn headers_are_sent_and_never_logged() {
     assert!(!cluster.members[0].log().contains("hunter2"));
 }
 
-#[tokio::test]
+#[test]
 async fn traces_headers_replace_the_general_headers() {
     let collector = Collector::in_process().await;
     let _cluster = start(&collector, &[], &[(HEADERS, "a=1,b=1"), (TRACES_HEADERS, "b=2")]).await;
@@ -92,7 +92,7 @@ async fn traces_headers_replace_the_general_headers() {
     assert_eq!(headers.get("b").unwrap(), "2");
 }
 
-#[tokio::test]
+#[test]
 async fn header_quoted_by_the_collector_is_not_logged() {
     let collector = Collector::in_process().await;
     let cluster = start(

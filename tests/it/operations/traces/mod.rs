@@ -235,31 +235,31 @@ async fn check_collector_failures(collector: Collector, reads: usize) {
     );
 }
 
-#[tokio::test]
+#[test]
 async fn spans_continue_the_callers_trace_without_secrets() {
     check_span_trees(Collector::in_process().await).await;
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs ddapm-test-agent"]
 async fn real_collector_receives_span_trees() {
     check_span_trees(Collector::agent().await).await;
 }
 
-#[tokio::test]
+#[test]
 async fn failing_collector_delays_neither_requests_nor_shutdown() {
     // More spans than the queue holds.
     check_collector_failures(Collector::in_process().await, 450).await;
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs ddapm-test-agent"]
 async fn real_collector_may_fail_and_recover() {
     // The agent decodes all its spans for each query, and receives none meanwhile, so send only a few.
     check_collector_failures(Collector::agent().await, 10).await;
 }
 
-#[tokio::test]
+#[test]
 async fn sampling_follows_the_caller_or_the_rate_and_shutdown_flushes() {
     let collector = Collector::in_process().await;
     let flags = [
@@ -292,7 +292,7 @@ async fn sampling_follows_the_caller_or_the_rate_and_shutdown_flushes() {
     assert!((48..=152).contains(&spans.len()), "{} traces", spans.len());
 }
 
-#[tokio::test]
+#[test]
 async fn failed_request_ends_its_open_phase_with_an_error() {
     let collector = Collector::in_process().await;
     let cluster = start(2, &collector, &[]).await;
@@ -306,7 +306,7 @@ async fn failed_request_ends_its_open_phase_with_an_error() {
     assert_eq!(root.attributes["rpc.grpc.status_code"], "4");
 }
 
-#[tokio::test]
+#[test]
 async fn spans_and_log_lines_stay_apart() {
     let collector = Collector::in_process().await;
     let cluster = start(

@@ -42,7 +42,7 @@ async fn restored_by(tool: &Path, etcd: &PathBuf, file: &Path) -> Etcd {
     Etcd::start_in(etcd, dir).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn backup_under_load_restores_into_etcd_unchanged() {
     let cluster = Cluster::start(3).await;
@@ -71,7 +71,7 @@ async fn backup_under_load_restores_into_etcd_unchanged() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn bumped_revision_survives_a_restore_into_etcd() {
     let dir = memory_dir();

@@ -51,12 +51,12 @@ async fn check_restore_from(source: Etcd) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn backup_restores_into_a_cluster_unchanged() {
     check_restore_from(pontoon_as_etcd().await).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn etcd_snapshot_restores_into_a_cluster_unchanged() {
     check_restore_from(Etcd::start(&Etcd::binary()).await).await;
@@ -64,7 +64,7 @@ async fn etcd_snapshot_restores_into_a_cluster_unchanged() {
 
 /// A Pontoon backup restores unchanged, and members that were not restored receive the data from those that
 /// were.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn one_restored_member_suffices_and_different_backups_are_rejected() {
     let dir = memory_dir();
@@ -111,7 +111,7 @@ async fn one_restored_member_suffices_and_different_backups_are_rejected() {
     assert_eq!(hash(&hashes[0], revision).await, hash(&hashes[2], revision).await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn bump_revision_raises_and_compacts_the_revision() {
     let dir = memory_dir();
     let file = dir.path().join("backup");
@@ -137,7 +137,7 @@ async fn bump_revision_raises_and_compacts_the_revision() {
     assert!(half.contains("must be used together"), "{half}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn damaged_files_and_used_directories_are_rejected() {
     let mut cluster = Cluster::start(1).await;
     let endpoint = cluster.members[0].client_url.clone();

@@ -12,7 +12,7 @@ use crate::support::process::{Process, kill_and_reap, spawn_logged, wait_for};
 use crate::support::proxy::{Link, Proxy};
 use crate::support::rpc::{Request, channel, put_request};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "slow"]
 async fn backup_under_load_has_the_hash_of_its_member() {
     let cluster = Cluster::start(3).await;
@@ -20,7 +20,7 @@ async fn backup_under_load_has_the_hash_of_its_member() {
 }
 
 /// Closing a staged backup of several GiB takes seconds. Here it takes until the end of the test.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs strace"]
 async fn deleting_the_staged_backup_blocks_no_request() {
     let cluster = Cluster::start(1).await;
@@ -53,7 +53,7 @@ async fn deleting_the_staged_backup_blocks_no_request() {
 }
 
 /// Whenever the command is killed or its connection drops, the file is either absent or complete.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn interrupted_save_leaves_no_partial_file() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;
@@ -108,7 +108,7 @@ async fn interrupted_save_leaves_no_partial_file() {
     assert!(!part.exists(), "the partial file was not removed");
 }
 
-#[tokio::test]
+#[test]
 async fn summary_counts_only_the_versions_of_keys() {
     let cluster = Cluster::start(1).await;
     for key in ["a", "a", "b"] {
@@ -122,7 +122,7 @@ async fn summary_counts_only_the_versions_of_keys() {
 }
 
 /// Only the owner can read a backup file, and saving fails rather than use the disk reserve.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn backup_is_private_and_respects_the_disk_reserve() {
     use std::os::unix::fs::PermissionsExt;
 
@@ -140,7 +140,7 @@ async fn backup_is_private_and_respects_the_disk_reserve() {
 }
 
 /// Clients rely on this order: `remaining_bytes` counts down to zero, and the checksum follows.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 async fn snapshot_stream_counts_down_and_ends_with_the_checksum() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;

@@ -304,7 +304,7 @@ fn write_files(dir: &Path, cases: &[Case], server: &Files) -> (Vec<String>, Vec<
     (flags, clients)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd and openssl"]
 async fn admission_and_user_match_etcd() {
     let binaries = etcd_binaries();

@@ -93,7 +93,7 @@ fn write_clients(dir: &Path, server: &Files, rng: &mut StdRng) -> (String, Vec<(
     (Template::new(dir, root, root).original(), clients)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test(multi_thread)]
 #[ignore = "needs etcd and openssl"]
 async fn mutated_certificates_gain_nothing_over_etcd() {
     let binaries = etcd_binaries();

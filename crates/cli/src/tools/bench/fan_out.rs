@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(fan_out.timestamp(b"short"), None);
     }
 
-    #[tokio::test]
+    #[test]
     async fn writer_waits_for_the_watchers() {
         let fan_out = FanOut::new(2, MAX_PENDING_WRITES);
         for _ in 0..MAX_PENDING_WRITES {
@@ -228,7 +228,7 @@ mod tests {
         assert_eq!(lock(&stats).completed, 2);
     }
 
-    #[tokio::test]
+    #[test]
     async fn canceled_watcher_fails_and_its_events_are_missing() {
         let fan_out = FanOut::new(3, MAX_PENDING_WRITES);
         fan_out.record_write(true);

@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(count(10.0, length(second, End::Total(3))), 13);
     }
 
-    #[tokio::test]
+    #[test]
     async fn closed_loop_ends_after_its_total() {
         let schedule = Schedule::begin(length(NO_TIME, End::Total(3)), None);
         let mut started = 0;
@@ -199,7 +199,7 @@ mod tests {
         assert_eq!(started, 3);
     }
 
-    #[tokio::test]
+    #[test]
     async fn warm_up_does_not_count_towards_the_total() {
         let schedule = Schedule::begin(length(AN_HOUR, End::Total(1)), None);
         for _ in 0..10 {
@@ -207,13 +207,13 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn closed_loop_ends_after_its_duration() {
         let schedule = Schedule::begin(length(NO_TIME, End::After(NO_TIME)), None);
         assert!(schedule.next().await.is_none());
     }
 
-    #[tokio::test]
+    #[test]
     async fn stopped_schedule_starts_no_operation() {
         for rate in [None, Some(1000.0)] {
             let schedule = Schedule::begin(length(NO_TIME, End::After(AN_HOUR)), rate);
@@ -223,7 +223,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn open_loop_measures_from_the_due_time() {
         let schedule = Schedule::begin(length(NO_TIME, End::Total(20)), Some(10_000.0));
         schedule.run_open_loop(2);
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(schedule.not_started(), 0);
     }
 
-    #[tokio::test]
+    #[test]
     async fn operations_without_a_free_client_are_counted() {
         let length = length(NO_TIME, End::After(Duration::from_millis(5)));
         let schedule = Schedule::begin(length, Some(1000.0));

@@ -96,7 +96,7 @@ mod tests {
         (sender, Interrupts { count, seen: 0 })
     }
 
-    #[tokio::test]
+    #[test]
     async fn wait_ends_with_success_a_timeout_or_an_interrupt() {
         let (sender, interrupts) = interrupts();
         let mut polls = 0;

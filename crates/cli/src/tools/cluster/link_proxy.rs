@@ -317,7 +317,7 @@ mod tests {
         byte.await.unwrap().unwrap()
     }
 
-    #[tokio::test]
+    #[test]
     async fn each_link_has_a_unique_address() {
         // So many that ports would collide if they were chosen one by one.
         let links = LinkProxies::open(&[1; 25]).unwrap();
@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(addresses.len(), 25 * 24);
     }
 
-    #[tokio::test]
+    #[test]
     async fn cut_link_holds_back_requests_and_responses() {
         let ports = [member().await, member().await];
         let links = LinkProxies::open(&ports).unwrap();
@@ -367,7 +367,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[test]
     async fn firewall_blocks_only_connections_dialled_in_one_direction() {
         let links = LinkProxies::open(&[member().await, member().await]).unwrap();
         links.set_running(0, true);
@@ -386,7 +386,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn slow_link_delays_and_a_link_to_a_stopped_member_closes() {
         let ports = [member().await, member().await];
         let links = LinkProxies::open(&ports).unwrap();

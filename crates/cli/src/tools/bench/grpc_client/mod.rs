@@ -342,7 +342,7 @@ mod tests {
         granted.await.map(|response| response.id)
     }
 
-    #[tokio::test]
+    #[test]
     async fn response_may_be_split_anywhere() {
         let mut script = vec![Reaction::Respond(vec![response()], GRPC_OK)];
         for at in 0..=response().len() {
@@ -356,7 +356,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn errors_have_the_right_status() {
         let no_such = &[("grpc-status", "5"), ("grpc-message", "no%20such")];
         let cases = [
@@ -388,7 +388,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[test]
     async fn closed_connection_is_replaced() {
         let respond = || Reaction::Respond(vec![response()], GRPC_OK);
         let mut client = client(vec![respond(), Reaction::Disconnect, respond()]).await;
@@ -398,7 +398,7 @@ mod tests {
         assert!(granted(&mut other).await.is_ok());
     }
 
-    #[tokio::test]
+    #[test]
     async fn timeout_applies_to_each_call() {
         let mut client = client(vec![
             Reaction::Hang,
@@ -414,7 +414,7 @@ mod tests {
         assert_eq!(over.unwrap_err().code(), Code::DeadlineExceeded);
     }
 
-    #[tokio::test]
+    #[test]
     async fn stream_returns_messages_until_it_ends() {
         let both = Bytes::from([response(), response()].concat());
         let parts = vec![both.slice(..3), both.slice(3..20), both.slice(20..)];

@@ -84,7 +84,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
-    #[tokio::test]
+    #[test]
     async fn error_contains_the_output() {
         run("cat", TIMEOUT).await.unwrap();
         let error = run("echo one; echo two >&2; exit 3", TIMEOUT).await;
@@ -93,13 +93,13 @@ mod tests {
         assert!(output.ends_with("one\ntwo"), "{output}");
     }
 
-    #[tokio::test]
+    #[test]
     async fn long_output_is_truncated() {
         let error = run("head -c 1000000 /dev/zero | tr '\\0' x; false", TIMEOUT).await;
         assert!(error.unwrap_err().to_string().len() < 2 * MAX_OUTPUT_BYTES);
     }
 
-    #[tokio::test]
+    #[test]
     async fn background_process_is_not_waited_for_and_survives() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("written");
@@ -120,7 +120,7 @@ mod tests {
         tokio::time::timeout(TIMEOUT, still_runs).await.unwrap();
     }
 
-    #[tokio::test]
+    #[test]
     async fn time_limit_kills_the_whole_group() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
