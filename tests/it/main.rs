@@ -1,8 +1,8 @@
 //! The integration tests, which run real `pontoon` processes. They form one binary, so that it is linked
 //! only once. Shared helpers are in `tests/support`.
 //!
-//! `cargo test` runs the tests that are quick and need only the Rust toolchain. The others are marked
-//! `#[ignore]` with the reason, and run with `cargo test -- --ignored`. They fail if a program is missing.
+//! `cargo test` runs a few tests of each feature. The others are marked `#[ignore]`, with a reason that
+//! selects their tier: see "Tests" in CONTRIBUTING.md.
 
 // Gives every `#[test]` a time limit.
 #[macro_use]

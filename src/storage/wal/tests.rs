@@ -180,6 +180,7 @@ fn workload(fs: &SimFs, rng: &mut StdRng, groups: u64, reopen: bool) -> Vec<Vec<
 /// No acknowledged write is lost, whichever unsynced data the disk keeps, and a crash is never mistaken for
 /// corruption.
 #[test]
+#[ignore = "gate"]
 fn acknowledged_writes_survive_every_crash() {
     let count = each_seed(450, |seed| {
         let mut rng = StdRng::seed_from_u64(seed);

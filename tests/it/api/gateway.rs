@@ -226,6 +226,7 @@ async fn json_responses_match_etcd() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn any_content_type_is_accepted_and_tokens_are_forwarded() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
@@ -289,6 +290,7 @@ async fn any_content_type_is_accepted_and_tokens_are_forwarded() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn snapshot_is_streamed_as_json_lines() {
     let cluster = Cluster::start(1).await;
     let mut http = Http::connect(&cluster.members[0].client_url).await;
@@ -310,6 +312,7 @@ async fn snapshot_is_streamed_as_json_lines() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn gateway_can_be_disabled_and_hosts_and_origins_restricted() {
     let flags = [
         "--enable-grpc-gateway=false",

@@ -84,6 +84,7 @@ async fn streamed_range_equals_unary_range() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn stream_reads_one_revision_and_rejects_unsupported_options() {
     let cluster = Cluster::start(1).await;
     let mut client = KvClient::new(channel(&cluster.members[0].client_url));
@@ -133,6 +134,7 @@ async fn stream_reads_one_revision_and_rejects_unsupported_options() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn random_requests_are_streamed_like_range_or_left_to_it() {
     let seed = crate::support::from_env("PONTOON_SEED", 1);
     println!("seed {seed}");

@@ -71,6 +71,7 @@ async fn watch_sends_events_until_the_socket_is_closed() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn websocket_accepts_a_token_and_rejects_foreign_origins() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4", "--cors", "http://known.example"]).await;
     let url = &cluster.members[0].client_url;

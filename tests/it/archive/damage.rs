@@ -25,6 +25,7 @@ async fn three_segments() -> (Cluster, Archive) {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn damaged_file_is_reported_by_name() {
     let (_cluster, archive) = three_segments().await;
     for file in archive.files("base").iter().chain(&archive.files("changes")[1..]) {
@@ -40,6 +41,7 @@ async fn damaged_file_is_reported_by_name() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn missing_file_is_reported_by_name() {
     let (_cluster, archive) = three_segments().await;
     let aside = archive.dir.join("aside");
@@ -57,6 +59,7 @@ async fn missing_file_is_reported_by_name() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn extract_falls_back_to_an_earlier_base() {
     let (cluster, archive, archiver) = archived_member(&["--base-interval", "1h"]).await;
     cluster.client(0).put("k", "v").await.unwrap();
@@ -80,6 +83,7 @@ async fn extract_falls_back_to_an_earlier_base() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn unreadable_file_is_not_reported_as_damage() {
     let (_cluster, archive) = three_segments().await;
     let segment = &archive.files("changes")[1];
@@ -92,6 +96,7 @@ async fn unreadable_file_is_not_reported_as_damage() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn extract_replaces_only_a_snapshot() {
     let (_cluster, archive) = three_segments().await;
     let file = archive.extract(&[]).await;
@@ -103,6 +108,7 @@ async fn extract_replaces_only_a_snapshot() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn compaction_during_downtime_leaves_a_gap_and_a_new_base() {
     let (cluster, archive) = three_segments().await;
     let mut client = cluster.client(0);

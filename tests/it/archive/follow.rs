@@ -22,6 +22,7 @@ async fn follow(endpoint: &str, from_revision: i64) -> Result<Streaming<FollowRe
 }
 
 #[test]
+#[ignore = "gate"]
 async fn huge_revision_is_sent_in_pieces_and_archived_whole() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     let mut client = cluster.client(0);
@@ -55,6 +56,7 @@ async fn huge_revision_is_sent_in_pieces_and_archived_whole() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn stream_survives_compaction_and_requires_root() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;

@@ -70,6 +70,7 @@ async fn extract_equals_a_read_at_every_revision() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn time_resolves_to_the_revision_that_was_current() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     let before = cluster.client(0).put("k", "before").await.unwrap();
@@ -102,6 +103,7 @@ async fn time_resolves_to_the_revision_that_was_current() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn compacted_keys_are_listed_and_reverted_from_the_archive() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     let last = write_history(&cluster, &archive).await;
@@ -133,6 +135,7 @@ async fn compacted_keys_are_listed_and_reverted_from_the_archive() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn standby_takes_over_after_a_shutdown_that_flushes() {
     let (cluster, archive, active) = archived_member(&["--interval", "1h"]).await;
     let standby = archive.start(&[]);
@@ -151,6 +154,7 @@ async fn standby_takes_over_after_a_shutdown_that_flushes() {
 }
 
 #[test]
+#[ignore = "timing"]
 async fn old_files_expire_only_when_two_later_bases_exist() {
     let (cluster, archive, archiver) = archived_member(&["--keep", "50ms"]).await;
     let mut last = 0;
@@ -180,6 +184,7 @@ async fn old_files_expire_only_when_two_later_bases_exist() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn users_are_restored_and_outdated_ones_cause_a_warning() {
     let (mut cluster, archive, archiver) = archived_member(&[]).await;
     archiver.terminate().await;
@@ -205,6 +210,7 @@ async fn users_are_restored_and_outdated_ones_cause_a_warning() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn user_deleted_during_an_outage_is_dated_by_its_change() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     wait_for(PATIENCE, "feature level 5", || async {
@@ -330,6 +336,7 @@ async fn archive_of_the_previous_release_continues() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn base_does_not_wait_for_the_interval() {
     let (cluster, archive, _archiver) =
         archived_member(&["--interval", "1h", "--base-interval", "1ms"]).await;
@@ -340,6 +347,7 @@ async fn base_does_not_wait_for_the_interval() {
 
 /// The alarm forbids lease grants, so the archiver cannot take its lock.
 #[test]
+#[ignore = "gate"]
 async fn archiver_starts_during_a_nospace_alarm() {
     let cluster = Cluster::start(1).await;
     cluster.client(0).put("k", "v").await.unwrap();
@@ -354,6 +362,7 @@ async fn archiver_starts_during_a_nospace_alarm() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn restore_from_applies_only_to_a_new_cluster() {
     let mut cluster = Cluster::start(3).await;
     let archive = Archive::of(&cluster).with_key('a');
@@ -393,6 +402,7 @@ async fn restore_from_applies_only_to_a_new_cluster() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn archive_is_restored_if_the_last_disk_is_lost_later_or_one_member_has_the_flag() {
     let mut cluster = Cluster::start(3).await;
     let archive = Archive::of(&cluster);

@@ -33,6 +33,7 @@ async fn restore_with_bump(cluster: &mut Cluster, archive: &Archive, args: &[&st
 }
 
 #[test]
+#[ignore = "gate"]
 async fn rollback_starts_a_timeline_even_if_the_cluster_has_caught_up() {
     let mut cluster = Cluster::start(1).await;
     let archive = Archive::of(&cluster);
@@ -66,6 +67,7 @@ async fn rollback_starts_a_timeline_even_if_the_cluster_has_caught_up() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn commands_follow_restores_and_no_revision_is_reused() {
     let mut cluster = Cluster::start(1).await;
     let archive = Archive::of(&cluster);
@@ -104,6 +106,7 @@ async fn commands_follow_restores_and_no_revision_is_reused() {
 }
 
 #[test]
+#[ignore = "slow"]
 async fn unrelated_clusters_share_the_key_and_are_never_chosen() {
     let (first, second) = (Cluster::start(1).await, Cluster::start(1).await);
     let archive = Archive::of(&first).with_key('a');
@@ -136,6 +139,7 @@ async fn unrelated_clusters_share_the_key_and_are_never_chosen() {
 }
 
 #[test]
+#[ignore = "slow"]
 async fn repeated_restore_of_an_old_point_needs_a_confirmation() {
     let mut cluster = Cluster::start(1).await;
     let archive = Archive::of(&cluster);

@@ -14,6 +14,7 @@ use crate::support::proxy::Link;
 use crate::support::rpc::{channel, enable_auth, put_request};
 
 #[test]
+#[ignore = "timing"]
 async fn unrelated_roles_do_not_starve_logins_and_writes() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
     let leader = cluster.leader().await;

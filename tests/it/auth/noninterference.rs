@@ -330,6 +330,7 @@ async fn check_pages_omit_hidden_names(url: &str, token: &str, hidden: &[String]
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn hidden_data_does_not_affect_responses() {
     let seed = from_env("PONTOON_SEED", 1);
     let requests = stressed(REQUESTS);

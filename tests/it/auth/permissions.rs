@@ -357,6 +357,7 @@ async fn mismatches(server: &Server, compare: impl Fn(Etcd34) -> bool) -> Vec<St
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn every_call_enforces_its_permissions() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let mut ours = Server::new(&cluster.members[0].client_url);

@@ -48,6 +48,7 @@ async fn root_password_file_enables_authentication_and_keeps_a_changed_password(
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn invalid_root_password_file_fails_startup() {
     let mut cluster = Cluster::prepare(1, &[]).await;
     let file = cluster.dir().join("password");

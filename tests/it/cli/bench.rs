@@ -139,6 +139,7 @@ async fn every_watcher_gets_every_event() {
 }
 
 #[test]
+#[ignore = "timing"]
 async fn kubernetes_workload_matches_its_report() {
     let cluster = Cluster::start(1).await;
     let bench = Bench::new(&cluster);
@@ -181,6 +182,7 @@ async fn kubernetes_workload_matches_its_report() {
 }
 
 #[test]
+#[ignore = "timing"]
 async fn report_includes_server_resource_usage() {
     let cluster = Cluster::start(1).await;
     let bench = Bench::new(&cluster);
@@ -196,6 +198,7 @@ async fn report_includes_server_resource_usage() {
 }
 
 #[test]
+#[ignore = "timing"]
 async fn errors_are_counted_by_code_and_reported() {
     let cluster = Cluster::start_with(1, &["--max-request-bytes", "1000"]).await;
     let output = Bench::new(&cluster)
@@ -213,6 +216,7 @@ async fn errors_are_counted_by_code_and_reported() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn unoptimized_builds_cause_warnings() {
     let cluster = Cluster::start(1).await;
     let output = Bench::new(&cluster).output("put --total 3 -w json").await;

@@ -119,6 +119,7 @@ fn rows(text: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn history_is_filtered_and_summarized_by_revision() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -157,6 +158,7 @@ async fn history_is_filtered_and_summarized_by_revision() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn summaries_continue_after_a_page_of_large_values() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
@@ -236,6 +238,7 @@ async fn history_shows_every_change_in_every_format() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn history_pages_up_to_the_limit() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -257,6 +260,7 @@ async fn history_pages_up_to_the_limit() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn times_resolve_to_a_revision_in_the_local_time_zone() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -312,6 +316,7 @@ async fn times_resolve_to_a_revision_in_the_local_time_zone() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn mistyped_time_reverts_nothing() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -331,6 +336,7 @@ async fn mistyped_time_reverts_nothing() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn compacted_time_points_to_the_archive() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -358,6 +364,7 @@ async fn compacted_time_points_to_the_archive() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn versions_from_before_the_upgrade_have_no_time() {
     let mut cluster = Cluster::prepare(1, &[]).await;
     unpack("data-dir-1-clean.tar.gz", &cluster.members[0].data_dir());
@@ -375,6 +382,7 @@ async fn versions_from_before_the_upgrade_have_no_time() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn diff_is_unified_for_text_and_a_summary_for_binary_values() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -432,6 +440,7 @@ Binary value a/binary differs: 1 bytes -> 2 bytes
 }
 
 #[test]
+#[ignore = "gate"]
 async fn user_sees_only_readable_keys_and_own_authorship() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let cli = Cli::of(&cluster);

@@ -40,6 +40,7 @@ async fn hang_all_disks(playground: &Playground) {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn members_with_hung_disks_exit_with_their_supervisor() {
     let _machine = machine().await;
     for supervisor_signal in ["KILL", "TERM"] {
@@ -65,6 +66,7 @@ async fn members_with_hung_disks_exit_with_their_supervisor() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn disk_faults_last_across_restarts_until_healed() {
     let _machine = machine().await;
     let playground = tokio::task::block_in_place(Playground::start);
@@ -106,6 +108,7 @@ async fn disk_faults_last_across_restarts_until_healed() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn firewall_blocks_peer_requests_in_one_direction() {
     let _machine = machine().await;
     let playground = tokio::task::block_in_place(Playground::start);
@@ -131,6 +134,7 @@ async fn firewall_blocks_peer_requests_in_one_direction() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn unwritable_stdout_stops_the_cluster_with_an_error() {
     let _machine = machine().await;
     let dir = tempfile::tempdir().unwrap();
@@ -159,6 +163,7 @@ async fn unwritable_stdout_stops_the_cluster_with_an_error() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn read_replicas_start_with_the_cluster() {
     let _machine = machine().await;
     let args = ["--nodes", "1", "--replicas", "2"];

@@ -142,6 +142,7 @@ Plan to restore revision 4: 1 to create, 1 to update, 1 to delete, 0 skipped
 }
 
 #[test]
+#[ignore = "gate"]
 async fn revert_neither_resurrects_nor_removes_a_lock() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -170,6 +171,7 @@ Reverted 1 key at revision 6
 }
 
 #[test]
+#[ignore = "gate"]
 async fn keys_with_a_live_lease_are_restored_on_request() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -197,6 +199,7 @@ async fn keys_with_a_live_lease_are_restored_on_request() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn large_plan_is_summarized_except_as_json() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -213,6 +216,7 @@ async fn large_plan_is_summarized_except_as_json() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn concurrent_change_fails_the_whole_revert() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -248,6 +252,7 @@ async fn concurrent_change_fails_the_whole_revert() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn batches_keep_what_others_wrote_since_the_first_plan() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -290,6 +295,7 @@ async fn batches_keep_what_others_wrote_since_the_first_plan() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn transactions_follow_the_servers_limits() {
     let cluster = Cluster::start_with(1, &["--max-txn-ops", "150", "--max-request-bytes", "60000"]).await;
     let cli = Cli::of(&cluster);
@@ -315,6 +321,7 @@ async fn transactions_follow_the_servers_limits() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn closed_stdout_is_not_reported_as_success() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -327,6 +334,7 @@ async fn closed_stdout_is_not_reported_as_success() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn revert_from_a_backup_restores_compacted_values() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -440,6 +448,7 @@ async fn revert_during_writes(
 }
 
 #[test]
+#[ignore = "gate"]
 async fn random_reverts_match_the_model() {
     revert_randomly(6).await;
 }
@@ -451,6 +460,7 @@ async fn many_random_reverts_match_the_model() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn undo_of_batches_keeps_earlier_and_later_writes() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -464,6 +474,7 @@ async fn undo_of_batches_keeps_earlier_and_later_writes() {
 }
 
 #[test]
+#[ignore = "gate"]
 async fn batches_count_keys_whose_lease_ends_after_the_plan() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);

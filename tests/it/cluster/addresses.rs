@@ -103,6 +103,7 @@ async fn members_on_the_ipv4_wildcard_form_a_cluster_over_ipv6() {
 
 /// Also passes on a host without IPv6, where `[::]` falls back to IPv4.
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn ipv4_peer_of_a_wildcard_is_checked_and_logged_as_ipv4() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();

@@ -173,6 +173,7 @@ async fn connection_reset_during_an_install_does_not_repeat_it() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn interrupted_install_leaves_one_state_directory() {
     let (mut cluster, leader, behind) = start_with_member_behind().await;
     let state = cluster.members[behind].data_dir().join("member/pontoon/state");

@@ -81,6 +81,7 @@ fn stderr(output: &Output) -> String {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn srv_discovery_bootstraps_and_rejoins() {
     let dns = NameServer::start().await;
     let server = dns.address.to_string();

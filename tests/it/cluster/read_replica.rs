@@ -93,6 +93,7 @@ async fn read_replica_serves_the_whole_api() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn read_replica_keeps_its_role_and_has_its_own_limit() {
     let mut cluster = Cluster::start_with(1, &["--max-read-replicas", "2"]).await;
     let first = cluster.add_read_replica(&[]).await;
@@ -142,6 +143,7 @@ async fn read_replica_keeps_its_role_and_has_its_own_limit() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn read_replica_without_space_is_unready_and_raises_no_alarm() {
     let mut cluster = Cluster::start(1).await;
     let small = cluster.add_read_replica(&["--quota-backend-bytes", "2MiB"]).await;
@@ -174,6 +176,7 @@ async fn read_replica_without_space_is_unready_and_raises_no_alarm() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn lagging_or_dead_read_replica_is_reported() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -199,6 +202,7 @@ async fn lagging_or_dead_read_replica_is_reported() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn unreachable_read_replica_names_its_peer_url() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.one_more().await;
@@ -215,6 +219,7 @@ async fn unreachable_read_replica_names_its_peer_url() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn read_replica_replaces_a_dead_one_at_its_address() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -226,6 +231,7 @@ async fn read_replica_replaces_a_dead_one_at_its_address() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn read_replica_finds_the_cluster_after_all_peer_urls_change() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -241,6 +247,7 @@ async fn read_replica_finds_the_cluster_after_all_peer_urls_change() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn read_replica_of_a_replaced_cluster_is_named_and_reports_the_next_step() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.add_read_replica(&[]).await;

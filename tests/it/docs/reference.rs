@@ -128,6 +128,7 @@ pub async fn call_method(
 const OPEN_TO_ALL: [&str; 2] = ["Auth/AuthStatus", "Watch/Watch"];
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn methods_require_a_token_when_auth_is_enabled() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     enable_auth(&cluster.members[0].client_url, "r").await;

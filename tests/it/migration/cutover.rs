@@ -94,6 +94,7 @@ async fn check_import_until_cutover(source: Etcd) {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn import_copies_and_follows_a_live_pontoon_until_cutover() {
     check_import_until_cutover(pontoon_as_etcd().await).await;
 }

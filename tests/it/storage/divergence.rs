@@ -247,6 +247,7 @@ async fn repair_resumes_after_a_kill_at_each_step() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn outvoted_member_keeps_serving_if_it_only_logs() {
     let mut cluster = start(3, &["--on-divergence", "log"]).await;
     edit_value(&mut cluster, 2).await;
@@ -259,6 +260,7 @@ async fn outvoted_member_keeps_serving_if_it_only_logs() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn full_check_repairs_an_old_version_on_a_read_replica() {
     let mut cluster = start(1, &["--corrupt-check-time", "300ms"]).await;
     let replica = cluster.add_read_replica(&[]).await;
@@ -365,6 +367,7 @@ async fn member_with_a_lost_entry_settles_the_mismatch_of_the_others() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn log_repair_takes_only_the_lost_entries_from_a_diverged_member() {
     let mut cluster = with_a_wrong_and_a_lost_entry().await;
     cluster.spawn(1);

@@ -96,6 +96,7 @@ async fn has_alarm(cluster: &Cluster, member: usize) -> bool {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn updates_of_three_quarters_of_the_quota_raise_no_alarm() {
     let seed = from_env("PONTOON_SEED", 1);
     println!("seed {seed}");
@@ -177,6 +178,7 @@ async fn start_with_paused_follower() -> (Cluster, usize, usize) {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn burst_of_writes_does_not_exceed_the_quota() {
     let cluster = Cluster::start_with(3, &[QUOTA]).await;
     let writes = burst(&cluster, 0, 0..3 * WRITES_PER_QUOTA, storing).await;
@@ -186,6 +188,7 @@ async fn burst_of_writes_does_not_exceed_the_quota() {
 
 /// Each of the two bursts would fit on its own.
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn abandoned_writes_do_not_exceed_the_quota() {
     const WRITES: usize = WRITES_PER_QUOTA / 4 * 3;
     let (cluster, leader, follower) = start_with_paused_follower().await;
@@ -210,6 +213,7 @@ async fn abandoned_writes_do_not_exceed_the_quota() {
 
 /// A transaction is charged for its larger branch, which does not run here.
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn burst_that_adds_no_data_raises_no_alarm() {
     let (cluster, leader, follower) = start_with_paused_follower().await;
     let writes = burst(&cluster, leader, 0..3 * WRITES_PER_QUOTA, |put| TxnRequest {
@@ -234,6 +238,7 @@ async fn burst_that_adds_no_data_raises_no_alarm() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn writes_resume_after_a_delete_and_a_compaction() {
     let cluster = Cluster::start_with(3, &[QUOTA]).await;
     let count = fill(&cluster).await;
@@ -253,6 +258,7 @@ async fn writes_resume_after_a_delete_and_a_compaction() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn lagging_member_raises_no_alarm_for_deleted_data() {
     const LAGGING: usize = 2;
     let mut cluster = Cluster::start_with(3, &[LARGER_QUOTA]).await;
@@ -279,6 +285,7 @@ async fn lagging_member_raises_no_alarm_for_deleted_data() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn alarm_for_one_low_disk_clears_when_the_other_members_are_back() {
     let mut cluster = Cluster::start(3).await;
     restart_with(&mut cluster, 2, &["--disk-reserve-bytes=9000000000000000"]).await;
@@ -291,6 +298,7 @@ async fn alarm_for_one_low_disk_clears_when_the_other_members_are_back() {
 
 /// Roles are stored in sled, which does not shrink its files when they are deleted.
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn waste_in_sled_is_defragmented_automatically() {
     let cluster = Cluster::start_with(1, &[QUOTA]).await;
     let mut auth = AuthClient::new(channel(&cluster.members[0].client_url));
@@ -308,6 +316,7 @@ async fn waste_in_sled_is_defragmented_automatically() {
 
 /// The member that does clear its alarm restarts last, so the others have had longer to clear theirs.
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn restart_with_a_larger_quota_clears_only_an_automatic_alarm() {
     const FULL: usize = 0;
     const MANUAL: usize = 1;

@@ -81,6 +81,7 @@ async fn watch_from_start(cluster: &Cluster, member: usize, number: usize) -> Wa
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn running_members_restore_different_versions_from_each_other() {
     let mut cluster = start(3, &NO_SCRUBBER).await;
     (0..3).for_each(|member| damage(&cluster, member, &value(member)));
@@ -110,6 +111,7 @@ async fn running_members_restore_different_versions_from_each_other() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn stopped_members_restore_different_versions_from_each_other() {
     let mut cluster = start(3, &NO_SCRUBBER).await;
     assert!(cluster.terminate(0).await.success());
@@ -143,6 +145,7 @@ async fn version_is_restored_when_the_member_with_its_copy_returns() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted() {
     let mut cluster = start(1, &[]).await;
     cut_power(&mut cluster, 0);
@@ -208,6 +211,7 @@ async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted()
 
 /// Small blocks are in the snapshot file itself.
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn members_restore_small_versions_of_their_snapshots_from_each_other() {
     let mut cluster = start_with_purged_logs(3, &NO_SCRUBBER).await;
     for number in 0..3 {
@@ -238,6 +242,7 @@ async fn members_restore_small_versions_of_their_snapshots_from_each_other() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn compare_that_finds_damage_in_a_range_is_not_proposed() {
     let cluster = start(1, &NO_SCRUBBER).await;
     damage(&cluster, 0, &value(1));

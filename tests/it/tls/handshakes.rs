@@ -81,6 +81,7 @@ fn start(addresses: &mut Addresses, dir: &Path, files: &Files) -> Running {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn accepted_handshakes_run_off_the_consensus_thread() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -109,6 +110,7 @@ async fn accepted_handshakes_run_off_the_consensus_thread() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn dialed_handshakes_run_off_the_consensus_thread() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();

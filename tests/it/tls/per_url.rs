@@ -34,6 +34,7 @@ async fn status(url: &str, path: &str, files: &Files) -> Option<StatusCode> {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn url_scheme_selects_tls_for_each_listener() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -95,6 +96,7 @@ async fn url_scheme_selects_tls_for_each_listener() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn peers_with_different_schemes_form_a_cluster() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -117,6 +119,7 @@ async fn peers_with_different_schemes_form_a_cluster() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();
@@ -170,6 +173,7 @@ async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn unsupported_tls_version_or_cipher_suite_fails_startup() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();

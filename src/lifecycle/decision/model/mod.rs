@@ -56,20 +56,20 @@ struct Search {
 
 impl Search {
     /// Returns the number of states, or a counterexample.
-    fn run(without: Option<Rule>) -> Result<usize, (Violation, Vec<Step>)> {
+    fn run(max_actions: usize, without: Option<Rule>) -> Result<usize, (Violation, Vec<Step>)> {
         let mut level = vec![World::installed()];
         let mut search = Search {
             without,
             seen: level.iter().map(|world| (*world, None)).collect(),
             healed: HashSet::new(),
         };
-        for actions in 0..=MAX_ACTIONS {
+        for actions in 0..=max_actions {
             search.start_pods(&mut level)?;
             let mut next = Vec::new();
             for world in level {
                 let healed = operator::heal(world, without, &mut search.healed);
                 healed.map_err(|violation| (violation, search.trace(world)))?;
-                for action in ACTIONS.into_iter().filter(|_| actions < MAX_ACTIONS) {
+                for action in ACTIONS.into_iter().filter(|_| actions < max_actions) {
                     if let Some(after) = action.apply(world) {
                         search.visit(world, Step::Operator(action), after, &mut next)?;
                     }
@@ -125,14 +125,25 @@ impl Search {
     }
 }
 
-#[test]
-fn every_sequence_of_operator_actions_is_safe_and_recoverable() {
-    let states = Search::run(None).unwrap();
+fn assert_safe_and_recoverable(max_actions: usize, min_states: usize) {
+    let states = Search::run(max_actions, None).unwrap();
     println!("{states} states");
-    assert!(states > 10_000, "the search ended after {states} states");
+    assert!(states > min_states, "the search ended after {states} states");
 }
 
 #[test]
+fn four_operator_actions_are_safe_and_recoverable() {
+    assert_safe_and_recoverable(4, 10_000);
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_sequence_of_operator_actions_is_safe_and_recoverable() {
+    assert_safe_and_recoverable(MAX_ACTIONS, 1_000_000);
+}
+
+#[test]
+#[ignore = "gate"]
 fn removing_any_rule_fails_the_check() {
     for (rule, expected) in [
         (Rule::KeepOldData, Violation::LostLastCopy),
@@ -148,7 +159,7 @@ fn removing_any_rule_fails_the_check() {
         (Rule::RecoverOnlyWithoutQuorum, Violation::SecondCluster),
         (Rule::RefuseOtherReleases, Violation::CloneRuns),
     ] {
-        let found = Search::run(Some(rule));
+        let found = Search::run(MAX_ACTIONS, Some(rule));
         assert_eq!(
             found.as_ref().err().map(|(violation, _)| *violation),
             Some(expected),

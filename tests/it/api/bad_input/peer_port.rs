@@ -32,6 +32,7 @@ async fn post_http2(endpoint: &str, headers: &[(&str, &str)], body: &[u8]) -> u1
 }
 
 #[test]
+#[ignore = "gate"]
 async fn only_grpc_without_an_origin_can_add_a_member() {
     let cluster = Cluster::start(1).await;
     let peer_url = &cluster.members[0].listen_peer_url;

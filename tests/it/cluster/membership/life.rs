@@ -18,6 +18,7 @@ use crate::support::{from_env, http, stressed};
 const REMOVED: i32 = 6;
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn learner_does_not_count_toward_the_quorum() {
     let mut cluster = Cluster::start(1).await;
     let new = cluster.one_more().await;
@@ -58,6 +59,7 @@ async fn learner_does_not_count_toward_the_quorum() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn join_flag_adds_restarts_and_replaces_a_member() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-count", "100"]).await;
     for number in 0..300 {
@@ -107,6 +109,7 @@ async fn join_flag_adds_restarts_and_replaces_a_member() {
 
 /// Listing members requires a user, and a joining process has no credentials.
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn member_joins_through_a_client_url_with_auth_enabled() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let url = cluster.members[0].client_url.clone();
@@ -161,6 +164,7 @@ async fn wiped_initial_member_does_not_bootstrap_again() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn removed_members_exit_and_log_the_reason() {
     let mut cluster = Cluster::start(4).await;
     let all: Vec<usize> = (0..4).collect();
@@ -322,6 +326,7 @@ async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn leader_crash_during_a_change_leaves_membership_consistent() {
     let rounds = stressed(3);
     let mut cluster = Cluster::start(3).await;
@@ -380,6 +385,7 @@ async fn leader_crash_during_a_change_leaves_membership_consistent() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn members_that_saw_a_cluster_start_no_empty_one() {
     let mut cluster = Cluster::start_with(3, &["--founding-wait", "1ms"]).await;
     (0..2).for_each(|member| cluster.kill(member));

@@ -229,6 +229,7 @@ async fn invalid_changes_fail_with_etcd_errors() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn change_that_risks_the_quorum_is_rejected() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -283,6 +284,7 @@ async fn change_that_risks_the_quorum_is_rejected() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn max_learners_and_strict_reconfig_check_are_configurable() {
     let flags = ["--max-learners", "2", "--strict-reconfig-check=false"];
     let cluster = Cluster::start_with(1, &flags).await;

@@ -84,6 +84,7 @@ async fn await_readiness(cluster: &Cluster, pod: usize, text: &str) {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn kept_volumes_survive_the_loss_of_the_last_voter() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -104,6 +105,7 @@ async fn kept_volumes_survive_the_loss_of_the_last_voter() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn lost_majority_is_recovered_once() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..5).await;
@@ -126,6 +128,7 @@ async fn lost_majority_is_recovered_once() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn recover_leaves_a_cluster_that_can_have_a_quorum_alone() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -141,6 +144,7 @@ async fn recover_leaves_a_cluster_that_can_have_a_quorum_alone() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn sole_voter_is_recovered_from_its_read_replica() {
     let (mut cluster, api) = prepare().await;
     api.set_scale("db-replica", 1, 1);
@@ -157,6 +161,7 @@ async fn sole_voter_is_recovered_from_its_read_replica() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn emptied_volume_starts_no_store_until_its_claim_is_deleted() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..1).await;
@@ -174,6 +179,7 @@ async fn emptied_volume_starts_no_store_until_its_claim_is_deleted() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn pods_of_two_clusters_are_not_ready() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -198,6 +204,7 @@ async fn pods_of_two_clusters_are_not_ready() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn volumes_of_another_release_run_only_after_they_are_adopted() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -213,6 +220,7 @@ async fn volumes_of_another_release_run_only_after_they_are_adopted() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn kept_volume_is_not_deleted_after_a_rollback_of_the_remaining_voters() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -235,6 +243,7 @@ async fn kept_volume_is_not_deleted_after_a_rollback_of_the_remaining_voters() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn voter_whose_writes_a_restored_quorum_lacks_stops_and_keeps_them() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;

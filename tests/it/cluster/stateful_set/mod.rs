@@ -140,6 +140,7 @@ async fn member_id(cluster: &Cluster, pod: usize) -> String {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn dead_surplus_members_are_removed_and_rejoin_with_their_old_volumes() {
     let (mut cluster, api) = prepare().await;
     api.set_scale("db-replica", 1, 1);
@@ -167,6 +168,7 @@ async fn dead_surplus_members_are_removed_and_rejoin_with_their_old_volumes() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn first_pod_that_loses_its_volume_during_a_scale_down_gets_the_data() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -181,6 +183,7 @@ async fn first_pod_that_loses_its_volume_during_a_scale_down_gets_the_data() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn cluster_that_was_scaled_to_zero_restarts_without_the_api_server() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -195,6 +198,7 @@ async fn cluster_that_was_scaled_to_zero_restarts_without_the_api_server() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
 async fn new_pod_reports_what_it_waits_for_and_follows_a_changed_count() {
     let (mut cluster, api) = prepare().await;
     cluster.spawn(0);

@@ -5,6 +5,7 @@ use super::*;
 const DELAYED: &str = "the quorum depends on this member";
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn rolling_update_waits_for_a_voter_that_is_down() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
@@ -20,6 +21,7 @@ async fn rolling_update_waits_for_a_voter_that_is_down() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn wait_ends_within_the_grace_period() {
     let (mut cluster, api) = prepare().await;
     set_flags(&mut cluster, &api, &["--termination-grace-period=6"]);
@@ -34,6 +36,7 @@ async fn wait_ends_within_the_grace_period() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn scale_down_during_an_api_outage_keeps_the_quorum() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..5).await;

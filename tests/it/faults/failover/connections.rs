@@ -20,6 +20,7 @@ fn put_large_value(cluster: &Cluster, member: usize) {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn leader_changes_need_no_new_connection() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     await_links(&cluster).await;
@@ -40,6 +41,7 @@ async fn leader_changes_need_no_new_connection() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn stalled_connections_are_replaced() {
     let cluster = Cluster::start(3).await;
     put_through_each(&cluster).await;
@@ -52,6 +54,7 @@ async fn stalled_connections_are_replaced() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn leader_whose_entries_are_dropped_is_replaced() {
     let cluster = Cluster::start(3).await;
     put_through_each(&cluster).await;

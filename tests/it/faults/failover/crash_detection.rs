@@ -39,6 +39,7 @@ async fn kill_leader(cluster: &mut Cluster) -> usize {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn crashed_leader_is_replaced_without_a_timeout() {
     for size in [3, 5] {
         let mut cluster = Cluster::start_with(size, &SLOW_TIMERS).await;
@@ -69,6 +70,7 @@ async fn start_at(flags: &[&str], urls: impl Fn(&Cluster, usize) -> (String, Str
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn crash_is_detected_over_tls_with_host_names() {
     let mut cluster = start_at(&["--peer-auto-tls"], |cluster, member| {
         let url = &cluster.members[member].listen_peer_url;
@@ -82,6 +84,7 @@ async fn crash_is_detected_over_tls_with_host_names() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn crash_is_detected_over_unix_sockets() {
     let mut cluster = start_at(&[], |cluster, member| {
         let url = format!("unix://{}/peer{member}.sock", cluster.dir().display());
@@ -92,6 +95,7 @@ async fn crash_is_detected_over_unix_sockets() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn most_up_to_date_survivor_wins_in_one_round() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     for offset in [1, 2] {
@@ -111,6 +115,7 @@ async fn most_up_to_date_survivor_wins_in_one_round() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn reset_connections_do_not_depose_the_leader() {
     let cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     let leader = cluster.leader().await;

@@ -90,6 +90,7 @@ async fn leadership_moves_to_the_highest_priority() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn outage_of_the_quorum_does_not_count_against_a_lease() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -107,6 +108,7 @@ async fn outage_of_the_quorum_does_not_count_against_a_lease() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
     let cluster = Cluster::start(3).await;
     let paused = cluster.leader().await;
@@ -138,6 +140,7 @@ async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn leadership_transfer_carries_the_remaining_ttl() {
     let cluster = Cluster::start(3).await;
     let successor = cluster.follower().await;

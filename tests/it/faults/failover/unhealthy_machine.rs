@@ -41,6 +41,7 @@ async fn await_leader_among(playground: &Playground, members: [u16; 2]) -> u16 {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn leader_that_cannot_dial_out_is_replaced_while_followers_read() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -119,6 +120,7 @@ async fn leader_with_a_hung_disk_is_replaced_and_fails_requests() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn leader_with_a_slow_disk_transfers_leadership() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -149,6 +151,7 @@ async fn slow_disks_everywhere_elect_a_leader_that_stays() {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn transfer_to_a_distant_voter_is_not_overturned() {
     let _machine = machine().await;
     let playground = Playground::start();

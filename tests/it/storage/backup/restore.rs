@@ -52,6 +52,7 @@ async fn check_restore_from(source: Etcd) {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn backup_restores_into_a_cluster_unchanged() {
     check_restore_from(pontoon_as_etcd().await).await;
 }
@@ -138,6 +139,7 @@ async fn bump_revision_raises_and_compacts_the_revision() {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
 async fn damaged_files_and_used_directories_are_rejected() {
     let mut cluster = Cluster::start(1).await;
     let endpoint = cluster.members[0].client_url.clone();
