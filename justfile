@@ -16,23 +16,32 @@ typed_bench_scripts := "{bar_charts,compare_*,failover*,hardship,isolation,kerne
 list:
     @just --list --unsorted
 
-# Install the programs that `check` and `test-extended` need (Debian or Ubuntu)
-setup:
-    scripts/setup.sh
+# Install the programs that a tier needs: gate or full (Debian or Ubuntu)
+setup tier="full":
+    scripts/setup.sh {{ tier }}
 
-# Check formatting, lints, API documentation, dependencies and scripts
-check: && lint-scripts lint-rust
+# Run all linters
+check: lint-format lint-scripts lint-rust lint-features lint-docs
+
+# Check the formatting of the Rust code
+lint-format:
     cargo fmt --all --check
 
-# Run Clippy, with and without the optional features, and check the API documentation
+# Run Clippy on all code, including the tests of every tier
 lint-rust:
     cargo clippy --locked --all-targets --features count -- -D warnings
+
+# Run Clippy without the optional features
+lint-features:
     cargo clippy --locked --no-default-features -- -D warnings
+
+# Check the API documentation
+lint-docs:
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
 
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:
-    shellcheck .ci/* scripts/{build-image,setup,test-programs}.sh tests/kubernetes/forward-api-server
+    shellcheck .ci/* scripts/{build-image,run-suite,setup,test-programs}.sh tests/kubernetes/forward-api-server
     actionlint
     ruff check bench/{count,large} bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
     cd bench && mypy --strict --follow-imports=skip --scripts-are-modules count large {{ typed_bench_scripts }} ../scripts/package.py
@@ -50,11 +59,16 @@ audit:
 test filter="":
     cargo test {{ filter }}
 
-# Run all other tests (needs root and Docker)
-test-extended: test-ignored test-simulator test-deploy test-packages test-compose test-kubernetes
+# Run the further tests of the gate, which also need only the Rust toolchain
+test-gate: build
+    scripts/run-suite.sh --gate
 
-# Run the integration tests that `cargo test` ignores: long fault runs, etcd, other clients, the browser
-test-ignored filter="": clients previous-release
+# Run one suite, whatever the tiers of its tests: `unit`, or a directory in tests/it
+suite name: clients previous-release build
+    PONTOON_PREVIOUS={{ previous_binary }} scripts/run-suite.sh {{ name }}
+
+# Run the tests that `cargo test` ignores, and whose names contain a string
+test-ignored filter="": clients previous-release build
     PONTOON_PREVIOUS={{ previous_binary }} cargo test --locked --tests --no-fail-fast {{ filter }} -- --ignored --skip simulation::
 
 # Run the simulator with the fixed seeds, and check that it finds the injected bugs
@@ -70,15 +84,59 @@ test-deploy: build
 test-packages: packages
     scripts/check-packages.sh target/packages
 
-# Test the Compose cluster with the packaged image, or with another one, such as that of `just image`
-test-compose image="": packages
+# Test the Compose cluster with the packaged image
+test-compose: packages
     loaded=$(docker load -qi target/packages/*-image.tar.gz | sed -n 's/^Loaded image: \(pontoon:\)/\1/p'); \
-        PONTOON_IMAGE={{ if image == "" { "$loaded" } else { image } }} scripts/compose-test.sh
+        PONTOON_IMAGE=$loaded scripts/compose-test.sh
+
+# Test the Compose cluster with the image of the Dockerfile
+test-dockerfile: build image
+    PONTOON_IMAGE=pontoon:dev scripts/compose-test.sh
 
 # Test the Helm chart on a single-node Kubernetes cluster, with the random steps of a seed (needs root)
-test-kubernetes seed="1" filter="": build previous-release
+test-kubernetes seed="1" filter="": previous-release build
     tests/kubernetes/sandbox.py tests/kubernetes/cluster.py target/debug/pontoon \
         tests/kubernetes/run.py --filter='{{ filter }}' --seed={{ seed }}
+
+# Test consensus and the server
+[group("areas")]
+test-raft: (suite "unit") (suite "faults") (suite "cluster") test-simulator
+
+# Test the log, the store and the state machine
+[group("areas")]
+test-storage: (suite "unit") (suite "storage") (suite "faults") test-simulator
+
+# Test startup, membership and migration
+[group("areas")]
+test-lifecycle: (suite "unit") (suite "cluster") (suite "migration")
+
+# Test the archive and backups
+[group("areas")]
+test-archive: (suite "unit") (suite "archive") (suite "storage")
+
+# Test the APIs, the settings and the web page
+[group("areas")]
+test-api: (suite "unit") (suite "api") (suite "auth") (suite "compat") (suite "operations")
+
+# Test the command line and the client library
+[group("areas")]
+test-cli: (suite "cli") (suite "compat") (suite "docs")
+
+# Test TLS, HTTP/2 and DNS
+[group("areas")]
+test-transport: (suite "tls") (suite "cluster") (suite "faults")
+
+# Test the stored formats and the rolling upgrade
+[group("areas")]
+test-formats: (suite "cluster") (suite "storage") (suite "archive") (suite "migration")
+
+# Test the Helm chart and the other deployment files
+[group("areas")]
+test-chart: previous-release test-deploy test-kubernetes
+
+# Test the packages, the Dockerfile and Compose
+[group("areas")]
+test-containers: test-packages test-compose test-dockerfile
 
 # Build the Dockerfile into the image pontoon:dev
 image:
@@ -123,16 +181,16 @@ count *args:
 package:
     scripts/package.py
 
-# Compiles the workspace and its tests. The images contain no C library, so the binary is also linked statically.
 [private]
 build:
     cargo test --locked --no-run
+
+# The images contain no C library, so the binary is linked statically. The second build restores the usual one.
+[private]
+packages:
     cargo rustc --locked -p pontoon --bin pontoon -- -C target-feature=+crt-static -C strip=symbols
     mv target/debug/pontoon target/pontoon-static
     cargo test --locked --no-run --quiet
-
-[private]
-packages: build
     DPKG_DEB_COMPRESSOR_LEVEL=0 scripts/package.py --binary target/pontoon-static --output target/packages
 
 [private]

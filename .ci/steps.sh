@@ -18,9 +18,11 @@ step() {
     record "$name" unfinished "$started" -
     echo "... $name: $*"
     # Bash starts background commands with SIGINT ignored, and the tests' children would inherit that.
-    timeout --kill-after=30 "${step_timeout:-70m}" env --default-signal "$@" </dev/null >"$steps/$name.log" 2>&1 &
+    timeout --kill-after=30 "${step_timeout:-45m}" env --default-signal "$@" </dev/null >"$steps/${name// /-}.log" 2>&1 &
     echo $! >"$steps/$name.pid"
     wait $! || status=$?
+    # A test that exceeded its time limit may have left processes, which would slow the next step.
+    kill -KILL -- -$! 2>/dev/null || true
     rm "$steps/$name.pid"
     case $status in
     0) ;;
@@ -31,7 +33,7 @@ step() {
     {
         flock 9
         echo "=== $name"
-        cat "$steps/$name.log"
+        cat "$steps/${name// /-}.log"
         echo "--- $name: $result after $((SECONDS - started)) s"
     } 9>"$steps/lock" || true # The result is recorded even if the output is lost.
 }
@@ -73,7 +75,7 @@ summary() {
         read -r result start seconds remark <"$steps/$name.result"
         if [ "$result" != passed ] && [ "$result" != skipped ]; then
             status=1
-            [ ! -e "$steps/$name.log" ] || remark="see $steps/$name.log"
+            [ ! -e "$steps/${name// /-}.log" ] || remark="see $steps/${name// /-}.log"
         fi
         # shellcheck disable=SC2059
         printf "$row" "$name" "$result" "$start" "$seconds" "$remark"
@@ -82,8 +84,8 @@ summary() {
     while read -r name; do
         if grep -qs '^FAILED ' "$steps/$name.result"; then
             printf '\n=== end of %s\n' "$name"
-            grep -a -m 3 -A 2 ' panicked at ' "$steps/$name.log" | cut -c -300 || true
-            tail -n 3 "$steps/$name.log" | cut -c -300
+            grep -a -m 3 -A 2 ' panicked at ' "$steps/${name// /-}.log" | cut -c -300 || true
+            tail -n 3 "$steps/${name// /-}.log" | cut -c -300
         fi
     done <"$steps/order"
     echo "$([ "$status" = 0 ] && echo passed || echo FAILED) in $((SECONDS / 60)) min $((SECONDS % 60)) s"

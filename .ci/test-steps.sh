@@ -28,4 +28,6 @@ expect 130 'a unfinished' 'step a sh -c "kill $$"; step b true'
 # A sequence that outlived the run would keep the pipe open until it had run its second step.
 bash -c "source steps.sh; begin $work/steps; (step a sh -c \"kill \$\$; sleep 60\"; step b true) & wait" | cat >/dev/null || true
 [ ! -e "$work/steps/b.result" ] || { echo "a step started after the interruption" && exit 1; }
+expect 0 'a passed' "step a flock $work/held sh -c 'sleep 60 &'"
+flock --timeout 30 "$work/held" true || { echo "a process outlived its step" && exit 1; }
 echo "the step runner reports every failure"

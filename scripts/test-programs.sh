@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the programs that the extended tests run, so that no test compiles anything:
+# Builds the programs that the tests of the full tier run, so that no test compiles anything:
 #
 #   scripts/test-programs.sh clients           target/programs/{over-rust,over-go,python}, from tests/clients
 #   scripts/test-programs.sh previous COMMIT   target/programs/pontoon-previous, from Git history

@@ -1,5 +1,5 @@
-# Searches for new failures, which the gate's fixed seeds cannot find. Each test prints its seed. Add a failing
-# simulator seed to REGRESSION_SEEDS in src/simulation/runner.rs, together with the fix.
+# Runs the full tier, and searches for failures that its fixed seeds cannot find. Each test prints its seed. Add a
+# failing simulator seed to REGRESSION_SEEDS in src/simulation/runner.rs, together with the fix.
 name: Nightly
 
 on:
@@ -14,6 +14,9 @@ env:
   CARGO_INCREMENTAL: "0"
 
 jobs:
+  full:
+    uses: ./.github/workflows/full.yml
+
   search:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
@@ -28,8 +31,6 @@ jobs:
             recipes: clients previous-release stress '' 1 "$SEED"
           - name: Kubernetes
             recipes: test-kubernetes "$SEED"
-          - name: Dockerfile
-            recipes: image test-compose pontoon:dev
           - name: instruction counts
             recipes: count
           - name: advisories
@@ -41,7 +42,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
-          cache: nightly
+          tier: full
       - run: echo "SEED=$((GITHUB_RUN_ID % 2 ** 32))" | tee -a "$GITHUB_ENV"
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" just ${{ matrix.recipes }}
       - name: Let the cache action read root's files

@@ -315,7 +315,7 @@ async fn damage_in_the_applied_state_costs_at_most_one_restart() {
 
 pub fn previous_release() -> String {
     std::env::var("PONTOON_PREVIOUS")
-        .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-extended`")
+        .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-ignored`")
 }
 
 /// This release accepts the directories and snapshots of the previous one. The previous release refuses a

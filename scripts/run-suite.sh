@@ -1,0 +1,48 @@
+#!/usr/bin/env bash
+# Selects tests in ways that the substring filters of `cargo test` cannot express.
+#
+#   scripts/run-suite.sh MODULE   all tests in one top-level module of tests/it
+#   scripts/run-suite.sh unit     all unit tests, except those of `just test-simulator`
+#   scripts/run-suite.sh --gate   the tests that are marked #[ignore = "gate"]
+#   scripts/run-suite.sh --list   prints the suites
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+suites() {
+    echo unit
+    sed -n '/^mod support;/!s/^mod \(.*\);/\1/p' tests/it/main.rs
+}
+
+fail() {
+    echo "$1" >&2
+    exit 2
+}
+
+# select_tests TARGETS PATTERN: stores the names that match the regular expression in `tests`.
+select_tests() {
+    local listed
+    listed=$(cargo test --locked --quiet "$1" -- --list)
+    mapfile -t tests < <(sed -n 's/: test$//p' <<<"$listed" | grep -E "$2")
+    [ ${#tests[@]} != 0 ] || fail "no test matches $2"
+}
+
+run() { cargo test --locked --no-fail-fast "$1" -- --include-ignored "${@:2}"; }
+
+case "$*" in
+--list) suites ;;
+unit) run --lib --skip simulation::runner:: ;;
+--gate)
+    # The harness cannot select tests by the reason for which they are ignored.
+    marked=$(find src crates tests/it -name '*.rs' -exec \
+        sed -n '/^ *#\[ignore = "gate"\]/,/^[a-z ]*fn /s/^[a-z ]*fn \([a-z0-9_]*\).*/\1/p' {} +)
+    select_tests --tests "::($(paste -sd '|' <<<"$marked"))\$"
+    difference=$(comm -3 <(sort <<<"$marked") <(printf '%s\n' "${tests[@]##*::}" | sort))
+    [ -z "$difference" ] || fail "each test of the gate must be compiled, and have a unique name: $difference"
+    run --tests --exact "${tests[@]}"
+    ;;
+*)
+    grep -qxF -e "$*" <(suites) || fail "there is no suite \"$*\": choose one of $(suites | xargs)"
+    select_tests --test=it "^$1::"
+    run --test=it --exact "${tests[@]}"
+    ;;
+esac
