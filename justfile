@@ -5,8 +5,8 @@ set shell := ["bash", "-euo", "pipefail", "-c"]
 # `just setup` installs here what Debian does not package.
 export PATH := justfile_directory() / "target/tools/bin" + ":" + env("PATH")
 
-# The last release, 0.2.0, which the rolling upgrade test starts from.
-previous_release := "a7e4f08"
+# The last release, 0.3.0, which the rolling upgrade test starts from.
+previous_release := "c1a475f"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
 # The Python scripts in bench/ that have type annotations.

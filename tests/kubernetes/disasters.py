@@ -12,7 +12,7 @@ from commands import CHART, ROOT, Failure, expect, run, wait_for
 from release import Release, get, kubectl
 
 # The last release, and its binary from `just previous-release`.
-PREVIOUS_COMMIT = "a7e4f08"
+PREVIOUS_COMMIT = "c1a475f"
 PREVIOUS_BINARY = ROOT / "target/programs/pontoon-previous"
 
 

@@ -10,7 +10,7 @@
 //! `data-dir-2-killed.tar.gz` has format 2, with stamps in its state, its snapshot and its log.
 //! `data-dir-3-killed.tar.gz` has format 3, with the auth revisions of users in its state, its snapshot and
 //! its log.
-//! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.2.0.
+//! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.3.0.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -318,8 +318,8 @@ pub fn previous_release() -> String {
         .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-ignored`")
 }
 
-/// This release accepts the directories and snapshots of the previous one. The previous release refuses a
-/// directory of a higher feature level, but restores its backup.
+/// This release accepts the directories and snapshots of the previous one. The previous release has the same
+/// feature level, so it opens this release's directory, and restores its backup.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn previous_release_and_this_one_exchange_their_data() {
@@ -342,9 +342,9 @@ async fn previous_release_and_this_one_exchange_their_data() {
     succeeds(&["snapshot", "save", backup, "--endpoints", &url]);
     cluster.kill(0);
     cluster.members[0].binary = previous.clone().into();
-    cluster.spawn(0);
-    assert!(!cluster.ends(0).await.success());
-    assert!(cluster.members[0].log().contains("has format 3"));
+    cluster.restart(0).await;
+    assert_eq!(summaries(&all_changes(channel(&url), 0).await), expected);
+    cluster.kill(0);
 
     cluster.wipe(0);
     let mut restore = std::process::Command::new(&previous);
