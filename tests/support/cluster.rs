@@ -337,6 +337,14 @@ impl Cluster {
         response.ok().map(tonic::Response::into_inner)
     }
 
+    /// Returns a number that a member reports about itself to the web page, such as the `last` log index.
+    pub async fn figure(&self, member: usize, name: &str) -> Option<u64> {
+        let member = &self.members[member];
+        let state = http::get(&member.client_url, "/ui/state").await.json();
+        let members = state["members"].as_array()?;
+        members.iter().find(|other| other["name"] == member.name)?["figures"][name].as_u64()
+    }
+
     /// Returns a counter or gauge from a member's `/metrics`. `name` includes the labels.
     pub async fn metric(&self, member: usize, name: &str) -> u64 {
         let page = http::get(&self.members[member].client_url, "/metrics")

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::files::{engines, files_below};
-use crate::support::http;
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
 
@@ -17,7 +16,7 @@ const FLAGS: [&str; 4] = ["--snapshot-count", "20", "--election-timeout", "2000"
 pub async fn fill_log(cluster: &Cluster, leader: usize) {
     let earlier = write_90_mib(cluster, leader).await;
     wait_for(PATIENCE, "the log to be purged", || async {
-        (figure(cluster, leader, "first").await? > earlier + 1).then_some(())
+        (cluster.figure(leader, "first").await? > earlier + 1).then_some(())
     })
     .await;
 }
@@ -31,14 +30,6 @@ async fn write_90_mib(cluster: &Cluster, leader: usize) -> u64 {
         cluster.client(leader).put(&key, &value).await.unwrap();
     }
     before.raft_index
-}
-
-/// Returns a numeric field of the member's status from `/ui/state`.
-async fn figure(cluster: &Cluster, member: usize, name: &str) -> Option<u64> {
-    let member = &cluster.members[member];
-    let state = http::get(&member.client_url, "/ui/state").await.json();
-    let members = state["members"].as_array()?;
-    members.iter().find(|other| other["name"] == member.name)?["figures"][name].as_u64()
 }
 
 /// Returns a cluster, its leader, and a stopped member that needs a snapshot.
@@ -71,7 +62,7 @@ async fn log_is_kept_while_a_snapshot_is_in_transit() {
         let last = cluster.status(leader).await.raft_index;
         wait_for(PATIENCE, "another snapshot", || async {
             cluster.client(leader).put("small", "v").await.unwrap();
-            (figure(&cluster, leader, "snapshot").await? > last).then_some(())
+            (cluster.figure(leader, "snapshot").await? > last).then_some(())
         })
         .await;
     }
@@ -202,7 +193,7 @@ async fn slow_read_replica_does_not_hold_back_the_log() {
         PATIENCE,
         "entries to be purged that the replica lacks",
         || async {
-            let first = figure(&cluster, 0, "first").await?;
+            let first = cluster.figure(0, "first").await?;
             let has_upto = cluster.status(replica).await.raft_index;
             (first > has_upto + 10).then_some(())
         },

@@ -170,7 +170,7 @@ async fn burst(
 
 /// Returns a cluster, its leader and its paused follower. Writes stay in flight until the follower resumes.
 async fn start_with_paused_follower() -> (Cluster, usize, usize) {
-    let cluster = Cluster::start_with(2, &[QUOTA, "--election-timeout=10000"]).await;
+    let cluster = Cluster::start_with(2, &[QUOTA, "--election-timeout=20000"]).await;
     let leader = cluster.leader().await;
     cluster.client(leader).put("small", "v").await.unwrap();
     cluster.pause(1 - leader);
@@ -186,20 +186,25 @@ async fn burst_of_writes_does_not_exceed_the_quota() {
     assert_within_the_quota(&cluster).await;
 }
 
-/// Each of the two bursts would fit on its own.
+/// The abandoned writes and the later ones would each fit on their own.
 #[test(multi_thread)]
 #[ignore = "timing"]
 async fn abandoned_writes_do_not_exceed_the_quota() {
     const WRITES: usize = WRITES_PER_QUOTA / 4 * 3;
+    const GROUP: usize = 6;
     let (cluster, leader, follower) = start_with_paused_follower().await;
-    let abandoned = burst(&cluster, leader, 0..WRITES, storing).await;
-    wait_for(PATIENCE, "the writes to reach the log", || async {
-        let logged = cluster.metric(leader, "etcd_disk_wal_write_bytes_total").await;
-        (logged as usize >= WRITES * BURST_VALUE_BYTES).then_some(())
-    })
-    .await;
-    drop(abandoned);
-    cluster.await_metric(leader, PENDING, 0).await;
+    let last = cluster.figure(leader, "last").await.unwrap();
+    // In small groups, because a write that is both in flight and in the log may count twice.
+    for first in (0..WRITES).step_by(GROUP) {
+        let end = first + GROUP;
+        let abandoned = burst(&cluster, leader, first..end, storing).await;
+        wait_for(PATIENCE, "the writes to reach the log", || async {
+            (cluster.figure(leader, "last").await? >= last + end as u64).then_some(())
+        })
+        .await;
+        drop(abandoned);
+        cluster.await_metric(leader, PENDING, 0).await;
+    }
 
     let writes = burst(&cluster, leader, WRITES..2 * WRITES, storing).await;
     cluster.resume(follower);

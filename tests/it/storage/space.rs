@@ -141,13 +141,14 @@ async fn follower_keeps_space_for_its_unapplied_entries() {
     std::fs::write(disks[follower].path().join("filler"), vec![0; 98 << 20]).unwrap();
     let leader_id = cluster.status(leader).await.leader;
     let received_bytes = format!("etcd_network_peer_received_bytes_total{{From=\"{leader_id:x}\"}}");
-    let values = async |metric| cluster.metric(follower, metric).await / VALUE_BYTES;
+    let received_values = async || cluster.metric(follower, &received_bytes).await / VALUE_BYTES;
+    let last = cluster.figure(leader, "last").await.unwrap();
 
     paused.into_iter().for_each(|member| cluster.pause(member));
     let mut puts = JoinSet::new();
     let mut accepted = 0;
     loop {
-        let received = values(&received_bytes).await;
+        let received = received_values().await;
         let sent_at = Instant::now();
         let mut client = cluster.client(leader);
         puts.spawn(async move {
@@ -156,11 +157,11 @@ async fn follower_keeps_space_for_its_unapplied_entries() {
                 .await
         });
         let is_accepted = wait_for(PATIENCE, "the follower to accept or refuse a put", || async {
-            if values("etcd_disk_wal_write_bytes_total").await > accepted {
+            if cluster.figure(follower, "last").await? > last + accepted {
                 return Some(true);
             }
             // The leader resends a refused entry. The refusal must outlast several measurements of the disk.
-            let attempts = values(&received_bytes).await - received;
+            let attempts = received_values().await - received;
             (attempts > 3 && sent_at.elapsed() > Duration::from_secs(1)).then_some(false)
         });
         if !is_accepted.await {
