@@ -280,6 +280,11 @@ async fn etcd_restores_an_extract() {
     }
 }
 
+fn listed(pairs: &[KeyValue]) -> String {
+    let format = |kv: &KeyValue| format!("{}={}", kv.key.escape_ascii(), kv.value.escape_ascii());
+    Vec::from_iter(pairs.iter().map(format)).join(" ")
+}
+
 /// The fixture is encrypted, and has a base at revision 3 followed by a put, a deletion and a leased key.
 #[test]
 async fn format_1_archive_stays_readable() {
@@ -289,8 +294,7 @@ async fn format_1_archive_stays_readable() {
     succeeds(archive.command("verify", &[])).await;
     for (revision, expected) in [("3", "a=1 b=1"), ("4", "a=2 b=1"), ("6", "a=2 leased=x")] {
         let pairs = pairs_in(&archive.extract(&["--rev", revision]).await);
-        let format = |kv: &KeyValue| format!("{}={}", kv.key.escape_ascii(), kv.value.escape_ascii());
-        assert_eq!(Vec::from_iter(pairs.iter().map(format)).join(" "), expected);
+        assert_eq!(listed(&pairs), expected);
     }
 }
 
@@ -305,6 +309,34 @@ async fn format_2_archive_stays_readable() {
     for (args, expected) in [(&["--rev", "2"][..], "1"), (&["--rev", "4"], "3"), (&[], "4")] {
         assert_eq!(pairs_in(&archive.extract(args).await)[0].value, expected);
     }
+}
+
+/// c1a475f wrote the fixture without encryption, and a checkpoint of it. It has bases at revisions 3 and 5.
+/// The leased key and the user `anna` were added after the second base.
+#[test]
+async fn archive_of_0_3_0_verifies_and_restores() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    let archive = Archive::of(&cluster);
+    crate::storage::fixtures::unpack("archive-0.3.0.tar.gz", Path::new(&archive.location));
+    let checkpoint = Path::new(&archive.location).join("checkpoint.json");
+    assert!(checkpoint.exists());
+    succeeds(archive.command("verify", &["--checkpoint", text(&checkpoint)])).await;
+    for (revision, expected) in [("3", "a=1 b=1"), ("4", "a=2 b=1"), ("5", "a=2")] {
+        assert_eq!(
+            listed(&pairs_in(&archive.extract(&["--rev", revision]).await)),
+            expected
+        );
+    }
+
+    restore(&mut cluster, &archive.extract(&[]).await).await;
+    assert_eq!(listed(&read_at(&cluster, 0).await), "a=2 leased=x");
+    assert!(
+        cluster
+            .pontoon(0, &["lease", "list"])
+            .await
+            .contains("found 1 leases")
+    );
+    assert_eq!(cluster.pontoon(0, &["user", "list"]).await, "anna\n");
 }
 
 #[test]

@@ -56,7 +56,7 @@ async fn range(client: &mut Client, key: &str, range_end: &str, revision: i64) -
         .collect()
 }
 
-async fn assert_fixture_contents(cluster: &Cluster) {
+pub async fn assert_fixture_contents(cluster: &Cluster) {
     let mut client = cluster.client(0);
     let now = range(&mut client, "key/", "key0", 0).await;
     let expected = (1..60).map(|number| {

@@ -30,7 +30,7 @@ fn restore_snapshot(cluster: &mut Cluster, pod: usize) {
 }
 
 /// Sets the value that pod `adviser` reports, restarts all pods, and waits until they serve.
-async fn recover_as_advised(cluster: &mut Cluster, api: &ApiServer, adviser: usize) -> String {
+pub(super) async fn recover_as_advised(cluster: &mut Cluster, api: &ApiServer, adviser: usize) -> String {
     let problem = await_problem(cluster, adviser, "recover=").await;
     let value = problem
         .split(' ')
@@ -42,7 +42,7 @@ async fn recover_as_advised(cluster: &mut Cluster, api: &ApiServer, adviser: usi
 }
 
 /// Restarts the running pods, and then every pod that exits, as the kubelet does, until all serve.
-async fn restart_all(cluster: &mut Cluster) {
+pub(super) async fn restart_all(cluster: &mut Cluster) {
     let pods = Vec::from_iter((0..=REPLICA).filter(|pod| cluster.members[*pod].is_running()));
     pods.iter().for_each(|pod| cluster.kill(*pod));
     pods.iter().for_each(|pod| cluster.spawn(*pod));

@@ -2,6 +2,7 @@
 
 mod api_server;
 mod lost_volumes;
+mod stored_volume;
 mod termination;
 
 use std::ops::Range;
