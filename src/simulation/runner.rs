@@ -20,7 +20,7 @@ use super::plan::{Clients, Omissions, Plan};
 use super::world::World;
 use crate::testing::injected_bugs::{InjectedBug, inject};
 
-/// Regression seeds, each with the bug that it found. They run every time. Add each seed that
+/// Regression seeds, each with the bug that it found. `just test-simulator` runs them. Add each seed that
 /// fails in `just simulate`.
 const REGRESSION_SEEDS: [u64; 5] = [
     // After a partition, the leader kept trying to send a member entries that were already purged.
@@ -34,7 +34,7 @@ const REGRESSION_SEEDS: [u64; 5] = [
     // The disk is full during the repair of a log.
     6_000_866,
 ];
-/// The other seeds that run every time.
+/// The other seeds of `just test-simulator`.
 const FIXED_SEEDS: RangeInclusive<u64> = 1..=16;
 /// A run that loops is killed after this much CPU time. Most runs take seconds.
 const CPU_LIMIT_SECONDS: u64 = 900;

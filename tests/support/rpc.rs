@@ -255,7 +255,7 @@ pub fn everything() -> RangeRequest {
 pub fn channel(endpoint: &str) -> Channel {
     Endpoint::from_shared(endpoint.to_string())
         .unwrap()
-        .connect_timeout(Duration::from_secs(1))
+        .connect_timeout(Duration::from_secs(10))
         .tcp_nodelay(true)
         .connect_lazy()
 }

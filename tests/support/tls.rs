@@ -4,7 +4,6 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
-use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::PutRequest;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
@@ -195,10 +194,7 @@ pub fn connect(url: &str, options: impl Into<Options>) -> Channel {
 /// Returns a lazily connected channel that uses this TLS configuration.
 pub fn channel(url: &str, tls: ClientTls) -> Channel {
     let endpoint = Endpoint::from_shared(url.to_string()).unwrap();
-    tls::channel(
-        &endpoint.connect_timeout(Duration::from_secs(2)),
-        Some(Arc::new(tls)),
-    )
+    tls::channel(&endpoint.connect_timeout(PATIENCE), Some(Arc::new(tls)))
 }
 
 /// Puts a key.

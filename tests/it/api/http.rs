@@ -237,7 +237,6 @@ fn split_times(response: &Answer) -> (Vec<String>, Vec<String>) {
 }
 
 #[test(multi_thread)]
-#[ignore = "gate"]
 async fn kv_history_lists_changes_in_pages() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;

@@ -384,7 +384,6 @@ async fn interrupted_run_heals_its_faults() {
 }
 
 #[test(multi_thread)]
-#[ignore = "slow"]
 async fn startup_errors_give_the_cause_and_the_fix() {
     let empty_dir = tempfile::tempdir().unwrap();
     let assert_fails = |args: &[&str], code: i32, parts: &[&str]| {

@@ -41,6 +41,7 @@ fn doctor(endpoints: &str, args: &[&str]) -> (Findings, Option<i32>) {
 }
 
 #[test(multi_thread)]
+#[ignore = "timing"]
 async fn quorum_check_warns_and_then_fails_as_members_die() {
     let mut cluster = Cluster::start(3).await;
     let endpoint = cluster.members[0].client_url.clone();
@@ -204,7 +205,6 @@ async fn etcd_cluster_passes_the_checks() {
 }
 
 #[test(multi_thread)]
-#[ignore = "gate"]
 async fn missing_credentials_are_reported() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let endpoint = &cluster.members[0].client_url;

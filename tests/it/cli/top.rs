@@ -122,7 +122,6 @@ async fn blocked_leader_is_shown_with_direction_and_failover() {
 }
 
 #[test]
-#[ignore = "gate"]
 fn missing_terminal_error_suggests_events_follow() {
     let output = Command::new(BINARY)
         .arg("top")

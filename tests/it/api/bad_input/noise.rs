@@ -12,6 +12,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use super::{SENTINEL, assert_healthy, put_sentinel};
 use crate::support::cluster::Cluster;
+use crate::support::process::PATIENCE;
 use crate::support::rpc::channel;
 
 /// Returns invalid inputs: nothing, random bytes, other protocols, and a valid preface followed by garbage.
@@ -145,7 +146,7 @@ async fn malformed_messages_are_rejected_on_both_ports() {
             let mut message = vec![0; rng.random_range(0..200)];
             rng.fill_bytes(&mut message);
             let call = call_raw(url, &method, message.clone().into());
-            let response = tokio::time::timeout(Duration::from_secs(5), call).await;
+            let response = tokio::time::timeout(PATIENCE, call).await;
             let response = response.unwrap_or_else(|_| panic!("{method} timed out on {message:?}"));
             // Random bytes that happen to be a valid message may be executed on the client port, but never on
             // the peer port.

@@ -84,7 +84,6 @@ async fn crash_is_detected_over_tls_with_host_names() {
 }
 
 #[test(multi_thread)]
-#[ignore = "timing"]
 async fn crash_is_detected_over_unix_sockets() {
     let mut cluster = start_at(&[], |cluster, member| {
         let url = format!("unix://{}/peer{member}.sock", cluster.dir().display());

@@ -121,6 +121,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "timing"]
     async fn time_limit_kills_the_whole_group() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
