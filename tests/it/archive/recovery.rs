@@ -298,6 +298,34 @@ async fn format_1_archive_stays_readable() {
     }
 }
 
+/// The fixture has a member's directory at revision 5 and its encrypted archive, both written by a7e4f08.
+#[test]
+async fn format_1_archive_continues_in_the_same_timeline() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    let archive = Archive::of(&cluster).with_key('a');
+    let fixture = cluster.dir().join("fixture");
+    crate::storage::fixtures::unpack("archive-1-with-member.tar.gz", &fixture);
+    std::fs::rename(fixture.join("archive"), &archive.location).unwrap();
+    std::fs::rename(fixture.join("data"), cluster.members[0].data_dir()).unwrap();
+    cluster.restart(0).await;
+
+    let last = cluster.client(0).put("k", "new").await.unwrap();
+    assert_eq!(last, 6);
+    let archiver = archive.start(&["--base-interval", "100ms"]);
+    archiver.await_logged("stored a base").await;
+    archiver.terminate().await;
+    assert_one_timeline_has_every_revision(&cluster, &archive, last).await;
+}
+
+async fn assert_one_timeline_has_every_revision(cluster: &Cluster, archive: &Archive, last: i64) {
+    assert_eq!(std::fs::read_dir(&archive.location).unwrap().count(), 1);
+    succeeds(archive.command("verify", &["--compare-cluster"])).await;
+    for revision in 1..=last {
+        let file = archive.extract(&["--rev", &revision.to_string()]).await;
+        assert_eq!(pairs_in(&file), read_at(cluster, revision).await);
+    }
+}
+
 /// The fixture is encrypted. Its first cluster wrote `k` = 1, 2 and `discarded`, was rolled back to revision
 /// 3, and wrote 3. The second cluster was restored from that, and wrote 4.
 #[test]
@@ -359,12 +387,7 @@ async fn archive_of_the_previous_release_continues() {
     let last = cluster.client(0).put("k", "new").await.unwrap();
     standby.await_logged("stored a base").await;
     standby.terminate().await;
-    assert_eq!(std::fs::read_dir(&archive.location).unwrap().count(), 1);
-    succeeds(archive.command("verify", &["--compare-cluster"])).await;
-    for revision in 1..=last {
-        let file = archive.extract(&["--rev", &revision.to_string()]).await;
-        assert_eq!(pairs_in(&file), read_at(&cluster, revision).await);
-    }
+    assert_one_timeline_has_every_revision(&cluster, &archive, last).await;
 }
 
 #[test]
