@@ -295,7 +295,7 @@ fn serve_peers(
     let sockets = sockets.iter().map(Socket::try_clone);
     listen::serve(
         sockets.collect::<std::io::Result<_>>()?,
-        usize::MAX,
+        fd_limit::max_connections(),
         listen::PEER_CONNECTIONS,
         TowerToHyperService::new(service),
         stopping,

@@ -78,7 +78,7 @@ impl Ports {
                 () = serving.has_started() => {}
             }
         };
-        let max_connections = fd_limit::max_client_connections();
+        let max_connections = fd_limit::max_connections();
         Ports {
             clients: Port::open(clients, max_connections, config, for_clients, begin),
             metrics: Port::open(

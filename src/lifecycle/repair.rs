@@ -171,6 +171,13 @@ impl Opener<'_> {
                 let source = self.repair(&options, None, &what).await?;
                 (Replica::open(options).await?, what, source)
             }
+            (Err(error @ OpenError::Unreadable(_)), _) => {
+                let what = error.to_string();
+                let repaired = self.repair(&options, None, &what).await;
+                let source =
+                    repaired.context("the data may be intact, so first check the disk and start again")?;
+                (Replica::open(options).await?, what, source)
+            }
             (Err(error), _) => return Err(error.into()),
         };
         replica.set_unconfirmed_copy(matches!(source, Some(RepairSource::PeerSnapshot(_))));

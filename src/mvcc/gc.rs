@@ -177,7 +177,7 @@ impl Persister {
             is_rewriting,
             ..self.store.gc_scope()
         }) {
-            Err(Error::DamagedBlock(_)) => Ok(false),
+            Err(Error::DamagedBlock(_) | Error::UnreadableBlock(_)) => Ok(false),
             collected => collected,
         }
     }
@@ -312,7 +312,7 @@ impl Persister {
                 .store
                 .engine()
                 .floor(&first, &keys::block(revision.main, revision.sub));
-            if let Err(Error::DamagedBlock(_)) = at {
+            if let Err(Error::DamagedBlock(_) | Error::UnreadableBlock(_)) = at {
                 is_blocked = true;
                 break;
             }

@@ -269,6 +269,16 @@ pub fn encode_vote(vote: &Vote) -> Bytes {
     out.freeze()
 }
 
+/// Compares two results of [`encode_vote`].
+pub fn is_later_vote(vote: &[u8], other: &[u8]) -> bool {
+    let order = |bytes| {
+        decode_vote(bytes)
+            .ok()
+            .map(|vote| (vote.leader_id, vote.committed))
+    };
+    order(vote) > order(other)
+}
+
 /// The inverse of [`encode_vote`].
 pub fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     let mut buf = bytes;

@@ -55,6 +55,7 @@ impl MemberStorage {
     fn wal_options(&self) -> WalOptions {
         WalOptions {
             log_id: self.member_id,
+            is_later_vote: super::entry::is_later_vote,
             ..WalOptions::default()
         }
     }
@@ -130,7 +131,7 @@ pub fn unusable_snapshot(storage: &MemberStorage) -> Result<Option<String>, Open
         return Ok(None);
     };
     let wal = Wal::open(storage.fs.clone(), &storage.wal_dir, storage.wal_options())?;
-    let can_start = wal.prefix_at(0).is_some() || would_restore_any(&current.snapshot, None);
+    let can_start = wal.prefix_at(0).is_some() || would_restore_any(&current.snapshot, None)?;
     wal.close()?;
     Ok((!can_start).then(|| damage.to_string()))
 }

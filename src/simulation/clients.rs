@@ -107,6 +107,7 @@ impl Clients {
         let workers = if has(plan::Clients::Keys) { WORKERS } else { 0 };
         let watchers = if has(plan::Clients::Watchers) { 3 } else { 0 };
         let watch_from = |first: usize| {
+            let first = first % endpoints.len();
             let mut endpoints = endpoints.clone();
             endpoints.rotate_left(first);
             Observer::start(endpoints, watch("k", "l", 1))

@@ -43,6 +43,7 @@ impl World {
 
     fn begin(&mut self, fault: &Fault) {
         if let Fault::FailedSync(member, _)
+        | Fault::ReadErrors(member, _)
         | Fault::FullDisk(member, _)
         | Fault::KillWhileWriting(member, _)
         | Fault::PowerCutWhileWriting(member, _) = fault
@@ -81,6 +82,16 @@ impl World {
             }
             Fault::FallBehind(member, _) => self.isolate(*member),
             Fault::FailedSync(member, good) => self.members[*member].disk.fail_sync_after(*good),
+            Fault::ReadErrors(member, restarts) => {
+                let member = &mut self.members[*member];
+                member.disk.set_unreadable(true);
+                if *restarts {
+                    member.stop();
+                } else if let Some(replica) = member.replica() {
+                    // The caches would hide the errors from most reads.
+                    let _ = replica.reader().store().scrub(Default::default(), u64::MAX);
+                }
+            }
             Fault::SlowDisk(member, ms) => self.members[*member].disk_delay = Duration::from_millis(*ms),
             Fault::FullDisk(member, room) => {
                 let disk = &self.members[*member].disk;
@@ -143,6 +154,7 @@ impl World {
             }
             Fault::SlowDisk(member, _) => self.members[*member].disk_delay = self.plan.disk_delay,
             Fault::FullDisk(member, _) => self.members[*member].disk.set_capacity(None),
+            Fault::ReadErrors(member, _) => self.members[*member].disk.set_unreadable(false),
             Fault::Drift(member, _) => self.drift[*member] = 0,
             // These faults end by themselves.
             Fault::KillWhileWriting(..)

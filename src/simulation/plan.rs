@@ -127,6 +127,8 @@ pub enum Fault {
     FallBehind(usize, bool),
     /// This many syncs succeed, and the next one fails.
     FailedSync(usize, u32),
+    /// All reads fail, although the files are intact. If true, the member restarts meanwhile.
+    ReadErrors(usize, bool),
     /// Each log batch takes this many milliseconds.
     SlowDisk(usize, u64),
     /// The disk has room for this many more bytes.
@@ -166,6 +168,7 @@ impl Fault {
             | Fault::Isolate(member, _)
             | Fault::FallBehind(member, _)
             | Fault::FailedSync(member, _)
+            | Fault::ReadErrors(member, _)
             | Fault::SlowDisk(member, _)
             | Fault::FullDisk(member, _)
             | Fault::FlippedBit(member)
@@ -381,7 +384,30 @@ impl Plan {
             // The previous version has no read replicas.
             plan.outdated.clear();
         }
+        if seed % 16 == 11 {
+            plan.add_read_errors(seed % 32 == 11, rng);
+        }
         plan.without(omitted)
+    }
+
+    /// Replaces every other fault with read errors. A single member has no copy of its data, so it gets no
+    /// fault that needs one.
+    fn add_read_errors(&mut self, is_single: bool, rng: &mut StdRng) {
+        if is_single {
+            (self.members, self.voters, self.lasting_fault) = (1, 1, None);
+            self.outdated.clear();
+        }
+        for planned in &mut self.faults {
+            if planned.number % 2 == 0 {
+                planned.fault = Fault::ReadErrors(rng.random_range(0..self.members), rng.random_ratio(1, 3));
+            } else if is_single {
+                planned.fault = if rng.random() {
+                    Fault::Kill(0)
+                } else {
+                    Fault::PowerCut(vec![0])
+                };
+            }
+        }
     }
 
     pub fn damages_logs(&self) -> bool {

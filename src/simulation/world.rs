@@ -265,7 +265,8 @@ impl World {
                 }
                 let checked = self.ledger.check(self.now, number, replica);
                 // A damaged member cannot be read until it has repaired itself.
-                if !self.may_be_damaged[number] || replica.is_intact() {
+                let is_readable = !self.may_be_damaged[number] || replica.is_intact();
+                if is_readable && !member.disk.is_unreadable() {
                     checked?;
                 }
             }
@@ -297,6 +298,8 @@ impl World {
                 if is_removed {
                     self.record(&format!("{name} rejoins with an empty disk"));
                     self.members[number].prepare_rejoin();
+                } else if self.may_fail[number] && is_read_error(&error) {
+                    // The files are intact, so a later start must succeed.
                 } else if self.may_be_damaged[number] && is_repairable(&error) {
                     self.members[number].restart = error.downcast().ok();
                 } else if self.may_be_damaged[number] && self.may_fail[number] && is_full_disk(&error) {
@@ -465,6 +468,11 @@ impl World {
 /// Whether a member exited because of damage that it can repair after a restart.
 fn is_repairable(error: &anyhow::Error) -> bool {
     error.is::<Restart>() || format!("{error:#}").contains("no healthy copy")
+}
+
+fn is_read_error(error: &anyhow::Error) -> bool {
+    let text = format!("{error:#}");
+    text.contains(&rustix::io::Errno::IO.to_string()) && !text.contains("corrupt")
 }
 
 fn is_full_disk(error: &anyhow::Error) -> bool {

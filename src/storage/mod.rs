@@ -47,6 +47,9 @@ pub enum Error {
     /// One block of versions is corrupt. The member repairs it while it runs (`mvcc/repair/`).
     #[error("corrupt state: {}", .0.what)]
     DamagedBlock(Box<DamagedBlock>),
+    /// The disk did not return a block of versions, which may be intact. The member reads it again later.
+    #[error("cannot read {}", .0.what)]
+    UnreadableBlock(Box<UnreadableBlock>),
     /// The read needs a version that was damaged, and has not been restored from a copy. Only that read fails.
     #[error("the version at revision {0} is damaged")]
     DamagedVersion(i64),
@@ -62,8 +65,25 @@ pub enum Error {
 impl Error {
     /// Whether the failure is limited to some versions, and may end when they are repaired.
     pub fn is_repairable(&self) -> bool {
-        matches!(self, Error::DamagedBlock(_) | Error::DamagedVersion(_))
+        self.block_key().is_some() || matches!(self, Error::DamagedVersion(_))
     }
+
+    /// The key of the block, if the failure is limited to one.
+    pub fn block_key(&self) -> Option<&Bytes> {
+        match self {
+            Error::DamagedBlock(block) => Some(&block.key),
+            Error::UnreadableBlock(block) => Some(&block.key),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct UnreadableBlock {
+    pub key: Bytes,
+    /// The file, and the error.
+    pub what: String,
+    pub length: usize,
 }
 
 /// A block of versions that does not match its checksum.
@@ -76,7 +96,7 @@ pub struct DamagedBlock {
     /// The length and the CRC-32C of the original.
     pub length: usize,
     pub crc: u32,
-    /// The bytes that are in the file now, as far as they can be read.
+    /// The bytes that are in the file now. They are fewer if the file is truncated.
     pub remains: Bytes,
 }
 
@@ -144,7 +164,7 @@ pub trait Engine: Send + Sync {
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>>;
 
     /// Iterates over the key-value pairs of a range, in order. Values may share a buffer, so copy any value
-    /// that is kept for a long time. The iteration can continue after an [`Error::DamagedBlock`].
+    /// that is kept for a long time. The iteration can continue after an error with a block key.
     fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_>;
 
     /// Visits the key-value pairs of a range, in order, without copying large values. The files that contain
@@ -188,7 +208,7 @@ pub trait Engine: Send + Sync {
     /// The first [`Error::Corrupt`] that any read has returned.
     fn damage(&self) -> Option<String>;
 
-    /// The first `limit` keys for which a read has returned [`Error::DamagedBlock`] since their last write.
+    /// The first `limit` blocks that a read has found damaged or unreadable since their last write.
     fn damaged_blocks(&self, limit: usize) -> Vec<Bytes>;
 
     /// Removes the engine's files when the last reference to it is dropped.

@@ -99,7 +99,8 @@ impl MemberFile {
 
     /// Writes the file of a new member.
     pub fn create(dir: &Path, name: &str) -> anyhow::Result<MemberFile> {
-        if dir.join("wal").exists() {
+        // An error is no evidence that the directory is empty.
+        if dir.join("wal").try_exists()? || file(dir).try_exists()? {
             bail!(log_without_member(dir));
         }
         let member = MemberFile::new(name, None);

@@ -76,13 +76,13 @@ fn blocks_of<'a>(
 ) -> Result<impl Iterator<Item = Result<Vec<Version>>> + use<'a>> {
     let first = match engine.floor(&keys::blocks().start, &span.start().block_key()) {
         Ok(found) => found.map_or(keys::blocks().start, |(key, _)| key),
-        Err(Error::DamagedBlock(block)) => block.key,
-        Err(error) => return Err(error),
+        Err(error) => error.block_key().cloned().ok_or(error)?,
     };
     let blocks = engine.scan(first..keys::after(&span.end().block_key()));
     Ok(blocks.map(|block| match block {
         Ok((_, bytes)) => decode_copies(bytes),
         Err(Error::DamagedBlock(block)) => Ok(intact_versions(&block.remains).collect()),
+        Err(Error::UnreadableBlock(_)) => Ok(Vec::new()),
         Err(error) => Err(error),
     }))
 }

@@ -14,6 +14,8 @@
 //! A block with placeholders is an ordinary block for garbage collection, defragmentation, snapshots and
 //! startup. Only a read of the version itself fails, and compaction removes it like any other version.
 //!
+//! A block that the disk does not return is not damaged. It stays as it is, and each step reads it again.
+//!
 //! | file | content |
 //! |---|---|
 //! | `salvage` | the versions that are left in a damaged block |
@@ -50,6 +52,8 @@ pub(super) struct KnownDamage {
     /// The first damage since the last repair began.
     unreported: Option<String>,
     is_repairing: bool,
+    /// The error of a block that the last step could not read.
+    unreadable: Option<String>,
     /// Why only a restart can repair the store.
     needs_restart: Option<String>,
 }
@@ -91,6 +95,7 @@ impl Store {
             let (key, length) = match pair {
                 Ok((key, value)) => (key, value.len()),
                 Err(Error::DamagedBlock(block)) => (block.key, block.length),
+                Err(Error::UnreadableBlock(block)) => (block.key, block.length),
                 Err(error) => return Err(error),
             };
             if bytes >= budget {
@@ -106,6 +111,11 @@ impl Store {
         self.engine()
             .damage()
             .or_else(|| self.read().damage.needs_restart.clone())
+    }
+
+    /// The error of a block that the disk still does not return.
+    pub fn unreadable(&self) -> Option<String> {
+        self.read().damage.unreadable.clone()
     }
 
     /// Abandons the repair of single versions.

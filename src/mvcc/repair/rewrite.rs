@@ -1,6 +1,6 @@
 //! Repairs the blocks of an open store. It runs on the persist thread, which is the engine's only writer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
@@ -34,8 +34,8 @@ impl Persister {
         };
         self.rewrite_damaged_blocks()?;
         match self.write_copies() {
-            // The next step rewrites that block.
-            Err(Error::DamagedBlock(_)) => Ok(()),
+            // The next step handles that block.
+            Err(Error::DamagedBlock(_) | Error::UnreadableBlock(_)) => Ok(()),
             written => written,
         }
     }
@@ -72,7 +72,11 @@ impl Persister {
         let engine = self.store.engine();
         let mut rewrites = Vec::new();
         let mut bytes = 0;
-        for key in engine.damaged_blocks(BLOCKS_PER_STEP) {
+        let mut unreadable = None;
+        let mut pending = BTreeSet::from_iter(engine.damaged_blocks(BLOCKS_PER_STEP));
+        while bytes < BYTES_PER_STEP
+            && let Some(key) = pending.pop_first()
+        {
             match engine.get(&key) {
                 Ok(Some(block)) => {
                     bytes += block.len();
@@ -82,27 +86,31 @@ impl Persister {
                 Err(Error::DamagedBlock(block)) => {
                     bytes += block.length;
                     rewrites.push(Rewrite {
-                        revisions: self.revisions_of(&key)?,
+                        revisions: self.revisions_of(&key, &mut pending)?,
                         block: *block,
                         expected: Vec::new(),
                     });
                 }
+                Err(error @ Error::UnreadableBlock(_)) => unreadable = Some(error.to_string()),
                 Err(error) => return Err(error),
             }
-            if bytes >= BYTES_PER_STEP {
-                break;
-            }
+        }
+        if unreadable != self.store.unreadable() {
+            self.store.lock().damage.unreadable = unreadable;
         }
         Ok(rewrites)
     }
 
-    /// The revisions that belong in the block with this key.
-    fn revisions_of(&self, key: &Bytes) -> Result<Range<Revision>> {
+    /// The revisions that belong in the block with this key. Damage often spans many blocks, so the next one
+    /// is added to `pending` if it fails too.
+    fn revisions_of(&self, key: &Bytes, pending: &mut BTreeSet<Bytes>) -> Result<Range<Revision>> {
         let engine = self.store.engine();
         let next = match engine.scan(keys::after(key)..keys::blocks().end).next() {
             Some(Ok((next, _))) => next,
-            Some(Err(Error::DamagedBlock(next))) => next.key,
-            Some(Err(error)) => return Err(error),
+            Some(Err(error)) => {
+                pending.extend(error.block_key().cloned());
+                error.block_key().cloned().ok_or(error)?
+            }
             None => self.store.read().saved.next().block_key(),
         };
         let parse = |key| {

@@ -299,3 +299,12 @@ fn unopened_store_without_copies_opens_only_if_its_keys_are_intact() {
     member.damage("k12", 1);
     assert!(matches!(finish(&member), Err(Error::Corrupt(_))));
 }
+
+#[test]
+fn adjacent_damaged_blocks_are_rewritten_in_one_step() {
+    let member = Member::new(1);
+    (4..12).for_each(|main| member.damage(&format!("value {main}."), 1));
+    assert!(member.store.view().load(Revision { main: 4, sub: 0 }).is_err());
+    member.store.persister().repair_step().unwrap();
+    assert_eq!(member.store.placeholder_count(), 8);
+}

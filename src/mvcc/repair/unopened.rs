@@ -184,24 +184,25 @@ impl UnopenedStore {
 }
 
 /// The versions that a store would lack if it were rebuilt from a snapshot without any copies. Returns `None`
-/// if it could not be rebuilt.
+/// if the damage rules out a rebuild.
 pub fn damaged_in_snapshot(
     records: impl Iterator<Item = io::Result<StoredRecord>>,
-) -> Option<BTreeSet<Revision>> {
+) -> io::Result<Option<BTreeSet<Revision>>> {
     let mut damaged = BTreeSet::new();
     for record in records {
-        let entries = match record.ok()? {
+        let entries = match record? {
             StoredRecord::Intact(record, _) if record.first() == Some(&BLOCK) => {
-                let block = Block::parse(record.slice(1..)).ok()?;
-                block.entries().collect::<Result<_>>().ok()?
+                let block = Block::parse(record.slice(1..));
+                block.and_then(|block| block.entries().collect()).ok()
             }
             StoredRecord::Intact(..) => continue,
-            StoredRecord::Damaged(BLOCK, block) => with_placeholders(&block.remains)?,
-            StoredRecord::Damaged(..) => return None,
+            StoredRecord::Damaged(BLOCK, block) => with_placeholders(&block.remains),
+            StoredRecord::Damaged(..) => None,
         };
+        let Some(entries) = entries else { return Ok(None) };
         damaged.extend(placeholders_in(&entries));
     }
-    Some(damaged)
+    Ok(Some(damaged))
 }
 
 fn placeholders_in(entries: &[Entry]) -> impl Iterator<Item = Revision> {

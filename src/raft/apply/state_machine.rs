@@ -36,9 +36,10 @@ use super::snapshot_loader::SnapshotLoader;
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
-use crate::raft::snapshot::{SnapshotFile, SnapshotStore, is_damage};
+use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Reader, SnapshotSource, State};
+use crate::storage::fs::ReadFailure;
 use crate::tasks::threads::{self, Thread};
 
 /// The maximum number of entries in a batch. It bounds how long the first entry waits for the last.
@@ -335,7 +336,9 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         let built = threads::spawn_blocking(move || snapshots.build(meta, source))
             .await
             .map_err(io::Error::other)?;
-        if let Some(error) = built.as_ref().err().filter(|error| is_damage(error)) {
+        if let Err(error) = &built
+            && ReadFailure::of(error) != ReadFailure::Other
+        {
             // For example, a value file is truncated. The error stops Raft, so only a restart can repair that.
             self.reader.store().require_restart(error.to_string());
         }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::Replica;
 use super::repair::RepairSource;
 use crate::journal::Event;
-use crate::storage::wal::Wal;
+use crate::storage::wal::{Wal, WalError};
 use crate::tasks::threads;
 
 /// Delay between passes, so that a short log is not read all the time.
@@ -40,16 +40,16 @@ impl Replica {
         }
     }
 
-    /// Runs `verify`, and heals the log up to `segment` if it fails. Returns the bytes that were verified.
+    /// Runs `verify`, and heals the log up to `segment` if it finds damage. Returns the verified bytes.
     async fn check_log_file(
         &self,
         segment: u64,
-        verify: impl FnOnce(&Wal) -> Result<u64, String> + Send + 'static,
+        verify: impl FnOnce(&Wal) -> Result<u64, WalError> + Send + 'static,
     ) -> u64 {
         let wal = self.inner.wal.clone();
         match threads::spawn_blocking(move || verify(&wal)).await {
             Ok(Ok(bytes)) => return bytes,
-            Ok(Err(what)) => {
+            Ok(Err(WalError::Corrupt(what))) => {
                 let began = Instant::now();
                 self.metrics()
                     .journal
@@ -58,6 +58,7 @@ impl Replica {
                 self.metrics()
                     .record_repair(what, RepairSource::OwnState, began.elapsed());
             }
+            Ok(Err(error)) => tracing::warn!(%error, "failed to verify the log; retrying"),
             // The runtime is shutting down.
             Err(_) => {}
         }

@@ -170,6 +170,9 @@ pub enum OpenError {
     /// The log or the snapshot is damaged or missing: the file, and what is wrong with it. See [`repair`].
     #[error("{0}")]
     Damaged(String),
+    /// The disk does not return a part of the snapshot. A complete copy can replace it.
+    #[error("cannot read {0}")]
+    Unreadable(String),
     /// The applied state can't be rebuilt.
     #[error("cannot rebuild the applied state: {0}")]
     State(String),

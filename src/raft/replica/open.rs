@@ -36,11 +36,13 @@ use super::{FatalErrorSignal, OpenError, Options};
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::defragmenter::{Defragmenter, numbered_engines};
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
+use crate::raft::entry::is_later_vote;
 use crate::raft::log::log_store::LogStore;
-use crate::raft::snapshot::{SnapshotStore, is_damage};
+use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{LogId, Snapshot};
 use crate::state::{self, State};
 use crate::storage::EngineDirs;
+use crate::storage::fs::ReadFailure;
 use crate::storage::wal::{Wal, WalError, WalOptions};
 
 /// The data recovered from disk.
@@ -61,7 +63,7 @@ pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<R
         error => error.into(),
     })?;
     let recovered = recover_state(options, wal.clone());
-    if matches!(recovered, Err(OpenError::Damaged(_))) {
+    if matches!(recovered, Err(OpenError::Damaged(_) | OpenError::Unreadable(_))) {
         // The repair reopens the log.
         wal.close()?;
     }
@@ -89,14 +91,7 @@ fn recover_state(options: &Options, wal: Wal) -> Result<Recovered, OpenError> {
 
 /// Opens the current snapshot, which must cover what the log has purged.
 fn open_snapshots(options: &Options, wal: &Wal) -> Result<SnapshotStore, OpenError> {
-    let unreadable = |error: io::Error| {
-        if is_damage(&error) {
-            OpenError::Damaged(error.to_string())
-        } else {
-            error.into()
-        }
-    };
-    let snapshots = SnapshotStore::open(options.fs.clone(), &options.snapshot_dir).map_err(unreadable)?;
+    let snapshots = SnapshotStore::open(options.fs.clone(), &options.snapshot_dir).map_err(snapshot_error)?;
     let covered = snapshots.last_log_id();
     if let Some((purged, _)) = wal.state().purged
         && covered.is_none_or(|covered| covered.index < purged)
@@ -107,9 +102,17 @@ fn open_snapshots(options: &Options, wal: &Wal) -> Result<SnapshotStore, OpenErr
         )));
     }
     if options.verify_snapshot {
-        snapshots.verify_values().map_err(unreadable)?;
+        snapshots.verify_values().map_err(snapshot_error)?;
     }
     Ok(snapshots.with_budget(options.engines.budget))
+}
+
+fn snapshot_error(error: io::Error) -> OpenError {
+    match ReadFailure::of(&error) {
+        ReadFailure::Damaged => OpenError::Damaged(error.to_string()),
+        ReadFailure::Unreadable => OpenError::Unreadable(error.to_string()),
+        ReadFailure::Other => error.into(),
+    }
 }
 
 /// Opens the log. If it fails later, the member stops.
@@ -128,6 +131,7 @@ pub(super) fn wal_options(options: &Options) -> WalOptions {
     WalOptions {
         log_id: options.identity.member_id(),
         must_exist: options.has_log,
+        is_later_vote,
         ..options.wal.clone()
     }
 }
@@ -153,6 +157,7 @@ pub(crate) fn open_state(
         }
         Err(damaged @ OpenError::Damaged(_)) => Err(damaged),
         Err(error) => {
+            snapshots.verify_values().map_err(snapshot_error)?;
             tracing::warn!(%error, "rebuild failed: removing the old applied state and retrying");
             for number in options.engines.numbers()? {
                 options.engines.remove(number)?;

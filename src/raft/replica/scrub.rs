@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::Replica;
+use crate::storage::fs::unless_damaged;
 use crate::tasks::threads;
 
 /// Delay between slices.
@@ -150,18 +151,27 @@ impl Scrubber {
         if is_pausing(&mut self.snapshot_pause) {
             return 0;
         }
-        let open = || Some((current.name(), Box::new(current.records().ok()?) as Records));
         let mut bytes = 0;
-        if let Some((name, mut records)) = self.snapshot.take().or_else(open) {
-            while let Some(Ok(record)) = records.next() {
-                bytes += record.len() as u64;
+        let mut read = || -> io::Result<()> {
+            let (name, mut records) = match self.snapshot.take() {
+                Some(opened) => opened,
+                None => (current.name(), Box::new(current.records()?) as Records),
+            };
+            while let Some(record) = records.next() {
+                bytes += record?.len() as u64;
                 if bytes >= budget {
                     self.snapshot = Some((name, records));
-                    return bytes;
+                    break;
                 }
             }
+            Ok(())
+        };
+        if let Err(error) = unless_damaged(read()) {
+            tracing::warn!(%error, "failed to verify the snapshot; retrying");
         }
-        self.snapshot_pause = SLICES_BETWEEN_PASSES;
+        if self.snapshot.is_none() {
+            self.snapshot_pause = SLICES_BETWEEN_PASSES;
+        }
         bytes
     }
 }

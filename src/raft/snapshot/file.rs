@@ -11,14 +11,14 @@ use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::format::{Format, Frame, FrameEncoder, FrameReader, OpenFiles, encode_head, is_damage, write};
+use super::format::{Format, Frame, FrameEncoder, FrameReader, OpenFiles, encode_head, write};
 use super::loaded::LoadedState;
 use super::names::ReservedNames;
 use crate::raft::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
 use crate::raft::{Snapshot, Vote};
 use crate::state::StoredRecord;
 use crate::storage::ValuePointer;
-use crate::storage::fs::Fs;
+use crate::storage::fs::{Fs, is_damage};
 use crate::tasks::progress::Progress;
 use crate::tasks::threads::Thread;
 

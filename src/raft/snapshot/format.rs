@@ -25,7 +25,7 @@ use super::names::value_file_name;
 use crate::raft::SnapshotMeta;
 use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
 use crate::state::{HISTORY_LEVEL, StoredRecord, USER_REVISION_LEVEL};
-use crate::storage::fs::{File, Fs, write_paced};
+use crate::storage::fs::{File, Fs, in_file, is_damage, write_paced};
 use crate::storage::{DamagedBlock, ValuePointer};
 
 const MAGIC: &[u8; 8] = b"PONTOON\x02";
@@ -92,24 +92,6 @@ fn corrupt(what: &str) -> io::Error {
         io::ErrorKind::InvalidData,
         format!("the snapshot is corrupt: {what}"),
     )
-}
-
-/// Whether reading a snapshot failed because its files are corrupt or missing. Other failures, such as
-/// missing permissions or a newer format, cannot be repaired with another copy.
-pub fn is_damage(error: &io::Error) -> bool {
-    use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
-    matches!(error.kind(), InvalidData | UnexpectedEof | NotFound)
-}
-
-/// Adds the file name to an error. An unreadable sector counts as corruption.
-fn in_file(path: &Path, error: &io::Error) -> io::Error {
-    let is_unreadable = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
-    let kind = if is_unreadable {
-        io::ErrorKind::InvalidData
-    } else {
-        error.kind()
-    };
-    io::Error::new(kind, format!("{}: {error}", path.display()))
 }
 
 /// Writes a snapshot file with all records inline. When this returns the contents are durable; the directory
@@ -418,7 +400,7 @@ impl FrameReader {
         match self.read_linked(kind, &pointer) {
             Err(error) if is_damage(&error) => {
                 let file = &*self.value_file(pointer.file())?.file;
-                let block = pointer.damaged_block(Some(file), Bytes::new(), error.to_string());
+                let block = pointer.damaged_block(file, Bytes::new(), error.to_string())?;
                 Ok(Some(StoredRecord::Damaged(kind, block)))
             }
             record => Ok(Some(StoredRecord::Intact(record?, Some(pointer)))),

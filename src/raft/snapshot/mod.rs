@@ -36,6 +36,6 @@ pub mod policy;
 mod store;
 
 pub use file::SnapshotFile;
-pub use format::{Format, is_damage, write};
+pub use format::{Format, write};
 pub use loaded::LoadedState;
 pub use store::{DamagedSnapshot, SnapshotStore};

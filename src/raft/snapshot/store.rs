@@ -12,7 +12,7 @@ use pontoon_proto::poison::IgnorePoison;
 use tonic::{Status, Streaming};
 
 use super::file::{SnapshotFile, TempFile, open_despite_damage, verify};
-use super::format::{Format, FrameReader, SnapshotWriter, is_damage, write};
+use super::format::{Format, FrameReader, SnapshotWriter, write};
 use super::names::{
     ReservedNames, SNAPSHOT_EXTENSION, TEMP_EXTENSION, file_name, is_value_file, parse_file_name, prefix,
     value_file_name,
@@ -21,7 +21,7 @@ use crate::raft::entry::{decode_stored_membership, from_wire_log_id};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 use crate::state::feature_level;
 use crate::state::{SnapshotRecord, SnapshotSource};
-use crate::storage::fs::{Fs, write_paced};
+use crate::storage::fs::{Fs, ReadFailure, unless_damaged, write_paced};
 use crate::storage::{DiskBudget, LinkTargets};
 use crate::tasks::progress::Progress;
 use crate::tasks::threads::block_in_place;
@@ -49,7 +49,7 @@ pub struct DamagedSnapshot {
     /// The members at that entry, if its head is readable.
     pub membership: Option<StoredMembership>,
     /// The snapshot, if the damage is limited to single records.
-    pub file: Option<SnapshotFile>,
+    pub file: io::Result<Option<SnapshotFile>>,
 }
 
 impl SnapshotStore {
@@ -74,8 +74,8 @@ impl SnapshotStore {
         });
         match verified {
             Ok(store) => Ok((store, None)),
-            Err(error) if is_damage(&error) => SnapshotStore::open_damaged(fs, dir),
-            Err(error) => Err(error),
+            Err(error) if ReadFailure::of(&error) == ReadFailure::Other => Err(error),
+            Err(_) => SnapshotStore::open_damaged(fs, dir),
         }
     }
 
@@ -90,9 +90,9 @@ impl SnapshotStore {
             .try_for_each(|record| record.map(drop))
     }
 
-    /// Opens a directory whose newest snapshot is damaged, in order to install another that is at least as
-    /// new. There is no current snapshot. The damaged files stay until the directory is opened again after
-    /// the install.
+    /// Opens a directory whose newest snapshot is damaged or unreadable, in order to install another that is
+    /// at least as new. There is no current snapshot. The old files stay until the directory is opened again
+    /// after the install.
     pub fn open_damaged(fs: Arc<dyn Fs>, dir: &Path) -> io::Result<(Self, Option<DamagedSnapshot>)> {
         fs.create_dir_all(dir)?;
         let store = SnapshotStore::new(fs.clone(), dir, None);
@@ -107,7 +107,7 @@ impl SnapshotStore {
                 reserved.insert(prefix.to_string());
                 let head = FrameReader::open(fs.clone(), &path).ok();
                 let membership = head.map(|frames| frames.meta.last_membership);
-                let file = open_despite_damage(&fs, &path).ok().map(|opened| opened.snapshot);
+                let file = unless_damaged(open_despite_damage(&fs, &path).map(|opened| opened.snapshot));
                 damaged = Some(DamagedSnapshot {
                     index,
                     membership,

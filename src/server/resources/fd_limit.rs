@@ -20,8 +20,8 @@ pub fn raise_fd_limit() {
     }
 }
 
-/// The maximum number of concurrent client connections.
-pub fn max_client_connections() -> usize {
+/// The maximum number of concurrent connections to the client ports, and separately to the peer ports.
+pub fn max_connections() -> usize {
     let limit = getrlimit(Resource::Nofile).current;
     limit.map_or(usize::MAX, |limit| client_share(limit) as usize)
 }

@@ -36,7 +36,9 @@ impl From<storage::Error> for ReadError {
     fn from(error: storage::Error) -> Self {
         match error {
             storage::Error::OverBudget => ReadError::Refused(Error::ResponseTooLarge),
-            storage::Error::DamagedBlock(_) => ReadError::Refused(Error::Repairing),
+            storage::Error::DamagedBlock(_) | storage::Error::UnreadableBlock(_) => {
+                ReadError::Refused(Error::Repairing)
+            }
             storage::Error::DamagedVersion(_) => ReadError::Refused(Error::VersionDamaged),
             error => ReadError::Local(error),
         }

@@ -59,19 +59,19 @@ impl ValuePointer {
         self.verify(file.read_at(self.start(), self.length as usize)?)
     }
 
-    /// Describes the block at this position after a read has failed.
-    pub fn damaged_block(&self, file: Option<&dyn File>, key: Bytes, what: String) -> DamagedBlock {
-        let read = |file: &dyn File| {
-            let length = file.length().ok()?.min(self.end()).checked_sub(self.start())?;
-            file.read_at(self.start(), length as usize).ok()
+    /// Describes the block at this position after a read has found it damaged.
+    pub fn damaged_block(&self, file: &dyn File, key: Bytes, what: String) -> io::Result<DamagedBlock> {
+        let remains = match file.length()?.min(self.end()).checked_sub(self.start()) {
+            Some(length) => file.read_at(self.start(), length as usize)?,
+            None => Bytes::new(),
         };
-        DamagedBlock {
+        Ok(DamagedBlock {
             key,
             what,
             length: self.length as usize,
             crc: self.crc,
-            remains: file.and_then(read).unwrap_or_default(),
-        }
+            remains,
+        })
     }
 
     /// Verifies a value against the pointer's checksum.

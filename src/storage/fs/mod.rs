@@ -5,6 +5,7 @@
 //! durable once [`Fs::sync_dir`] has returned for its directory. A crash may keep or lose any part of
 //! everything else. `SimFs` (tests only) models this.
 
+mod read_failure;
 mod read_only;
 #[cfg(test)]
 mod sim;
@@ -19,6 +20,7 @@ use rustix::buffer::spare_capacity;
 #[cfg(test)]
 pub use sim::{Disk, Op as DiskOp, SimFs, crash_states};
 
+pub use self::read_failure::{ReadFailure, in_file, is_damage, unless_damaged};
 pub use self::read_only::ReadOnlyFs;
 
 pub trait Fs: Send + Sync {

@@ -118,6 +118,8 @@ struct Inner {
     capacity: Option<u64>,
     /// Number of operations until the power fails or the process is killed.
     ops_until_end: Option<u64>,
+    /// Whether reads fail, as they do during an outage of a network volume.
+    is_unreadable: bool,
     /// Whether syncs block.
     stalled: bool,
     /// After a power loss every operation fails.
@@ -219,6 +221,15 @@ impl SimFs {
         self.lock().syncs_until_failure = Some(good);
     }
 
+    pub fn is_unreadable(&self) -> bool {
+        self.lock().is_unreadable
+    }
+
+    /// Makes all reads fail with EIO, or succeed again.
+    pub fn set_unreadable(&self, is_unreadable: bool) {
+        self.lock().is_unreadable = is_unreadable;
+    }
+
     /// Sets the number of bytes that can still be written.
     pub fn limit_space(&self, bytes: u64) {
         self.lock().room = Some(bytes);
@@ -261,6 +272,7 @@ impl SimFs {
             log: inner.log.take(),
             from: std::mem::take(&mut inner.from),
             capacity: inner.capacity,
+            is_unreadable: inner.is_unreadable,
             ..Inner::default()
         };
         SimFs {
@@ -514,6 +526,9 @@ impl File for SimFile {
             simulated::check_raft_read();
         }
         let inner = self.fs.lock();
+        if inner.is_unreadable {
+            return Err(rustix::io::Errno::IO.into());
+        }
         let bytes = inner
             .disk
             .files

@@ -100,6 +100,8 @@ pub struct WalOptions {
     /// Whether the log must already exist. If set, a missing log is an error, because its votes have been
     /// lost.
     pub must_exist: bool,
+    /// Whether the first vote is later than the second, which is empty if there is none.
+    pub is_later_vote: fn(&[u8], &[u8]) -> bool,
     pub stop: Option<OnFailure>,
 }
 
@@ -111,12 +113,13 @@ impl Default for WalOptions {
             max_batch_bytes: 4 << 20,
             log_id: 1,
             must_exist: false,
+            is_later_vote: |_, _| false,
             stop: None,
         }
     }
 }
 
-/// An error from opening the log.
+/// An error from opening or verifying the log.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
     /// Acknowledged data is corrupt. The member must neither serve nor vote until it has repaired the log.

@@ -59,7 +59,9 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         replay.read_segments(&numbers)?
     };
     replay.check_complete()?;
-    replay.check_last_segment(log, &tail)?;
+    if let Some(copy) = VoteCopy::read(&*fs, dir, log)? {
+        replay.compare_with_copy(copy, &tail, &options)?;
+    }
     if replay.closed.is_some() {
         // Remove the clean-shutdown marker before appending anything, because the log is now open.
         fs.remove(&dir.join(CLOSED_FILE))?;
@@ -378,13 +380,22 @@ impl Replay {
         }
     }
 
-    fn check_last_segment(&self, log: u64, tail: &Tail) -> Result<(), WalError> {
-        match VoteCopy::read(&*self.fs, &self.dir, log) {
-            Some(copy) if copy.segment > tail.at.segment => {
-                Err(self.corrupt(&segment_name(copy.segment), 0, "the last segment is missing"))
-            }
-            _ => Ok(()),
+    fn compare_with_copy(
+        &mut self,
+        copy: VoteCopy,
+        tail: &Tail,
+        options: &WalOptions,
+    ) -> Result<(), WalError> {
+        if copy.segment > tail.at.segment {
+            return Err(self.corrupt(&segment_name(copy.segment), 0, "the last segment is missing"));
         }
+        // Damage to the end of the log looks like a torn write, and may have removed an acknowledged vote.
+        let logged = self.carried.vote.as_deref().unwrap_or_default();
+        if let Some(vote) = copy.vote.filter(|vote| (options.is_later_vote)(vote, logged)) {
+            self.index.vote = Some(vote.clone());
+            self.carried.vote = Some(vote);
+        }
+        Ok(())
     }
 
     fn check_closed(&self, log: u64, tail: &Tail) -> Result<(), WalError> {

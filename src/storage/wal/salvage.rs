@@ -28,7 +28,7 @@ use super::segment_files::{
 };
 use super::vote_file::VoteCopy;
 use super::{WalError, WalOptions};
-use crate::storage::fs::{File, Fs};
+use crate::storage::fs::{File, Fs, unless_damaged};
 
 /// Bytes of entries that are in memory at once.
 const READ_BYTES: usize = 1 << 20;
@@ -102,9 +102,9 @@ impl Salvage {
             files.insert(*number, file);
         }
 
-        let copy = VoteCopy::read(&*fs, dir, options.log_id);
+        let copy = VoteCopy::read(&*fs, dir, options.log_id)?;
         let last_created = copy.as_ref().map_or(0, |copy| copy.segment);
-        let closed = read_file(&*fs, &dir.join(CLOSED_FILE)).ok();
+        let closed = unless_damaged(read_file(&*fs, &dir.join(CLOSED_FILE)))?;
         let is_complete = match closed.as_deref().and_then(decode_closed) {
             // A marker of an earlier segment is left over from an interrupted replacement.
             Some((end, chain)) if end.segment >= scan.end.segment => {

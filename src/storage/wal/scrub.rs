@@ -4,9 +4,10 @@ use std::io;
 
 use super::io_thread::{Job, Request};
 use super::record::{HEADER_LEN, Record, SegmentHeader};
-use super::segment_files::{read_file, segment_name};
+use super::segment_files::segment_name;
 use super::vote_file::{VOTE_FILE, VoteCopy};
-use super::{Wal, corruption};
+use super::{Wal, WalError};
+use crate::storage::fs::{in_file, is_damage};
 
 impl Wal {
     /// The first segment after `number`, if there is one.
@@ -19,9 +20,8 @@ impl Wal {
             .map(|(number, _)| *number)
     }
 
-    /// Reads a segment by its name, and verifies all durable records. Returns the bytes that were read, or a
-    /// description of the damage.
-    pub fn verify_segment(&self, number: u64) -> Result<u64, String> {
+    /// Reads a segment by its name, and verifies all durable records. Returns the bytes that were read.
+    pub fn verify_segment(&self, number: u64) -> Result<u64, WalError> {
         let (extent, is_full) = {
             let index = self.shared.lock();
             (
@@ -31,19 +31,23 @@ impl Wal {
         };
         let Some(extent) = extent else { return Ok(0) };
         match self.read_segment(number, extent.end, is_full) {
-            Ok(bytes) => Ok(bytes),
             // A purge removed the segment during the read.
             Err(_) if self.last_index_up_to(number).is_none() => Ok(0),
-            Err((offset, what)) => Err(corruption(&self.dir.join(segment_name(number)), offset, &what)),
+            read => read,
         }
     }
 
-    fn read_segment(&self, number: u64, end: u64, is_full: bool) -> Result<u64, (u64, String)> {
-        let unreadable = |error: io::Error| (0, format!("a segment is unreadable: {error}"));
-        let file = self
-            .fs
-            .open(&self.dir.join(segment_name(number)))
-            .map_err(unreadable)?;
+    fn read_segment(&self, number: u64, end: u64, is_full: bool) -> Result<u64, WalError> {
+        let path = self.dir.join(segment_name(number));
+        let corrupt = |offset, what: &str| WalError::corrupt(&path, offset, what);
+        let unreadable = |error: io::Error| {
+            if is_damage(&error) {
+                corrupt(0, "a segment is missing or truncated")
+            } else {
+                in_file(&path, &error).into()
+            }
+        };
+        let file = self.fs.open(&path).map_err(unreadable)?;
         let size = file.length().map_err(unreadable)?;
         // The rest of the active segment may be in the middle of a write.
         let length = if is_full { size.max(end) } else { end };
@@ -51,33 +55,31 @@ impl Wal {
         let header = SegmentHeader::decode(&bytes).ok();
         let header = header.filter(|header| header.number == number && header.size == size);
         let mut chain = header
-            .ok_or((0, "a segment's header or length has changed".to_string()))?
+            .ok_or_else(|| corrupt(0, "a segment's header or length has changed"))?
             .chain;
         let mut offset = HEADER_LEN;
         while offset < end {
             let record = Record::decode(&bytes.slice(offset as usize..), chain);
-            let (_, length, next) = record.map_err(|what| (offset, what.to_string()))?;
+            let (_, length, next) = record.map_err(|what| corrupt(offset, what))?;
             offset += length as u64;
             chain = next;
         }
         if bytes[end as usize..].iter().any(|byte| *byte != 0) {
-            return Err((end, "there are bytes beyond the segment's end".to_string()));
+            return Err(corrupt(end, "there are bytes beyond the segment's end"));
         }
         Ok(length)
     }
 
-    /// Verifies the copy of the vote. Returns a description of any damage.
-    pub fn verify_vote_file(&self) -> Result<(), String> {
+    /// Verifies the copy of the vote.
+    pub fn verify_vote_file(&self) -> Result<(), WalError> {
         // A read that overlaps a write may return parts of two votes.
-        if (0..3).any(|_| VoteCopy::read(&*self.fs, &self.dir, self.log).is_some()) {
-            return Ok(());
+        for _ in 0..3 {
+            if VoteCopy::read(&*self.fs, &self.dir, self.log)?.is_some() {
+                return Ok(());
+            }
         }
-        let path = self.dir.join(VOTE_FILE);
-        let what = match read_file(&*self.fs, &path) {
-            Ok(_) => "the copy of the vote has a wrong checksum".to_string(),
-            Err(error) => format!("the copy of the vote is unreadable: {error}"),
-        };
-        Err(corruption(&path, 0, &what))
+        let what = "the copy of the vote is missing or has a wrong checksum";
+        Err(WalError::corrupt(&self.dir.join(VOTE_FILE), 0, what))
     }
 
     /// The entry up to which the log must be purged before this segment can be removed. `None` if it has been

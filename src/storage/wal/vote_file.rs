@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::segment_files::{BackgroundJob, read_file};
-use crate::storage::fs::{File, Fs};
+use crate::storage::fs::{File, Fs, unless_damaged};
 
 pub(super) const VOTE_FILE: &str = "vote";
 const MAGIC: &[u8; 8] = b"\xf0vote\0\0\x01";
@@ -33,9 +33,9 @@ pub(super) struct VoteCopy {
 
 impl VoteCopy {
     /// Returns `None` if the file is missing, is damaged or belongs to another log.
-    pub(super) fn read(fs: &dyn Fs, dir: &Path, log: u64) -> Option<VoteCopy> {
-        let bytes = read_file(fs, &dir.join(VOTE_FILE)).ok()?;
-        VoteCopy::decode(&bytes).filter(|copy| copy.log == log)
+    pub(super) fn read(fs: &dyn Fs, dir: &Path, log: u64) -> io::Result<Option<VoteCopy>> {
+        let bytes = unless_damaged(read_file(fs, &dir.join(VOTE_FILE)))?.unwrap_or_default();
+        Ok(VoteCopy::decode(&bytes).filter(|copy| copy.log == log))
     }
 
     fn encode(&self) -> Bytes {

@@ -260,7 +260,7 @@ const CONSTANTS: [(&str, &str, &str); 18] = [
         "MAX_CONCURRENT_BACKUPS",
     ),
     (
-        "Connections of clients",
+        "Connections to a member's client ports",
         "server/resources/fd_limit.rs",
         "RESERVED_DESCRIPTORS",
     ),

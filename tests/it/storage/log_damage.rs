@@ -264,3 +264,19 @@ async fn applied_state_replaces_the_end_of_the_log_after_a_crash() {
     cluster.spawn(0);
     assert_has_all_keys(&cluster, [0]).await;
 }
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn vote_survives_the_loss_of_the_end_of_the_log() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.kill(0);
+    let segment = cluster.members[0].own_path("wal/0000000000000001.wal");
+    let earlier = std::fs::read(&segment).unwrap();
+    cluster.restart(0).await;
+    let term = cluster.status(0).await.raft_term;
+    cluster.kill(0);
+    std::fs::write(segment, earlier).unwrap();
+    std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
+    cluster.restart(0).await;
+    assert!(cluster.status(0).await.raft_term > term);
+}

@@ -7,6 +7,7 @@ pub mod fixtures;
 mod log_damage;
 mod nospace;
 mod random_damage;
+mod read_errors;
 mod rebuild;
 mod repair;
 mod rollback;

@@ -45,7 +45,7 @@ pub(super) async fn start_with_purged_logs(size: usize, flags: &[&str]) -> Clust
 }
 
 /// Starts a cluster in which only the state and the snapshot of each member have the value of `precious`.
-async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
+pub(super) async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
     with_snapshot(start_with_purged_logs(size, flags).await).await
 }
 
@@ -90,7 +90,7 @@ fn damage_value(cluster: &Cluster, member: usize) -> PathBuf {
     flip_bit_of(&value_files(cluster, member, "state"), NEEDLE.as_bytes()).unwrap()
 }
 
-async fn assert_serves_value(cluster: &Cluster, member: usize) {
+pub(super) async fn assert_serves_value(cluster: &Cluster, member: usize) {
     cluster.await_serving(member).await;
     let found = cluster.client(member).get("precious").await.unwrap();
     assert_eq!(found, Some(value()));

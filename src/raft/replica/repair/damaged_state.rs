@@ -11,6 +11,7 @@ use crate::raft::replica::Options;
 use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
 use crate::state::repair::{UnopenedStore, damaged_in_snapshot};
 use crate::state::{Revision, State};
+use crate::storage::fs::unless_damaged;
 use crate::storage::{self, Engine, keys};
 
 pub(super) struct DamagedState {
@@ -19,36 +20,32 @@ pub(super) struct DamagedState {
 }
 
 impl DamagedState {
-    /// Opens the applied state, if it can be trusted and covers `min_index`.
-    pub fn of_engine(options: &Options, min_index: Option<u64>) -> Option<DamagedState> {
+    /// Opens the applied state, if it can be trusted and covers `min_index`. Fails if a block is unreadable.
+    pub fn of_engine(options: &Options, min_index: Option<u64>) -> storage::Result<Option<DamagedState>> {
         let open = |number| {
             let engine = options.engines.open(number).ok()?;
-            let applied = last_applied(&*engine).filter(|applied| Some(applied.index) >= min_index)?;
-            let store = UnopenedStore::survey(engine).ok()?;
-            Some(DamagedState {
-                store,
-                applied: Some(applied),
-            })
+            let applied = Some(last_applied(&*engine).filter(|applied| Some(applied.index) >= min_index)?);
+            match UnopenedStore::survey(engine) {
+                Ok(store) => Some(Ok(DamagedState { store, applied })),
+                Err(error) => matches!(error, storage::Error::UnreadableBlock(_)).then_some(Err(error)),
+            }
         };
-        let numbers = options.engines.numbers().ok().filter(|_| options.trust_state)?;
-        numbers.into_iter().rev().find_map(open)
+        let numbers = options
+            .engines
+            .numbers()?
+            .into_iter()
+            .filter(|_| options.trust_state);
+        numbers.rev().find_map(open).transpose()
     }
 
     /// Loads a snapshot into a temporary engine.
-    pub fn of_snapshot(options: &Options, file: &SnapshotFile) -> Option<DamagedState> {
-        let load = || -> storage::Result<DamagedState> {
-            let engine = numbered_engines(options.engines.clone())()?;
-            engine.discard();
-            let store =
-                UnopenedStore::from_snapshot(engine.clone(), file.value_files(), file.stored_records()?)?;
-            Ok(DamagedState {
-                store,
-                applied: last_applied(&*engine),
-            })
-        };
-        load()
-            .inspect_err(|error| tracing::warn!(%error, "cannot load the snapshot for a repair"))
-            .ok()
+    pub fn of_snapshot(options: &Options, file: &SnapshotFile) -> storage::Result<DamagedState> {
+        let engine = numbered_engines(options.engines.clone())()?;
+        engine.discard();
+        Ok(DamagedState {
+            store: UnopenedStore::from_snapshot(engine.clone(), file.value_files(), file.stored_records()?)?,
+            applied: last_applied(&*engine),
+        })
     }
 
     /// Repairs as many blocks as possible with the versions of `other`.
@@ -82,8 +79,11 @@ fn last_applied(engine: &dyn Engine) -> Option<LogId> {
 }
 
 /// Whether a state that is rebuilt from `snapshot` and the log would have any of the `lost` versions. `None`
-/// stands for a state that cannot be opened at all.
-pub(in crate::raft) fn would_restore_any(snapshot: &SnapshotFile, lost: Option<&BTreeSet<Revision>>) -> bool {
-    let damaged = snapshot.stored_records().ok().and_then(damaged_in_snapshot);
-    damaged.is_some_and(|damaged| lost.is_none_or(|lost| !lost.is_subset(&damaged)))
+/// stands for a state that cannot be opened at all. Fails if the snapshot is unreadable.
+pub(in crate::raft) fn would_restore_any(
+    snapshot: &SnapshotFile,
+    lost: Option<&BTreeSet<Revision>>,
+) -> io::Result<bool> {
+    let damaged = unless_damaged(snapshot.stored_records().and_then(damaged_in_snapshot))?.flatten();
+    Ok(damaged.is_some_and(|damaged| lost.is_none_or(|lost| !lost.is_subset(&damaged))))
 }

@@ -164,9 +164,16 @@ impl Files {
     /// Prepares the exchange of single versions. The applied state is preferred to the snapshot, as the other
     /// members may have compacted what an older state needs.
     pub fn open_damaged_state(&mut self) {
+        let open = || match DamagedState::of_engine(&self.options, self.need().committed)? {
+            None => {
+                let load = |file| DamagedState::of_snapshot(&self.options, &file);
+                self.snapshot_file()?.map(load).transpose()
+            }
+            state => Ok(state),
+        };
         if self.diverged_at.is_none() {
-            let from_snapshot = || DamagedState::of_snapshot(&self.options, &self.snapshot_file()?);
-            self.state = DamagedState::of_engine(&self.options, self.need().committed).or_else(from_snapshot);
+            let opened = open().inspect_err(|error| tracing::warn!(%error, "cannot repair single versions"));
+            self.state = opened.unwrap_or_default();
         }
     }
 
@@ -198,10 +205,10 @@ impl Files {
             return Ok(());
         };
         let need = self.need();
-        if let Some(file) = self.snapshot_file()
-            && would_restore_any(&file, state.store.damaged_versions().as_ref())
-            && let Some(snapshot) = DamagedState::of_snapshot(&self.options, &file)
+        if let Some(file) = self.snapshot_file()?
+            && would_restore_any(&file, state.store.damaged_versions().as_ref())?
         {
+            let snapshot = DamagedState::of_snapshot(&self.options, &file).map_err(io::Error::other)?;
             if need.is_met_by(snapshot.applied) {
                 state = snapshot;
             } else {
@@ -215,10 +222,16 @@ impl Files {
         Ok(())
     }
 
-    /// The newest snapshot, whether or not it is healthy.
-    fn snapshot_file(&self) -> Option<SnapshotFile> {
-        let current = self.snapshots.current().map(|current| current.snapshot);
-        current.or_else(|| self.unusable.as_ref()?.file.clone())
+    /// The newest snapshot, whether or not it is healthy. Fails if it was unreadable.
+    fn snapshot_file(&self) -> io::Result<Option<SnapshotFile>> {
+        match (
+            self.snapshots.current(),
+            self.unusable.as_ref().map(|it| &it.file),
+        ) {
+            (None, Some(Ok(file))) => Ok(file.clone()),
+            (None, Some(Err(error))) => Err(io::Error::other(error.to_string())),
+            (current, _) => Ok(current.map(|current| current.snapshot)),
+        }
     }
 
     /// The first index that is needed between the snapshot and the intact end of the log, and that end's

@@ -6,6 +6,9 @@
 //! 4. Otherwise it takes a new snapshot, because the old one links the damaged file.
 //!
 //! A member that is down may have a copy, so step 2 is repeated for as long as a placeholder exists.
+//!
+//! A block that the disk does not return gets no placeholders. If the errors last, the member restarts, and
+//! replaces its whole state with a complete copy.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::RepairSource;
 use super::copies::{MAX_SPANS, fetch_versions};
@@ -31,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the persist thread may take for the blocks that are known to be damaged.
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the disk may fail to return a block.
+const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Bytes that are read at once in the search for further damage.
 const SCAN_SLICE_BYTES: u64 = 16 << 20;
 /// The number of lost versions that one repair logs.
@@ -82,7 +87,7 @@ impl Replica {
         let revisions = lost.iter().map(|placeholder| placeholder.meta.revision).collect();
         let replica = self.clone();
         if !lost.is_empty()
-            && threads::spawn_blocking(move || replica.would_rebuild_restore(&revisions)).await?
+            && threads::spawn_blocking(move || replica.would_rebuild_restore(&revisions)).await??
         {
             return Err(io::Error::other(what));
         }
@@ -103,25 +108,49 @@ impl Replica {
     }
 
     async fn wait_until_written(&self, store: &Arc<Store>) -> io::Result<()> {
-        let written = async {
-            // No thread persists a store that a snapshot has replaced.
-            while store.has_unwritten_repairs() && Arc::ptr_eq(store, &self.reader().store()) {
-                sleep(POLL_INTERVAL).await;
+        let mut began = Instant::now();
+        let mut is_logged = false;
+        // No thread persists a store that a snapshot has replaced.
+        while store.has_unwritten_repairs() && Arc::ptr_eq(store, &self.reader().store()) {
+            match store.unreadable() {
+                Some(error) if !std::mem::replace(&mut is_logged, true) => {
+                    tracing::warn!(error, "failed to read the applied state; retrying");
+                    began = Instant::now();
+                }
+                Some(error) if began.elapsed() >= UNREADABLE_TIMEOUT => {
+                    if self.may_have_complete_copy().await? {
+                        return Err(io::Error::other(error));
+                    }
+                    is_logged = false;
+                }
+                None if began.elapsed() >= REWRITE_TIMEOUT => {
+                    return Err(io::Error::other(
+                        "timed out rewriting the damaged blocks of the applied state",
+                    ));
+                }
+                _ => {}
             }
-        };
-        let written = timeout(REWRITE_TIMEOUT, written).await;
-        written.map_err(|_| io::Error::other("timed out rewriting the damaged blocks of the applied state"))
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Without a complete copy, a member that restarts would stop serving its readable keys too.
+    async fn may_have_complete_copy(&self) -> io::Result<bool> {
+        let snapshots = self.snapshots().clone();
+        Ok(self.reader().members().len() > 1
+            || threads::spawn_blocking(move || snapshots.verify_values().is_ok()).await?)
     }
 
     /// Whether rebuilding the state from the snapshot and the log would restore any of these versions.
-    fn would_rebuild_restore(&self, lost: &BTreeSet<Revision>) -> bool {
+    fn would_rebuild_restore(&self, lost: &BTreeSet<Revision>) -> io::Result<bool> {
         let Some(current) = self.snapshots().current() else {
-            return true;
+            return Ok(true);
         };
         // A start replays the whole log only instead of a damaged snapshot.
         let has_whole_log = self.inner.wal.prefix_at(0).is_some();
-        (has_whole_log && self.snapshots().verify_values().is_err())
-            || would_restore_any(&current.snapshot, Some(lost))
+        Ok((has_whole_log && self.snapshots().verify_values().is_err())
+            || would_restore_any(&current.snapshot, Some(lost))?)
     }
 
     /// Waits for as long as the disk has no room. Returns early after new damage, whose repair repeats this.

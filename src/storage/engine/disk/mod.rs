@@ -115,10 +115,8 @@ impl DiskEngine {
             Err(Error::Corrupt(what)) => {
                 self.damage.get_or_init(|| what.clone());
             }
-            Err(Error::DamagedBlock(block)) => {
-                self.lock_damaged_blocks().insert(block.key.clone());
-            }
-            _ => {}
+            Err(error) => self.lock_damaged_blocks().extend(error.block_key().cloned()),
+            Ok(_) => {}
         }
         result
     }

@@ -34,8 +34,8 @@ use pontoon_proto::poison::IgnorePoison;
 
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, length};
-use crate::storage::fs::{File, Fs};
-use crate::storage::{Error, GcScope, LinkTargets, Pair, Result, Usage, keys};
+use crate::storage::fs::{File, Fs, is_damage};
+use crate::storage::{Error, GcScope, LinkTargets, Pair, Result, UnreadableBlock, Usage, keys};
 
 /// A write that crosses a multiple of this offset syncs the file. Correctness does not depend on it. A
 /// snapshot syncs whole files, and a large backlog of unsynced data would then delay the syncs of the Raft
@@ -224,15 +224,29 @@ impl ValueLog {
             let (file, length) = self.file(pointer.file)?;
             Some(readahead.read(pointer, &*file, length))
         });
-        value.transpose().map_err(|error| {
-            if keys::parse_block(key).is_none() {
-                return self.damaged(pointer.file, error);
-            }
-            let file = self.file(pointer.file).map(|(file, _)| file);
-            let what = format!("{}: {error}", self.path(pointer.file).display());
-            let block = pointer.damaged_block(file.as_deref(), Bytes::copy_from_slice(key), what);
-            Error::DamagedBlock(Box::new(block))
+        value.transpose().or_else(|error| match self.file(pointer.file) {
+            Some((file, _)) => Err(self.read_error(key, pointer, &*file, error)),
+            None => Ok(None),
         })
+    }
+
+    fn read_error(&self, key: &[u8], pointer: &ValuePointer, file: &dyn File, mut error: io::Error) -> Error {
+        let describe = |error: &io::Error| format!("{}: {error}", self.path(pointer.file).display());
+        let key = Bytes::copy_from_slice(key);
+        match (keys::parse_block(&key), is_damage(&error)) {
+            (None, true) => return Error::Corrupt(describe(&error)),
+            (None, false) => return Error::Engine(describe(&error)),
+            (Some(_), true) => match pointer.damaged_block(file, key.clone(), describe(&error)) {
+                Ok(block) => return Error::DamagedBlock(Box::new(block)),
+                Err(second) => error = second,
+            },
+            (Some(_), false) => {}
+        }
+        Error::UnreadableBlock(Box::new(UnreadableBlock {
+            key,
+            what: describe(&error),
+            length: pointer.length as usize,
+        }))
     }
 
     /// Hard-links a file, or makes a durable copy if linking fails. Returns the file, which the caller must

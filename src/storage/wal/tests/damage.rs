@@ -171,7 +171,7 @@ fn scrubber_finds_a_flipped_bit_in_any_durable_byte() {
         for byte in 0..length as usize {
             fs.flip_bit_at(path, byte, 3);
             assert!(
-                wal.verify_segment(number).is_err(),
+                matches!(wal.verify_segment(number), Err(WalError::Corrupt(_))),
                 "byte {byte} of segment {number}"
             );
             fs.flip_bit_at(path, byte, 3);
@@ -189,14 +189,25 @@ fn retiring_replaces_a_deleted_segment_and_vote_file() {
     for name in fs.list(&dir()).unwrap() {
         fs.remove(&dir().join(name)).unwrap();
     }
-    assert!(wal.verify_segment(1).is_err() && wal.verify_vote_file().is_err());
+    assert!(matches!(wal.verify_segment(1), Err(WalError::Corrupt(_))));
+    assert!(matches!(wal.verify_vote_file(), Err(WalError::Corrupt(_))));
     wal.retire_segment(1);
     append(&wal, 3).unwrap();
     assert_eq!(wal.last_index_up_to(1), Some(2));
     wal.purge(2, Bytes::from_static(b"mark"));
     wal.close().unwrap();
-    assert_eq!((wal.last_index_up_to(1), wal.verify_vote_file()), (None, Ok(())));
+    assert_eq!(wal.last_index_up_to(1), None);
+    wal.verify_vote_file().unwrap();
     let state = open(&fs).state();
     assert_eq!((state.first, state.last), (3, Some(3)));
     assert_eq!(state.vote.unwrap(), "vote");
+}
+
+#[test]
+fn scrubber_does_not_report_a_failed_read_as_corruption() {
+    let fs = SimFs::default();
+    let wal = uncached_log(&fs, 3);
+    fs.set_unreadable(true);
+    assert!(matches!(wal.verify_segment(1), Err(WalError::Io(_))));
+    assert!(matches!(wal.verify_vote_file(), Err(WalError::Io(_))));
 }
