@@ -180,7 +180,6 @@ impl Opener<'_> {
             }
             (Err(error), _) => return Err(error.into()),
         };
-        replica.set_unconfirmed_copy(matches!(source, Some(RepairSource::PeerSnapshot(_))));
         if let Some(source) = source {
             metrics.record_repair(what, source, began.elapsed());
         }

@@ -336,8 +336,6 @@ impl NetSnapshot<Types> for PeerConnection {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let allowed = self.peers.check_may_send_snapshots();
-        allowed.map_err(|status| StreamingError::Unreachable(unreachable(&status)))?;
         let cancel: Pin<Box<dyn Future<Output = ReplicationClosed> + Send>> = Box::pin(cancel);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),

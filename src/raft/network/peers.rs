@@ -68,7 +68,6 @@ pub struct Peers {
     positions: PeerPositions,
     /// See [`Peers::set_voter`].
     is_voter: AtomicBool,
-    withholds_snapshots: AtomicBool,
     pub(super) timing: Timing,
     tls: Option<Arc<ClientTls>>,
     /// Maps a peer URL to the address to dial instead.
@@ -108,7 +107,6 @@ impl Peers {
             voter_logs: VoterLogs::default(),
             positions: PeerPositions::default(),
             is_voter: AtomicBool::new(false),
-            withholds_snapshots: AtomicBool::new(false),
             timing,
             tls,
             dial_overrides: BTreeMap::new(),
@@ -125,20 +123,6 @@ impl Peers {
     pub fn on_runtime(mut self, runtime: Handle) -> Self {
         self.runtime = runtime;
         self
-    }
-
-    /// Stops or resumes sending snapshots.
-    pub fn withhold_snapshots(&self, withholds: bool) {
-        self.withholds_snapshots.store(withholds, Ordering::Relaxed);
-    }
-
-    pub fn check_may_send_snapshots(&self) -> Result<(), Status> {
-        if self.withholds_snapshots.load(Ordering::Relaxed) {
-            return Err(Status::failed_precondition(
-                "its data differs from that of other members",
-            ));
-        }
-        Ok(())
     }
 
     /// Overrides the address that is dialled for these URLs.

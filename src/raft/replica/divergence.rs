@@ -2,7 +2,6 @@
 //! (`server/maintenance/corruption`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
@@ -36,22 +35,13 @@ pub struct Divergence {
     pub exit_reason: Option<String>,
 }
 
-/// A difference between this member and others that no majority has resolved in its favor.
-#[derive(Debug, Clone)]
-pub struct Mismatch {
-    pub what: String,
-    /// Whether the member sends no snapshots, whose receivers would then vote for its digest.
-    pub withholds_snapshots: bool,
-}
-
 /// The part of a replica that this module owns.
 #[derive(Default)]
 pub(super) struct Agreement {
     pub digests: Digests,
-    /// By the name of the check that found it.
-    mismatches: Mutex<BTreeMap<&'static str, Mismatch>>,
+    /// The differences that no majority has resolved in this member's favor, by the check that found them.
+    mismatches: Mutex<BTreeMap<&'static str, String>>,
     divergence: OnceLock<Divergence>,
-    is_unconfirmed_copy: AtomicBool,
 }
 
 impl Replica {
@@ -79,20 +69,7 @@ impl Replica {
             digest: digest.filter(|_| is_same_entry),
             version: DIGEST_VERSION,
             build: BUILD.to_string(),
-            is_unconfirmed_copy: self.is_unconfirmed_copy(),
         }
-    }
-
-    /// Whether this run has copied its state from one member, and the other voters have not confirmed it yet.
-    pub fn is_unconfirmed_copy(&self) -> bool {
-        self.inner.agreement.is_unconfirmed_copy.load(Ordering::Relaxed)
-    }
-
-    pub fn set_unconfirmed_copy(&self, is_copy: bool) {
-        self.inner
-            .agreement
-            .is_unconfirmed_copy
-            .store(is_copy, Ordering::Relaxed);
     }
 
     /// The term of an entry, or 0 if it is not in the log.
@@ -120,28 +97,23 @@ impl Replica {
         Ok(reply)
     }
 
-    fn mismatches(&self) -> MutexGuard<'_, BTreeMap<&'static str, Mismatch>> {
+    fn mismatches(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
         let mismatches = &self.inner.agreement.mismatches;
         mismatches.lock().ignore_poison()
     }
 
     /// Sets or clears the result of one check.
-    pub fn set_mismatch(&self, check: &'static str, mismatch: Option<Mismatch>) {
+    pub fn set_mismatch(&self, check: &'static str, mismatch: Option<String>) {
         let mut mismatches = self.mismatches();
         match mismatch {
             Some(mismatch) => mismatches.insert(check, mismatch),
             None => mismatches.remove(check),
         };
-        let withholds = mismatches.values().any(|mismatch| mismatch.withholds_snapshots);
-        self.peers().withhold_snapshots(withholds);
     }
 
     /// Describes an unresolved mismatch, if there is one.
     pub fn mismatch(&self) -> Option<String> {
-        self.mismatches()
-            .values()
-            .next()
-            .map(|mismatch| mismatch.what.clone())
+        self.mismatches().values().next().cloned()
     }
 
     /// Stops serving clients for the rest of this run, which [`Replica::wait_damage`] then ends.

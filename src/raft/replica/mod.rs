@@ -57,7 +57,7 @@ use tokio::time::Instant;
 
 pub use self::disk_space::{DiskSpace, WRITES_PER_COMMAND};
 use self::divergence::Agreement;
-pub use self::divergence::{BUILD, Divergence, Mismatch};
+pub use self::divergence::{BUILD, Divergence};
 pub use self::leader_backoff::LeaderBackoff;
 use self::open::{Recovered, recover};
 pub(in crate::raft) use self::probes::InboundProbes;

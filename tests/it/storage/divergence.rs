@@ -2,7 +2,7 @@
 
 use pontoon::internals::{Batch, keys, open_engine};
 
-use super::repair::{await_output, leave_only_on_disk, member_id, start_with_purged_logs};
+use super::repair::{await_output, member_id};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::files::{edit_segment, engines, files_below, flip_bit_of};
 use crate::support::process::wait_for;
@@ -300,35 +300,36 @@ async fn lasting_mismatch_without_a_majority_raises_the_alarm() {
 
 #[test(multi_thread)]
 #[ignore = "slow"]
-async fn diverged_member_and_its_copy_do_not_outvote_the_healthy_member() {
-    let mut cluster = start_with_purged_logs(3, &[]).await;
-    cluster.client(0).put("account", &GOOD.repeat(100)).await.unwrap();
-    leave_only_on_disk(&mut cluster, GOOD).await;
-    cluster.await_serving(2).await;
-    (0..2).for_each(|member| cluster.kill(member));
-    edit_state(&mut cluster, 2, Some(BAD)).await;
-    // Member 2 takes a snapshot of its wrong state, and member 1 needs a whole snapshot.
-    for (member, dir) in [(2, "snapshots"), (1, "snapshots"), (1, "state")] {
-        std::fs::remove_dir_all(cluster.members[member].own_path(dir)).unwrap();
+async fn voter_that_needs_a_snapshot_settles_a_mismatch() {
+    let mut cluster = start(3, &[]).await;
+    assert!(cluster.terminate(1).await.success());
+    cluster.await_serving(0).await;
+    for value in ["purged", "last"] {
+        cluster.client(0).put("other", value).await.unwrap();
     }
-    (1..3).for_each(|member| cluster.spawn(member));
-    cluster.await_serving(1).await;
-    assert!(
-        cluster
-            .client(1)
-            .get("account")
-            .await
-            .unwrap()
-            .unwrap()
-            .contains(BAD)
-    );
-
+    // The repair of a log purges it.
+    assert!(cluster.terminate(0).await.success());
+    flip_bit_of(
+        &files_below(&cluster.members[0].own_path("wal"), "wal"),
+        b"purged",
+    )
+    .unwrap();
+    edit_value(&mut cluster, 2).await;
+    cluster.spawn(2);
     cluster.restart(0).await;
     cluster.await_logged(0, "no version has a majority").await;
-    assert_eq!(
-        cluster.client(0).get("account").await.unwrap(),
-        Some(GOOD.repeat(100))
-    );
+    // Two transfers end any attempt to send a snapshot that began before the mismatch.
+    for target in [2, 0] {
+        let id = format!("{:x}", member_id(&cluster, target).await);
+        cluster
+            .pontoon(cluster.leader().await, &["move-leader", &id])
+            .await;
+    }
+
+    cluster.spawn(1);
+    cluster.await_logged(2, REPAIRED).await;
+    assert_serves_good_value(&cluster, 2).await;
+    assert_no_alarm(&cluster).await;
 }
 
 /// Member 2 runs with a wrong entry, member 1 is stopped and has lost a later one, and member 0 is stopped.

@@ -27,11 +27,6 @@ pub trait CopySource: Send + Sync {
 
     /// See [`entries_before`](crate::raft::log::damaged::entries_before).
     fn entries(&self, from: u64, before: LogId) -> Result<Vec<Bytes>, Status>;
-
-    /// Whether this member has an unresolved mismatch with others.
-    fn is_disputed(&self) -> bool {
-        false
-    }
 }
 
 impl CopySource for Replica {
@@ -41,10 +36,6 @@ impl CopySource for Replica {
 
     fn entries(&self, from: u64, before: LogId) -> Result<Vec<Bytes>, Status> {
         self.log().entries_before(from, before).map_err(unreadable)
-    }
-
-    fn is_disputed(&self) -> bool {
-        self.peers().check_may_send_snapshots().is_err()
     }
 }
 
@@ -101,7 +92,6 @@ impl repair_server::Repair for RepairService {
             source.entries(request.from, before)
         });
         Ok(Response::new(peer::FetchEntriesReply {
-            is_disputed: self.source.is_disputed(),
             entries: entries.await?,
         }))
     }
@@ -136,26 +126,6 @@ pub(super) async fn fetch_entries(
         peers.repair_client_at(url)?.fetch_entries(request),
     )
     .await
-}
-
-/// The entries on which all replies agree, if there are several. No checksum can show that an entry is wrong,
-/// so a member whose data is disputed is not enough.
-pub(super) fn common_entries<'a>(mut replies: impl ExactSizeIterator<Item = &'a Vec<Bytes>>) -> Vec<Bytes> {
-    let mut common = replies
-        .next()
-        .filter(|_| replies.len() > 0)
-        .cloned()
-        .unwrap_or_default();
-    for other in replies {
-        common.truncate(
-            common
-                .iter()
-                .zip(other)
-                .take_while(|(one, other)| one == other)
-                .count(),
-        );
-    }
-    common
 }
 
 fn to_wire_span(span: &Span) -> peer::RevisionSpan {

@@ -190,7 +190,6 @@ impl Replica {
         }
         let deadline = Instant::now() + BUILD_TIMEOUT;
         while Instant::now() < deadline {
-            self.peers().check_may_send_snapshots()?;
             if self.any_damage().is_some() {
                 return Err(Status::data_loss("its copy is damaged too"));
             }

@@ -53,10 +53,8 @@ pub enum RepairSource {
     OwnSnapshot,
     OwnState,
     OwnLog,
-    /// Versions or entries of the member with this name.
+    /// The member with this name.
     Peer(String),
-    /// The whole state of the member with this name.
-    PeerSnapshot(String),
 }
 
 impl std::fmt::Display for RepairSource {
@@ -65,7 +63,7 @@ impl std::fmt::Display for RepairSource {
             RepairSource::OwnSnapshot => "its own snapshot and log",
             RepairSource::OwnState => "its own applied state",
             RepairSource::OwnLog => "its own log",
-            RepairSource::Peer(name) | RepairSource::PeerSnapshot(name) => name,
+            RepairSource::Peer(name) => name,
         })
     }
 }

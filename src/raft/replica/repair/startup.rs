@@ -14,7 +14,7 @@ use pontoon_proto::poison::IgnorePoison;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::copies::{CopySource, common_entries, fetch_entries, fetch_versions, unreadable};
+use super::copies::{CopySource, fetch_entries, fetch_versions, unreadable};
 use super::fetch::Fetcher;
 use super::files::Files;
 use super::{RepairError, RepairSource};
@@ -105,7 +105,7 @@ impl StartupRepair {
             let problems = match fetcher.fetch(&Vec::from_iter(members.keys()), need).await {
                 Ok((name, snapshot)) => {
                     self.install(snapshot).await?;
-                    return Ok(Some(RepairSource::PeerSnapshot(name)));
+                    return Ok(Some(RepairSource::Peer(name)));
                 }
                 Err(problems) => problems,
             };
@@ -170,19 +170,12 @@ impl StartupRepair {
             (name, fetch_entries(peers, url, from, before).await)
         };
         let mut replies: FuturesUnordered<_> = members.iter().map(fetch).collect();
-        let mut disputed = BTreeMap::new();
         while let Some((name, reply)) = replies.next().await {
             let Some(reply) = reply.ok().filter(|reply| !reply.entries.is_empty()) else {
                 continue;
             };
-            let entries = if reply.is_disputed {
-                disputed.insert(name, reply.entries);
-                common_entries(disputed.values())
-            } else {
-                reply.entries
-            };
             if self
-                .with_files(move |files| files.offer_entries(from, entries))
+                .with_files(move |files| files.offer_entries(from, reply.entries))
                 .await??
             {
                 return Ok(Some(RepairSource::Peer(name.clone())));

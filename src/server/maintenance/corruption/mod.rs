@@ -13,7 +13,7 @@
 //! |---|---|
 //! | confirmed | none, except to report the members that differ |
 //! | outvoted | stop serving; restart and fetch the majority's state (`lifecycle/repair.rs`) |
-//! | no majority | send no snapshots; after a minute, raise the CORRUPT alarm with member id 0 |
+//! | no majority | after a minute, raise the CORRUPT alarm with member id 0 |
 //! | inconclusive | check again |
 
 mod verdict;
@@ -32,7 +32,7 @@ use crate::config::OnDivergence;
 use crate::journal::Event;
 use crate::raft::Node;
 use crate::raft::membership::MembershipStatus;
-use crate::raft::replica::{BUILD, Divergence, Mismatch, Replica};
+use crate::raft::replica::{BUILD, Divergence, Replica};
 use crate::server::Server;
 
 pub const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,8 +65,6 @@ struct Sample {
     position: String,
     /// By member, including this one.
     hashes: BTreeMap<u64, u64>,
-    /// See [`compare`].
-    copies: BTreeSet<u64>,
 }
 
 /// Runs one kind of check.
@@ -114,7 +112,7 @@ impl Checker {
         };
         let Some(sample) = sample else { return };
         let me = self.server.member_id();
-        let verdict = compare(&sample.hashes, &sample.copies, me, &membership.voter_sets);
+        let verdict = compare(&sample.hashes, me, &membership.voter_sets);
         let is_alarm_due = self.stalemate.observe(&verdict, Instant::now());
         let what = self.describe(&verdict, &sample, &membership);
         if verdict != Verdict::Inconclusive
@@ -130,15 +128,10 @@ impl Checker {
                 replica.set_mismatch(self.check.name(), None);
                 if self.check == Check::Digest {
                     replica.metrics().agreement.set_checked_index(sample.index);
-                    replica.set_unconfirmed_copy(false);
                 }
             }
             (verdict, Some(what)) => {
-                let mismatch = Mismatch {
-                    what: what.clone(),
-                    withholds_snapshots: acts,
-                };
-                replica.set_mismatch(self.check.name(), Some(mismatch));
+                replica.set_mismatch(self.check.name(), Some(what.clone()));
                 match verdict {
                     Verdict::Outvoted { majority } if acts => {
                         self.stop_serving(&membership, sample.index, majority, what).await;
@@ -272,20 +265,14 @@ async fn sample_digests(
             .request_digest(id, node, index, DIGEST_TIMEOUT)
             .await
             .ok()?;
-        Some((reply.digest?, reply.is_unconfirmed_copy))
+        reply.digest
     };
-    let mut replies = from_voters(replica, membership, request).await;
-    replies.insert(
-        replica.identity().member_id(),
-        (own, replica.is_unconfirmed_copy()),
-    );
-    let hashes = replies.iter().map(|(id, (digest, _))| (*id, *digest)).collect();
-    replies.retain(|_, (_, is_copy)| *is_copy);
+    let mut hashes = from_voters(replica, membership, request).await;
+    hashes.insert(replica.identity().member_id(), own);
     Some(Sample {
         index,
         position: format!("entry {index}"),
         hashes,
-        copies: replies.into_keys().collect(),
     })
 }
 
@@ -309,7 +296,6 @@ async fn sample_checksums(replica: &Replica, membership: &MembershipStatus) -> O
         index,
         position: format!("revision {}", own.revision),
         hashes,
-        copies: BTreeSet::new(),
     })
 }
 

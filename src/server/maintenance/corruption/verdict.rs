@@ -25,23 +25,12 @@ pub(super) enum Verdict {
 
 /// Compares the hashes of the members that responded, which include `me`. A majority is counted out of all
 /// voters, and out of both sets during a membership change.
-///
-/// The members in `copies` only repeat the hash of their source. They count only if all voters agree, or a
-/// diverged member and its copy would outvote the only healthy member.
-pub(super) fn compare(
-    hashes: &BTreeMap<u64, u64>,
-    copies: &BTreeSet<u64>,
-    me: u64,
-    voters: &[BTreeSet<u64>],
-) -> Verdict {
+pub(super) fn compare(hashes: &BTreeMap<u64, u64>, me: u64, voters: &[BTreeSet<u64>]) -> Verdict {
     let mut groups: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
     for (id, hash) in hashes {
         groups.entry(*hash).or_default().insert(*id);
     }
-    let is_majority = |ids: &&BTreeSet<u64>| {
-        let is_unanimous = voters.iter().all(|set| set.is_subset(ids));
-        !voters.is_empty() && (is_unanimous || is_quorum(voters, &(*ids - copies)))
-    };
+    let is_majority = |ids: &&BTreeSet<u64>| !voters.is_empty() && is_quorum(voters, ids);
     match groups.values().find(is_majority) {
         Some(majority) if majority.contains(&me) => Verdict::Confirmed {
             differing: hashes
@@ -80,20 +69,12 @@ impl Stalemate {
 mod tests {
     use super::*;
 
-    /// One character for each member, starting at member 1, which compares. `-` did not respond, and
-    /// a capital letter is a copy.
+    /// One character for each member, starting at member 1, which compares. `-` did not respond.
     fn verdict(hashes: &str, voters: &[&[u64]]) -> Verdict {
         let responses = (1..).zip(hashes.bytes()).filter(|(_, hash)| *hash != b'-');
-        let copies = responses
-            .clone()
-            .filter(|(_, hash)| hash.is_ascii_uppercase())
-            .map(|(id, _)| id)
-            .collect();
-        let hashes = responses
-            .map(|(id, hash)| (id, u64::from(hash.to_ascii_lowercase())))
-            .collect();
+        let hashes = responses.map(|(id, hash)| (id, u64::from(hash))).collect();
         let voters: Vec<_> = voters.iter().map(|set| set.iter().copied().collect()).collect();
-        compare(&hashes, &copies, 1, &voters)
+        compare(&hashes, 1, &voters)
     }
 
     fn confirmed(differing: &[u64]) -> Verdict {
@@ -126,15 +107,6 @@ mod tests {
         assert_eq!(verdict("baab", others), outvoted(&[2, 3]));
         assert_eq!(verdict("aa--", others), Verdict::Inconclusive);
         assert_eq!(verdict("aab-", others), Verdict::NoMajority);
-    }
-
-    #[test]
-    fn unconfirmed_copy_does_not_settle_a_mismatch() {
-        let three: &[&[u64]] = &[&[1, 2, 3]];
-        assert_eq!(verdict("aBb", three), Verdict::NoMajority);
-        assert_eq!(verdict("Bb-", three), Verdict::Inconclusive);
-        assert_eq!(verdict("AAa", three), confirmed(&[]));
-        assert_eq!(verdict("Baa", three), outvoted(&[2, 3]));
     }
 
     #[test]
