@@ -22,9 +22,10 @@
 //! * a quorum of the voters started with less than they had reported;
 //! * the leader is in an earlier term than it was before this member started;
 //! * the leader sends an entry that excludes a committed one. openraft would accept the request, and the
-//!   member would diverge.
+//!   member would diverge;
+//! * a confirmed leader's read index is below an entry that was applied before the request for it.
 //!
-//! The last two need no reports, so they also work after a restart. A voter applies the last one too:
+//! The last three need no reports, so they also work after a restart. A voter applies the last two too:
 //! restored voters may have elected a leader without it, and Raft cannot reconcile two committed histories.
 //!
 //! Members of 0.2.0 compare byte positions in the log instead. These are still reported, and are checked if a
@@ -204,6 +205,16 @@ impl RollbackCheck {
             self.detect(Side::Voters, vec![leader.leader_id.node_id], evidence);
         }
         Ok(())
+    }
+
+    /// Checks a read index against the index that this member had applied before it sent the request.
+    /// Restored voters can elect the same leader in the same term again, so no log ids need to conflict.
+    pub fn check_read_index(&self, leader: u64, read_index: u64, applied: u64) {
+        if read_index < applied {
+            let evidence =
+                format!("entry {applied} was committed, but the leader has committed only {read_index}");
+            self.detect(Side::Voters, vec![leader], evidence);
+        }
     }
 
     /// Whether this member has followed the same leader in a later term. The request is then either delayed,

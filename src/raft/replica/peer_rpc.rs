@@ -130,6 +130,7 @@ impl Replica {
         limit: Duration,
     ) -> Result<u64, tonic::Status> {
         use peer::read_index_reply::Result as Wire;
+        let applied = *self.inner.applied.borrow();
         let request = peer::ReadIndexRequest {
             target: Some(self.inner.peers.target(leader)),
             asker: self.inner.identity.member_id(),
@@ -139,6 +140,8 @@ impl Replica {
         match with_timeout(limit, client.read_index(request)).await?.result {
             Some(Wire::Index(log_id)) => {
                 let log_id = from_wire_log_id(log_id);
+                self.rollback().check_read_index(leader, log_id.index, applied);
+                self.stop_after_rollback()?;
                 self.advance_commit_index(Some(log_id));
                 Ok(log_id.index)
             }

@@ -69,7 +69,7 @@ impl Replica {
         metrics.membership_config.membership().get_joint_config().clone()
     }
 
-    fn stop_after_rollback(&self) -> Result<(), Status> {
+    pub(super) fn stop_after_rollback(&self) -> Result<(), Status> {
         let Some(rollback) = self.rollback().detected() else {
             return Ok(());
         };

@@ -275,3 +275,22 @@ async fn flipped_bit_in_the_final_sync_record_does_not_stop_the_member() {
     cluster.client(member).put("k", "w").await.unwrap();
     assert!(cluster.members[member].log().contains("truncating the torn end"));
 }
+
+/// The sole voter starts the same term twice, so none of its log ids conflicts with the replica's.
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn restarted_replica_does_not_serve_writes_that_were_rolled_back() {
+    let mut cluster = Cluster::start(1).await;
+    let replica = cluster.add_read_replica(&[]).await;
+    let copy = take_copy(&mut cluster, 0).await;
+    cluster.await_serving(replica).await;
+    for _ in 0..20 {
+        cluster.client(replica).put("k", "mistake").await.unwrap();
+    }
+    assert!(cluster.terminate(replica).await.success());
+    cluster.kill(0);
+    restore(&cluster, 0, copy);
+    cluster.restart(0).await;
+    cluster.spawn(replica);
+    assert_replica_stops_and_rejoins(&mut cluster, replica).await;
+}
