@@ -117,7 +117,12 @@ impl Startup<'_> {
             .context("--restore-from is not set")?;
         self.reporter.report("restoring the archive");
         let state = from_archive::extract(source, self.data_dir).await;
-        self.restored = Some(state.with_context(|| format!("--restore-from {}", source.location))?);
+        let advice = match self.config.pod {
+            // A rolling update waits for the last pod, which waits for this one.
+            Some(_) => " (after you correct the chart's restore values, delete the pods)",
+            None => "",
+        };
+        self.restored = Some(state.with_context(|| format!("--restore-from {}{advice}", source.location))?);
         Ok(())
     }
 }

@@ -147,17 +147,24 @@ impl Pod {
         Ok(addresses)
     }
 
+    /// Whether the operator is deleting the volume of every voter's pod.
+    async fn is_discarding_all_voters(&self, scales: &Scales<'_>) -> bool {
+        let is_kept = |address: &Address| address.is_voter && address.may_have_data;
+        let addresses = self.with_claims(self.addresses(scales)).await;
+        addresses.is_ok_and(|addresses| !addresses.iter().any(is_kept))
+    }
+
     async fn scales(&self) -> Result<Scales<'_>, ApiError> {
         let mut scales = vec![(
             self.sets.voters.as_str(),
             self.api.scale(&self.sets.voters).await?,
         )];
         if let Some(set) = &self.sets.read_replicas {
-            let scale = match self.api.scale(set).await {
-                Err(error) if error.status == Some(StatusCode::NOT_FOUND) => Scale::default(),
-                scale => scale?,
-            };
-            scales.push((set, scale));
+            match self.api.scale(set).await {
+                // The pods of a set that was deleted with `--cascade=orphan` keep running.
+                Err(error) if error.status == Some(StatusCode::NOT_FOUND) => {}
+                scale => scales.push((set, scale?)),
+            }
         }
         Ok(Scales(scales))
     }

@@ -41,7 +41,8 @@ const READ_REPLICA_LIMIT: Duration = Duration::from_secs(10);
 /// Why Kubernetes terminates the pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// The store was scaled to zero or uninstalled.
+    /// The store was scaled to zero or uninstalled, or all its volumes are being deleted. If the pods waited
+    /// for each other then, they would copy the discarded data to the new volumes.
     Stop,
     ScaleDown,
     /// The pod will return.
@@ -124,7 +125,7 @@ fn limit(pod: &Pod, cause: Cause, is_read_replica: bool) -> Duration {
 
 async fn find_cause(pod: &Pod, waited: Duration) -> Cause {
     match pod.scales().await {
-        Ok(scales) if scales.is_stopped() => Cause::Stop,
+        Ok(scales) if scales.is_stopped() || pod.is_discarding_all_voters(&scales).await => Cause::Stop,
         Ok(scales) if scales.is_surplus(&pod.name) => Cause::ScaleDown,
         Ok(_) => Cause::Restart,
         Err(error) => match error.status {

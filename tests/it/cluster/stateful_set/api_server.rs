@@ -68,9 +68,8 @@ impl ApiServer {
         } else {
             json!({"replicas": desired})
         };
-        let path = format!("/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{set}/scale");
         let scale = json!({"kind": "Scale", "spec": spec, "status": {"replicas": current}});
-        self.objects.lock().unwrap().scales.insert(path, scale);
+        self.objects.lock().unwrap().scales.insert(scale_path(set), scale);
     }
 
     /// Creates a bound claim for the pod, unless it has one.
@@ -78,6 +77,22 @@ impl ApiServer {
         let name = format!("data-{pod}");
         let claim = json!({"metadata": {"name": name}, "spec": {"volumeName": "volume"}});
         self.objects.lock().unwrap().claims.entry(name).or_insert(claim);
+    }
+
+    /// Deletes a claim that its pod still uses.
+    pub fn terminate_claim(&self, pod: &str) {
+        let claims = &mut self.objects.lock().unwrap().claims;
+        let claim = claims.get_mut(&format!("data-{pod}")).unwrap();
+        claim["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    }
+
+    /// Deletes a StatefulSet, but not its pods.
+    pub fn orphan(&self, set: &str) {
+        self.objects
+            .lock()
+            .unwrap()
+            .scales
+            .insert(scale_path(set), Value::Null);
     }
 
     pub fn delete_claim(&self, pod: &str) {
@@ -98,6 +113,10 @@ impl ApiServer {
     pub fn stop(&self) {
         self.task.abort();
     }
+}
+
+fn scale_path(set: &str) -> String {
+    format!("/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{set}/scale")
 }
 
 async fn serve(listener: TcpListener, tls: Arc<ServerTls>, objects: Shared) {
@@ -143,6 +162,7 @@ async fn respond(request: Request<Incoming>, objects: Shared) -> hyper::Result<R
         objects.scales.get(path).cloned().ok_or(StatusCode::FORBIDDEN)
     };
     let (status, body) = match result {
+        Ok(Value::Null) => (StatusCode::NOT_FOUND, String::new()),
         Ok(object) => (StatusCode::OK, object.to_string()),
         Err(status) => (status, String::new()),
     };

@@ -209,3 +209,17 @@ async fn new_pod_reports_what_it_waits_for_and_follows_a_changed_count() {
     api.set_scale("db", 1, 1);
     await_members(&cluster, 1, 0).await;
 }
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn orphaned_read_replica_stays_a_member() {
+    let (mut cluster, api) = prepare().await;
+    api.set_scale("db-replica", 1, 1);
+    start(&mut cluster, &api, [REPLICA]);
+    grow(&mut cluster, &api, 0..3).await;
+    api.orphan("db-replica");
+    // The second removal shows that the leader has finished a pass without the set.
+    shrink(&mut cluster, &api, 2..3).await;
+    shrink(&mut cluster, &api, 1..2).await;
+    await_members(&cluster, 1, 1).await;
+}

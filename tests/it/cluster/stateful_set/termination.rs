@@ -57,3 +57,15 @@ async fn scale_down_during_an_api_outage_keeps_the_quorum() {
     }
     cluster.await_serving(0).await;
 }
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn pods_do_not_wait_for_each_other_if_all_claims_are_deleted() {
+    let (mut cluster, api) = prepare().await;
+    grow(&mut cluster, &api, 0..3).await;
+    (0..3).for_each(|pod| api.terminate_claim(&cluster.members[pod].name));
+    for pod in 0..3 {
+        assert!(cluster.terminate(pod).await.success());
+        assert!(!cluster.members[pod].log().contains(DELAYED));
+    }
+}
