@@ -219,7 +219,7 @@ def image_config(architecture: Architecture, user: str, layer: bytes) -> dict[st
         "os": "linux",
         "config": {
             "User": user,
-            "Env": ["PATH=/usr/local/bin", "PONTOON_DATA_DIR=/var/lib/pontoon"],
+            "Env": ["PATH=/usr/local/bin", "PONTOON_DEFAULT_DATA_DIR=/var/lib/pontoon"],
             "Entrypoint": ["pontoon"],
             "Cmd": ["serve"],
             "WorkingDir": "/var/lib/pontoon",

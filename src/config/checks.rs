@@ -175,6 +175,7 @@ impl Values {
             ));
         }
         warnings.extend(self.missing_from_initial_cluster());
+        warnings.extend(self.overridden.clone());
         warnings
     }
 
@@ -377,7 +378,7 @@ impl Values {
 }
 
 /// Whether this data directory holds an etcd or Pontoon member.
-fn has_member(data_dir: &Path) -> bool {
+pub(super) fn has_member(data_dir: &Path) -> bool {
     ["member", "member.toml"]
         .iter()
         .any(|name| data_dir.join(name).exists())

@@ -8,9 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::ArgMatches;
 
+use super::checks::has_member;
 use super::file;
 use super::kind::{Kind, Value};
 use super::settings::{PREFIXES, SETTINGS, Setting, Support, find, name_of_variable, spellings, suggestion};
+
+/// The data directory of a container image, which every other source overrides.
+const DEFAULT_DATA_DIR: &str = "PONTOON_DEFAULT_DATA_DIR";
 
 /// Where a value came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -89,6 +93,8 @@ fn label(name: &str, text: &str, origin: &Origin) -> String {
 pub struct Values {
     entries: BTreeMap<&'static str, Entry>,
     pub(super) parse_time: ParseTime,
+    /// Warnings about values that were given but are not used.
+    pub(super) overridden: Vec<String>,
 }
 
 /// Converts a time such as `15m` or `09:14` to milliseconds since the Unix epoch. The caller supplies it,
@@ -114,7 +120,7 @@ impl Values {
             Some(path) => file::read(Path::new(&path))?,
             None => file::FileValues::new(),
         };
-        Values::parse(parse_time, |setting| {
+        let mut values = Values::parse(parse_time, |setting| {
             let flag = matches
                 .get_one::<String>(setting.name)
                 .map(|value| (value.clone(), Origin::Flag));
@@ -124,7 +130,35 @@ impl Values {
             };
             flag.or_else(|| from_environment(setting.name, environment))
                 .or_else(from_file)
-        })
+        })?;
+        let names = SETTINGS.iter().map(|setting| setting.name).chain(["config-file"]);
+        values.overridden = names.filter_map(|name| disagreement(name, environment)).collect();
+        if let Some(dir) = environment(DEFAULT_DATA_DIR).filter(|dir| !dir.is_empty()) {
+            values.use_default_data_dir(dir);
+        }
+        Ok(values)
+    }
+
+    /// Images up to 0.3.0 ignored `ETCD_DATA_DIR` and the file, so their containers have their data in `dir`.
+    fn use_default_data_dir(&mut self, dir: String) {
+        let Entry { text, origin, .. } = &self.entries["data-dir"];
+        match origin {
+            Origin::Default => {}
+            Origin::Flag => return,
+            Origin::Env(name) if name == "PONTOON_DATA_DIR" => return,
+            _ if Path::new(text) == Path::new(&dir) || !has_member(Path::new(&dir)) => return,
+            _ => self.overridden.push(format!(
+                "{} is ignored, because this container already has data in {dir}: check which directory has \
+                 the right data, and select it with PONTOON_DATA_DIR",
+                self.label("data-dir")
+            )),
+        }
+        let entry = Entry {
+            value: Some(Value::Text(dir.clone())),
+            text: dir,
+            origin: Origin::Env(DEFAULT_DATA_DIR.to_string()),
+        };
+        self.entries.insert("data-dir", entry);
     }
 
     fn parse(
@@ -139,7 +173,11 @@ impl Values {
             };
             entries.insert(setting.name, entry);
         }
-        Ok(Values { entries, parse_time })
+        Ok(Values {
+            entries,
+            parse_time,
+            overridden: Vec::new(),
+        })
     }
 
     /// Whether the setting has its default value because no source sets it.
@@ -211,17 +249,30 @@ impl fmt::Display for Values {
     }
 }
 
-/// Reads a setting from the environment. An empty variable is treated as unset, because compose files pass
-/// empty values to select defaults.
 fn from_environment(name: &str, environment: Environment<'_>) -> Option<(String, Origin)> {
-    spellings(name).find_map(|name| {
-        let upper = name.to_uppercase().replace('-', "_");
-        PREFIXES.iter().find_map(|prefix| {
-            let variable = format!("{prefix}{upper}");
-            let value = environment(&variable).filter(|value| !value.is_empty());
-            value.map(|value| (value, Origin::Env(variable)))
-        })
+    let (variable, value) = variables(name, environment).next()?;
+    Some((value, Origin::Env(variable)))
+}
+
+/// The variables that set a setting and their values, in order of precedence. An empty variable is treated as
+/// unset, because compose files pass empty values to select defaults.
+fn variables(name: &str, environment: Environment<'_>) -> impl Iterator<Item = (String, String)> {
+    let upper = spellings(name).map(|name| name.to_uppercase().replace('-', "_"));
+    let names = upper.flat_map(|upper| PREFIXES.map(|prefix| format!("{prefix}{upper}")));
+    names.filter_map(|variable| {
+        let value = environment(&variable).filter(|value| !value.is_empty())?;
+        Some((variable, value))
     })
+}
+
+/// A warning if two variables give a setting different values. It omits them, because they may be secret.
+fn disagreement(name: &str, environment: Environment<'_>) -> Option<String> {
+    let mut variables = variables(name, environment);
+    let (used, value) = variables.next()?;
+    let (ignored, _) = variables.find(|(_, other)| *other != value)?;
+    Some(format!(
+        "{ignored} is ignored, because {used} has another value: remove one of them"
+    ))
 }
 
 /// Warnings for environment variables that have a known prefix but match no setting. The values are omitted,
@@ -229,7 +280,10 @@ fn from_environment(name: &str, environment: Environment<'_>) -> Option<(String,
 pub fn unknown_variables(variables: impl Iterator<Item = String>) -> Vec<String> {
     let unknown = |variable: String| {
         let name = name_of_variable(&variable)?;
-        let is_known = name == "config-file" || find(&name).is_some() || is_set_by_platform(&name);
+        let is_known = name == "config-file"
+            || variable == DEFAULT_DATA_DIR
+            || find(&name).is_some()
+            || is_set_by_platform(&name);
         (!is_known).then(|| {
             format!(
                 "environment variable {variable}: unknown setting{}",

@@ -523,3 +523,45 @@ fn secrets_are_neither_printed_nor_logged() {
         "{shown}"
     );
 }
+
+#[test]
+fn data_dir_of_an_image_yields_to_every_source_unless_it_has_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let image = dir.path().to_str().unwrap();
+    let file = format!("{image}/etcd.yml");
+    std::fs::write(&file, "data-dir: /given").unwrap();
+    let check = |source: (&str, &str), expected: &str, warnings: usize| {
+        let values = gather(&[], &[("PONTOON_DEFAULT_DATA_DIR", image), source]).unwrap();
+        assert_eq!(
+            (values.get("data-dir"), values.warnings().len()),
+            (expected, warnings),
+            "{source:?}"
+        );
+    };
+    let once_ignored = [("ETCD_DATA_DIR", "/given"), ("ETCD_CONFIG_FILE", &file)];
+    check(("ETCD_DATA_DIR", ""), image, 0);
+    once_ignored
+        .into_iter()
+        .for_each(|source| check(source, "/given", 0));
+
+    std::fs::create_dir(dir.path().join("member")).unwrap();
+    once_ignored
+        .into_iter()
+        .for_each(|source| check(source, image, 1));
+    check(("ETCD_DATA_DIR", image), image, 0);
+    check(("PONTOON_DATA_DIR", "/given"), "/given", 0);
+}
+
+#[test]
+fn variables_that_disagree_cause_a_warning() {
+    let warnings = |etcd| {
+        gather(&[], &[("PONTOON_NAME", "a"), ("ETCD_NAME", etcd)])
+            .unwrap()
+            .warnings()
+    };
+    assert_eq!(
+        warnings("b"),
+        ["ETCD_NAME is ignored, because PONTOON_NAME has another value: remove one of them"]
+    );
+    assert!(warnings("a").is_empty() && warnings("").is_empty());
+}
