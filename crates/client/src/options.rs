@@ -28,12 +28,13 @@ const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 ///     ..Options::default()
 /// };
 /// assert_eq!(options.url("127.0.0.1:2379"), "http://127.0.0.1:2379");
+/// assert!(!format!("{options:?}").contains("secret"));
 ///
 /// let client = Client::with(&["127.0.0.1:2379".into()], options)?;
 /// assert_eq!(client.endpoints(), ["127.0.0.1:2379"]);
 /// # Ok::<(), pontoon_client::ClientError>(())
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Options {
     /// Timeout for establishing a connection.
     pub dial_timeout: Duration,
@@ -49,6 +50,21 @@ pub struct Options {
     pub identity: Option<Identity>,
     /// Certificates for `https://` endpoints. If set, an address without a scheme means `https://`.
     pub tls: Option<Arc<ClientTls>>,
+}
+
+/// Omits the password.
+impl std::fmt::Debug for Options {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Options")
+            .field("dial_timeout", &self.dial_timeout)
+            .field("timeout", &self.timeout)
+            .field("keepalive_time", &self.keepalive_time)
+            .field("keepalive_timeout", &self.keepalive_timeout)
+            .field("login", &self.login.as_ref().map(|(name, _)| name))
+            .field("identity", &self.identity)
+            .field("tls", &self.tls)
+            .finish()
+    }
 }
 
 impl Options {

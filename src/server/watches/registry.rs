@@ -72,23 +72,27 @@ pub(super) struct Watcher {
 
 /// The user who owns a watcher. Empty if authentication is disabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Owner(String);
+pub struct Owner(Caller);
 
 impl From<&Caller> for Owner {
     fn from(caller: &Caller) -> Owner {
-        Owner(caller.principal().user.to_string())
+        Owner(caller.clone())
     }
 }
 
 impl Owner {
     pub(super) fn may_watch(&self, keys: &Keys, auth: &Auth) -> Result<(), Error> {
-        let who = Principal {
-            user: &self.0,
+        let then = self.0.principal();
+        let now = Principal {
             revision: auth.revision(),
-            system: false,
+            ..then
         };
         let (key, range_end) = keys.as_range();
-        auth.permit_keys(&who, Access::Read, key, &range_end)
+        auth.permit_keys(&now, Access::Read, key, &range_end)?;
+        if auth.enabled() && auth.has_revoked_credentials(then.user, then.revision) {
+            return Err(Error::InvalidAuthToken);
+        }
+        Ok(())
     }
 }
 

@@ -54,6 +54,11 @@ impl Auth {
         self.users.contains_key(user) && (*from..self.revision).contains(&revision)
     }
 
+    /// Whether a user's password was changed, a key was revoked, or the name was reused after an auth revision.
+    pub fn has_revoked_credentials(&self, user: &str, revision: u64) -> bool {
+        self.valid_from.get(user).is_some_and(|from| *from > revision)
+    }
+
     /// Starts to record the revisions of users, unless that has already begun.
     pub(in crate::state) fn start_user_revisions(&mut self, write: &mut Write<'_>) {
         if !self.valid_from.contains_key(EVERYONE) {

@@ -661,3 +661,33 @@ async fn control_characters_are_escaped_on_a_terminal() {
     let data = run("script", "-qec", "get a --prefix");
     assert!(data.contains(NAME), "{data:?}");
 }
+
+#[test(multi_thread)]
+async fn password_change_ends_only_that_users_watches() {
+    let cluster = Cluster::start(1).await;
+    let (root, alice) = enable_auth(&cluster).await;
+    let open = async |token: &str| {
+        let mut stream = WatchStream::open_with(&cluster.members[0].client_url, &[("token", token)])
+            .await
+            .unwrap();
+        assert!(!stream.create(watch("b", "", 0)).await.canceled);
+        stream
+    };
+    let (mut ended, mut kept) = (open(&alice).await, open(&root).await);
+    let change = AuthUserChangePasswordRequest {
+        name: "alice".to_string(),
+        password: "new".to_string(),
+        ..Default::default()
+    };
+    auth(&cluster, 0)
+        .user_change_password(with(Some(&root), change))
+        .await
+        .unwrap();
+    put(&cluster, 0, Some(&root), "b").await.unwrap();
+    let end = ended.next().await.unwrap();
+    assert!(
+        end.canceled && end.cancel_reason.ends_with("invalid auth token"),
+        "{end:?}"
+    );
+    assert_eq!(kept.next().await.unwrap().events.len(), 1);
+}
