@@ -185,6 +185,11 @@ impl Http {
             return response;
         }
         if let (Some(gateway), Some(path)) = (&self.gateway, gateway_path(&path)) {
+            let is_other = |id| u64::from_str_radix(id, 16) != Ok(self.server.cluster_id());
+            if Query::of(&request).get("cluster_id").is_some_and(is_other) {
+                let error = serde_json::json!({"error": "this address belongs to another cluster"});
+                return response::json_response(StatusCode::PRECONDITION_FAILED, error);
+            }
             return if gateway::websocket::is_upgrade(&request) {
                 gateway::websocket::respond(gateway.clone(), path, request)
             } else {

@@ -67,6 +67,11 @@ feed.addEventListener("lost", ({ detail }) => {
   setText($("banner"), `${here?.name ?? detail} is not responding: connecting to another member…`);
 });
 
+feed.addEventListener("refused", ({ detail }) => {
+  const advice = detail === location.origin ? "reload the page to use it" : "waiting for a member of this one…";
+  setText($("banner"), `${detail} belongs to another cluster: ${advice}`);
+});
+
 feed.addEventListener("connected", () => {
   if (bannerTimer) announce("Connected to another member");
   clearTimeout(bannerTimer);

@@ -1,4 +1,5 @@
 // The event stream of one member. When that member stops responding, the stream continues from another one.
+// The page stays with its first cluster: through a tunnel, a member's advertised URL can lead to another.
 
 /** Switch members after this long without a message: a paused process keeps its connections open. */
 const SILENCE_TIMEOUT_MS = 2500;
@@ -12,27 +13,33 @@ export class Feed extends EventTarget {
     this.at = 0;
     this.attempts = 0;
     this.isConnected = false;
+    /** The URL of the member that was connected last. */
+    this.base = home;
+    this.cluster = null;
     this.open();
   }
 
-  /** The URL of the connected member. */
-  get base() {
-    return this.bases[this.at];
-  }
-
   open() {
-    const source = new EventSource(`${this.base}/ui/events`);
+    const base = this.bases[this.at];
+    const source = new EventSource(`${base}/ui/events`);
     this.source = source;
     for (const kind of ["hello", "members", "journal"]) {
       source.addEventListener(kind, (event) => {
         if (source !== this.source) return;
+        const detail = JSON.parse(event.data);
+        if (kind === "hello" && detail.cluster !== (this.cluster ??= detail.cluster)) {
+          this.tryNextMember();
+          this.emit("refused", base);
+          return;
+        }
+        this.base = base;
         this.attempts = 0;
         this.resetWatchdog();
         if (!this.isConnected) {
           this.isConnected = true;
           this.emit("connected", this.base);
         }
-        this.emit(kind, JSON.parse(event.data));
+        this.emit(kind, detail);
       });
     }
     source.addEventListener("error", () => source === this.source && this.tryNextMember());
@@ -76,7 +83,7 @@ export class Feed extends EventTarget {
       const { protocol, hostname } = new URL(url);
       return protocol === location.protocol && hostname !== "0.0.0.0" && hostname !== "[::]";
     });
-    const current = this.base;
+    const current = this.bases[this.at];
     const bases = [...new Set([current, ...this.bases, ...usable.map(withoutSlash)])];
     if (bases.length !== this.bases.length) {
       this.bases = bases;
@@ -110,7 +117,8 @@ export class GatewayClient {
   async fetch(path, body, signal, base = this.feed.base) {
     // The gateway needs no content type, and without one a request to another member needs no CORS preflight.
     const headers = this.token ? { authorization: this.token } : {};
-    return fetch(base + path, { method: "POST", headers, body: JSON.stringify(body), signal });
+    const query = this.feed.cluster ? `?cluster_id=${this.feed.cluster}` : "";
+    return fetch(base + path + query, { method: "POST", headers, body: JSON.stringify(body), signal });
   }
 
   /** Resolves to the response; an error response is thrown. */

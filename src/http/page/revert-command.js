@@ -7,8 +7,11 @@ import { fromText } from "./key-bytes.js";
 function shellQuote(bytes) {
   if (/^\w[\w/.:@-]*$|^\/[\w/.:@-]*$/.test(bytes)) return bytes;
   if (/^[ -~]*$/.test(bytes) && !/['\\]/.test(bytes)) return `'${bytes}'`;
-  const escape = (char) => `\\x${char.charCodeAt(0).toString(16).padStart(2, "0")}`;
-  return `$'${bytes.replace(/[^\w/.-]/g, escape)}'`;
+  // A command substitution drops trailing newlines.
+  if (bytes.endsWith("\n")) return `${shellQuote(bytes.slice(0, -1))}'\n'`;
+  // Not every shell has $'…'.
+  const escape = (char) => `\\${char.charCodeAt(0).toString(8).padStart(3, "0")}`;
+  return `"$(printf '${bytes.replace(/[^\w/.]/g, escape)}')"`;
 }
 
 function revertCommand(gateway, { prefix, target, keepAfter }, flags) {
@@ -16,6 +19,7 @@ function revertCommand(gateway, { prefix, target, keepAfter }, flags) {
     `--prefix --rev ${target} --keep-after ${keepAfter}`,
     ...flags,
     `--endpoints=${shellQuote(gateway.feed.base)}`,
+    `--cluster-id=${gateway.feed.cluster}`,
   ];
   if (gateway.user) options.push(`--user=${shellQuote(fromText(gateway.user))}`);
   const words = prefix.startsWith("-")

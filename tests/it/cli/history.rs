@@ -504,7 +504,7 @@ async fn user_sees_only_readable_keys_and_own_authorship() {
     }
     // The suggested command repeats the user, but not the password.
     let plan = cli.ok("revert app/ --prefix --rev 4 --user alice:pw");
-    assert_has(&plan.err, "--yes --user=alice\n");
+    assert_has(&plan.err, "--yes --user=alice --cluster-id=");
     cli.ok("revert app/ --prefix --rev 4 --yes --user alice:pw");
 }
 

@@ -114,8 +114,9 @@ Plan to restore revision 4: 1 to create, 1 to update, 1 to delete, 0 skipped
 ";
     assert_eq!(plan.out, expected);
     let apply = format!(
-        "revert app/ --prefix --rev 4 --keep-after 8 --yes --endpoints={}",
-        cli.endpoint
+        "revert app/ --prefix --rev 4 --keep-after 8 --yes --endpoints={} --cluster-id={:x}",
+        cli.endpoint,
+        cluster.status(0).await.header.unwrap().cluster_id
     );
     assert_eq!(suggested(&plan.err), apply);
     assert_has(&cli.fails(&format!("{apply} -w table")), "not supported");
@@ -490,4 +491,19 @@ async fn batches_count_keys_whose_lease_ends_after_the_plan() {
     );
     cli.ok(&format!("lease revoke {lease}"));
     assert!(revert.succeeds().contains("Reverted no keys; skipped 50"));
+}
+
+#[test]
+async fn printed_command_changes_no_other_cluster() {
+    let (staging, production) = tokio::join!(Cluster::start(1), Cluster::start(1));
+    for cluster in [&staging, &production] {
+        cluster.client(0).put("k", "old").await.unwrap();
+        cluster.client(0).put("k", "new").await.unwrap();
+    }
+    let plan = Cli::of(&staging).ok("revert k --rev 2");
+    assert_has(
+        &Cli::of(&production).fails(suggested(&plan.err)),
+        "but the endpoints belong to cluster",
+    );
+    assert_eq!(production.client(0).get("k").await.unwrap().unwrap(), "new");
 }

@@ -9,6 +9,7 @@ use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use serde_json::json;
 
 use super::page_driver::{ENTER, Page};
+use crate::support::browser::Browser;
 use crate::support::cluster::{BINARY, Cluster, machine};
 use crate::support::http::ask;
 use crate::support::process::remove_settings;
@@ -32,7 +33,7 @@ async fn fill(cluster: &Cluster, prefix: &str, count: usize) {
 async fn run_shown_command(page: &Page) -> String {
     page.click("#confirm[open] .command button").await;
     let copied = page.browser.run("return getSelection().toString()").await;
-    let mut shell = Command::new("/bin/bash");
+    let mut shell = Command::new("/bin/sh");
     remove_settings(&mut shell);
     shell
         .args(["-c", copied.as_str().unwrap()])
@@ -234,4 +235,29 @@ async fn undo_without_a_folder_stays_within_its_keys(page: &Page) {
     page.shows("#restore-prefix", "keys starting with svc-").await;
     page.click("#undo").await;
     page.shows("#confirm-details", "revert svc- --prefix").await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn page_neither_shows_nor_changes_another_cluster_at_its_address() {
+    let mut cluster = Cluster::start(1).await;
+    let browser = Browser::open(1200, 800).await;
+    browser.go(&cluster.members[0].client_url).await;
+    let has_text =
+        |id, text| format!("return document.getElementById('{id}').textContent.includes('{text}')");
+    browser
+        .wait("the cluster's ID", &has_text("about", "cluster"))
+        .await;
+    cluster.kill(0);
+    cluster.wipe(0);
+    cluster.restart(0).await;
+    browser
+        .wait("the refusal", &has_text("banner", "belongs to another cluster"))
+        .await;
+
+    let put = "return import('/ui/connection.js')
+        .then(({gateway}) => gateway.call('/v3/kv/put', {key: btoa('k')}))
+        .catch((error) => error.message)";
+    assert_eq!(browser.run(put).await, "this address belongs to another cluster");
+    assert_eq!(cluster.client(0).get("k").await.unwrap(), None);
 }

@@ -1,7 +1,7 @@
 //! The commands that a revert suggests, ready to paste into a shell.
 //!
-//! They use revisions, because a time such as `15m` would drift. They repeat the connection options, because
-//! the default endpoint could belong to another cluster.
+//! They use revisions, because a time such as `15m` would drift. They name the cluster, because another
+//! shell, or the same address at another time, can lead to another one.
 
 use std::os::unix::ffi::OsStrExt;
 
@@ -21,6 +21,7 @@ pub struct CommandLines {
 impl CommandLines {
     pub fn new(
         global: &GlobalOptions,
+        cluster_id: u64,
         keys: &Keys,
         target: &Target,
         keep_after: i64,
@@ -31,6 +32,7 @@ impl CommandLines {
         let mut end: String = options
             .map(|word| format!(" {}", shell_quote(word.as_bytes())))
             .collect();
+        end += &format!(" --cluster-id={cluster_id:x}");
         let key = shell_quote(&keys.key);
         if keys.key.starts_with(b"-") {
             end += &format!(" -- {key}");
@@ -72,7 +74,16 @@ fn shell_quote(word: &[u8]) -> String {
     match std::str::from_utf8(word) {
         Ok(text) if !word.is_empty() && word.iter().all(is_plain) => text.to_string(),
         Ok(text) if !text.chars().any(needs_escape) => format!("'{}'", text.replace('\'', r"'\''")),
-        _ => format!("$'{}'", word.escape_ascii()),
+        // A command substitution drops trailing newlines.
+        _ if word.ends_with(b"\n") => shell_quote(&word[..word.len() - 1]) + "'\n'",
+        // Not every shell has `$'…'`.
+        _ => {
+            let escape = |byte: &u8| match byte {
+                b'/' | b'.' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(*byte).to_string(),
+                _ => format!("\\{byte:03o}"),
+            };
+            format!(r#""$(printf '{}')""#, String::from_iter(word.iter().map(escape)))
+        }
     }
 }
 
@@ -85,6 +96,18 @@ mod tests {
         assert_eq!(shell_quote(b"app/db"), "app/db");
         assert_eq!(shell_quote(b""), "''");
         assert_eq!(shell_quote(b"it's $x"), r"'it'\''s $x'");
-        assert_eq!(shell_quote(b"a'\n\xff"), r"$'a\'\n\xff'");
+    }
+
+    #[test]
+    fn shells_pass_on_exactly_the_quoted_bytes() {
+        let all = Vec::from_iter(1..=u8::MAX);
+        let words: [&[u8]; 5] = [&all, b"\t';echo injected;'", b"-%s\x017", b"a\n\n", b"\n"];
+        for shell in ["sh", "bash"] {
+            for word in words {
+                let script = format!("printf %s {}", shell_quote(word));
+                let output = std::process::Command::new(shell).args(["-c", &script]).output();
+                assert_eq!(output.unwrap().stdout, word, "{shell}: {script}");
+            }
+        }
     }
 }

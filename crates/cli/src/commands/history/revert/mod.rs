@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 use self::apply::{Applied, Batch, DEFAULT_REQUEST_BYTES, Failure, Limit};
 use self::command_line::CommandLines;
-use self::plan::{Plan, Target};
+use self::plan::{Current, Plan, Target};
 use self::report::Totals;
 use super::{Keys, Record, count_keys, resolve};
 use crate::commands::LocalData;
@@ -64,6 +64,9 @@ pub struct Args {
     /// Also restore keys whose former lease is still alive, and attach them to it; do not use this for locks
     #[arg(long)]
     with_leases: bool,
+    /// Fail unless the endpoints belong to the cluster with this hexadecimal ID
+    #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
+    cluster_id: Option<u64>,
     /// Apply the plan
     #[arg(long)]
     yes: bool,
@@ -82,18 +85,21 @@ pub async fn run(
         _ => Target::Revision(args.rev.expect("clap requires --at, --rev or --from")),
     };
     let range = args.keys.range();
-    let plan_at = |now| {
+    let plan_at = |now, cluster_id| {
         Plan::new(
             &context.client,
             local_data,
             &range,
             &target,
-            now,
+            Current {
+                revision: now,
+                cluster_id,
+            },
             args.keep_after,
             args.with_leases,
         )
     };
-    let mut plan = plan_at(0).await?;
+    let mut plan = plan_at(0, args.cluster_id).await?;
     if let Some((then, now)) = plan.differing_clusters() {
         output::error_line(format!(
             "warning: the backup is from cluster {then:016x}, but the endpoints belong to cluster {now:016x}"
@@ -102,6 +108,7 @@ pub async fn run(
     let revisions = plan.revisions();
     let commands = CommandLines::new(
         global,
+        plan.cluster_id(),
         &args.keys,
         &target,
         revisions.keep_after,
@@ -138,7 +145,7 @@ pub async fn run(
         return Ok(ExitCode::SUCCESS);
     }
     let applied = if args.in_batches {
-        let plan = plan_at(revisions.now).await?;
+        let plan = plan_at(revisions.now, Some(plan.cluster_id())).await?;
         if plan.revisions() != revisions {
             return Err(CommandError::other(
                 "--from: the file was replaced after the plan was printed; run the command again",

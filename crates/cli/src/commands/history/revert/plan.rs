@@ -63,6 +63,14 @@ pub struct Step {
     pub difference: Difference,
 }
 
+/// The state that a plan changes.
+pub struct Current {
+    /// 0 for the newest revision.
+    pub revision: i64,
+    /// The cluster that the endpoints must belong to.
+    pub cluster_id: Option<u64>,
+}
+
 /// The steps of a revert, in key order.
 pub struct Plan<'a> {
     client: &'a Client,
@@ -76,21 +84,30 @@ pub struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// Plans against the revision `now`, or against the current revision if it is 0.
     pub async fn new(
         client: &'a Client,
         local_data: &impl LocalData,
         range: &KeyRange,
         target: &Target,
-        now: i64,
+        current: Current,
         keep_after: Option<i64>,
         with_leases: bool,
     ) -> Result<Plan<'a>, CommandError> {
         let then = match target {
-            Target::Revision(revision) => Pairs::at(client, range, *revision).await?,
-            Target::Backup(file) => Pairs::of_backup(local_data.backup_pairs(file, range)?),
+            Target::Revision(revision) => Pairs::at(client, range, *revision).await,
+            Target::Backup(file) => Ok(Pairs::of_backup(local_data.backup_pairs(file, range)?)),
         };
-        let now = Pairs::at(client, range, now).await?;
+        let now = Pairs::at(client, range, current.revision).await?;
+        if let Some((expected, found)) = current.cluster_id.zip(now.cluster_id())
+            && expected != found
+        {
+            return Err(CommandError::other(format!(
+                "the plan is for cluster {expected:x}, but the endpoints belong to cluster {found:x}, so nothing \
+                 was written: set --endpoints"
+            )));
+        }
+        // Another cluster may lack that revision, which would be a misleading error.
+        let then = then?;
         let reviewed = match keep_after.filter(|revision| *revision != now.revision()) {
             Some(revision) => Some(Pairs::at(client, range, revision).await.map_err(|mut error| {
                 error.message = format!(
@@ -110,6 +127,10 @@ impl<'a> Plan<'a> {
             with_leases,
             leases: HashMap::new(),
         })
+    }
+
+    pub fn cluster_id(&self) -> u64 {
+        self.differences.now.cluster_id().unwrap_or_default()
     }
 
     /// The IDs of the target's cluster and of the live one, if they differ.
