@@ -55,6 +55,6 @@ pub fn now_ms() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
 
-fn format_time(time_ms: i64) -> String {
+pub fn format_time(time_ms: i64) -> String {
     jiff::Timestamp::from_millisecond(time_ms).map_or(time_ms.to_string(), |time| format!("{time:.3}"))
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
+use pontoon_cli::terminal::time::format_time;
 use pontoon_cli::terminal::{format, output};
 use serde_json::Value;
 
@@ -305,9 +306,12 @@ fn restore(args: RestoreArgs) -> Result<(), CommandError> {
         _ => String::new(),
     };
     let dir = data_dir.display();
+    let time = summary
+        .data_ms
+        .map_or("a time that the backup does not record".to_string(), format_time);
     let text = format!(
-        "restored {} versions up to revision {}{compacted} into {dir}\nstart it with: pontoon serve --name \
-         {name} --data-dir {dir} …; the cluster forms once all its members have started\n",
+        "restored {} versions up to revision {}{compacted} into {dir}\nthe data is from {time}\nstart it with: \
+         pontoon serve --name {name} --data-dir {dir} …; the cluster forms once all its members have started\n",
         summary.versions, summary.revision,
     );
     output::write(text.as_bytes())

@@ -422,6 +422,9 @@ async fn prepare_to_serve(
     if let Some(password) = root_password {
         password.enable_authentication(server).await;
     }
+    if let Some(warning) = server.reader().restore_warning(crate::archive::now_ms()) {
+        tracing::warn!("{warning}: check that no newer archive or backup exists");
+    }
     let checker = |check| Checker::new(server.clone(), check, config.on_divergence);
     if config.initial_corrupt_check {
         checker(Check::Checksum).check_once().await;

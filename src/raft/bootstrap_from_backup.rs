@@ -78,6 +78,7 @@ pub fn hash_initial_state(records: impl Iterator<Item = io::Result<Bytes>>) -> i
 /// The hash is stored, and compared between members, so it must be the same in every release.
 fn hash_record(hash: &mut Sha256, record: &Bytes) -> io::Result<()> {
     let record = state::without_checksums(record).map_err(io::Error::other)?;
+    let record = state::with_parent(record, |parent| parent.details = None);
     hash.update((record.len() as u64).to_le_bytes());
     hash.update(record);
     Ok(())
@@ -97,10 +98,18 @@ impl Replica {
     ) -> Result<(), String> {
         let path = path.to_path_buf();
         let snapshots = self.snapshots().clone();
+        let cluster_id = self.identity().cluster_id();
+        let now_ms = self.metrics().journal.now() as i64;
+        let date = move |record| {
+            state::with_parent(record, |parent| {
+                let details = parent.details.get_or_insert_default();
+                (details.restored_ms, details.restored_cluster_id) = (now_ms, cluster_id);
+            })
+        };
         let prepared = threads::spawn_blocking(move || {
             let meta = meta(members)?;
             let restored = snapshots.open_file(&path)?;
-            let records = records(&restored, &meta)?;
+            let records = records(&restored, &meta)?.map(|record| record.map(date));
             snapshots.prepare(restored.format()?, meta, records)
         });
         let prepared = prepared.await.map_err(|error| error.to_string())?;

@@ -99,6 +99,7 @@ impl ReportStatus for Replica {
                 .nospace_cleared
                 .load_full()
                 .map(|at| at.elapsed().as_secs()),
+            old_restore: reader.restore_warning(counters.journal.now() as i64),
             archives: counters.archives.all(),
             resources: self.resources(),
         }

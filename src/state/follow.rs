@@ -9,13 +9,11 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::pontoon::client::{FollowResponse, Parent, StreamStart};
-use prost::Message;
+use pontoon_proto::pb::pontoon::client::{FollowResponse, StreamStart};
 
 use super::auth::Auth;
 use super::{ReadError, Reader, lease};
 use crate::mvcc::{Version, Versions, View};
-use crate::storage::keys;
 
 /// A response ends after the revision that makes it this large, or within a revision at twice this size.
 const RESPONSE_BYTES: usize = 256 << 10;
@@ -60,14 +58,13 @@ impl ChangeCursor {
 
     /// Returns the first response of a stream, without a header.
     pub fn first_response(&self, time_ms: i64) -> FollowResponse {
-        let parent = self.reader.current.load().record(&keys::parent());
         FollowResponse {
             revision: self.position(),
             start: Some(StreamStart {
                 time_ms,
                 compact_revision: self.pin.compacted().max(0),
                 auth: Some(self.reader.auth().summary()),
-                parent: parent.and_then(|record| Parent::decode(record).ok()),
+                parent: self.reader.parent(),
             }),
             ..FollowResponse::default()
         }

@@ -45,6 +45,7 @@ mod history_summary;
 mod intervals;
 mod lease;
 mod outcome;
+mod parent;
 mod range;
 mod reader;
 #[cfg(test)]
@@ -76,6 +77,7 @@ pub use self::feature_level::{
 pub use self::follow::ChangeCursor;
 use self::outcome::ApplyError;
 pub use self::outcome::{ApplyOutcome, EntryPosition, Lease, LeaseChange, LeaseChanges, TokenChange};
+pub use self::parent::with_parent;
 pub use self::range::chunks::{RangeChunks, is_in_key_order};
 pub use self::range::read_size::ReadSize;
 pub use self::range::{EncodedRange, ReadError};

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 
 use anyhow::{Context, Result, ensure};
-use pontoon_proto::pb::pontoon::client::{Change, Parent};
+use pontoon_proto::pb::pontoon::client::{Change, Parent, RestoreDetails};
 use pontoon_proto::pb::pontoon::command::LeaseRecord;
 use prost::Message;
 
@@ -30,8 +30,8 @@ pub struct Request<'a> {
     pub cluster: Option<Selector>,
     /// The option that sets `cluster`.
     pub cluster_flag: &'a str,
-    /// The text of `--restore-at`, which the restored cluster records.
-    pub restore_at: &'a str,
+    /// For `--restore-from`, the text of `--restore-at`, which the restored cluster records.
+    pub restore_at: Option<&'a str>,
     /// The local time.
     pub now_ms: i64,
 }
@@ -43,6 +43,8 @@ pub struct Extracted {
     pub revision: i64,
     /// The time of that revision, if it has a stamp.
     pub time_ms: Option<i64>,
+    /// The last time at which the data is known to have been current.
+    pub data_ms: i64,
     pub keys: usize,
     pub users: Users,
     /// The errors of the files that were not needed in the end.
@@ -228,18 +230,31 @@ impl TimelineReader<'_> {
         let versions =
             versions.filter(|kept| kept.as_ref().map_or(true, |kept| is_kept(kept.version.revision)));
         let id = self.timeline.id;
+        let data_ms = match request.target {
+            Target::Latest => self.timeline.complete_ms().max(name.time_ms),
+            Target::Revision(_) => time_ms.unwrap_or(name.time_ms),
+            Target::Time(requested) => requested,
+        };
+        let is_requested = request.target != Target::Latest;
         let source = Parent {
             cluster_id: id.cluster.0,
             timeline: id.number,
             revision,
             first_revision: 0,
-            restore_at: request.restore_at.to_string(),
+            restore_at: request.restore_at.unwrap_or_default().to_string(),
+            details: Some(RestoreDetails {
+                data_ms,
+                is_requested,
+                expects_newest: request.restore_at.is_some() && !is_requested && request.cluster.is_none(),
+                ..RestoreDetails::default()
+            }),
         };
         Ok(Extracted {
             database: write_database(self.reader.scratch, source, &users::to_records(&auth), versions)?,
             timeline: id,
             revision,
             time_ms,
+            data_ms,
             keys: live.len(),
             users,
             damage: Vec::new(),

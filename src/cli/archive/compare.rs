@@ -77,7 +77,7 @@ fn newest_keys(archive: &Archive, location: &Location, selector: Selector) -> Re
         target: Target::Revision(newest.last),
         cluster: Some(selector),
         cluster_flag: "--cluster",
-        restore_at: "",
+        restore_at: None,
         now_ms: Time::now().millis,
     };
     let keys = read(archive, location, &std::env::temp_dir(), |reader| {

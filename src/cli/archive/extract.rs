@@ -36,7 +36,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
         target: at.or(args.rev.map(Target::Revision)).unwrap_or(Target::Latest),
         cluster: selector(&args.source.options),
         cluster_flag: "--cluster",
-        restore_at: "",
+        restore_at: None,
         now_ms: Time::now().millis,
     };
     let destination = Output::new(&args.file).map_err(failure)?;

@@ -15,7 +15,7 @@ use crate::archive::location::Location;
 use crate::archive::names::{Selector, TimelineId};
 use crate::archive::read::{Output, Reader, Request, Target};
 use crate::archive::timeline::Timeline;
-use crate::archive::{Archive, now_ms};
+use crate::archive::{Archive, format_time, now_ms};
 use crate::config::ArchiveSource;
 use crate::lifecycle::data_dir::DataDir;
 use crate::tasks::threads;
@@ -47,7 +47,7 @@ pub(super) async fn extract(source: &ArchiveSource, data_dir: &DataDir) -> anyho
             target: source.at_ms.map_or(Target::Latest, Target::Time),
             cluster: source.cluster.map(|it| Selector::new(it.id, it.timeline)),
             cluster_flag: "--restore-cluster",
-            restore_at: &source.at_text,
+            restore_at: Some(&source.at_text),
             now_ms: now_ms(),
         })?;
         check_descendants(&location, extracted.timeline, source)?;
@@ -61,6 +61,7 @@ pub(super) async fn extract(source: &ArchiveSource, data_dir: &DataDir) -> anyho
         tracing::info!(
             timeline = %extracted.timeline,
             revision = extracted.revision,
+            time = %format_time(extracted.data_ms),
             keys = extracted.keys,
             "restored the archive"
         );

@@ -24,6 +24,8 @@ pub struct RestoreSummary {
     pub compacted: i64,
     /// The number of key versions, including deletions.
     pub versions: u64,
+    /// When the data was current, if the backup records that.
+    pub data_ms: Option<i64>,
     /// The newest revision before the bump.
     backup_revision: i64,
 }
@@ -49,6 +51,9 @@ impl RestoreSummary {
             revision,
             compacted: backup.compacted()?,
             versions,
+            data_ms: backup
+                .source(revision)?
+                .and_then(|source| Some(source.details?.data_ms)),
             backup_revision: revision,
         })
     }

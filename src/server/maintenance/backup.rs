@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::pontoon::client::Parent;
+use pontoon_proto::pb::pontoon::client::{Parent, RestoreDetails};
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -100,6 +100,10 @@ impl Backups {
             source: Some(Parent {
                 cluster_id: self.replica.identity().cluster_id(),
                 revision: source.revision(),
+                details: Some(RestoreDetails {
+                    data_ms: self.replica.metrics().journal.now() as i64,
+                    ..RestoreDetails::default()
+                }),
                 ..Parent::default()
             }),
             term: applied.map_or(0, |log_id| log_id.leader_id.term),

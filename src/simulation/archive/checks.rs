@@ -87,7 +87,7 @@ impl Frozen {
             target,
             cluster,
             cluster_flag: "--cluster",
-            restore_at: "",
+            restore_at: None,
             now_ms: self.now_ms,
         };
         let extracted = self.read(|reader| reader.extract(&request))?;

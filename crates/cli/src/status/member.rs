@@ -69,6 +69,9 @@ pub struct MemberStatus {
     /// Seconds since it last cleared its own NOSPACE alarm in this run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nospace_cleared_s: Option<u64>,
+    /// A recent restore of data that was unexpectedly old.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub old_restore: Option<String>,
     /// The archives whose archivers have reported to this member.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub archives: Vec<ArchiveStatus>,

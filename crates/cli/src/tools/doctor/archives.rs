@@ -32,6 +32,15 @@ pub fn check(cluster: &ClusterView) -> Vec<Finding> {
     findings.collect()
 }
 
+/// A warning if the cluster was recently restored from old data.
+pub fn check_restore(cluster: &ClusterView) -> Option<Finding> {
+    let mut statuses = cluster.members.iter().filter_map(MemberView::figures);
+    let found = statuses.find_map(|status| status.old_restore.clone())?;
+    let next =
+        "check that no newer archive or backup exists, and that --restore-from is the archiver's location";
+    Some(Finding::warn("restore", found, next))
+}
+
 fn finding(archive: &ArchiveStatus, now_ms: i64) -> Finding {
     let location = &archive.location;
     let ago = |time_ms: i64| {

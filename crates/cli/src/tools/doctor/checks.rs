@@ -46,6 +46,7 @@ pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
     findings.extend(others.iter().filter_map(|check| check(cluster)));
     findings.extend(capacity::check(cluster));
     findings.extend(archives::check(cluster));
+    findings.extend(archives::check_restore(cluster));
     findings
 }
 
