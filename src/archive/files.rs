@@ -143,8 +143,25 @@ impl Archive {
 
     /// Stores the output of [`seal`](Self::seal) durably.
     pub(super) async fn put(&self, path: &str, sealed: Bytes) -> Result<()> {
-        let stored = self.storage.put(path, sealed).await;
+        let stored = self.storage.put(path, sealed.clone()).await;
+        // A write-once bucket refuses the retry of an upload whose response was lost.
+        if stored.as_ref().is_err_and(|error| !error.is::<Transient>())
+            && self
+                .storage
+                .get(path)
+                .await
+                .is_ok_and(|found| found == Some(sealed))
+        {
+            return Ok(());
+        }
         stored.with_context(|| format!("cannot write {path}"))
+    }
+
+    /// Stores an intact file again, unchanged, so that a bucket's expiry rule counts its age from now.
+    pub(super) async fn touch(&self, path: &str) -> Result<()> {
+        let file = self.storage.get(path).await?.unwrap_or_default();
+        envelope::check(path, file.clone())?;
+        self.storage.put(path, file).await
     }
 
     /// Stores a record that can be read without the key.

@@ -39,9 +39,15 @@ pub struct Ancestor<'a> {
 
 impl Location {
     pub async fn load(archive: &Archive) -> Result<Location> {
+        Location::default().reload(archive).await
+    }
+
+    /// Lists all files again, and reads the records except for the manifests that are known.
+    pub(super) async fn reload(&self, archive: &Archive) -> Result<Location> {
         let mut timelines = Vec::new();
         for id in timeline_ids(archive).await? {
-            let mut timeline = Timeline::empty(id);
+            let mut timeline = self.get(id).cloned().unwrap_or(Timeline::empty(id));
+            timeline.segments.clear();
             timeline.refresh(archive).await?;
             timelines.push(timeline);
         }

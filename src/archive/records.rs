@@ -86,6 +86,9 @@ pub struct Mark {
     /// The paths of the family's files that the archiver has found to be damaged.
     #[prost(string, repeated, tag = "7")]
     pub damaged: Vec<String>,
+    /// The time until the next mark if the storage refuses to replace this one, or 0.
+    #[prost(int64, tag = "8")]
+    pub renewal_ms: i64,
 }
 
 impl Mark {

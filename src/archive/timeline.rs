@@ -58,14 +58,19 @@ impl Timeline {
     }
 
     /// Lists everything again, except the segments before the newest known one. Each file is listed before
-    /// those that it refers to, so a running archiver does not make any look missing.
+    /// those that it refers to, so a running archiver does not make any look missing. Manifests are immutable,
+    /// so those in `bases` are not read again.
     pub(super) async fn refresh(&mut self, archive: &Archive) -> Result<()> {
+        let mut known = std::mem::take(&mut self.bases);
+        known.retain(|_, _| self.key_mismatch.is_none());
         self.load_records(archive).await?;
         let base_file = |name: &str, bytes: u64| Some((BaseFile::parse(name)?, bytes));
         let base_files = archive.list(&self.id.bases(), "", base_file).await?;
-        self.bases.clear();
-        for (file, _) in base_files.iter().filter(|(file, _)| file.part.is_none()) {
-            let manifest = self.read_record(archive, &file.path(self.id)).await?;
+        for (file, bytes) in base_files.iter().filter(|(file, _)| file.part.is_none()) {
+            let manifest = match known.remove(&file.base) {
+                Some(manifest) if self.base_files.get(file) == Some(bytes) => Some(manifest),
+                _ => self.read_record(archive, &file.path(self.id)).await?,
+            };
             self.bases.extend(manifest.map(|manifest| (file.base, manifest)));
         }
         self.base_files = base_files.into_iter().collect();
@@ -158,18 +163,40 @@ impl Timeline {
 
     /// The time up to which every change was archived. A stamp proves that for all earlier times.
     pub fn complete_ms(&self) -> i64 {
-        // A segment that the mark does not name may be on another branch.
-        let newest = match &self.mark {
-            Some(mark) => mark.tip().filter(|tip| tip.has_revisions()),
-            None => self
-                .segments
-                .keys()
-                .copied()
-                .filter(|it| it.has_revisions())
-                .max_by_key(|it| it.last),
-        };
         let marked = self.mark.as_ref().map_or(0, |mark| mark.complete_ms);
-        newest.map_or(0, |segment| segment.time_ms).max(marked)
+        self.stamped_ms().max(marked)
+    }
+
+    /// The time of the newest revision, or 0 if it is unknown.
+    pub(super) fn stamped_ms(&self) -> i64 {
+        let segments: Vec<SegmentName> = match self.mark.as_ref().and_then(Mark::tip) {
+            // The mark can be behind. A segment that does not follow it is on another branch.
+            Some(marked) => std::iter::successors(Some(marked), |tip| self.successor(*tip)).collect(),
+            None => self.segments.keys().copied().collect(),
+        };
+        let newest = segments
+            .into_iter()
+            .filter(|it| it.has_revisions())
+            .max_by_key(|it| it.last);
+        newest.map_or(0, |segment| segment.time_ms)
+    }
+
+    fn successor(&self, segment: SegmentName) -> Option<SegmentName> {
+        let later = self.segments.range(segment..).map(|(name, _)| *name);
+        later
+            .take_while(|it| it.first <= segment.last + 1)
+            .find(|it| it.previous == Some(segment.random) && it.position() > segment.position())
+    }
+
+    /// Drops a mark that is ahead of all files, as it is in a copy of a live archive. Returns its revision.
+    pub(super) fn drop_mark_if_ahead(&mut self) -> Option<i64> {
+        let marked = self.mark.as_ref()?.tip()?;
+        let is_ahead = self.segments.keys().all(|it| it.position() < marked.position())
+            && self
+                .bases
+                .values()
+                .all(|it| it.anchor != marked.to_string() || !it.includes_anchor);
+        self.mark.take_if(|_| is_ahead).map(|_| marked.last)
     }
 
     /// The bases that have parts but no manifest.

@@ -4,7 +4,7 @@
 //! held in memory, not their values or their history. The result equals a backup that was taken right after a
 //! compaction at the target revision.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 
 use anyhow::{Context, Result, ensure};
@@ -49,6 +49,8 @@ pub struct Extracted {
     pub users: Users,
     /// The errors of the files that were not needed in the end.
     pub damage: Vec<String>,
+    /// A later revision that the mark names, but whose segment is missing.
+    pub missing_until: Option<i64>,
     /// Whether a rollback that the archive could not detect may have discarded the revision.
     pub is_unproven: bool,
 }
@@ -75,7 +77,14 @@ impl Extracted {
             .damage
             .iter()
             .map(|damage| format!("{damage}; other files were used instead"));
+        let missing = self.missing_until.map(|marked| {
+            format!(
+                "the newest changes, up to revision {marked}, are missing; that is expected only in a copy of \
+                 a live archive"
+            )
+        });
         damage
+            .chain(missing)
             .chain(users.into_iter().chain(unproven).map(String::from))
             .collect()
     }
@@ -125,6 +134,11 @@ impl Reader<'_> {
     pub fn extract(self, request: &Request<'_>) -> Result<Extracted> {
         let mut location = self.location.clone();
         let family = location.select(request.cluster, request.cluster_flag)?.family;
+        let mut dropped_marks = BTreeMap::new();
+        if request.target == Target::Latest {
+            let timelines = location.timelines.iter_mut();
+            dropped_marks.extend(timelines.filter_map(|it| Some((it.id, it.drop_mark_if_ahead()?))));
+        }
         let mut avoided = BTreeSet::new();
         let mut damage: Vec<String> = Vec::new();
         loop {
@@ -134,7 +148,13 @@ impl Reader<'_> {
                 ..self
             };
             let mut error = match reader.extract_once(request) {
-                Ok(extracted) => return Ok(Extracted { damage, ..extracted }),
+                Ok(extracted) => {
+                    return Ok(Extracted {
+                        damage,
+                        missing_until: dropped_marks.remove(&extracted.timeline),
+                        ..extracted
+                    });
+                }
                 Err(error) => error,
             };
             if unusable_file(&error).is_some_and(|path| avoided.insert(path)) {
@@ -258,6 +278,7 @@ impl TimelineReader<'_> {
             keys: live.len(),
             users,
             damage: Vec::new(),
+            missing_until: None,
             is_unproven: false,
         })
     }

@@ -128,6 +128,12 @@ impl TimelineReader<'_> {
                 self.coverage.newest_revision()
             }
         };
+        // The error for a gap names the time of the last revision before it.
+        if let Some(last) = earlier.last().filter(|segment| segment.time_ms == time_ms)
+            && self.coverage.span_for(revision).is_none()
+        {
+            return Ok(last.last);
+        }
         let is_in_segment = later.first().is_some_and(|segment| segment.first <= revision);
         if is_in_segment || earlier.last().is_some_and(|segment| segment.last == revision) {
             return Ok(revision);

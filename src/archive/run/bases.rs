@@ -14,8 +14,9 @@ use pontoon_proto::pb::etcdserverpb::SnapshotResponse;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Changes, read_current};
+use super::ids::id_path;
 use super::session::Session;
-use super::{expiry, millis};
+use super::{Settings, expiry, millis};
 use crate::archive::base::{BaseWriter, read_through};
 use crate::archive::coverage::Coverage;
 use crate::archive::files::READ_PATIENCE;
@@ -30,12 +31,15 @@ use crate::archive::timeline::Timeline;
 /// time of an extraction. Small bases count as [`MIN_BASE_BYTES`].
 const SEGMENTS_PER_BASE: u64 = 4;
 const MIN_BASE_BYTES: u64 = 16 << 20;
+/// A very short `--keep` must not make an idle store take bases all the time.
+const MIN_IDLE_AGE: Duration = Duration::from_secs(5);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const PART_RETRY_DELAY: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Whether a timeline needs a new base. An idle one gets a second base, as one file could be damaged.
-pub fn is_due(coverage: &Coverage<'_>, interval: Duration, now_ms: i64) -> bool {
+/// Whether a timeline needs a new base. An idle one gets a second base, as one file could be damaged, and
+/// further ones before a bucket's expiry rule deletes those two.
+pub fn is_due(coverage: &Coverage<'_>, settings: Settings, now_ms: i64) -> bool {
     let Some(base) = coverage.newest_span().map(|span| span.base) else {
         return true;
     };
@@ -50,9 +54,10 @@ pub fn is_due(coverage: &Coverage<'_>, interval: Duration, now_ms: i64) -> bool 
     let segment_bytes: u64 = segments.map(|(_, bytes)| bytes).sum();
     let is_large = segment_bytes >= SEGMENTS_PER_BASE * parts.sum::<u64>().max(MIN_BASE_BYTES);
     // A base from the future was named by a wrong clock.
-    let is_old = now_ms.abs_diff(base.time_ms) >= millis(interval).unsigned_abs();
+    let age = Duration::from_millis(now_ms.abs_diff(base.time_ms));
     let has_changed = coverage.newest_revision() > base.revision;
-    (has_changed && is_large) || (is_old && (has_changed || coverage.spans.len() < 2))
+    let is_useful = has_changed || coverage.spans.len() < 2 || age >= MIN_IDLE_AGE.max(settings.keep / 4);
+    (has_changed && is_large) || (age >= settings.base_interval && is_useful)
 }
 
 pub async fn take(session: &Session, attempt: usize) -> Result<()> {
@@ -100,7 +105,11 @@ pub async fn take(session: &Session, attempt: usize) -> Result<()> {
                 .max(name.time_ms + millis(named.elapsed())),
         };
         // The next archiver may have stored a later base. A checkpoint would then report this one as forged.
-        ensure!(!session.give_up.is_cancelled(), "the archiver lock was released");
+        session
+            .has_lock
+            .subscribe()
+            .wait_for(|has_lock| *has_lock)
+            .await?;
         let path = name.manifest().path(session.timeline);
         archiver.archive.put_record(&path, &manifest).await
     };
@@ -119,6 +128,15 @@ pub async fn take(session: &Session, attempt: usize) -> Result<()> {
         return Err(error);
     }
     tracing::info!(revision, took = ?started.elapsed(), "stored a base");
+    // These files are needed for as long as the base is. A write-once bucket refuses, and keeps them anyway.
+    let timeline = session.timeline;
+    for path in [
+        id_path(cluster, session.id),
+        timeline.origin(),
+        before.tip.path(timeline),
+    ] {
+        let _ = archiver.archive.touch(&path).await;
+    }
     Ok(())
 }
 

@@ -21,6 +21,7 @@ mod follower;
 mod ids;
 mod jobs;
 pub mod lock;
+mod marks;
 mod monitor;
 mod resume;
 mod scrub;

@@ -25,6 +25,8 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// A listing returns this many files per request. Older segments are listed only so often that this costs one
 /// request per check.
 const FILES_PER_REQUEST: usize = 1000;
+/// The manifests are read again only this often, to find damage in them.
+const CHECKS_PER_MANIFEST_READ: usize = 20;
 /// For this long, the previous archiver may still finish a base, unless that base is older than
 /// [`MAX_BASE_MS`].
 const LATE_REQUEST: Duration = Duration::from_secs(35);
@@ -39,6 +41,7 @@ struct Monitor {
     location: Arc<Location>,
     /// The number of checks until everything is listed again.
     checks_until_listing: usize,
+    checks: usize,
     /// A mark of a later session, as the last check found it.
     later_mark: Option<Mark>,
     /// The base in progress.
@@ -95,6 +98,7 @@ pub async fn run(session: Arc<Session>) -> anyhow::Error {
         started: Instant::now(),
         location: Arc::default(),
         checks_until_listing: 0,
+        checks: 0,
         later_mark: None,
         base: JoinSet::new(),
         base_backoff: Backoff::up_to(MAX_BASE_DELAY),
@@ -118,6 +122,7 @@ pub async fn run(session: Arc<Session>) -> anyhow::Error {
             tokio::select! {
                 biased;
                 Some(joined) = monitor.base.join_next() => {
+                    session.is_taking_base.store(false, Ordering::Relaxed);
                     let Err(error) = monitor.base_backoff.record(joined) else { break };
                     bases.report("failed to take a base", &error);
                     let retry = monitor.base_backoff.next.min(next_check.deadline());
@@ -176,16 +181,17 @@ impl Monitor {
             return Ok(());
         }
         let now_ms = now.time_ms().unwrap_or(session.archiver.cluster.now_ms());
-        let needs_base = bases::is_due(&coverage, session.archiver.settings.base_interval, now_ms);
+        let needs_base = bases::is_due(&coverage, session.archiver.settings, now_ms);
         let abandoned_until = match self.started.elapsed() {
             _ if !self.base.is_empty() => i64::MIN,
             elapsed if elapsed < LATE_REQUEST => now_ms - MAX_BASE_MS,
             _ => i64::MAX,
         };
-        let abandoned = expiry::abandoned_files(timeline, session.number, abandoned_until);
+        let abandoned = expiry::abandoned_files(timeline, session.number(), abandoned_until);
         self.start_upkeep(abandoned, now.time_ms());
         if needs_base && before.end.is_some() && self.base.is_empty() && self.base_backoff.is_due() {
             let attempt = session.member.load(Ordering::Relaxed) + self.base_backoff.failures as usize;
+            session.is_taking_base.store(true, Ordering::Relaxed);
             self.base
                 .spawn(async move { bases::take(&session, attempt).await });
         }
@@ -206,8 +212,16 @@ impl Monitor {
             return Ok(None);
         }
         let location = Arc::make_mut(&mut self.location);
+        self.checks += 1;
+        if self.checks.is_multiple_of(CHECKS_PER_MANIFEST_READ) {
+            let own = location
+                .timelines
+                .iter_mut()
+                .filter(|it| it.id == session.timeline);
+            own.for_each(|timeline| timeline.bases.clear());
+        }
         if self.checks_until_listing == 0 {
-            *location = Location::load(archive).await?;
+            *location = location.reload(archive).await?;
             let files: usize = location.timelines.iter().map(Timeline::files).sum();
             self.checks_until_listing = files / FILES_PER_REQUEST;
         } else if let Some(timeline) = location.timelines.iter_mut().find(|it| it.id == session.timeline) {
@@ -217,7 +231,7 @@ impl Monitor {
         let Some(timeline) = location.timelines.iter_mut().find(|it| it.id == session.timeline) else {
             return Ok(None);
         };
-        if timeline.sessions.last() > Some(&session.number) {
+        if timeline.sessions.last() > Some(&session.number()) {
             // During a NOSPACE alarm there is no lock. The later session maintains the archive while it
             // lives.
             if std::mem::replace(&mut self.later_mark, timeline.mark.clone()) == timeline.mark {
@@ -257,7 +271,8 @@ impl Monitor {
             let session = self.session.clone();
             let location = self.location.clone();
             self.expiry.spawn(async move {
-                expiry::delete(&session.archiver.archive, abandoned).await?;
+                // A write-once bucket refuses to delete these until they are old.
+                let _ = expiry::delete(&session.archiver.archive, abandoned).await;
                 expiry::run(&session.archiver, &location, session.timeline, member_ms).await
             });
         }

@@ -17,6 +17,7 @@ use crate::archive::location::Location;
 use crate::archive::names::{ClusterId, SegmentName, TimelineId, auth_version, revision_prefix};
 use crate::archive::records::{Cause, Mark, Origin};
 use crate::archive::segment::{ChainEnd, Segment};
+use crate::archive::storage::Transient;
 use crate::archive::timeline::Timeline;
 
 /// The newest files of a cluster.
@@ -181,6 +182,8 @@ async fn start_timeline(
     why: Option<Discontinuity>,
 ) -> Result<Start> {
     let mut location = Location::load(&archiver.archive).await?;
+    // An earlier attempt may have stored the origin, which a write-once bucket does not replace.
+    let has_origin = location.get(id).is_some_and(|timeline| timeline.origin.is_some());
     location.timelines.retain(|timeline| timeline.id != id);
     let now = Changes::open(member, id.cluster, 0, None).await?;
     let search = ParentSearch {
@@ -198,7 +201,9 @@ async fn start_timeline(
         start_revision: now.revision,
         ..search.origin(why).await?
     };
-    if let Err(error) = archiver.archive.put_record(&id.origin(), &origin).await {
+    if let Err(error) = archiver.archive.put_record(&id.origin(), &origin).await
+        && (!has_origin || error.is::<Transient>())
+    {
         // The disk may be full of expired files.
         if let Some(parent) = origin.parent().filter(|parent| location.get(*parent).is_some()) {
             expiry::run(archiver, &location, parent, now.time_ms()).await?;

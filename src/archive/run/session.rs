@@ -1,7 +1,7 @@
 //! One period in which an archiver is active: the progress that its jobs share.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use anyhow::Result;
 use pontoon_proto::pb::pontoon::client::{ArchiveReport, FollowRequest};
@@ -20,11 +20,15 @@ pub struct Session {
     pub id: i64,
     pub timeline: TimelineId,
     /// The number of its mark.
-    pub number: u64,
+    pub number: AtomicU64,
     /// Selects the member that is followed.
     pub member: AtomicUsize,
     /// Set by a base that waits for the segments to reach it, which ends the interval early.
     pub is_cut_wanted: AtomicBool,
+    /// Whether an upload has been failing for a while.
+    pub is_stalled: watch::Sender<bool>,
+    pub has_lock: watch::Sender<bool>,
+    pub is_taking_base: AtomicBool,
     /// Ends the session, so that this archiver or another takes over again.
     pub give_up: CancellationToken,
     progress: watch::Sender<Progress>,
@@ -36,7 +40,7 @@ pub struct Session {
 pub struct Progress {
     /// The newest segment that is stored.
     pub end: Option<ChainEnd>,
-    /// The time in the newest mark that is stored.
+    /// The time up to which the stored segments have every change.
     pub complete_ms: i64,
     /// The result of the last check, if there was one.
     pub health: Option<Health>,
@@ -61,9 +65,12 @@ impl Session {
             archiver: archiver.clone(),
             id,
             timeline: start.timeline,
-            number: start.session,
+            number: start.session.into(),
             member: AtomicUsize::new(0),
             is_cut_wanted: AtomicBool::new(false),
+            is_stalled: watch::Sender::new(false),
+            has_lock: watch::Sender::new(true),
+            is_taking_base: AtomicBool::new(false),
             give_up: CancellationToken::new(),
             progress: watch::Sender::new(Progress {
                 end: start.end,
@@ -74,6 +81,10 @@ impl Session {
             }),
             reports: watch::Sender::default(),
         }
+    }
+
+    pub fn number(&self) -> u64 {
+        self.number.load(Ordering::Relaxed)
     }
 
     pub fn progress(&self) -> watch::Receiver<Progress> {

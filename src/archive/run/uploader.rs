@@ -1,22 +1,19 @@
-//! Stores segments in order, each followed by the mark.
+//! Stores segments in order, and requests a mark after each.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
+use super::RETRY_DELAY;
 use super::session::Session;
-use super::{RETRY_DELAY, millis};
 use crate::archive::envelope::Privacy;
-use crate::archive::records::Mark;
 use crate::archive::segment::{ChainEnd, Segment};
 use crate::tasks::threads;
 
 /// An upload should take no longer than this, plus a second per MiB.
 const EXPECTED_LATENCY: Duration = Duration::from_secs(2);
-const MAX_DAMAGED_IN_MARK: usize = 1000;
 
 pub struct Upload {
     pub segment: Option<Segment>,
@@ -25,7 +22,7 @@ pub struct Upload {
 }
 
 /// Uploads until the queue is closed. It never skips a segment.
-pub async fn run(session: &Session, mut queue: mpsc::Receiver<Upload>) {
+pub async fn run(session: &Session, mut queue: mpsc::Receiver<Upload>, mark: watch::Sender<()>) {
     let archiver = &session.archiver;
     while let Some(Upload {
         segment,
@@ -44,42 +41,21 @@ pub async fn run(session: &Session, mut queue: mpsc::Receiver<Upload>) {
                 )
             };
             let (sealed, path) = threads::block_in_place(seal);
-            store(session, "failed to store a segment", &path, sealed).await;
+            store(session, &path, sealed).await;
             tracing::debug!(first = end.tip.first, last = end.tip.last, "stored a segment");
             session.update(|progress| progress.end = Some(end));
         }
-        let damaged = session
-            .progress()
-            .borrow()
-            .damaged
-            .iter()
-            .take(MAX_DAMAGED_IN_MARK)
-            .cloned()
-            .collect();
-        let mark = Mark {
-            tip: end.tip.to_string(),
-            complete_ms,
-            written_ms: archiver.cluster.now_ms(),
-            auth_changed_ms: end.auth_changed_ms,
-            interval_ms: millis(archiver.settings.interval),
-            keep_ms: millis(archiver.settings.keep),
-            damaged,
-        };
-        let path = session.timeline.mark(session.number);
-        let sealed = archiver
-            .archive
-            .seal(&path, &mark.encode_to_vec(), Privacy::Readable);
-        store(session, "failed to store the mark", &path, sealed).await;
         session.update(|progress| progress.complete_ms = complete_ms);
+        mark.send_replace(());
     }
 }
 
 /// Repeats an upload until it succeeds.
 ///
 /// A hung upload cannot be distinguished from a slow one. So if it takes longer than expected, it continues
-/// alongside a second attempt. After twice that time the session ends, as a standby may be able to reach the
-/// storage.
-async fn store(session: &Session, event: &str, path: &str, sealed: Bytes) {
+/// alongside a second attempt. After twice that time the lock is released, as a standby may be able to reach
+/// the storage.
+async fn store(session: &Session, path: &str, sealed: Bytes) {
     let archiver = &session.archiver;
     let expected = EXPECTED_LATENCY + Duration::from_secs_f64(sealed.len() as f64 / f64::from(1 << 20));
     let upload = async |delay| {
@@ -88,22 +64,20 @@ async fn store(session: &Session, event: &str, path: &str, sealed: Bytes) {
             sleep(delay).await;
         }
         while let Err(error) = archiver.archive.put(path, sealed.clone()).await {
-            failures.report(event, &error);
+            failures.report("failed to store a segment", &error);
             sleep(RETRY_DELAY).await;
         }
     };
-    let give_up = async {
+    let report_stall = async {
         sleep(2 * expected).await;
-        if !session.give_up.is_cancelled() {
-            tracing::warn!("released the archiver lock because uploads are failing");
-            session.give_up.cancel();
-        }
+        session.is_stalled.send_replace(true);
         std::future::pending().await
     };
     tokio::select! {
         biased;
         () = upload(None) => {}
         () = upload(Some(expected)) => {}
-        () = give_up => {}
+        () = report_stall => {}
     }
+    session.is_stalled.send_replace(false);
 }

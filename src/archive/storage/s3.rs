@@ -3,12 +3,13 @@
 //! Without credentials, `object_store` would contact the instance metadata service. Outside a cloud that
 //! address may hang or belong to someone else, so it is used only on request.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, Checksum};
 use object_store::path::Path;
 use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 use pontoon_transport::tls::system_certificates;
@@ -17,19 +18,26 @@ use super::{ListedFile, Storage, Transient};
 
 pub struct Bucket {
     store: AmazonS3,
+    /// Object Lock requires a checksum header, which some compatible servers reject.
+    with_checksums: AmazonS3,
+    needs_checksums: AtomicBool,
     prefix: Path,
 }
 
 impl Bucket {
     /// Opens `BUCKET/PREFIX`.
     pub fn open(address: &str, instance_credentials: bool) -> Result<Bucket> {
+        Bucket::open_with(builder_from_env()?, address, instance_credentials)
+    }
+
+    fn open_with(builder: AmazonS3Builder, address: &str, instance_credentials: bool) -> Result<Bucket> {
         let (bucket, prefix) = address.split_once('/').unwrap_or((address, ""));
         let is_valid = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         ensure!(
             !bucket.is_empty() && bucket.chars().all(is_valid),
             "the bucket name is invalid: expected s3://BUCKET/PREFIX"
         );
-        let mut builder = builder_from_env()?.with_bucket_name(bucket);
+        let mut builder = builder.with_bucket_name(bucket);
         let setting = |key| builder.get_config_value(&key).filter(|value| !value.is_empty());
         let has = |keys: [Setting; 2]| keys.into_iter().all(|key| setting(key).is_some());
         ensure!(
@@ -52,13 +60,15 @@ impl Bucket {
         };
         // reqwest uses the process-wide provider. An error means that it is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
+        // Not every compatible server implements bulk deletes.
+        let builder = builder.with_retry(retry).with_disable_bulk_delete(true);
         Ok(Bucket {
-            // Not every compatible server implements bulk deletes.
-            store: builder
-                .with_retry(retry)
-                .with_disable_bulk_delete(true)
+            store: builder.clone().build().map_err(describe)?,
+            with_checksums: builder
+                .with_checksum_algorithm(Checksum::SHA256)
                 .build()
                 .map_err(describe)?,
+            needs_checksums: AtomicBool::new(false),
             prefix: Path::parse(prefix)?,
         })
     }
@@ -71,11 +81,19 @@ impl Bucket {
 #[tonic::async_trait]
 impl Storage for Bucket {
     async fn put(&self, path: &str, contents: Bytes) -> Result<()> {
-        self.store
-            .put(&self.path(path), contents.into())
+        let path = self.path(path);
+        if !self.needs_checksums.load(Ordering::Relaxed) {
+            match self.store.put(&path, contents.clone().into()).await {
+                Err(error) if error.to_string().contains("status code: 400") => {}
+                stored => return stored.map(drop).map_err(describe),
+            }
+        }
+        self.with_checksums
+            .put(&path, contents.into())
             .await
-            .map(drop)
-            .map_err(describe)
+            .map_err(describe)?;
+        self.needs_checksums.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn get(&self, path: &str) -> Result<Option<Bytes>> {
@@ -205,7 +223,34 @@ fn describe(error: object_store::Error) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
     use super::*;
+
+    #[test]
+    async fn bucket_with_object_lock_gets_checksums() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let builder = AmazonS3Builder::new()
+            .with_endpoint(format!("http://{}", listener.local_addr().unwrap()))
+            .with_access_key_id("id")
+            .with_secret_access_key("secret");
+        let bucket = Bucket::open_with(builder, "bucket", false).unwrap();
+        let serve = async {
+            for status in [400, 200, 200] {
+                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+                let mut head = String::new();
+                while stream.read_line(&mut head).await.unwrap() > 2 {}
+                assert_eq!(head.contains("x-amz-checksum-sha256:"), status == 200);
+                let response = format!("HTTP/1.1 {status} -\r\netag: 1\r\nconnection: close\r\n\r\n");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        };
+        let upload = async {
+            bucket.put("first", Bytes::new()).await.unwrap();
+            bucket.put("second", Bytes::new()).await.unwrap();
+        };
+        tokio::join!(serve, upload);
+    }
 
     #[test]
     fn settings_that_would_panic_are_rejected() {

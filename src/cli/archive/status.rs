@@ -218,7 +218,12 @@ fn why_not_current(coverage: &Coverage<'_>, lag: Option<i64>, now_ms: i64) -> Op
         now_ms.saturating_sub(time_ms) <= MAX_MARK_AGE_MS.max(mark.interval_ms.saturating_mul(3))
     };
     let complete_ms = coverage.timeline.complete_ms();
-    let is_current = is_recent(mark.written_ms) && (is_recent(mark.complete_ms) || lag == Some(0));
+    let is_valid = |time_ms: i64| is_recent(time_ms.saturating_add(mark.renewal_ms));
+    let is_current = is_valid(mark.written_ms)
+        && match lag {
+            Some(lag) => lag == 0 || is_recent(complete_ms),
+            None => is_valid(mark.complete_ms),
+        };
     (!is_current).then(|| {
         format!(
             "it is complete only up to {}; check the archiver",

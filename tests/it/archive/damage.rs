@@ -46,11 +46,16 @@ async fn missing_file_is_reported_by_name() {
     let (_cluster, archive) = three_segments().await;
     let aside = archive.dir.join("aside");
     let segments = archive.files("changes");
-    for file in archive.files("base").iter().chain(&segments[1..]) {
+    let (newest, earlier) = segments.split_last().unwrap();
+    for file in archive.files("base").iter().chain(&earlier[1..]) {
         std::fs::rename(file, &aside).unwrap();
         assert_reported(&archive, &format!("{} is missing", name(file))).await;
         std::fs::rename(&aside, file).unwrap();
     }
+    // A copy of a live archive can lack the newest segment, so an extraction only warns of that.
+    std::fs::rename(newest, &aside).unwrap();
+    assert!(fails(archive.command("verify", &[])).await.contains(name(newest)));
+    std::fs::rename(&aside, newest).unwrap();
     // Earlier revisions are unaffected, and the next archiver makes later ones restorable.
     std::fs::remove_file(&segments[2]).unwrap();
     assert_eq!(pairs_in(&archive.extract(&["--rev", "2"]).await)[0].value, "1");
