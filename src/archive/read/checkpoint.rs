@@ -4,8 +4,12 @@
 //! so the checkpoint has one hash per period, over the checksums of its files. A period must match its hash
 //! for as long as it must be kept. Only the checkpoint and the auditor's clock determine how long that is.
 //!
+//! The mark selects the files of a new period, and could be forged. So a period stays in the checkpoint until
+//! it expires, or until newer periods cover all of its files.
+//!
 //! Files that were added since are checked by the replay: they must agree with the files that are covered.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
@@ -106,9 +110,13 @@ impl Checkpoint {
             .flat_map(|previous| &previous.timelines)
             .filter(is_unverified)
             .cloned();
-        let covered = verified
-            .iter()
-            .map(|verified| cover(location, verified, listed_ms));
+        let covered = verified.iter().map(|verified| {
+            let mut covered = cover(location, verified, listed_ms);
+            if let Some(earlier) = previous.and_then(|previous| previous.get(verified.timeline.id)) {
+                covered.keep_covering(earlier, verified);
+            }
+            covered
+        });
         let keep_ms = verified
             .iter()
             .rev()
@@ -125,9 +133,13 @@ impl Checkpoint {
 
     /// Whether the checkpoint covers a timeline.
     pub fn has(&self, timeline: TimelineId) -> bool {
+        self.get(timeline).is_some()
+    }
+
+    fn get(&self, timeline: TimelineId) -> Option<&CoveredTimeline> {
         self.timelines
             .iter()
-            .any(|covered| covered.name == timeline.to_string())
+            .find(|covered| covered.name == timeline.to_string())
     }
 
     /// Returns the ways in which the archive contradicts the checkpoint. Timelines that exist in `location`
@@ -186,6 +198,15 @@ impl Checkpoint {
                     "the origin of {name} has been altered since the checkpoint"
                 ));
             }
+            if coverage
+                .as_ref()
+                .is_some_and(|it| it.newest_revision() < covered.last_revision)
+            {
+                let revision = covered.last_revision;
+                report(format!(
+                    "{name} ends before revision {revision}, which the checkpoint covers"
+                ));
+            }
             let is_new = |base: &&BaseName| {
                 covered
                     .periods
@@ -214,16 +235,36 @@ fn is_listed(location: &Location, timeline: Option<TimelineId>, base: BaseName) 
     timeline.is_some_and(|timeline| timeline.base_files.contains_key(&base.manifest()))
 }
 
+impl CoveredTimeline {
+    /// Adds the unexpired periods of `earlier` that have a file which this one does not cover.
+    fn keep_covering(&mut self, earlier: &CoveredTimeline, verified: &Verified<'_>) {
+        let coverage = Coverage::of(verified.timeline);
+        let segments = BTreeSet::from_iter(self.periods.iter().flat_map(|period| period.chain(&coverage)));
+        for period in &earlier.periods {
+            let exists =
+                BaseFile::parse(&period.base).is_some_and(|it| verified.bases.contains_key(&it.base));
+            let is_covered = self.periods.iter().any(|it| it.base == period.base)
+                && period.chain(&coverage).iter().all(|it| segments.contains(it));
+            if exists && !is_covered {
+                self.periods.push(period.clone());
+            }
+        }
+        self.periods.sort_by_key(|period| BaseFile::parse(&period.base));
+    }
+}
+
 impl Period {
-    fn matches(&self, verified: &Verified<'_>, coverage: &Coverage<'_>, base: BaseName) -> bool {
+    /// Its segments that are listed, oldest first.
+    fn chain(&self, coverage: &Coverage<'_>) -> Vec<SegmentName> {
         let last = self.last_segment.as_deref().and_then(SegmentName::parse);
-        let chain = last
-            .iter()
-            .flat_map(|last| coverage.ancestry(*last))
-            .take(self.segments);
-        let mut chain: Vec<SegmentName> = chain.collect();
+        let chain = last.iter().flat_map(|last| coverage.ancestry(*last));
+        let mut chain: Vec<SegmentName> = chain.take(self.segments).collect();
         chain.reverse();
-        hash_files(verified, base, &chain).is_some_and(|hash| hash == self.sha256)
+        chain
+    }
+
+    fn matches(&self, verified: &Verified<'_>, coverage: &Coverage<'_>, base: BaseName) -> bool {
+        hash_files(verified, base, &self.chain(coverage)).is_some_and(|hash| hash == self.sha256)
     }
 }
 

@@ -168,3 +168,34 @@ async fn checkpoint_accepts_expiry_and_failovers() {
         std::mem::replace(&mut active, standby).terminate().await;
     }
 }
+
+#[test]
+#[ignore = "gate"]
+async fn checkpoint_keeps_covering_a_segment_that_the_mark_calls_damaged() {
+    let (_cluster, archive) = two_bases().await;
+    let checkpoint = archive.dir.join("checkpoint.json");
+    let verify = || archive.command("verify", &["--checkpoint", text(&checkpoint)]);
+    succeeds(verify()).await;
+    let segment = &archive.files("changes")[2];
+    let mark = archive
+        .files("records")
+        .into_iter()
+        .rfind(|file| name(file) != "origin")
+        .unwrap();
+    let honest = std::fs::read(&mark).unwrap();
+    forge(&archive, &mark, &mark, |contents| {
+        let mut contents = contents.to_vec();
+        let path = text(segment.strip_prefix(&archive.location).unwrap());
+        prost::encoding::string::encode(7, &path.to_string(), &mut contents);
+        contents
+    });
+    succeeds(verify()).await;
+
+    std::fs::write(mark, honest).unwrap();
+    forge(&archive, segment, segment, falsify_segment);
+    assert!(
+        fails(verify())
+            .await
+            .contains("altered or removed since the checkpoint")
+    );
+}
