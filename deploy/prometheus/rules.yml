@@ -268,12 +268,12 @@ groups:
           runbook: docs/operating/troubleshooting.md#corrupt-or-diverged-data
 
       # The archiver reports to one member at a time, and a restarted member reports 0, so take the maximum. The
-      # second condition keeps the alert quiet for a cluster that has had no archiver for a week.
+      # second condition keeps the alert quiet for a cluster without a registered location.
       - alert: PontoonArchiveLag
         expr: >-
           max by (job) (pontoon_archived_revision{job=~"pontoon.*"})
           < max by (job) (etcd_debugging_mvcc_current_revision{job=~"pontoon.*"} offset 1m)
-          and max by (job) (max_over_time(pontoon_archived_revision{job=~"pontoon.*"}[7d])) > 0
+          and count by (job) (pontoon_archive_complete_timestamp_seconds{job=~"pontoon.*"})
         for: 3m
         labels: {severity: warning}
         annotations:
@@ -283,17 +283,17 @@ groups:
             `pontoon archive status LOCATION`.
           runbook: docs/operating/troubleshooting.md#archive-problems
 
-      # A restarted member forgets the location, so the maximum covers a week.
+      # A member reports 0 for a location until an archiver confirms that it is restorable.
       - alert: PontoonArchiveIncomplete
         expr: >-
-          time() - max by (job, location) (max_over_time(pontoon_archive_complete_timestamp_seconds{job=~"pontoon.*"}[7d])) > 120
+          time() - max by (job, location) (pontoon_archive_complete_timestamp_seconds{job=~"pontoon.*"}) > 120
         for: 3m
         labels: {severity: warning}
         annotations:
           summary: "The archive {{ $labels.location }} is not current"
           description: >-
-            Its archiver has stopped, cannot upload, or has no intact base. Check the archiver's log and `pontoon
-            archive status LOCATION`.
+            Its archiver has stopped, cannot upload, has no intact base, or has refused the location. Check its
+            log and `pontoon doctor`. If the location is out of use, run `pontoon archive retire LOCATION`.
           runbook: docs/operating/troubleshooting.md#archive-problems
 
       - alert: PontoonArchiveBaseOld

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse};
+use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, StreamStart};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -87,7 +87,14 @@ async fn send_changes(
         response.header = Some(header(server, server.reader().revision()));
         to.send_timeout(response, MAX_STALL).await.map_err(|_| stalled())
     };
-    send(cursor.first_response(now_ms())).await?;
+    let metrics = server.metrics();
+    let start = StreamStart {
+        time_ms: now_ms(),
+        serving_since_ms: metrics.serving_since_ms.get().copied().unwrap_or(0),
+        locations: metrics.archives.locations().into_iter().collect(),
+        ..StreamStart::default()
+    };
+    send(cursor.first_response(start)).await?;
     let mut barrier_passed: Option<Instant> = None;
     let mut pin_moved = Instant::now();
     loop {
@@ -133,7 +140,7 @@ async fn receive_acknowledgements(server: &Server, mut requests: Streaming<Follo
 }
 
 fn acknowledge(server: &Server, request: FollowRequest) {
-    if request.archived_revision > 0 {
+    if request.archived_revision > 0 || request.report.is_some() {
         let revision = request.archived_revision.min(server.reader().revision());
         let archives = &server.metrics().archives;
         archives.record(revision, request.report.unwrap_or_default());

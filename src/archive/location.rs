@@ -7,7 +7,7 @@
 //!               C └──────▶
 //! ```
 //!
-//! A family is one store. Nothing ever chooses between families, as they are unrelated clusters.
+//! A family is one store. Nothing ever chooses between families, or between timelines that ran at the same time.
 
 use std::collections::BTreeSet;
 
@@ -21,8 +21,6 @@ use super::{Archive, format_time};
 
 /// An upper bound for the writes that clients saw but that were never archived.
 const UNARCHIVED_REVISIONS: i64 = 1_000_000_000;
-/// Two clusters whose marks are this close are both in use.
-pub(super) const CONCURRENT_MS: i64 = 60_000;
 
 #[derive(Clone, Default)]
 pub struct Location {
@@ -122,23 +120,50 @@ impl Location {
     pub fn select(&self, selector: Option<Selector>, flag: &str) -> Result<&Timeline> {
         let matching = self.matching(selector)?;
         let newest = *matching.last().expect("a timeline matches");
-        let is_in_use = |other: &&Timeline| {
-            let end = other.complete_ms();
-            let overlaps =
-                end > newest.start_ms() && end.saturating_add(CONCURRENT_MS) >= newest.complete_ms();
-            other.id.cluster != newest.id.cluster && overlaps
-        };
+        let is_candidate = |other: &Timeline| selector.is_none_or(|selector| selector.matches(other.id));
         let reason = if matching.iter().any(|other| other.family != newest.family) {
             "unrelated clusters"
-        } else if matching.iter().any(is_in_use) {
+        } else if self.rivals(newest).any(is_candidate) {
             "clusters that ran at the same time"
         } else {
             return Ok(newest);
         };
         bail!(
-            "the archive holds {reason}; select one with {flag}:{}",
+            "the archive holds {reason}; select one with {flag}{}:{}",
+            if newest.id.number > 1 {
+                " (add .1 for a cluster's first timeline)"
+            } else {
+                ""
+            },
             describe(matching.into_iter())
         )
+    }
+
+    /// The timelines of unrelated clusters, and of those that were archived at the same time as this one.
+    pub fn rivals<'a>(&'a self, timeline: &'a Timeline) -> impl Iterator<Item = &'a Timeline> {
+        // A cluster also starts a timeline after a gap, but only a rollback gives it another history.
+        let is_rollback = |it: &&Timeline| it.origin.as_ref().is_some_and(|it| it.cause() == Cause::Rollback);
+        let history = move |id: TimelineId| {
+            let forks = self.timelines.iter().filter(is_rollback);
+            (
+                id.cluster,
+                forks
+                    .filter(|it| it.id.cluster == id.cluster && it.id <= id)
+                    .count(),
+            )
+        };
+        let is_own = move |other: &&Timeline| history(other.id) == history(timeline.id);
+        let start_ms = self
+            .timelines
+            .iter()
+            .filter(is_own)
+            .filter_map(|it| Some(it.origin.as_ref()?.start_ms))
+            .min();
+        let end_ms = timeline.complete_ms().max(timeline.start_ms());
+        self.timelines.iter().filter(move |other| {
+            let overlaps = || Some(other.complete_ms()) > start_ms && end_ms > other.start_ms();
+            other.family != timeline.family || (!is_own(other) && overlaps())
+        })
     }
 
     pub fn parent(&self, timeline: &Timeline) -> Option<&Timeline> {

@@ -365,6 +365,12 @@ async fn serve(
         reason = shutdown.wait() => return Ok(reason),
     }
     let mut background = background::start(config, &server, bootstrap);
+    let store_locations = data_dir::archive_locations::load(data_dir.path(), server.metrics().clone());
+    background.push(tokio::spawn(store_locations));
+    server
+        .metrics()
+        .serving_since_ms
+        .get_or_init(crate::archive::now_ms);
     ports.serve(&server, config)?;
     server.metrics().journal.record(Event::Serving {});
     background.extend(service_manager::ready());

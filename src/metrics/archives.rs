@@ -1,11 +1,11 @@
-//! The latest report of each archiver that has contacted this member.
+//! The locations that archivers have registered with this member, each with its latest report.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::client::ArchiveReport;
 use pontoon_proto::poison::IgnorePoison;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::journal::status::member::ArchiveStatus;
@@ -13,41 +13,82 @@ use crate::journal::status::member::ArchiveStatus;
 /// Beyond this number, the location with the oldest report is forgotten.
 const MAX_LOCATIONS: usize = 16;
 const MAX_LOCATION_CHARS: usize = 200;
-/// A location without a report for this long is no longer in use.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(7 * 86_400);
+/// The age of a location without a report in this run. JavaScript can represent it.
+const NEVER_MS: u64 = 1 << 52;
 
 #[derive(Debug, Default)]
-pub struct Archives(Mutex<BTreeMap<String, (Instant, ArchiveStatus)>>);
+pub struct Archives {
+    entries: Mutex<BTreeMap<String, Entry>>,
+    /// Wakes the task that stores the locations.
+    pub recorded: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    reported: Option<Instant>,
+    revision: i64,
+    report: ArchiveReport,
+}
 
 impl Archives {
-    /// Records that `revision` is the newest restorable one. The report of a 0.2.0 archiver is empty.
-    pub fn record(&self, revision: i64, report: ArchiveReport) {
-        let status = ArchiveStatus {
-            location: report.location.chars().take(MAX_LOCATION_CHARS).collect(),
-            age_ms: 0,
-            revision,
+    /// Records that `revision` is the newest restorable one. With 0, the previous report stays in effect,
+    /// unless the location is refused or retired. The report of a 0.2.0 archiver is empty.
+    pub fn record(&self, revision: i64, mut report: ArchiveReport) {
+        let location: String = std::mem::take(&mut report.location)
+            .chars()
+            .take(MAX_LOCATION_CHARS)
+            .collect();
+        let mut all = self.entries.lock().ignore_poison();
+        self.recorded.notify_one();
+        if report.is_retired {
+            all.remove(&location);
+            return;
+        }
+        if all.len() == MAX_LOCATIONS && !all.contains_key(&location) {
+            let oldest = all.iter().min_by_key(|(_, entry)| entry.reported);
+            let oldest = oldest.map(|(location, _)| location.clone()).unwrap_or_default();
+            all.remove(&oldest);
+        }
+        let entry = all.entry(location).or_default();
+        if revision > 0 || report.refused_id != 0 {
+            let reported = Some(Instant::now());
+            *entry = Entry {
+                reported,
+                revision,
+                report,
+            };
+        }
+    }
+
+    /// The part that outlives a restart: each location with its `refused_id`.
+    pub fn locations(&self) -> BTreeMap<String, i64> {
+        let all = self.entries.lock().ignore_poison();
+        all.iter()
+            .map(|(location, entry)| (location.clone(), entry.report.refused_id))
+            .collect()
+    }
+
+    pub fn all(&self) -> Vec<ArchiveStatus> {
+        let status = |(
+            location,
+            Entry {
+                reported,
+                revision,
+                report,
+            },
+        ): (&String, &Entry)| ArchiveStatus {
+            location: location.clone(),
+            age_ms: reported.map_or(NEVER_MS, |at| at.elapsed().as_millis() as u64),
+            revision: *revision,
             complete_ms: report.complete_ms,
             base_ms: report.base_ms,
             failures: report.failures,
             gaps: report.gaps,
             damaged_files: report.damaged_files,
             interval_ms: report.interval_ms,
+            shared: report.is_shared,
+            refused: report.refused_id != 0,
         };
-        let mut all = self.0.lock().ignore_poison();
-        all.insert(status.location.clone(), (Instant::now(), status));
-        if all.len() > MAX_LOCATIONS {
-            let oldest = all.values().map(|(at, _)| *at).min();
-            all.retain(|_, (at, _)| Some(*at) != oldest);
-        }
-    }
-
-    pub fn all(&self) -> Vec<ArchiveStatus> {
-        let all = self.0.lock().ignore_poison();
-        let in_use = all.values().filter(|(at, _)| at.elapsed() < FORGOTTEN_AFTER);
-        let with_age = |(at, status): &(Instant, ArchiveStatus)| ArchiveStatus {
-            age_ms: at.elapsed().as_millis() as u64,
-            ..status.clone()
-        };
-        in_use.map(with_age).collect()
+        self.entries.lock().ignore_poison().iter().map(status).collect()
     }
 }

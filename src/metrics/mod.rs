@@ -104,6 +104,8 @@ pub struct Metrics {
     pub scrubbed_bytes: Counter,
     /// The reports of archivers.
     pub archives: Archives,
+    /// When this run began to serve clients, in milliseconds since the Unix epoch.
+    pub serving_since_ms: std::sync::OnceLock<i64>,
     /// The first damage that was repaired in this run, and the source of the repair.
     pub repair: std::sync::OnceLock<String>,
     /// When this member last cleared its own NOSPACE alarm.
@@ -182,6 +184,7 @@ impl Metrics {
             versions_reclaimed: Counter::default(),
             scrubbed_bytes: Counter::default(),
             archives: Archives::default(),
+            serving_since_ms: std::sync::OnceLock::new(),
             repair: std::sync::OnceLock::new(),
             nospace_cleared: arc_swap::ArcSwapOption::empty(),
             agreement: agreement::Agreement::default(),

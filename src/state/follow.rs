@@ -56,15 +56,16 @@ impl ChangeCursor {
         })
     }
 
-    /// Returns the first response of a stream, without a header.
-    pub fn first_response(&self, time_ms: i64) -> FollowResponse {
+    /// Returns the first response of a stream, without a header. `member` has the fields that are not part of
+    /// the state.
+    pub fn first_response(&self, member: StreamStart) -> FollowResponse {
         FollowResponse {
             revision: self.position(),
             start: Some(StreamStart {
-                time_ms,
                 compact_revision: self.pin.compacted().max(0),
                 auth: Some(self.reader.auth().summary()),
                 parent: self.reader.parent(),
+                ..member
             }),
             ..FollowResponse::default()
         }

@@ -10,7 +10,7 @@ use futures::{StreamExt, TryStreamExt};
 use pontoon_client::{Client, ClientError};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, ResponseHeader, SnapshotResponse};
-use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, StreamStart};
+use pontoon_proto::pb::pontoon::client::{ArchiveReport, FollowRequest, FollowResponse, StreamStart};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::WatchStream;
@@ -61,8 +61,9 @@ pub trait Member: Send + Sync {
 }
 
 /// A stream of changes, after its first response.
-pub(super) struct Changes {
+pub struct Changes {
     responses: BoxStream<'static, Result<FollowResponse>>,
+    pub member_id: u64,
     /// The member's revision when the stream started.
     pub revision: i64,
     /// A member of 0.2.0 does not send it.
@@ -86,11 +87,13 @@ impl Changes {
         let opened = timeout(MAX_SILENCE, member.follow(request, reports)).await;
         let mut changes = Changes {
             responses: opened.context("the member did not respond")??,
+            member_id: 0,
             revision: 0,
             start: None,
         };
         let first = changes.receive(Instant::now()).await?;
         changes.revision = first.header.map_or(0, |header| header.revision);
+        changes.member_id = first.header.map_or(0, |header| header.member_id);
         changes.start = first.start;
         Ok(changes)
     }
@@ -124,6 +127,19 @@ impl Changes {
             }
         }
     }
+}
+
+/// Sends a report outside of a session. `cluster` may be 0 for any.
+pub async fn send_report(
+    member: &dyn Member,
+    cluster: u64,
+    report: Option<ArchiveReport>,
+) -> Result<Changes> {
+    let request = FollowRequest {
+        report,
+        ..FollowRequest::default()
+    };
+    Changes::open(member, ClusterId(cluster), 0, Some(watch::channel(request).1)).await
 }
 
 fn future_revision() -> ClientError {

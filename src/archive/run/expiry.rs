@@ -15,7 +15,7 @@ use super::{Archiver, millis};
 use crate::archive::Archive;
 use crate::archive::base::read_through;
 use crate::archive::coverage::{Coverage, Span};
-use crate::archive::location::{CONCURRENT_MS, Location};
+use crate::archive::location::Location;
 use crate::archive::names::{BaseName, TimelineId};
 use crate::archive::timeline::Timeline;
 
@@ -98,11 +98,13 @@ fn plan(location: &Location, current: TimelineId, now_ms: i64, keep_ms: i64) -> 
         .spans
         .last_chunk()
         .map(|spans: &[Span; 2]| spans.map(|span| (current.id, span.base)));
+    // The rival may be the real store, with a `--keep` of its own that also covers the common ancestors.
+    let has_rival = location
+        .rivals(current)
+        .any(|rival| rival.family == current.family);
     let expired = |timeline: &Timeline| {
-        let end_ms = timeline.complete_ms();
-        // Another cluster of the family may still be running, with an archiver and a `--keep` of its own.
-        let is_in_use = end_ms > current.start_ms() && end_ms > now_ms.saturating_sub(CONCURRENT_MS);
-        if (timeline.id.cluster != current.id.cluster && is_in_use) || timeline.key_mismatch.is_some() {
+        let is_ancestral = !has_rival && timeline.sequence <= current.sequence;
+        if (timeline.id != current.id && !is_ancestral) || timeline.key_mismatch.is_some() {
             return None;
         }
         if let Some(replacements) = newest_two

@@ -1,8 +1,8 @@
 //! The archiver: copies every change of a cluster to the archive.
 //!
 //! Any number of archivers can run. The one that holds the [`lock`] is active, and the others wait as
-//! [`standby`]s. After a takeover, it finds the place to [`resume`], and runs a [`session`] of concurrent
-//! jobs:
+//! [`standby`]s. After a takeover, it checks the [`ownership`] of the location, finds the place to [`resume`],
+//! and runs a [`session`] of concurrent jobs:
 //!
 //! ```text
 //! follower ──segments──▶ uploader ──progress──▶ monitor ──▶ bases
@@ -23,6 +23,7 @@ mod jobs;
 pub mod lock;
 mod marks;
 mod monitor;
+pub mod ownership;
 mod resume;
 mod scrub;
 mod session;
@@ -34,18 +35,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
+use futures::future::join_all;
 use pontoon_client::ClientError;
 use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::client::ArchiveReport;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use self::cluster::Cluster;
+use self::cluster::{Cluster, send_report};
+use self::ownership::Refusal;
 use self::standby::Standby;
 use super::{Archive, KeyMismatch};
 
 /// The pause before a failed operation is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Repeated registrations reach members that were down, or that are behind a load balancer.
+const REGISTER_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
@@ -73,6 +79,41 @@ pub struct Archiver {
 impl Archiver {
     /// Runs until shutdown, or until an error occurs that only the operator can fix.
     pub async fn run(&self) -> Result<()> {
+        let keep_registering = async {
+            loop {
+                self.register(0).await;
+                sleep(REGISTER_INTERVAL).await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            never = keep_registering => never,
+            result = self.take_turns() => result,
+        };
+        if let Err(error) = &result {
+            self.register(error.downcast_ref().map_or(0, |refusal: &Refusal| refusal.id))
+                .await;
+        }
+        result
+    }
+
+    /// Registers the location with all reachable members, which then report it even if nothing is ever stored.
+    async fn register(&self, refused_id: i64) {
+        let register = |attempt| async move {
+            let location = self.location.clone();
+            let report = ArchiveReport {
+                location,
+                refused_id,
+                ..ArchiveReport::default()
+            };
+            send_report(&*self.cluster.member(attempt)?, 0, Some(report))
+                .await
+                .map(drop)
+        };
+        join_all((0..self.cluster.member_count()).map(register)).await;
+    }
+
+    async fn take_turns(&self) -> Result<()> {
         // Fail at once if the location or the credentials are wrong. Later failures are outages.
         self.stop
             .run_until_cancelled(self.archive.directories())
@@ -107,12 +148,12 @@ pub fn is_error(error: &anyhow::Error, expected: Error) -> bool {
     matches!(error.downcast_ref(), Some(ClientError::Server(status)) if status.message() == expected.text())
 }
 
-/// Whether the key or the credentials are wrong.
+/// Whether the key, the location or the credentials are wrong.
 fn is_permanent(error: &anyhow::Error) -> bool {
     let is_rejected = error.downcast_ref::<ClientError>().is_some_and(|error| {
         matches!(error, ClientError::Login(_)) || error.code() == Some(Code::PermissionDenied)
     });
-    is_rejected || is_error(error, Error::UserEmpty) || error.is::<KeyMismatch>()
+    is_rejected || is_error(error, Error::UserEmpty) || error.is::<KeyMismatch>() || error.is::<Refusal>()
 }
 
 fn millis(duration: Duration) -> i64 {

@@ -170,7 +170,9 @@ impl Monitor {
         })?;
         let timeline = self.timeline()?;
         let coverage = Coverage::of(timeline);
-        let is_newest = |other: &Timeline| other.id.cluster != timeline.id.cluster || other.id <= timeline.id;
+        let is_newest = |other: &Timeline| {
+            other.id.cluster != timeline.id.cluster || other.id.number <= session.last_timeline
+        };
         // A late upload of an earlier archiver can hold revisions that a rollback has discarded.
         if coverage.newest_revision() > now.revision || !self.location.timelines.iter().all(is_newest) {
             tracing::warn!("found files of another history in the archive");
@@ -250,7 +252,16 @@ impl Monitor {
         let coverage = Coverage::of(timeline);
         let lineage = self.location.lineage(timeline);
         let gaps = lineage.map(|ancestor| self.location.gaps(&Coverage::of(ancestor.timeline)).len());
+        let rival = self.location.rivals(timeline).next();
+        if let Some(rival) = rival.filter(|_| progress.health.is_none_or(|health| !health.is_shared)) {
+            tracing::warn!(
+                timeline = %rival.id,
+                "found another cluster in the location, so a restore must select one: give each cluster its own \
+                 location, and move the other's directories away"
+            );
+        }
         Ok(Some(Health {
+            is_shared: rival.is_some(),
             is_restorable: coverage.newest_span().is_some(),
             base_ms: coverage.spans.last().map_or(0, |span| span.base.time_ms),
             gaps: gaps.sum(),

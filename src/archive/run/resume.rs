@@ -8,6 +8,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::{FollowResponse, Parent, StreamStart};
 
 use super::cluster::{Changes, Member};
+use super::ownership::Newcomer;
 use super::{Archiver, expiry, is_error};
 use crate::archive::Archive;
 use crate::archive::coverage::Coverage;
@@ -38,6 +39,8 @@ pub struct Start {
     pub end: Option<ChainEnd>,
     /// The last revision that is archived, or the one before a new timeline.
     pub revision: i64,
+    /// The highest number among the cluster's timelines.
+    pub last_timeline: u32,
     /// The previous session's mark.
     pub mark: Mark,
 }
@@ -86,37 +89,30 @@ pub fn as_discontinuity(error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-pub async fn find_start(archiver: &Archiver, newest: Newest, attempt: usize) -> Result<Start> {
-    let member = archiver.cluster.member(attempt)?;
+/// Returns `None` for a timeline without data. Fails with a [`Discontinuity`] unless the cluster continues it.
+pub async fn continue_timeline(
+    archiver: &Archiver,
+    member: &dyn Member,
+    newest: Newest,
+) -> Result<Option<Start>> {
     let mut timeline = Timeline::empty(newest.timeline);
     timeline.load_records(&archiver.archive).await?;
     let mark = timeline.mark.unwrap_or_default();
-    let session = timeline.sessions.last().map_or(1, |session| session + 1);
     if newest.segment.is_none() && newest.base_revision == 0 && mark.tip.is_empty() {
-        return start_timeline(archiver, &*member, newest.timeline, None).await;
+        return Ok(None);
     }
-    let check = async {
-        let end = read_end(&archiver.archive, newest, &mark).await?;
-        let end = end.ok_or(Discontinuity::Damaged)?;
-        let opened = Changes::open(&*member, newest.timeline.cluster, end.tip.last, None).await;
-        continue_chain(opened, end).await.map(|_| end)
-    };
-    match check.await {
-        Ok(end) => Ok(Start {
-            timeline: newest.timeline,
-            session,
-            end: Some(end),
-            revision: end.tip.last,
-            mark,
-        }),
-        Err(error) => {
-            let next = TimelineId {
-                number: newest.timeline.number + 1,
-                ..newest.timeline
-            };
-            start_timeline(archiver, &*member, next, Some(error.downcast()?)).await
-        }
-    }
+    let end = read_end(&archiver.archive, newest, &mark).await?;
+    let end = end.ok_or(Discontinuity::Damaged)?;
+    let opened = Changes::open(member, newest.timeline.cluster, end.tip.last, None).await;
+    continue_chain(opened, end).await?;
+    Ok(Some(Start {
+        timeline: newest.timeline,
+        session: timeline.sessions.last().map_or(1, |session| session + 1),
+        end: Some(end),
+        revision: end.tip.last,
+        last_timeline: newest.timeline.number,
+        mark,
+    }))
 }
 
 /// The newest segment of the marked branch. Only a timeline without a mark depends on the names' order.
@@ -174,33 +170,53 @@ async fn read_end(archive: &Archive, newest: Newest, mark: &Mark) -> Result<Opti
     }
 }
 
-/// Writes the origin of a timeline. `why` is the reason for leaving the cluster's previous one.
-async fn start_timeline(
+/// Returns the origin of a new timeline, unless the location is another cluster's. `why` is the reason for
+/// leaving the cluster's previous timeline.
+pub async fn find_origin(
     archiver: &Archiver,
     member: &dyn Member,
     id: TimelineId,
     why: Option<Discontinuity>,
-) -> Result<Start> {
-    let mut location = Location::load(&archiver.archive).await?;
-    // An earlier attempt may have stored the origin, which a write-once bucket does not replace.
-    let has_origin = location.get(id).is_some_and(|timeline| timeline.origin.is_some());
+) -> Result<(Origin, Location)> {
+    let all = Location::load(&archiver.archive).await?;
+    let mut location = all.clone();
     location.timelines.retain(|timeline| timeline.id != id);
-    let now = Changes::open(member, id.cluster, 0, None).await?;
+    let Changes { revision, start, .. } = Changes::open(member, id.cluster, 0, None).await?;
     let search = ParentSearch {
         archive: &archiver.archive,
         member,
         cluster: id.cluster,
-        revision: now.revision,
-        start: now.start.clone().unwrap_or_default(),
+        revision,
+        start: start.unwrap_or_default(),
         location: &location,
     };
     let newest = location.timelines.iter().map(|timeline| timeline.sequence).max();
     let origin = Origin {
         sequence: newest.unwrap_or(0).saturating_add(1),
-        start_ms: now.time_ms().unwrap_or(archiver.cluster.now_ms()),
-        start_revision: now.revision,
         ..search.origin(why).await?
     };
+    let newcomer = Newcomer {
+        cluster: id.cluster,
+        origin: &origin,
+        start: &search.start,
+    };
+    newcomer.admit(archiver, &location).await?;
+    Ok((origin, all))
+}
+
+/// Writes the origin of a new timeline.
+pub async fn start_timeline(
+    archiver: &Archiver,
+    member: &dyn Member,
+    id: TimelineId,
+    why: Option<Discontinuity>,
+) -> Result<Start> {
+    let (mut origin, location) = find_origin(archiver, member, id, why).await?;
+    let now = Changes::open(member, id.cluster, 0, None).await?;
+    origin.start_ms = now.time_ms().unwrap_or(archiver.cluster.now_ms());
+    origin.start_revision = now.revision;
+    // An earlier attempt may have stored the origin, which a write-once bucket does not replace.
+    let has_origin = location.get(id).is_some_and(|timeline| timeline.origin.is_some());
     if let Err(error) = archiver.archive.put_record(&id.origin(), &origin).await
         && (!has_origin || error.is::<Transient>())
     {
@@ -225,6 +241,7 @@ async fn start_timeline(
         end: None,
         // The chain includes the current revision, so that it always has one to compare.
         revision: now.revision - 1,
+        last_timeline: id.number,
         mark: Mark::default(),
     })
 }

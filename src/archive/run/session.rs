@@ -19,6 +19,8 @@ pub struct Session {
     /// The archive's ID.
     pub id: i64,
     pub timeline: TimelineId,
+    /// The highest number among the cluster's timelines when the session began.
+    pub last_timeline: u32,
     /// The number of its mark.
     pub number: AtomicU64,
     /// Selects the member that is followed.
@@ -57,6 +59,8 @@ pub struct Health {
     /// The time of the newest usable base, or 0.
     pub base_ms: i64,
     pub gaps: usize,
+    /// Whether the location holds a rival of this timeline.
+    pub is_shared: bool,
 }
 
 impl Session {
@@ -65,6 +69,7 @@ impl Session {
             archiver: archiver.clone(),
             id,
             timeline: start.timeline,
+            last_timeline: start.last_timeline,
             number: start.session.into(),
             member: AtomicUsize::new(0),
             is_cut_wanted: AtomicBool::new(false),
@@ -138,6 +143,8 @@ impl Session {
                 gaps: health.gaps as u64,
                 damaged_files: progress.damaged.len() as u64,
                 interval_ms: millis(archiver.settings.interval),
+                is_shared: health.is_shared,
+                ..ArchiveReport::default()
             }),
             ..FollowRequest::default()
         }

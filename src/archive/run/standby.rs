@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use tokio::time::{Instant, sleep};
 
 use super::Archiver;
+use super::cluster::{Changes, Member};
 use super::ids::{id_path, list_ids};
 use super::lock::Lock;
-use super::resume::{self, Newest, Start};
+use super::ownership::{Reason, Refusal, await_sole_writer};
+use super::resume::{Discontinuity, Newest, Start, continue_timeline, find_origin, start_timeline};
 use crate::archive::Archive;
 use crate::archive::envelope::Privacy;
 use crate::archive::files::if_intact;
@@ -50,15 +52,19 @@ impl<'a> Standby<'a> {
         } = self.archiver;
         let mut header = cluster.header().await?;
         let cluster_id = ClusterId(header.cluster_id);
-        let id = archive_id(self.archiver, cluster_id).await?;
+        let id = archive_id(self.archiver, cluster_id, self.attempt).await;
+        let id = id.inspect_err(|_| self.attempt += 1)?;
         let mut newest = self.find_newest(cluster_id).await?;
         let mut checked = Instant::now();
         let mut is_waiting = false;
         loop {
             if let Some(lock) = cluster.try_lock(id).await? {
-                return match self.find_start(cluster_id).await {
+                return match self.find_start(cluster_id, id).await {
                     Ok(start) => Ok(Activation { lock, id, start }),
-                    Err(error) => {
+                    Err(mut error) => {
+                        if let Some(refusal) = error.downcast_mut::<Refusal>() {
+                            refusal.id = id;
+                        }
                         self.attempt += 1;
                         lock.release(cluster.revoke_lock(id)).await;
                         Err(error)
@@ -82,19 +88,70 @@ impl<'a> Standby<'a> {
         }
     }
 
-    async fn find_start(&mut self, cluster: ClusterId) -> Result<Start> {
-        let newest = self.find_newest(cluster).await?;
-        resume::find_start(self.archiver, newest, self.attempt).await
+    async fn find_start(&mut self, cluster: ClusterId, id: i64) -> Result<Start> {
+        let archiver = self.archiver;
+        let member = &*archiver.cluster.member(self.attempt)?;
+        let last = self.find_newest(cluster).await?.timeline;
+        // A refusal stays in effect after the other cluster has stopped.
+        let start = Changes::open(member, cluster, 0, None)
+            .await?
+            .start
+            .unwrap_or_default();
+        ensure!(
+            start.locations.get(&archiver.location) != Some(&id),
+            Refusal::from(Reason::WentOn(last))
+        );
+        let refusal = match self.continue_or_fork(member, last).await {
+            Err(error) if error.is::<Refusal>() => error,
+            start => return start,
+        };
+        // A clone may have forked while this cluster's archiver was down.
+        for number in (1..last.number).rev() {
+            match self.resume(member, TimelineId { cluster, number }).await {
+                Ok(Some(start)) => {
+                    return Ok(Start {
+                        last_timeline: last.number,
+                        ..start
+                    });
+                }
+                Err(error) if !error.is::<Discontinuity>() => return Err(error),
+                _ => {}
+            }
+        }
+        Err(refusal)
     }
 
-    /// Avoids listing all segments, if possible.
+    async fn continue_or_fork(&mut self, member: &dyn Member, last: TimelineId) -> Result<Start> {
+        match self.resume(member, last).await {
+            Ok(Some(start)) => Ok(start),
+            Ok(None) => start_timeline(self.archiver, member, last, None).await,
+            Err(error) => {
+                let next = TimelineId {
+                    number: last.number + 1,
+                    ..last
+                };
+                start_timeline(self.archiver, member, next, Some(error.downcast()?)).await
+            }
+        }
+    }
+
+    async fn resume(&mut self, member: &dyn Member, timeline: TimelineId) -> Result<Option<Start>> {
+        await_sole_writer(self.archiver, member, timeline).await?;
+        continue_timeline(self.archiver, member, self.find_newest_in(timeline).await?).await
+    }
+
     async fn find_newest(&mut self, cluster: ClusterId) -> Result<Newest> {
-        let archive = &self.archiver.archive;
-        let timelines = timeline_ids(archive).await?;
+        let timelines = timeline_ids(&self.archiver.archive).await?;
         let timeline = timelines
             .into_iter()
             .rfind(|timeline| timeline.cluster == cluster);
-        let timeline = timeline.unwrap_or(TimelineId { cluster, number: 1 });
+        self.find_newest_in(timeline.unwrap_or(TimelineId { cluster, number: 1 }))
+            .await
+    }
+
+    /// Avoids listing all segments, if possible.
+    async fn find_newest_in(&mut self, timeline: TimelineId) -> Result<Newest> {
+        let archive = &self.archiver.archive;
         let manifest = |name: &str, _| BaseFile::parse(name).filter(|file| file.part.is_none());
         let manifests = archive.list(&timeline.bases(), "", manifest).await?;
         let bases: Vec<i64> = manifests.iter().map(|file| file.base.revision).collect();
@@ -130,14 +187,23 @@ impl<'a> Standby<'a> {
 /// Archivers share a lock exactly if they share an ID. The location would not do: two machines can have
 /// different directories at one path, or one directory at different paths. If two archivers create IDs, the
 /// lowest wins.
-async fn archive_id(archiver: &Archiver, cluster: ClusterId) -> Result<i64> {
+async fn archive_id(archiver: &Archiver, cluster: ClusterId, attempt: usize) -> Result<i64> {
     let archive = &archiver.archive;
     if let Some(id) = read_id(archive, cluster).await? {
         return Ok(id);
     }
     // A location has one key, so the other clusters' files must fit it too.
-    for timeline in timeline_ids(archive).await? {
+    let timelines = timeline_ids(archive).await?;
+    for timeline in &timelines {
         read_id(archive, timeline.cluster).await?;
+    }
+    if timelines.iter().all(|timeline| timeline.cluster != cluster) {
+        // A refused cluster leaves no file behind.
+        let first = TimelineId { cluster, number: 1 };
+        find_origin(archiver, &*archiver.cluster.member(attempt)?, first, None).await?;
+        if let Some(id) = read_id(archive, cluster).await? {
+            return Ok(id);
+        }
     }
     let own = (archiver.cluster.random() >> 1).max(1) as i64;
     let path = id_path(cluster, own);

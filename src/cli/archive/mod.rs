@@ -1,7 +1,8 @@
-//! `archive`: run, status, verify, extract.
+//! `archive`: run, status, verify, extract, retire.
 
 mod compare;
 mod extract;
+mod retire;
 mod status;
 mod verify;
 
@@ -39,6 +40,11 @@ pub enum Command {
     Verify(verify::Args),
     /// Write the state at a time or revision to a backup file
     Extract(extract::Args),
+    /// Stop monitoring a location whose archiver you have stopped; its files stay
+    Retire {
+        /// A directory, or s3://BUCKET/PREFIX
+        location: String,
+    },
 }
 
 #[derive(clap::Args)]
@@ -85,6 +91,15 @@ pub async fn run(context: &Context, command: Command) -> Result<(), CommandError
         Command::Status(args) => status::run(context, args).await,
         Command::Verify(args) => verify::run(context, args).await,
         Command::Extract(args) => extract::run(context, args).await,
+        Command::Retire { location } => retire::run(context, reported_name(&location)).await,
+    }
+}
+
+/// The name under which the members list a location.
+fn reported_name(location: &str) -> String {
+    match std::path::absolute(location) {
+        Ok(path) if !location.contains("://") => path.display().to_string(),
+        _ => location.to_string(),
     }
 }
 
@@ -162,10 +177,7 @@ async fn run_archiver(context: &Context, args: RunArgs) -> anyhow::Result<()> {
             args.key_file.as_deref(),
             args.instance_credentials,
         )?,
-        location: match std::path::absolute(&args.location) {
-            Ok(path) if !args.location.contains("://") => path.display().to_string(),
-            _ => args.location.clone(),
-        },
+        location: reported_name(&args.location),
         cluster: Arc::new(Endpoints(context.client.clone())),
         failures: Arc::default(),
         settings: Settings {

@@ -21,12 +21,15 @@ export function archives(sample) {
   return [...new Map(oldestFirst.map((report) => [report.location, report])).values()];
 }
 
-function archiveProblem({ complete_ms: complete, interval_ms: interval, gaps, damaged_files: damaged }, now) {
+function archiveProblem(report, now) {
+  const { complete_ms: complete, interval_ms: interval, gaps, damaged_files: damaged } = report;
+  if (report.refused) return "belongs to another cluster";
+  if (report.revision === 0) return "has no working archiver";
   if (complete === 0) return "cannot restore the newest revision";
   if (now - complete > 2 * interval + MAX_ARCHIVE_LAG_MS) return `ends at ${formatMoment(complete)}`;
   if (gaps + damaged > 0)
     return `has ${formatCount(gaps, "gap")} and ${formatCount(damaged, "damaged file")}`;
-  return null;
+  return report.shared ? "also holds another cluster" : null;
 }
 
 function* findings(sample) {

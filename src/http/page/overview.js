@@ -152,7 +152,6 @@ function describeArchives(reports) {
   if (reports.length === 0) {
     return [
       figure("None reported"),
-      note("If there should be one, check its archiver: reports do not survive a member's restart."),
       note("To undo changes after compaction, start ", el("code", {}, "pontoon archive run"), "."),
     ];
   }

@@ -77,7 +77,10 @@ fn check_descendants(
     let Some(restored) = location.get(restored) else {
         return Ok(());
     };
-    let family = location.family(restored.family);
+    let is_rival = |timeline: &Timeline| location.rivals(timeline).any(|rival| rival.id == restored.id);
+    let family = location
+        .family(restored.family)
+        .filter(|timeline| !is_rival(timeline));
     let newest = family.clone().next_back().unwrap_or(restored).id.cluster;
     // A time such as `15m` selects another point at every start.
     let has_same_setting = |timeline: &Timeline| {

@@ -24,6 +24,7 @@
 //! turns an existing member into a new cluster. [`migration`] converts the directories of Pontoon 0.2.0.
 //! [`aside`] keeps a pod's earlier members.
 
+pub mod archive_locations;
 pub mod aside;
 pub mod diverged;
 mod duplicate;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::durable_fs::{ignore_missing, remove_dir, sync_dir};
 use super::member_file::{COPY, MemberFile};
-use super::{RESTORE_MARKER, RESTORED_SNAPSHOT};
+use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, archive_locations};
 use crate::backup::etcd_wal;
 
 /// The directory of the member's own files, relative to `--data-dir`.
@@ -29,7 +29,14 @@ pub(super) fn discard(dir: &Path) -> io::Result<()> {
     }
     remove_dir(&dir.join("spool"))?;
     // Remove these last, so that the next start completes an interrupted removal.
-    for name in ["running", RESTORED_SNAPSHOT, COPY, "member.toml", RESTORE_MARKER] {
+    for name in [
+        archive_locations::FILE,
+        "running",
+        RESTORED_SNAPSHOT,
+        COPY,
+        "member.toml",
+        RESTORE_MARKER,
+    ] {
         ignore_missing(std::fs::remove_file(dir.join(name)))?;
     }
     sync_dir(dir)

@@ -28,6 +28,11 @@ pub struct Bucket {
     files: Arc<Mutex<Files>>,
     latency: Duration,
     outage: Mutex<Option<(Outage, Instant)>>,
+    /// Whether files can be neither replaced nor deleted.
+    pub is_write_once: bool,
+    /// The paths that this client has read, and those that it has written with the time of the last write.
+    pub reads: Mutex<Vec<String>>,
+    pub writes: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Bucket {
@@ -36,7 +41,8 @@ impl Bucket {
         Bucket {
             files: self.files.clone(),
             latency,
-            outage: Mutex::default(),
+            is_write_once: self.is_write_once,
+            ..Bucket::default()
         }
     }
 
@@ -76,6 +82,14 @@ impl Bucket {
 impl Storage for Bucket {
     async fn put(&self, path: &str, contents: Bytes) -> Result<()> {
         let outage = self.request().await?;
+        ensure!(
+            !(self.is_write_once && self.files().contains_key(path)),
+            "the file is locked"
+        );
+        self.writes
+            .lock()
+            .unwrap()
+            .insert(path.to_string(), Instant::now());
         let files = self.files.clone();
         let path = path.to_string();
         let store = move || drop(files.lock().unwrap().insert(path, contents));
@@ -93,6 +107,7 @@ impl Storage for Bucket {
 
     async fn get(&self, path: &str) -> Result<Option<Bytes>> {
         self.request().await?;
+        self.reads.lock().unwrap().push(path.to_string());
         Ok(self.files().get(path).cloned())
     }
 
@@ -118,6 +133,7 @@ impl Storage for Bucket {
 
     async fn delete(&self, path: &str) -> Result<()> {
         self.request().await?;
+        ensure!(!self.is_write_once, "the file is locked");
         self.files().remove(path);
         Ok(())
     }

@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use pontoon_client::ClientError;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{ResponseHeader, SnapshotResponse};
-use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, Parent};
+use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, Parent, StreamStart};
 use rand::Rng;
 use rand::rngs::StdRng;
 use sha2::{Digest, Sha256};
@@ -24,6 +24,7 @@ use crate::archive::run::lock::Lock;
 use crate::backup::{Origin, save};
 use crate::state::{ChangeCursor, ReadError};
 
+pub const LOCATION: &str = "model";
 const LATENCY: Duration = Duration::from_millis(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -74,6 +75,8 @@ fn refusal(error: Error) -> ClientError {
 fn acknowledge(store: &mut Store, request: FollowRequest) {
     if request.archived_revision > 0 {
         store.report = Some(request);
+    } else if let Some(report) = request.report.filter(|report| report.refused_id != 0) {
+        store.refused_id = report.refused_id;
     }
 }
 
@@ -164,14 +167,19 @@ impl Member for Connection {
         sleep(LATENCY).await;
         let mut store = self.store()?;
         ensure!(
-            request.cluster_id == store.id,
+            [0, store.id].contains(&request.cluster_id),
             "this member belongs to another cluster"
         );
         let cursor = ChangeCursor::new(store.state.reader(), request.from_revision).map_err(refusal)?;
         acknowledge(&mut store, request);
         let first = FollowResponse {
             header: Some(header(&store)),
-            ..cursor.first_response(store.now_ms())
+            ..cursor.first_response(StreamStart {
+                time_ms: store.now_ms(),
+                serving_since_ms: store.serving_since_ms,
+                locations: [(LOCATION.to_string(), store.refused_id)].into(),
+                ..StreamStart::default()
+            })
         };
         let stream = Stream {
             connection: self.clone(),

@@ -7,10 +7,12 @@
 //!   no check has seen that yet.
 //! * A restorable revision stays restorable for `--keep`, and `verify --checkpoint` raises no false alarm.
 //! * After the faults have ended, the archive catches up with the live history.
+//! * A drill or a clone that runs alongside production stores nothing, even after production has stopped.
 
 mod bucket;
 mod checks;
 mod endpoints;
+mod scenarios;
 mod store;
 
 use std::collections::BTreeSet;
@@ -33,14 +35,15 @@ use tokio_util::sync::CancellationToken;
 
 use self::bucket::{Bucket, Outage};
 use self::checks::{Frozen, pin};
-use self::endpoints::Endpoints;
+use self::endpoints::{Endpoints, LOCATION};
 use self::store::Store;
 use super::runner::{filter_map_in_parallel, number};
 use crate::archive::Archive;
 use crate::archive::coverage::Coverage;
-use crate::archive::names::TimelineId;
+use crate::archive::names::{Selector, TimelineId};
 use crate::archive::read::Target;
 use crate::archive::read::checkpoint::Checkpoint;
+use crate::archive::run::ownership::Refusal;
 use crate::archive::run::{Archiver, Settings};
 use crate::tasks::threads::simulated;
 
@@ -91,10 +94,22 @@ struct Machine {
 }
 
 impl Machine {
+    fn new(bucket: &Bucket, store: &Arc<Mutex<Store>>, rng: &mut StdRng) -> Machine {
+        Machine {
+            bucket: Arc::new(bucket.share(Duration::from_millis(rng.random_range(1..30)))),
+            endpoints: Arc::new(Endpoints {
+                store: store.clone(),
+                clock_offset_ms: 0.into(),
+                rng: Mutex::new(StdRng::from_rng(rng)),
+            }),
+            process: JoinSet::new(),
+        }
+    }
+
     fn start(&mut self) {
         let archiver = Archiver {
             archive: Archive::unencrypted(self.bucket.clone()),
-            location: "model".to_string(),
+            location: LOCATION.to_string(),
             cluster: self.endpoints.clone(),
             settings: SETTINGS,
             stop: CancellationToken::new(),
@@ -102,9 +117,10 @@ impl Machine {
         };
         // An archiver exits if the bucket fails at its start, and its supervisor restarts it.
         if let Some(exited) = self.process.try_join_next() {
-            assert_eq!(
-                exited.unwrap().unwrap_err().to_string(),
-                "cannot list the archive"
+            let error = exited.unwrap().unwrap_err();
+            assert!(
+                error.is::<Refusal>() || error.to_string() == "cannot list the archive",
+                "{error:#}"
             );
         }
         if self.process.is_empty() {
@@ -127,19 +143,12 @@ struct Model {
 }
 
 impl Model {
-    fn new(seed: u64) -> Model {
+    fn new(seed: u64, is_write_once: bool) -> Model {
         let mut rng = StdRng::seed_from_u64(seed);
         let store = Arc::new(Mutex::new(Store::new()));
-        let bucket = Bucket::default();
-        let machines = [(); 2].map(|()| Machine {
-            bucket: Arc::new(bucket.share(Duration::from_millis(rng.random_range(1..30)))),
-            endpoints: Arc::new(Endpoints {
-                store: store.clone(),
-                clock_offset_ms: 0.into(),
-                rng: Mutex::new(StdRng::from_rng(&mut rng)),
-            }),
-            process: JoinSet::new(),
-        });
+        let mut bucket = Bucket::default();
+        bucket.is_write_once = is_write_once;
+        let machines = [(); 2].map(|()| Machine::new(&bucket, &store, &mut rng));
         Model {
             rng,
             store,
@@ -180,6 +189,59 @@ impl Model {
         }
         sleep(SETTLE).await;
         self.check().await;
+        if self.store().refused_id != 0 {
+            // Only a wrong clock or a lost record makes a recovery look like a drill.
+            assert!(self.has_had(&[Fault::ClusterClock, Fault::DeletedFile, Fault::FlippedBit]));
+            assert!(self.has_had(&[Fault::Restore, Fault::Rollback]));
+            return;
+        }
+        self.check_current().await;
+        if !self.has_had(&[Fault::ClusterClock]) {
+            self.run_drill_and_clone().await;
+        }
+    }
+
+    /// Starts both with production's location. They outlive production, and their members restart.
+    async fn run_drill_and_clone(&mut self) {
+        let back = *[0, 0, 1, 10].choose(&mut self.rng).unwrap();
+        let commands = self.store().commands().saturating_sub(back);
+        let [mut drill, clone] = [(); 2].map(|()| self.store().clone_disks(commands));
+        let source = Some(Selector::new(drill.id, None));
+        let extract =
+            move |frozen: &Frozen, _: &mut StdRng| frozen.extract(source, Target::Latest).unwrap().backup;
+        drill.restore(&self.with_frozen(extract).await, 1000);
+        let stores = [drill, clone].map(|store| Arc::new(Mutex::new(store)));
+        let mut rivals = stores
+            .each_ref()
+            .map(|store| Machine::new(&self.bucket, store, &mut self.rng));
+        let is_idle: bool = self.rng.random();
+        for second in 0..100 {
+            rivals.iter_mut().for_each(Machine::start);
+            sleep(Duration::from_secs(1)).await;
+            match second {
+                ..20 if !is_idle => self.write(),
+                40 => {
+                    self.check_current().await;
+                    self.machines
+                        .iter_mut()
+                        .for_each(|machine| machine.process = JoinSet::new());
+                }
+                50 => stores
+                    .iter()
+                    .for_each(|store| store.lock().unwrap().roll_back(usize::MAX)),
+                _ => {}
+            }
+            for store in stores.iter().filter(|_| second > 5) {
+                store.lock().unwrap().apply(put("rival"));
+            }
+        }
+        for (rival, store) in rivals.iter().zip(stores) {
+            assert_eq!(rival.bucket.writes.lock().unwrap().keys().next(), None);
+            assert_ne!(store.lock().unwrap().refused_id, 0);
+        }
+    }
+
+    async fn check_current(&mut self) {
         let cluster = self.store().id;
         let has_tree = !self.has_had(&[Fault::DeletedFile, Fault::FlippedBit]);
         self.with_frozen(move |frozen, rng| frozen.check_current(rng, cluster, has_tree))
@@ -353,13 +415,24 @@ impl Model {
     }
 }
 
+fn put(key: &'static str) -> Op {
+    Op::Put(PutRequest {
+        key: key.into(),
+        ..PutRequest::default()
+    })
+}
+
 fn run_seed(seed: u64) {
+    simulate(async { Model::new(seed, false).run().await });
+}
+
+fn simulate(test: impl Future<Output = ()>) {
     simulated::enable();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build();
-    runtime.unwrap().block_on(async { Model::new(seed).run().await });
+    runtime.unwrap().block_on(test);
 }
 
 #[test]

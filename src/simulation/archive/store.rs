@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::mvccpb::KeyValue;
-use pontoon_proto::pb::pontoon::client::{FollowRequest, Parent};
+use pontoon_proto::pb::pontoon::client::{FollowRequest, Parent, RestoreDetails};
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{Command, Header};
 use prost::Message;
@@ -38,6 +38,9 @@ pub struct Store {
     pub lock: Option<(u64, Instant)>,
     /// The archiver's last report.
     pub report: Option<FollowRequest>,
+    /// The ID of the archive that an archiver has refused, or 0.
+    pub refused_id: i64,
+    pub serving_since_ms: i64,
     pub history: Vec<Held>,
     /// The histories that a rollback or a restore has ended.
     pub ended: Vec<Vec<Held>>,
@@ -57,6 +60,8 @@ impl Store {
             clock_offset_ms: 0,
             lock: None,
             report: None,
+            refused_id: 0,
+            serving_since_ms: START_MS,
             history: Vec::new(),
             ended: Vec::new(),
             initial: None,
@@ -126,12 +131,30 @@ impl Store {
         self.record();
     }
 
+    /// Starts another cluster with the same ID from a copy of the disks that has only the first commands.
+    pub fn clone_disks(&self, commands: usize) -> Store {
+        let mut clone = Store {
+            id: self.id,
+            initial: self.initial.clone(),
+            log: self.log.clone(),
+            started: self.started,
+            ..Store::new()
+        };
+        clone.roll_back(commands);
+        clone
+    }
+
     /// Becomes a new cluster, as `snapshot restore` creates it.
     pub fn restore(&mut self, backup: &Backup, bump: i64) {
         self.restart();
         let (revision, _) = backup.revision().unwrap();
         let parent = Parent {
             first_revision: revision + bump,
+            details: Some(RestoreDetails {
+                restored_ms: self.now_ms(),
+                restored_cluster_id: self.id + 1,
+                ..RestoreDetails::default()
+            }),
             ..backup.source(revision).unwrap().unwrap()
         };
         let mut records = backup.unversioned_records().unwrap();
@@ -156,6 +179,7 @@ impl Store {
         self.incarnation += 1;
         self.lock = None;
         self.report = None;
+        self.serving_since_ms = self.now_ms();
     }
 }
 

@@ -33,7 +33,7 @@ async fn damaged_base_is_found_and_replaced() {
     assert!(archiver.has_logged("found a damaged file"));
     succeeds(archive.command("status", &[])).await;
     assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "v");
-    let doctor = String::from_utf8(run(archive.pontoon(&["doctor"])).await.stdout).unwrap();
+    let doctor = archive.doctor().await;
     assert!(
         doctor.contains(&format!("warn  archive   {location}")),
         "{doctor}"
@@ -116,4 +116,38 @@ async fn status_fails_for_another_cluster_and_for_an_empty_base() {
     }
     let error = fails(archive.command("status", &[])).await;
     assert!(error.contains("cannot be restored"), "{error}");
+}
+
+#[test]
+#[ignore = "gate"]
+async fn archiver_that_stored_nothing_is_reported_across_restarts_until_it_is_retired() {
+    let mut cluster = Cluster::start(2).await;
+    let archive = Archive::of(&cluster);
+    std::fs::write(&archive.location, "not a directory").unwrap();
+    fails(archive.command("run", &[])).await;
+    let restart = async |cluster: &mut Cluster| {
+        for member in 0..2 {
+            assert!(cluster.terminate(member).await.success());
+            cluster.restart(member).await;
+        }
+    };
+    restart(&mut cluster).await;
+    let location = &archive.location;
+    assert!(
+        archive
+            .doctor()
+            .await
+            .contains(&format!("{location} has no working archiver"))
+    );
+    let series = format!("pontoon_archive_complete_timestamp_seconds{{location=\"{location}\"}} 0");
+    await_metric(&cluster, &series).await;
+
+    cluster.pontoon(0, &["archive", "retire", location]).await;
+    restart(&mut cluster).await;
+    assert!(!archive.doctor().await.contains(location));
+    assert!(
+        fails(archive.command("retire", &[]))
+            .await
+            .contains("no member lists")
+    );
 }

@@ -4,6 +4,7 @@ mod damage;
 mod faults;
 mod follow;
 mod health;
+mod ownership;
 mod proof;
 mod recovery;
 mod s3;
@@ -28,6 +29,7 @@ struct Archive {
     /// Added to every `archive` command.
     flags: Vec<String>,
     dir: PathBuf,
+    binary: String,
 }
 
 impl Archive {
@@ -38,6 +40,7 @@ impl Archive {
             location: text(&cluster.dir().join("archive")).to_string(),
             env: vec![("PONTOONCTL_ENDPOINTS", endpoints.join(","))],
             flags: Vec::new(),
+            binary: BINARY.to_string(),
             dir: cluster.dir().to_path_buf(),
         }
     }
@@ -53,7 +56,7 @@ impl Archive {
     }
 
     fn pontoon(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(BINARY);
+        let mut command = Command::new(&self.binary);
         command.args(args).env_clear().envs(self.env.clone());
         command
     }
@@ -88,6 +91,10 @@ impl Archive {
             .and_then(|clusters| clusters.last())
             .cloned()
             .unwrap_or_default()
+    }
+
+    async fn doctor(&self) -> String {
+        String::from_utf8(run(self.pontoon(&["doctor"])).await.stdout).unwrap()
     }
 
     async fn await_revision(&self, revision: i64) {
@@ -184,6 +191,12 @@ async fn fails(command: Command) -> String {
         String::from_utf8_lossy(&output.stdout)
     );
     String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+async fn copy(from: impl AsRef<Path>, to: impl AsRef<Path>) {
+    let mut command = Command::new("cp");
+    command.arg("-a").args([from.as_ref(), to.as_ref()]);
+    succeeds(command).await;
 }
 
 fn text(path: &Path) -> &str {

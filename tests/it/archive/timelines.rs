@@ -2,12 +2,12 @@
 
 use super::*;
 
-async fn newest_value(archive: &Archive, args: &[&str]) -> String {
+pub(super) async fn newest_value(archive: &Archive, args: &[&str]) -> String {
     String::from_utf8_lossy(&pairs_in(&archive.extract(args).await)[0].value).into_owned()
 }
 
 /// Writes `k`, and archives it with an archiver that then shuts down.
-async fn put_and_archive(cluster: &Cluster, archive: &Archive, value: &str) -> i64 {
+pub(super) async fn put_and_archive(cluster: &Cluster, archive: &Archive, value: &str) -> i64 {
     let archiver = archive.start(&[]);
     archiver.await_logged("became the active archiver").await;
     let revision = cluster.client(0).put("k", value).await.unwrap();
@@ -106,8 +106,8 @@ async fn commands_follow_restores_and_no_revision_is_reused() {
 }
 
 #[test]
-#[ignore = "slow"]
-async fn unrelated_clusters_share_the_key_and_are_never_chosen() {
+#[ignore = "needs the previous release"]
+async fn unrelated_cluster_is_refused_unless_the_previous_release_has_admitted_it() {
     let (first, second) = (Cluster::start(1).await, Cluster::start(1).await);
     let archive = Archive::of(&first).with_key('a');
     put_and_archive(&first, &archive, "first").await;
@@ -119,7 +119,21 @@ async fn unrelated_clusters_share_the_key_and_are_never_chosen() {
     let error = fails(other.command("run", &[])).await;
     assert!(error.contains("is encrypted"), "{error}");
     other.flags = archive.flags.clone();
-    put_and_archive(&second, &other, "second").await;
+    let error = fails(other.command("run", &[])).await;
+    assert!(error.contains("belongs to the unrelated cluster"), "{error}");
+
+    let previous = Archive {
+        binary: crate::cluster::upgrade::previous_release(),
+        ..other.clone()
+    };
+    put_and_archive(&second, &previous, "second").await;
+    let archiver = other.start(&[]);
+    archiver
+        .await_logged("found another cluster in the location")
+        .await;
+    other
+        .await_revision(second.client(0).put("k", "upgraded").await.unwrap())
+        .await;
 
     let (id, time) = (
         status["cluster_id"].as_str().unwrap(),

@@ -88,7 +88,7 @@ pub struct ArchiveStatus {
     pub location: String,
     /// The time since the report.
     pub age_ms: u64,
-    /// The newest restorable revision.
+    /// The newest restorable revision, or 0 if the location is only registered.
     pub revision: i64,
     /// The time up to which the archive is complete and restorable.
     pub complete_ms: i64,
@@ -102,6 +102,10 @@ pub struct ArchiveStatus {
     pub damaged_files: u64,
     /// The archiver's `--interval`.
     pub interval_ms: i64,
+    /// Whether the location also holds another cluster, so that a restore must select one.
+    pub shared: bool,
+    /// Whether the archiver has refused the location, because it belongs to another cluster.
+    pub refused: bool,
 }
 
 /// A problem of a member, with its description.

@@ -47,9 +47,17 @@ fn finding(archive: &ArchiveStatus, now_ms: i64) -> Finding {
         let seconds = now_ms.saturating_sub(time_ms).max(0).unsigned_abs() / 1000;
         format!("{} ago", humantime::format_duration(Duration::from_secs(seconds)))
     };
-    let check_archiver = "check that the archiver is running, and see its log and pontoon archive status";
+    let check_archiver = "check that the archiver is running, and see its log and pontoon archive status; if \
+                          the location is out of use, run pontoon archive retire";
+    if archive.refused {
+        let next = "give this cluster's archiver a new location, and run pontoon archive retire for this one";
+        return Finding::warn("archive", format!("{location} belongs to another cluster"), next);
+    }
     if archive.complete_ms == 0 {
-        let found = format!("{location} cannot restore the newest revision");
+        let found = match archive.revision {
+            0 => format!("{location} has no working archiver"),
+            _ => format!("{location} cannot restore the newest revision"),
+        };
         return Finding::warn("archive", found, check_archiver);
     }
     let found = format!(
@@ -67,6 +75,13 @@ fn finding(archive: &ArchiveStatus, now_ms: i64) -> Finding {
         let next =
             "pontoon archive verify lists the gaps and the damaged files; newer revisions are restorable";
         Finding::warn("archive", found, next)
+    } else if archive.shared {
+        let found = format!("{location} also holds another cluster, so a restore must select one");
+        Finding::warn(
+            "archive",
+            found,
+            "give each cluster its own location; pontoon archive status lists them",
+        )
     } else {
         Finding::ok("archive", found)
     }

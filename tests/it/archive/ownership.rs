@@ -1,0 +1,96 @@
+//! One location has one writer, and a restore never passes off other data as the store's newest.
+
+use super::timelines::{newest_value, put_and_archive};
+use super::*;
+
+#[test]
+#[ignore = "gate"]
+async fn drill_is_refused_also_after_production_is_lost() {
+    let (mut production, archive, archiver) = archived_member(&[]).await;
+    archive
+        .await_revision(production.client(0).put("k", "production").await.unwrap())
+        .await;
+    let mut drill = Cluster::start_with(1, &["--restore-from", &archive.location]).await;
+    drill.client(0).put("k", "drill").await.unwrap();
+    let inherited = Archive {
+        location: archive.location.clone(),
+        ..Archive::of(&drill)
+    };
+    let error = fails(inherited.command("run", &[])).await;
+    assert!(
+        error.contains("went on after this cluster branched off"),
+        "{error}"
+    );
+    assert!(inherited.doctor().await.contains("belongs to another cluster"));
+
+    destroy(&mut production);
+    drop(archiver);
+    drill.kill(0);
+    drill.restart(0).await;
+    assert_eq!(fails(inherited.command("run", &[])).await, error);
+    assert_eq!(std::fs::read_dir(&archive.location).unwrap().count(), 1);
+    assert_eq!(newest_value(&archive, &[]).await, "production");
+}
+
+#[test]
+#[ignore = "needs faketime"]
+async fn restore_of_an_abandoned_location_warns_and_leaves_the_current_one_alone() {
+    let mut faketime = Command::new(crate::support::programs::require("faketime"));
+    faketime.args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]);
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    cluster.env = vec![
+        ("LD_PRELOAD", succeeds(faketime).await.trim().to_string()),
+        ("FAKETIME", "-30d".to_string()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_string()),
+    ];
+    cluster.restart(0).await;
+    let old = Archive::of(&cluster);
+    put_and_archive(&cluster, &old, "old").await;
+    cluster.kill(0);
+    cluster.env.clear();
+    cluster.restart(0).await;
+    let new = Archive {
+        location: format!("{}-new", old.location),
+        ..old.clone()
+    };
+    put_and_archive(&cluster, &new, "new").await;
+
+    for (source, is_old) in [(&old, true), (&new, false)] {
+        destroy(&mut cluster);
+        cluster.set_flags(&["--restore-from", &source.location]);
+        cluster.restart(0).await;
+        assert_eq!(new.doctor().await.contains("30.0 days old"), is_old);
+        if is_old {
+            assert!(fails(new.command("run", &[])).await.contains("has newer data"));
+        }
+    }
+    assert_eq!(cluster.members[0].log().matches("30.0 days old").count(), 1);
+    assert_eq!(cluster.client(0).get("k").await.unwrap().unwrap(), "new");
+}
+
+#[test]
+#[ignore = "gate"]
+async fn copy_whose_mark_is_ahead_restores_with_a_warning() {
+    let (mut cluster, archive, archiver) = archived_member(&[]).await;
+    archive
+        .await_revision(cluster.client(0).put("k", "copied").await.unwrap())
+        .await;
+    let offsite = Archive {
+        location: format!("{}-copy", archive.location),
+        ..archive.clone()
+    };
+    cluster.client(0).put("k", "later").await.unwrap();
+    archiver.terminate().await;
+    copy(&archive.location, &offsite.location).await;
+    std::fs::remove_file(offsite.files("changes").pop().unwrap()).unwrap();
+    let status = offsite.status().await;
+    let time = status["periods"][0]["last_time"].as_str().unwrap();
+    assert_eq!(newest_value(&offsite, &["--at", time]).await, "copied");
+
+    destroy(&mut cluster);
+    cluster.set_flags(&["--restore-from", &offsite.location]);
+    cluster.restart(0).await;
+    assert_eq!(cluster.client(0).get("k").await.unwrap().unwrap(), "copied");
+    assert!(cluster.members[0].log().contains("up to revision 3, are missing"));
+    put_and_archive(&cluster, &offsite, "continued").await;
+}
