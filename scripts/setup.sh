@@ -55,6 +55,7 @@ packages=(
     golang-etcd-server-dev               # etcd's Go client
     protobuf-compiler libprotobuf-dev    # builds the etcd-client crate
     chromium chromium-driver             # drives the web page
+    faketime                             # wrong clocks
     e2fsprogs iproute2 nftables strace   # fault injection
     containernetworking-plugins iptables # the pod network of the Kubernetes tests
     valgrind                             # counts instructions

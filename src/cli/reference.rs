@@ -96,7 +96,7 @@ are a flag, an environment variable and the configuration file. If none is set, 
 | | |
 |---|---|
 | flag | `--name n1` or `--name=n1`; a single dash also works; if a flag is repeated, the last value wins |
-| environment | `PONTOON_NAME=n1`, or etcd's `ETCD_NAME=n1`; an empty variable is treated as unset |
+| environment | `PONTOON_NAME=n1`, or else etcd's `ETCD_NAME=n1`; an empty variable is treated as unset |
 | file | `name = \"n1\"` in the file given by `--config-file` or `PONTOON_CONFIG_FILE`; \
 the key is the flag name without `--` |
 

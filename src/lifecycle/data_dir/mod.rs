@@ -9,6 +9,7 @@
 //! running             present while the member runs, and after an unclean shutdown (see `running_marker`)
 //! diverged            present while the state is known to differ from the majority's (see `diverged`)
 //! diverged-state/     the last such state, for diagnosis
+//! archives.json       the locations that archivers have registered
 //! restored.snapshot   state restored from a backup, kept until its cluster exists
 //! restoring           present while a restore is in progress
 //! spool/              backups being sent to clients
