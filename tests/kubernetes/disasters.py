@@ -17,6 +17,7 @@ PREVIOUS_BINARY = ROOT / "target/programs/pontoon-previous"
 
 
 def lose_volumes(*pods: str) -> None:
+    """Simulates failed machines, whose pods cannot wait for each other."""
     kubectl("delete", "persistentvolumeclaim", *(f"data-{pod}" for pod in pods), "--wait=false")
     kubectl("delete", "pod", *pods, "--grace-period=1")
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import disasters
+import manual
 import scenarios
 from cluster import LOGS
 from commands import Failure
@@ -51,6 +52,7 @@ def main() -> int:
         disasters.lost_majority_is_recovered_once,
         disasters.clone_waits_until_it_is_adopted,
         disasters.release_of_the_previous_chart_upgrades,
+        manual.running_release_is_drilled_and_restored,
     ]
     tests: dict[str, Callable[[], None]] = {
         random_steps_lose_no_write.__name__: functools.partial(random_steps_lose_no_write, options.seed),
@@ -64,10 +66,12 @@ def main() -> int:
     # Polling with kubectl must not take CPU time from the pods.
     os.nice(5)
     create_namespace()
-    # The random steps run last and alone, because they expect every read to succeed at the first attempt.
-    alone = [name for name in selected if name == random_steps_lose_no_write.__name__]
+    # The random steps run alone, because they expect every read to succeed at the first attempt. So do the manual's
+    # commands, which need a release name that another test uses.
+    exclusive = [random_steps_lose_no_write.__name__, manual.running_release_is_drilled_and_restored.__name__]
+    alone = [[name] for name in exclusive if name in selected]
     results: list[str | None] = []
-    for names in [[name for name in selected if name not in alone], alone]:
+    for names in [[name for name in selected if name not in exclusive], *alone]:
         with ThreadPoolExecutor(CONCURRENT_TESTS) as pool:
             results += pool.map(lambda name: failure_of(name, tests[name], options.seed), names)
     failures = [result for result in results if result]

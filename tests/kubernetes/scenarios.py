@@ -38,13 +38,14 @@ def expect_failure(pod: str, command: list[str], message: str) -> None:
         raise Failure(f"`pontoon {' '.join(command)}` succeeded, but should fail with: {message}")
 
 
-def start_bucket() -> dict[str, Any]:
+def start_bucket(secret: str, port: int) -> dict[str, Any]:
     """Starts an S3 server on the node with the bucket `archive`, and returns the chart's `s3` value."""
-    (STATE / "s3/archive").mkdir(parents=True)
+    (STATE / secret / "archive").mkdir(parents=True)
     key = secrets.token_hex()
-    start("rclone", "serve", "s3", STATE / "s3", "--config=", f"--auth-key=test,{key}", f"--addr={NODE_ADDRESS}:9000")
-    create_secret("s3", AWS_ACCESS_KEY_ID="test", AWS_SECRET_ACCESS_KEY=key)
-    return {"endpoint": f"http://{NODE_ADDRESS}:9000", "region": "us-east-1", "credentialsSecret": "s3"}
+    address = f"{NODE_ADDRESS}:{port}"
+    start("rclone", "serve", "s3", STATE / secret, "--config=", f"--auth-key=test,{key}", f"--addr={address}")
+    create_secret(secret, AWS_ACCESS_KEY_ID="test", AWS_SECRET_ACCESS_KEY=key)
+    return {"endpoint": f"http://{address}", "region": "us-east-1", "credentialsSecret": secret}
 
 
 def api_server_accepts_every_option() -> None:
@@ -63,7 +64,7 @@ def secured_store_is_archived_and_restored() -> None:
     create_secret("archive-key", key=secrets.token_hex(32))
     create_tls_secret("client-tls")
     location = "s3://archive/secured"
-    archive = {"location": location, "s3": start_bucket(), "keySecret": {"name": "archive-key"}}
+    archive = {"location": location, "s3": start_bucket("s3", 9000), "keySecret": {"name": "archive-key"}}
     security = {
         "auth": {"rootPasswordSecret": {"name": "root"}},
         "tls": {"client": {"enabled": True, "secretName": "client-tls", "clientCertAuth": True}},
