@@ -176,7 +176,13 @@ impl SnapshotSource {
             progress.advance(pair.as_ref().map_or(0, |(_, block)| block.len()));
             match pair.and_then(|(_, block)| Block::parse(block)) {
                 Ok(block) => block.entries().collect(),
-                Err(error) => vec![Err(error)],
+                Err(error) => match error
+                    .block_key()
+                    .and_then(|key| self.view.store.unreadable_entries(key))
+                {
+                    Some(entries) => entries.into_iter().map(Ok).collect(),
+                    None => vec![Err(error)],
+                },
             }
         });
         let all = saved.chain(self.unsaved.iter().cloned().map(Entry::Intact).map(Ok));

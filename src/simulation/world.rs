@@ -253,6 +253,8 @@ impl World {
                         {
                             return Err(format!("m{number} {}", record.says));
                         }
+                        // Read errors that overlap can last long enough for a replacement.
+                        Event::Damaged { what } if self.may_fail[number] && is_read_error(what) => {}
                         Event::Damaged { .. } if self.may_be_damaged[number] => self.flipped[number] = None,
                         Event::Damaged { .. } | Event::Mismatch { .. } => {
                             return Err(format!("m{number} {}", record.says));
@@ -470,7 +472,7 @@ fn is_repairable(error: &anyhow::Error) -> bool {
     error.is::<Restart>() || format!("{error:#}").contains("no healthy copy")
 }
 
-fn is_read_error(error: &anyhow::Error) -> bool {
+fn is_read_error(error: &impl std::fmt::Display) -> bool {
     let text = format!("{error:#}");
     text.contains(&rustix::io::Errno::IO.to_string()) && !text.contains("corrupt")
 }

@@ -47,9 +47,9 @@ pub enum Error {
     /// One block of versions is corrupt. The member repairs it while it runs (`mvcc/repair/`).
     #[error("corrupt state: {}", .0.what)]
     DamagedBlock(Box<DamagedBlock>),
-    /// The disk did not return a block of versions, which may be intact. The member reads it again later.
+    /// The disk did not return a block of versions, which may be intact. Only a complete copy replaces it.
     #[error("cannot read {}", .0.what)]
-    UnreadableBlock(Box<UnreadableBlock>),
+    UnreadableBlock(Box<DamagedBlock>),
     /// The read needs a version that was damaged, and has not been restored from a copy. Only that read fails.
     #[error("the version at revision {0} is damaged")]
     DamagedVersion(i64),
@@ -71,22 +71,13 @@ impl Error {
     /// The key of the block, if the failure is limited to one.
     pub fn block_key(&self) -> Option<&Bytes> {
         match self {
-            Error::DamagedBlock(block) => Some(&block.key),
-            Error::UnreadableBlock(block) => Some(&block.key),
+            Error::DamagedBlock(block) | Error::UnreadableBlock(block) => Some(&block.key),
             _ => None,
         }
     }
 }
 
-#[derive(Debug, Clone)]
-pub struct UnreadableBlock {
-    pub key: Bytes,
-    /// The file, and the error.
-    pub what: String,
-    pub length: usize,
-}
-
-/// A block of versions that does not match its checksum.
+/// A block of versions that does not match its checksum, or that could not be read.
 #[derive(Debug, Clone)]
 pub struct DamagedBlock {
     /// Its key in the engine. Empty in a snapshot.
@@ -96,7 +87,7 @@ pub struct DamagedBlock {
     /// The length and the CRC-32C of the original.
     pub length: usize,
     pub crc: u32,
-    /// The bytes that are in the file now. They are fewer if the file is truncated.
+    /// The bytes that were read.
     pub remains: Bytes,
 }
 

@@ -14,12 +14,11 @@
 //! A block with placeholders is an ordinary block for garbage collection, defragmentation, snapshots and
 //! startup. Only a read of the version itself fails, and compaction removes it like any other version.
 //!
-//! A block that the disk does not return is not damaged. It stays as it is, and each step reads it again.
-//!
 //! | file | content |
 //! |---|---|
 //! | `salvage` | the versions that are left in a damaged block |
 //! | `rewrite` | the repair of an open store |
+//! | `unreadable` | blocks that the disk does not return, which is not damage |
 //! | `unopened` | the repair of a store that has no index, because the damage keeps it from opening |
 //! | `copies` | reads versions for the repair of another member |
 //!
@@ -31,6 +30,7 @@ mod salvage;
 #[cfg(test)]
 mod tests;
 mod unopened;
+mod unreadable;
 
 use std::collections::BTreeMap;
 
@@ -38,6 +38,7 @@ use bytes::Bytes;
 
 pub use self::copies::{Span, decode_copies, encode_copies};
 pub use self::unopened::{UnopenedStore, damaged_in_snapshot};
+use self::unreadable::UnreadableBlocks;
 use super::versions::entry::Placeholder;
 use super::{KeyRange, Revision, Store, Version};
 use crate::storage::{Error, Result, keys};
@@ -52,8 +53,7 @@ pub(super) struct KnownDamage {
     /// The first damage since the last repair began.
     unreported: Option<String>,
     is_repairing: bool,
-    /// The error of a block that the last step could not read.
-    unreadable: Option<String>,
+    unreadable: UnreadableBlocks,
     /// Why only a restart can repair the store.
     needs_restart: Option<String>,
 }
@@ -94,8 +94,7 @@ impl Store {
         for pair in engine.scan(from..keys::END) {
             let (key, length) = match pair {
                 Ok((key, value)) => (key, value.len()),
-                Err(Error::DamagedBlock(block)) => (block.key, block.length),
-                Err(Error::UnreadableBlock(block)) => (block.key, block.length),
+                Err(Error::DamagedBlock(block) | Error::UnreadableBlock(block)) => (block.key, block.length),
                 Err(error) => return Err(error),
             };
             if bytes >= budget {
@@ -111,11 +110,6 @@ impl Store {
         self.engine()
             .damage()
             .or_else(|| self.read().damage.needs_restart.clone())
-    }
-
-    /// The error of a block that the disk still does not return.
-    pub fn unreadable(&self) -> Option<String> {
-        self.read().damage.unreadable.clone()
     }
 
     /// Abandons the repair of single versions.
@@ -150,17 +144,19 @@ impl Store {
     }
 
     pub fn placeholder_count(&self) -> usize {
-        self.read().damage.placeholders.len()
+        let damage = &self.read().damage;
+        damage.placeholders.len() + damage.unreadable.wanted(Revision::default()).count()
     }
 
     /// The first `limit` placeholders after a revision.
     pub fn placeholders(&self, after: Revision, limit: usize) -> Vec<Placeholder> {
         let inner = self.read();
-        let later = inner.damage.placeholders.range(after.next()..);
-        later
-            .take(limit)
-            .map(|(_, placeholder)| placeholder.clone())
-            .collect()
+        let stored = inner.damage.placeholders.range(after.next()..).map(|(_, it)| it);
+        let unreadable = inner.damage.unreadable.wanted(after);
+        let mut all = Vec::from_iter(stored.take(limit).chain(unreadable.take(limit)).cloned());
+        all.sort_by_key(|placeholder| placeholder.meta.revision);
+        all.truncate(limit);
+        all
     }
 
     /// Whether a placeholder has replaced the current value of a key in `range`.
@@ -181,7 +177,12 @@ impl Store {
         let mut accepted = 0;
         for copy in copies {
             let damage = &mut self.lock().damage;
-            if damage
+            if let Some(version) = damage.unreadable.versions.get_mut(&copy.revision)
+                && version.placeholder.is_for(&copy)
+            {
+                version.copy = Some(copy);
+                accepted += 1;
+            } else if damage
                 .placeholders
                 .get(&copy.revision)
                 .is_some_and(|placeholder| placeholder.is_for(&copy))

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use pontoon_proto::poison::IgnorePoison;
 
 use super::salvage::{Remnant, remnants, with_placeholders};
+use super::unreadable::{UnreadableBlocks, UnreadableVersion};
 use crate::mvcc::gc::GcTask;
 use crate::mvcc::index::split_key::Key;
 use crate::mvcc::versions::block::{self, Block};
@@ -49,9 +50,7 @@ impl Persister {
             *self.store.gc_pace() = GcPace::Full;
             self.retain_in_gc_order(&mut rewrites);
         }
-        if !rewrites.is_empty() {
-            self.list_expected(&mut rewrites);
-        }
+        self.list_expected(&mut rewrites);
         for Rewrite { block, expected, .. } in rewrites {
             let entries = self.salvage(&block, expected);
             if entries.is_empty() {
@@ -68,11 +67,14 @@ impl Persister {
     }
 
     /// Reads the damaged blocks again. Those that are intact or gone by now go into `batch` as they are.
+    /// Returns the others, except for unreadable ones without a complete copy.
     fn read_damaged_blocks(&self, batch: &mut Batch) -> Result<Vec<Rewrite>> {
         let engine = self.store.engine();
         let mut rewrites = Vec::new();
         let mut bytes = 0;
-        let mut unreadable = None;
+        let mut error = None;
+        let mut unreadable = Vec::new();
+        let is_due = self.store.read().damage.unreadable.is_replacement_due;
         let mut pending = BTreeSet::from_iter(engine.damaged_blocks(BLOCKS_PER_STEP));
         while bytes < BYTES_PER_STEP
             && let Some(key) = pending.pop_first()
@@ -85,25 +87,66 @@ impl Persister {
                 Ok(None) => batch.delete(key),
                 Err(Error::DamagedBlock(block)) => {
                     bytes += block.length;
-                    rewrites.push(Rewrite {
-                        revisions: self.revisions_of(&key, &mut pending)?,
-                        block: *block,
-                        expected: Vec::new(),
-                    });
+                    rewrites.push(self.rewrite_of(*block, &mut pending)?);
                 }
-                Err(error @ Error::UnreadableBlock(_)) => unreadable = Some(error.to_string()),
+                Err(Error::UnreadableBlock(block)) => {
+                    error = Some(block.what.clone());
+                    if is_due {
+                        bytes += block.length;
+                        unreadable.push(self.rewrite_of(*block, &mut pending)?);
+                    }
+                }
                 Err(error) => return Err(error),
             }
         }
-        if unreadable != self.store.unreadable() {
-            self.store.lock().damage.unreadable = unreadable;
+        if is_due || error.is_some() != self.store.unreadable().is_some() {
+            self.retain_complete(&mut unreadable, error);
+            rewrites.append(&mut unreadable);
+            rewrites.sort_by_key(|rewrite| rewrite.revisions.start);
         }
         Ok(rewrites)
     }
 
-    /// The revisions that belong in the block with this key. Damage often spans many blocks, so the next one
-    /// is added to `pending` if it fails too.
-    fn revisions_of(&self, key: &Bytes, pending: &mut BTreeSet<Bytes>) -> Result<Range<Revision>> {
+    /// Records the versions of the unreadable blocks, and retains the blocks whose versions all have a copy.
+    fn retain_complete(&self, unreadable: &mut Vec<Rewrite>, error: Option<String>) {
+        self.list_expected(unreadable);
+        let inner = &mut *self.store.lock();
+        let mut versions = BTreeMap::new();
+        unreadable.retain_mut(|rewrite| {
+            let mut is_complete = true;
+            for placeholder in rewrite.expected.drain(..) {
+                let revision = placeholder.meta.revision;
+                let fetched = inner
+                    .damage
+                    .unreadable
+                    .versions
+                    .remove(&revision)
+                    .and_then(|it| it.copy);
+                let copy = fetched.or_else(|| inner.recent.get(revision).cloned());
+                is_complete &= copy.is_some();
+                let block = rewrite.block.key.clone();
+                versions.insert(
+                    revision,
+                    UnreadableVersion {
+                        block,
+                        placeholder,
+                        copy,
+                    },
+                );
+            }
+            is_complete
+        });
+        inner.damage.unreadable = UnreadableBlocks {
+            error,
+            is_replacement_due: false,
+            versions,
+        };
+    }
+
+    /// Finds the revisions that belong in a block. Damage often spans many blocks, so the next one is added to
+    /// `pending` if it fails too.
+    fn rewrite_of(&self, block: DamagedBlock, pending: &mut BTreeSet<Bytes>) -> Result<Rewrite> {
+        let key = &block.key;
         let engine = self.store.engine();
         let next = match engine.scan(keys::after(key)..keys::blocks().end).next() {
             Some(Ok((next, _))) => next,
@@ -117,7 +160,11 @@ impl Persister {
             Revision::of_block_key(key)
                 .ok_or_else(|| Error::Corrupt("a block has an invalid key".to_string()))
         };
-        Ok(parse(key)?..parse(&next)?)
+        Ok(Rewrite {
+            revisions: parse(key)?..parse(&next)?,
+            block,
+            expected: Vec::new(),
+        })
     }
 
     /// A rewrite drops the versions that garbage collection has removed from the index. That must happen in
@@ -144,7 +191,7 @@ impl Persister {
     /// Scans the index in slices, so that the writer is never blocked for long.
     fn list_expected(&self, rewrites: &mut [Rewrite]) {
         let mut after: Bound<Key> = Bound::Unbounded;
-        loop {
+        while !rewrites.is_empty() {
             let inner = self.store.read();
             let bounds = (after.as_ref().map(|key| &key[..]), Bound::Unbounded);
             let mut last = None;
@@ -190,9 +237,17 @@ impl Persister {
             .collect();
         let salvage = |mut placeholder: Placeholder| {
             let revision = placeholder.meta.revision;
-            if let Some(version) = self.store.read().recent.get(revision) {
+            let inner = self.store.read();
+            let fetched = inner
+                .damage
+                .unreadable
+                .versions
+                .get(&revision)
+                .and_then(|it| it.copy.as_ref());
+            if let Some(version) = fetched.or(inner.recent.get(revision)) {
                 return Entry::Intact(version.clone());
             }
+            drop(inner);
             if let Some(Remnant { entry, is_verified }) = remnants.remove(&revision) {
                 placeholder.remains = match entry {
                     // The index has no fingerprint for a tombstone.

@@ -60,7 +60,8 @@ impl UnopenedStore {
         let mut store = UnopenedStore::new(engine.clone());
         for pair in engine.scan(keys::blocks()) {
             match pair {
-                Err(Error::DamagedBlock(block)) => {
+                // Without any remains, a block gets no placeholders.
+                Err(Error::DamagedBlock(block) | Error::UnreadableBlock(block)) => {
                     store.repairs.delete(block.key.clone());
                     store.add_damaged(*block)?;
                 }

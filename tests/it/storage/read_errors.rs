@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::repair::{assert_serves_value, start_with_snapshot};
+use super::repair::{assert_serves_value, await_output, start_with_snapshot};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{all_files_below, files_below};
 use crate::support::process::{Process, wait_for};
@@ -44,7 +44,16 @@ async fn single_member_keeps_running_and_loses_nothing_during_read_errors() {
     assert_eq!(refused.code(), tonic::Code::Unavailable);
     await_retry(&cluster, offset, "failed to read the applied state").await;
     await_retry(&cluster, offset, "failed to verify the snapshot").await;
+    await_output(&cluster, 0, "doctor", "precious").await;
+    let backup = cluster.dir().join("partial.db");
+    cluster
+        .pontoon(
+            0,
+            &["snapshot", "save", "--skip-damaged", backup.to_str().unwrap()],
+        )
+        .await;
     drop(errors);
+    cluster.await_metric(0, "pontoon_damaged_versions", 0).await;
     assert_serves_value(&cluster, 0).await;
     cluster.kill(0);
     cluster.restart(0).await;
@@ -62,7 +71,8 @@ async fn file_that_stays_unreadable_is_replaced_from_a_peer() {
     })
     .await;
     assert_serves_value(&cluster, 0).await;
-    assert_eq!(cluster.metric(0, "pontoon_repaired").await, 1);
+    cluster.await_logged(0, "repaired damaged data from n").await;
+    assert!(!cluster.members[0].log().contains("restarting"));
 }
 
 #[test(multi_thread)]

@@ -20,22 +20,19 @@ pub(super) struct DamagedState {
 }
 
 impl DamagedState {
-    /// Opens the applied state, if it can be trusted and covers `min_index`. Fails if a block is unreadable.
-    pub fn of_engine(options: &Options, min_index: Option<u64>) -> storage::Result<Option<DamagedState>> {
+    /// Opens the applied state, if it can be trusted and covers `min_index`.
+    pub fn of_engine(options: &Options, min_index: Option<u64>) -> Option<DamagedState> {
         let open = |number| {
             let engine = options.engines.open(number).ok()?;
-            let applied = Some(last_applied(&*engine).filter(|applied| Some(applied.index) >= min_index)?);
-            match UnopenedStore::survey(engine) {
-                Ok(store) => Some(Ok(DamagedState { store, applied })),
-                Err(error) => matches!(error, storage::Error::UnreadableBlock(_)).then_some(Err(error)),
-            }
+            let applied = last_applied(&*engine).filter(|applied| Some(applied.index) >= min_index)?;
+            let store = UnopenedStore::survey(engine).ok()?;
+            Some(DamagedState {
+                store,
+                applied: Some(applied),
+            })
         };
-        let numbers = options
-            .engines
-            .numbers()?
-            .into_iter()
-            .filter(|_| options.trust_state);
-        numbers.rev().find_map(open).transpose()
+        let numbers = options.engines.numbers().ok().filter(|_| options.trust_state)?;
+        numbers.into_iter().rev().find_map(open)
     }
 
     /// Loads a snapshot into a temporary engine.

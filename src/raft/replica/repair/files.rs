@@ -164,7 +164,7 @@ impl Files {
     /// Prepares the exchange of single versions. The applied state is preferred to the snapshot, as the other
     /// members may have compacted what an older state needs.
     pub fn open_damaged_state(&mut self) {
-        let open = || match DamagedState::of_engine(&self.options, self.need().committed)? {
+        let open = || match DamagedState::of_engine(&self.options, self.need().committed) {
             None => {
                 let load = |file| DamagedState::of_snapshot(&self.options, &file);
                 self.snapshot_file()?.map(load).transpose()

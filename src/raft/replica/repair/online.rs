@@ -7,8 +7,7 @@
 //!
 //! A member that is down may have a copy, so step 2 is repeated for as long as a placeholder exists.
 //!
-//! A block that the disk does not return gets no placeholders. If the errors last, the member restarts, and
-//! replaces its whole state with a complete copy.
+//! A block that the disk does not return stays in step 1, until it can be read or all its versions have copies.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -34,8 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the persist thread may take for the blocks that are known to be damaged.
 const REWRITE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the disk may fail to return a block.
-const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the disk may fail to return a block before copies are requested.
+const UNREADABLE_DELAY: Duration = Duration::from_secs(3);
 /// Bytes that are read at once in the search for further damage.
 const SCAN_SLICE_BYTES: u64 = 16 << 20;
 /// The number of lost versions that one repair logs.
@@ -65,7 +64,7 @@ impl Replica {
     /// `source` is a member that has already provided copies.
     async fn repair_damage(&self, store: &Arc<Store>, mut source: Option<RepairSource>) -> io::Result<()> {
         let began = Instant::now();
-        self.wait_until_written(store).await?;
+        source = source.or(self.wait_until_written(store).await?);
         let Some(what) = store.begin_repair().or_else(|| self.snapshot_damage()) else {
             store.end_repair();
             return Ok(());
@@ -77,7 +76,7 @@ impl Replica {
         source = source.or(fetch_copies(self.reader(), self.peers()).await);
         scan(store).await?;
         loop {
-            self.wait_until_written(store).await?;
+            source = source.or(self.wait_until_written(store).await?);
             if store.begin_repair().is_none() {
                 break;
             }
@@ -107,39 +106,34 @@ impl Replica {
         Ok(())
     }
 
-    async fn wait_until_written(&self, store: &Arc<Store>) -> io::Result<()> {
-        let mut began = Instant::now();
-        let mut is_logged = false;
+    /// Returns a member that has provided copies of unreadable versions.
+    async fn wait_until_written(&self, store: &Arc<Store>) -> io::Result<Option<RepairSource>> {
+        let mut deadline = Instant::now() + REWRITE_TIMEOUT;
+        let mut next_search = None;
+        let mut source = None;
         // No thread persists a store that a snapshot has replaced.
-        while store.has_unwritten_repairs() && Arc::ptr_eq(store, &self.reader().store()) {
-            match store.unreadable() {
-                Some(error) if !std::mem::replace(&mut is_logged, true) => {
+        while self.is_running() && store.has_unwritten_repairs() && Arc::ptr_eq(store, &self.reader().store())
+        {
+            if let Some(error) = store.unreadable() {
+                let next_search = next_search.get_or_insert_with(|| {
                     tracing::warn!(error, "failed to read the applied state; retrying");
-                    began = Instant::now();
+                    Instant::now() + UNREADABLE_DELAY
+                });
+                if *next_search <= Instant::now() {
+                    source = source.or(fetch_copies(self.reader(), self.peers()).await);
+                    store.replace_unreadable();
+                    *next_search = Instant::now() + RETRY_INTERVAL;
                 }
-                Some(error) if began.elapsed() >= UNREADABLE_TIMEOUT => {
-                    if self.may_have_complete_copy().await? {
-                        return Err(io::Error::other(error));
-                    }
-                    is_logged = false;
-                }
-                None if began.elapsed() >= REWRITE_TIMEOUT => {
-                    return Err(io::Error::other(
-                        "timed out rewriting the damaged blocks of the applied state",
-                    ));
-                }
-                _ => {}
+                // A restart would also stop serving the keys that are readable.
+                deadline = Instant::now() + REWRITE_TIMEOUT;
+            } else if deadline <= Instant::now() {
+                return Err(io::Error::other(
+                    "timed out rewriting the damaged blocks of the applied state",
+                ));
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(())
-    }
-
-    /// Without a complete copy, a member that restarts would stop serving its readable keys too.
-    async fn may_have_complete_copy(&self) -> io::Result<bool> {
-        let snapshots = self.snapshots().clone();
-        Ok(self.reader().members().len() > 1
-            || threads::spawn_blocking(move || snapshots.verify_values().is_ok()).await?)
+        Ok(source)
     }
 
     /// Whether rebuilding the state from the snapshot and the log would restore any of these versions.

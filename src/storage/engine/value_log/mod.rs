@@ -35,7 +35,7 @@ use pontoon_proto::poison::IgnorePoison;
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, length};
 use crate::storage::fs::{File, Fs, is_damage};
-use crate::storage::{Error, GcScope, LinkTargets, Pair, Result, UnreadableBlock, Usage, keys};
+use crate::storage::{DamagedBlock, Error, GcScope, LinkTargets, Pair, Result, Usage, keys};
 
 /// A write that crosses a multiple of this offset syncs the file. Correctness does not depend on it. A
 /// snapshot syncs whole files, and a large backlog of unsynced data would then delay the syncs of the Raft
@@ -242,10 +242,12 @@ impl ValueLog {
             },
             (Some(_), false) => {}
         }
-        Error::UnreadableBlock(Box::new(UnreadableBlock {
+        Error::UnreadableBlock(Box::new(DamagedBlock {
             key,
             what: describe(&error),
             length: pointer.length as usize,
+            crc: pointer.crc,
+            remains: Bytes::new(),
         }))
     }
 
