@@ -88,7 +88,13 @@ async fn send_changes(
         to.send_timeout(response, MAX_STALL).await.map_err(|_| stalled())
     };
     let metrics = server.metrics();
+    let archived = metrics
+        .archives
+        .all()
+        .into_iter()
+        .filter(|archive| archive.revision > 0);
     let start = StreamStart {
+        archived_locations: archived.map(|archive| archive.location).collect(),
         time_ms: now_ms(),
         serving_since_ms: metrics.serving_since_ms.get().copied().unwrap_or(0),
         locations: metrics.archives.locations().into_iter().collect(),

@@ -141,28 +141,28 @@ impl Location {
 
     /// The timelines of unrelated clusters, and of those that were archived at the same time as this one.
     pub fn rivals<'a>(&'a self, timeline: &'a Timeline) -> impl Iterator<Item = &'a Timeline> {
-        // A cluster also starts a timeline after a gap, but only a rollback gives it another history.
-        let is_rollback = |it: &&Timeline| it.origin.as_ref().is_some_and(|it| it.cause() == Cause::Rollback);
-        let history = move |id: TimelineId| {
-            let forks = self.timelines.iter().filter(is_rollback);
-            (
-                id.cluster,
-                forks
-                    .filter(|it| it.id.cluster == id.cluster && it.id <= id)
-                    .count(),
-            )
+        // After a gap, a cluster's next timeline has the same history, unless the previous one went on.
+        let is_fork = |it: &&Timeline| {
+            let is_rollback = it.origin.as_ref().is_some_and(|it| it.cause() == Cause::Rollback);
+            is_rollback
+                || self
+                    .parent(it)
+                    .is_some_and(|parent| parent.complete_ms() > it.start_ms())
         };
-        let is_own = move |other: &&Timeline| history(other.id) == history(timeline.id);
-        let start_ms = self
+        let forks = Vec::from_iter(self.timelines.iter().filter(is_fork).map(|it| it.id));
+        let history = |id: TimelineId| (id.cluster, forks.iter().filter(|fork| **fork <= id).count());
+        let (own, others): (Vec<_>, Vec<_>) = self
             .timelines
             .iter()
-            .filter(is_own)
+            .partition(|it| history(it.id) == history(timeline.id));
+        let start_ms = own
+            .iter()
             .filter_map(|it| Some(it.origin.as_ref()?.start_ms))
             .min();
         let end_ms = timeline.complete_ms().max(timeline.start_ms());
-        self.timelines.iter().filter(move |other| {
-            let overlaps = || Some(other.complete_ms()) > start_ms && end_ms > other.start_ms();
-            other.family != timeline.family || (!is_own(other) && overlaps())
+        others.into_iter().filter(move |other| {
+            other.family != timeline.family
+                || (Some(other.complete_ms()) > start_ms && end_ms > other.start_ms())
         })
     }
 

@@ -18,6 +18,17 @@ use std::fmt;
 pub struct ClusterId(pub u64);
 
 impl ClusterId {
+    /// The ID for a cluster that `pontoon recover` creates from this one. Half of it is a checksum of this ID,
+    /// so that every member can prove the descent after the common history has been compacted.
+    pub fn recovered(self, random: u32) -> ClusterId {
+        let checksum = crc32c::crc32c_append(random, &self.0.to_le_bytes());
+        ClusterId(u64::from(random) << 32 | u64::from(checksum))
+    }
+
+    pub(super) fn is_recovered_from(self, parent: ClusterId) -> bool {
+        self == parent.recovered((self.0 >> 32) as u32)
+    }
+
     pub(super) fn ids(self) -> String {
         format!("{self}/id")
     }
@@ -65,6 +76,11 @@ impl TimelineId {
                 .filter(|number| (1..u32::MAX).contains(number))?,
         };
         (id.to_string() == name).then_some(id)
+    }
+
+    pub(super) fn next(self) -> TimelineId {
+        let number = self.number + 1;
+        TimelineId { number, ..self }
     }
 
     pub(super) fn bases(self) -> String {

@@ -169,7 +169,13 @@ impl Timeline {
 
     /// The time of the newest revision, or 0 if it is unknown.
     pub(super) fn stamped_ms(&self) -> i64 {
-        let segments: Vec<SegmentName> = match self.mark.as_ref().and_then(Mark::tip) {
+        let has_expired = |marked: &SegmentName| self.segments.keys().next() > Some(marked);
+        let marked = self
+            .mark
+            .as_ref()
+            .and_then(Mark::tip)
+            .filter(|it| !has_expired(it));
+        let segments: Vec<SegmentName> = match marked {
             // The mark can be behind. A segment that does not follow it is on another branch.
             Some(marked) => std::iter::successors(Some(marked), |tip| self.successor(*tip)).collect(),
             None => self.segments.keys().copied().collect(),

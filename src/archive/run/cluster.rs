@@ -142,6 +142,30 @@ pub async fn send_report(
     Changes::open(member, ClusterId(cluster), 0, Some(watch::channel(request).1)).await
 }
 
+/// Sends a report to all endpoints, and returns the state of the members that responded.
+pub(super) async fn report_to_all(
+    endpoints: &dyn Cluster,
+    cluster: u64,
+    report: Option<&ArchiveReport>,
+) -> Vec<StreamStart> {
+    let send = |attempt| async move {
+        let member = endpoints.member(attempt).ok()?;
+        send_report(&*member, cluster, report.cloned()).await.ok()?.start
+    };
+    let starts = futures::future::join_all((0..endpoints.member_count()).map(send)).await;
+    starts.into_iter().flatten().collect()
+}
+
+/// Registers a location with all reachable members, which then report it even if nothing is ever stored.
+pub async fn register(endpoints: &dyn Cluster, location: &str, refused_id: i64) {
+    let report = ArchiveReport {
+        location: location.to_string(),
+        refused_id,
+        ..ArchiveReport::default()
+    };
+    report_to_all(endpoints, 0, Some(&report)).await;
+}
+
 fn future_revision() -> ClientError {
     ClientError::Server(tonic::Status::out_of_range(Error::FutureRevision.text()))
 }

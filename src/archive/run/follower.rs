@@ -68,6 +68,13 @@ impl<'a> Follower<'a> {
             if is_permanent(&error) {
                 return Err(error.context("the archiver needs a user with the root role"));
             }
+            // A recovered cluster keeps its leases, so the lock does not show that it has another ID.
+            if error.downcast_ref().and_then(ClientError::code) == Some(Code::FailedPrecondition)
+                && let Ok(header) = archiver.cluster.header().await
+                && header.cluster_id != self.session.timeline.cluster.0
+            {
+                return Ok(());
+            }
             let event = match error.downcast_ref().and_then(ClientError::code) {
                 Some(Code::Unimplemented) => "found a member that is etcd or too old for archiving",
                 _ => "lost the stream of changes",

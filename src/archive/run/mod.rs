@@ -35,15 +35,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use futures::future::join_all;
 use pontoon_client::ClientError;
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::pontoon::client::ArchiveReport;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use self::cluster::{Cluster, send_report};
+use self::cluster::{Cluster, register};
 use self::ownership::Refusal;
 use self::standby::Standby;
 use super::{Archive, KeyMismatch};
@@ -81,7 +79,7 @@ impl Archiver {
     pub async fn run(&self) -> Result<()> {
         let keep_registering = async {
             loop {
-                self.register(0).await;
+                register(&*self.cluster, &self.location, 0).await;
                 sleep(REGISTER_INTERVAL).await;
             }
         };
@@ -91,26 +89,14 @@ impl Archiver {
             result = self.take_turns() => result,
         };
         if let Err(error) = &result {
-            self.register(error.downcast_ref().map_or(0, |refusal: &Refusal| refusal.id))
-                .await;
+            register(
+                &*self.cluster,
+                &self.location,
+                error.downcast_ref().map_or(0, |refusal: &Refusal| refusal.id),
+            )
+            .await;
         }
         result
-    }
-
-    /// Registers the location with all reachable members, which then report it even if nothing is ever stored.
-    async fn register(&self, refused_id: i64) {
-        let register = |attempt| async move {
-            let location = self.location.clone();
-            let report = ArchiveReport {
-                location,
-                refused_id,
-                ..ArchiveReport::default()
-            };
-            send_report(&*self.cluster.member(attempt)?, 0, Some(report))
-                .await
-                .map(drop)
-        };
-        join_all((0..self.cluster.member_count()).map(register)).await;
     }
 
     async fn take_turns(&self) -> Result<()> {

@@ -17,7 +17,6 @@ use super::session::{Health, Progress, Session};
 use super::{bases, expiry, is_permanent};
 use crate::archive::coverage::Coverage;
 use crate::archive::location::Location;
-use crate::archive::records::Mark;
 use crate::archive::timeline::Timeline;
 
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,8 +41,8 @@ struct Monitor {
     /// The number of checks until everything is listed again.
     checks_until_listing: usize,
     checks: usize,
-    /// A mark of a later session, as the last check found it.
-    later_mark: Option<Mark>,
+    /// Whether the last check found the mark of a later session.
+    is_superseded: bool,
     /// The base in progress.
     base: JoinSet<Result<()>>,
     /// Each attempt may make a member write a backup.
@@ -99,7 +98,7 @@ pub async fn run(session: Arc<Session>) -> anyhow::Error {
         location: Arc::default(),
         checks_until_listing: 0,
         checks: 0,
-        later_mark: None,
+        is_superseded: false,
         base: JoinSet::new(),
         base_backoff: Backoff::up_to(MAX_BASE_DELAY),
         scrub: JoinSet::new(),
@@ -155,7 +154,7 @@ impl Monitor {
         // An archive that cannot be listed is not known to be restorable.
         let health = listed.as_ref().ok().copied().flatten().unwrap_or_default();
         // The session with the highest mark reports for the archive.
-        session.update(|progress| progress.health = self.later_mark.is_none().then_some(health));
+        session.update(|progress| progress.health = (!self.is_superseded).then_some(health));
         let now = session.send_report().await;
         if listed?.is_none() {
             tracing::warn!("found that the archive's ID or timeline is gone or was replaced");
@@ -179,7 +178,8 @@ impl Monitor {
             session.end_at_fork().await;
             return Ok(());
         }
-        if self.later_mark.is_some() {
+        if self.is_superseded {
+            session.give_up.cancel();
             return Ok(());
         }
         let now_ms = now.time_ms().unwrap_or(session.archiver.cluster.now_ms());
@@ -233,18 +233,10 @@ impl Monitor {
         let Some(timeline) = location.timelines.iter_mut().find(|it| it.id == session.timeline) else {
             return Ok(None);
         };
-        if timeline.sessions.last() > Some(&session.number()) {
-            // During a NOSPACE alarm there is no lock. The later session maintains the archive while it
-            // lives.
-            if std::mem::replace(&mut self.later_mark, timeline.mark.clone()) == timeline.mark {
-                session.give_up.cancel();
-            }
-        } else {
-            self.later_mark = None;
-            // The stored mark may be an earlier session's.
-            if let Some(end) = progress.end {
-                timeline.mark.get_or_insert_default().tip = end.tip.to_string();
-            }
+        self.is_superseded = timeline.sessions.last() > Some(&session.number());
+        // The stored mark may be an earlier session's.
+        if let Some(end) = progress.end.filter(|_| !self.is_superseded) {
+            timeline.mark.get_or_insert_default().tip = end.tip.to_string();
         }
         let family = timeline.family;
         location.set_damaged(family, &progress.damaged);

@@ -11,8 +11,8 @@
 //! A clone also has production's cluster ID, and may have its newest revision. The lock does not exclude it, as
 //! each cluster has its own. So an archiver continues a timeline only once the mark has stopped advancing.
 //!
-//! While production's archiver is down, there is no evidence. Both clusters then keep their timelines, and
-//! [readers require a choice](Location::rivals).
+//! While production's archiver is down, there is no evidence, and the newcomer is admitted. Production then
+//! continues too, in a new timeline if necessary, and [readers require a choice](Location::rivals).
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use pontoon_proto::pb::pontoon::client::{RestoreDetails, StreamStart};
 use tokio::time::sleep;
 
 use super::Archiver;
-use super::cluster::{Changes, Member};
+use super::cluster::{Changes, Member, report_to_all};
 use crate::archive::coverage::{Coverage, Period};
 use crate::archive::location::Location;
 use crate::archive::names::{ClusterId, TimelineId};
@@ -36,6 +36,8 @@ const MARK_DELAY_MS: i64 = 2000;
 const MAX_WAIT_MS: i64 = 10_000;
 /// An archiver may have this many marks under way.
 const MARKS_IN_FLIGHT: usize = 3;
+/// Stands for the ID of an archive in which this cluster has no files.
+pub(super) const NO_ID: i64 = -1;
 
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -44,7 +46,7 @@ const MARKS_IN_FLIGHT: usize = 3;
 )]
 pub struct Refusal {
     reason: Reason,
-    /// The archive's ID, or -1 if this cluster has none in the location.
+    /// The archive's ID, or [`NO_ID`].
     pub id: i64,
 }
 
@@ -60,11 +62,13 @@ pub enum Reason {
         "the location belongs to timeline {0}, which has newer data than --restore-from gave this cluster"
     )]
     Newer(TimelineId),
+    #[error("the location belongs to another cluster, as an earlier check found")]
+    Remembered,
 }
 
 impl From<Reason> for Refusal {
     fn from(reason: Reason) -> Refusal {
-        Refusal { reason, id: -1 }
+        Refusal { reason, id: NO_ID }
     }
 }
 
@@ -79,6 +83,9 @@ impl Newcomer<'_> {
     /// Fails with a [`Refusal`] if the location is another cluster's.
     pub async fn admit(&self, archiver: &Archiver, location: &Location) -> Result<()> {
         self.check(location).map_err(Refusal::from)?;
+        if self.origin.cause() == Cause::Restore && !location.timelines.is_empty() {
+            check_earlier_refusal(archiver, self.start, NO_ID)?;
+        }
         let mark = self
             .predecessors(location)
             .filter_map(|it| it.mark.as_ref())
@@ -125,10 +132,20 @@ impl Newcomer<'_> {
 
     /// The timelines that must have ended before this cluster branched off.
     fn predecessors<'l>(&self, location: &'l Location) -> impl Iterator<Item = &'l Timeline> {
+        // The operator has chosen the parent over its rivals.
+        let parent = self.origin.parent().and_then(|parent| location.get(parent));
+        let rivals = Vec::from_iter(
+            parent
+                .into_iter()
+                .flat_map(|it| location.rivals(it))
+                .map(|it| it.id),
+        );
         location
             .family(self.origin.family())
-            .filter(|timeline| match self.origin.cause() {
-                Cause::New | Cause::Restore => timeline.id.cluster != self.cluster,
+            .filter(move |timeline| match self.origin.cause() {
+                Cause::New | Cause::Restore => {
+                    timeline.id.cluster != self.cluster && !rivals.contains(&timeline.id)
+                }
                 Cause::Rollback => Some(timeline.id) == self.origin.parent(),
                 Cause::Unchecked => false,
             })
@@ -147,6 +164,23 @@ impl Newcomer<'_> {
         let times = [restored_ms, self.start.serving_since_ms, self.start.time_ms];
         times.into_iter().find(|time| *time > 0).unwrap_or(i64::MAX)
     }
+}
+
+/// A refusal stays in effect after the other cluster has stopped, and after this one has restarted.
+pub(super) fn check_earlier_refusal(archiver: &Archiver, start: &StreamStart, id: i64) -> Result<()> {
+    ensure!(
+        start.locations.get(&archiver.location) != Some(&id),
+        Refusal::from(Reason::Remembered)
+    );
+    Ok(())
+}
+
+/// Whether a member was archived to this location without a restart since. Its cluster is then no newcomer.
+pub(super) async fn was_archived(archiver: &Archiver, cluster: ClusterId) -> bool {
+    let starts = report_to_all(&*archiver.cluster, cluster.0, None).await;
+    starts
+        .iter()
+        .any(|start| start.archived_locations.contains(&archiver.location))
 }
 
 /// Returns once no other archiver renews the mark of a timeline of this cluster's ID.

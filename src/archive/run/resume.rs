@@ -54,6 +54,8 @@ pub enum Discontinuity {
     Compacted,
     #[error("the newest segments are damaged or missing")]
     Damaged,
+    #[error("a clone of this cluster has continued the previous one")]
+    TakenOver,
 }
 
 /// Takes a stream that was opened at the last revision of a chain, and returns it with the first changes
@@ -200,7 +202,9 @@ pub async fn find_origin(
         origin: &origin,
         start: &search.start,
     };
-    newcomer.admit(archiver, &location).await?;
+    if !matches!(why, Some(Discontinuity::TakenOver)) {
+        newcomer.admit(archiver, &location).await?;
+    }
     Ok((origin, all))
 }
 
@@ -263,7 +267,8 @@ impl ParentSearch<'_> {
         if let Some(previous) = timelines.clone().find(|it| it.id.cluster == self.cluster) {
             let newest = Coverage::of(previous).newest_revision();
             let common = self.last_common_revision(previous).await?;
-            let is_rollback = matches!(why, Some(Discontinuity::RolledBack)) || newest > self.revision;
+            let is_rollback = matches!(why, Some(Discontinuity::RolledBack | Discontinuity::TakenOver))
+                || newest > self.revision;
             return Ok(match common {
                 Some(common) if is_rollback => child_of(previous, Cause::Rollback, common),
                 // The cluster has nothing left to compare, so the branch is before its compacted revision.
@@ -282,6 +287,12 @@ impl ParentSearch<'_> {
             {
                 return Ok(child_of(timeline, Cause::Restore, common));
             }
+        }
+        if let Some(parent) = timelines
+            .clone()
+            .find(|it| self.cluster.is_recovered_from(it.id.cluster))
+        {
+            return Ok(child_of(parent, Cause::Restore, 0));
         }
         let is_source = |timeline: &&Timeline, source: &Parent| {
             let first = timeline.origin.as_ref().map_or(0, |origin| origin.first_revision);

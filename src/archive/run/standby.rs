@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
 use super::Archiver;
 use super::cluster::{Changes, Member};
 use super::ids::{id_path, list_ids};
 use super::lock::Lock;
-use super::ownership::{Reason, Refusal, await_sole_writer};
+use super::ownership::{Refusal, await_sole_writer, check_earlier_refusal, was_archived};
 use super::resume::{Discontinuity, Newest, Start, continue_timeline, find_origin, start_timeline};
 use crate::archive::Archive;
 use crate::archive::envelope::Privacy;
@@ -92,15 +92,8 @@ impl<'a> Standby<'a> {
         let archiver = self.archiver;
         let member = &*archiver.cluster.member(self.attempt)?;
         let last = self.find_newest(cluster).await?.timeline;
-        // A refusal stays in effect after the other cluster has stopped.
-        let start = Changes::open(member, cluster, 0, None)
-            .await?
-            .start
-            .unwrap_or_default();
-        ensure!(
-            start.locations.get(&archiver.location) != Some(&id),
-            Refusal::from(Reason::WentOn(last))
-        );
+        let start = Changes::open(member, cluster, 0, None).await?.start;
+        check_earlier_refusal(archiver, &start.unwrap_or_default(), id)?;
         let refusal = match self.continue_or_fork(member, last).await {
             Err(error) if error.is::<Refusal>() => error,
             start => return start,
@@ -114,24 +107,21 @@ impl<'a> Standby<'a> {
                         ..start
                     });
                 }
-                Err(error) if !error.is::<Discontinuity>() => return Err(error),
+                Err(error) if !error.is::<Discontinuity>() && !error.is::<Refusal>() => return Err(error),
                 _ => {}
             }
         }
-        Err(refusal)
+        if !was_archived(archiver, cluster).await {
+            return Err(refusal);
+        }
+        start_timeline(archiver, member, last.next(), Some(Discontinuity::TakenOver)).await
     }
 
     async fn continue_or_fork(&mut self, member: &dyn Member, last: TimelineId) -> Result<Start> {
         match self.resume(member, last).await {
             Ok(Some(start)) => Ok(start),
             Ok(None) => start_timeline(self.archiver, member, last, None).await,
-            Err(error) => {
-                let next = TimelineId {
-                    number: last.number + 1,
-                    ..last
-                };
-                start_timeline(self.archiver, member, next, Some(error.downcast()?)).await
-            }
+            Err(error) => start_timeline(self.archiver, member, last.next(), Some(error.downcast()?)).await,
         }
     }
 

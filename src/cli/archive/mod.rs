@@ -23,7 +23,7 @@ use crate::archive::Archive;
 use crate::archive::location::Location;
 use crate::archive::names::Selector;
 use crate::archive::read::Reader;
-use crate::archive::run::cluster::Endpoints;
+use crate::archive::run::cluster::{Endpoints, register};
 use crate::archive::run::{Archiver, Settings};
 use crate::tasks::threads;
 
@@ -171,14 +171,21 @@ async fn run_archiver(context: &Context, args: RunArgs) -> anyhow::Result<()> {
         .with_env_filter("pontoon=info")
         .with_ansi(false);
     let _ = log.with_writer(std::io::stderr).with_target(false).try_init();
+    let cluster = Arc::new(Endpoints(context.client.clone()));
+    let location = reported_name(&args.location);
+    let archive = Archive::open(
+        &args.location,
+        args.key_file.as_deref(),
+        args.instance_credentials,
+    );
+    // A malformed URL may contain credentials.
+    if archive.is_err() && !location.contains('@') {
+        register(&*cluster, &location, 0).await;
+    }
     let archiver = Archiver {
-        archive: Archive::open(
-            &args.location,
-            args.key_file.as_deref(),
-            args.instance_credentials,
-        )?,
-        location: reported_name(&args.location),
-        cluster: Arc::new(Endpoints(context.client.clone())),
+        archive: archive?,
+        location,
+        cluster,
         failures: Arc::default(),
         settings: Settings {
             interval: args.interval,

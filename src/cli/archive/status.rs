@@ -236,6 +236,7 @@ fn describe(origin: &Origin) -> Option<String> {
     let parent = origin.parent()?;
     let revision = origin.branch_revision;
     Some(match origin.cause() {
+        Cause::Restore if revision == 0 => format!("recovered from {parent}"),
         Cause::New | Cause::Restore => format!("restored from revision {revision} of {parent}"),
         Cause::Rollback if revision == 0 => format!("rolled back from {parent}"),
         Cause::Rollback => format!("rolled back to revision {revision} of {parent}"),

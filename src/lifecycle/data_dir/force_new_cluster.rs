@@ -21,10 +21,10 @@ use super::aside::OldMember;
 use super::durable_fs::{remove_dir, sync_dir};
 use super::member_file::{MemberFile, parse_id};
 use super::{DataDir, Recovery, aside, diverged, history_id, running_marker};
+use crate::archive::names::ClusterId;
 use crate::raft::force_new_cluster::{
     LogSummary, MemberStorage, force_single_voter, inspect, snapshot_state, unusable_snapshot,
 };
-use crate::raft::identity::random_id;
 use crate::storage::fs::{Fs, ReadOnlyFs, RealFs};
 use crate::storage::{DiskBudget, EngineDirs, sled_trees};
 
@@ -155,7 +155,12 @@ pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
     if found.loss().is_some() {
         keep_state(&dir).context("cannot move the applied state aside")?;
     }
-    let cluster_id = random_id();
+    let member = MemberFile::read(&dir)?;
+    let cluster_id = match parse_id(&member.cluster_id)? {
+        // An earlier step has already chosen the new ID.
+        chosen if member.recovery == Recovery::Begun => chosen,
+        old => ClusterId(old).recovered(rand::random_range(1..=u32::MAX)).0,
+    };
     // The operator has chosen this member's data over the majority's.
     diverged::clear(&dir)?;
     if dir == data_dir.path() {

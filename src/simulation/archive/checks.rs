@@ -156,8 +156,13 @@ impl Frozen {
 
     /// Checks an archive that has had time to catch up. With `has_tree`, no origin is lost.
     pub fn check_current(&self, rng: &mut StdRng, cluster: u64, has_tree: bool) {
-        let selector = Selector::new(cluster, None);
-        let selector = (!has_tree || self.has_jumped).then_some(selector);
+        let head = self
+            .location
+            .timelines
+            .iter()
+            .rfind(|it| it.id.cluster.0 == cluster);
+        let selector = pin(head.unwrap().id);
+        let selector = selector.filter(|_| !has_tree || self.has_jumped);
         let newest = self.extract(selector, Target::Latest).unwrap();
         assert!(newest.roles.is_some() && newest.equals(self.live().last().unwrap(), true));
         let period = *Coverage::of(self.location.get(newest.timeline).unwrap())

@@ -177,6 +177,7 @@ impl Member for Connection {
             ..cursor.first_response(StreamStart {
                 time_ms: store.now_ms(),
                 serving_since_ms: store.serving_since_ms,
+                archived_locations: store.report.iter().map(|_| LOCATION.to_string()).collect(),
                 locations: [(LOCATION.to_string(), store.refused_id)].into(),
                 ..StreamStart::default()
             })

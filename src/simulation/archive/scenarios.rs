@@ -81,41 +81,69 @@ fn manifest_is_not_read_at_every_check() {
     });
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rival {
+    Drill,
+    OlderClone,
+    /// Its history cannot be compared with the archive.
+    CompactedClone,
+    /// It continues production's timeline.
+    CurrentClone,
+}
+
 #[test]
 fn rival_that_started_during_an_outage_neither_ends_nor_replaces_productions_archive() {
-    let scenario = |is_drill| async move {
-        let mut model = start(false);
-        write_for(&model, 10).await;
-        model.machines[0].process = JoinSet::new();
-        let mut rival = model.store().clone_disks(5);
-        if is_drill {
-            let latest = model
-                .with_frozen(|frozen, _| frozen.extract(None, Target::Latest))
-                .await;
-            rival.restore(&latest.unwrap().backup, 1000);
-        }
-        let mut machine = Machine::new(&model.bucket, &Arc::new(Mutex::new(rival)), &mut model.rng);
-        machine.start();
-        write_for(&model, 10).await;
-        model.machines[0].start();
-        write_for(&model, 30).await;
-        sleep(5 * SECOND).await;
-        assert!(model.store().report.clone().unwrap().report.unwrap().is_shared);
+    for kind in [
+        Rival::Drill,
+        Rival::OlderClone,
+        Rival::CompactedClone,
+        Rival::CurrentClone,
+    ] {
+        println!("{kind:?}");
+        simulate(share_location(kind));
+    }
+}
 
-        model.machines[0].process = JoinSet::new();
-        sleep(3 * SETTINGS.keep).await;
-        let revision = model.store().revision();
-        let check = move |frozen: &Frozen, _: &mut StdRng| {
-            let error = frozen.extract(None, Target::Latest).err().unwrap();
-            assert!(error.to_string().contains("ran at the same time"), "{error}");
-            let production = Some(Selector::new(1, Some(1)));
-            assert_eq!(
-                frozen.extract(production, Target::Latest).unwrap().revision,
-                revision
-            );
-        };
-        model.with_frozen(check).await;
+async fn share_location(kind: Rival) {
+    let mut model = start(false);
+    write_for(&model, 10).await;
+    model.machines[0].process = JoinSet::new();
+    let mut rival = model
+        .store()
+        .clone_disks(if kind == Rival::OlderClone { 5 } else { 10 });
+    if kind == Rival::Drill {
+        let latest = model
+            .with_frozen(|frozen, _| frozen.extract(None, Target::Latest))
+            .await;
+        rival.restore(&latest.unwrap().backup, 1000);
+    }
+    rival.apply(put("rival"));
+    if kind == Rival::CompactedClone {
+        rival.apply(Op::Compact(CompactionRequest {
+            revision: rival.revision(),
+            physical: false,
+        }));
+    }
+    let mut machine = Machine::new(&model.bucket, &Arc::new(Mutex::new(rival)), &mut model.rng);
+    machine.start();
+    write_for(&model, 10).await;
+    model.machines[0].start();
+    write_for(&model, 45).await;
+    sleep(5 * SECOND).await;
+    assert!(model.store().report.clone().unwrap().report.unwrap().is_shared);
+
+    model.machines[0].process = JoinSet::new();
+    sleep(3 * SETTINGS.keep).await;
+    let revision = model.store().revision();
+    let check = move |frozen: &Frozen, _: &mut StdRng| {
+        assert_eq!(frozen.location.timelines.len(), 2);
+        let error = frozen.extract(None, Target::Latest).err().unwrap();
+        assert!(error.to_string().contains("ran at the same time"), "{error}");
+        let production = Selector::new(1, Some(if kind == Rival::CurrentClone { 2 } else { 1 }));
+        assert_eq!(
+            frozen.extract(Some(production), Target::Latest).unwrap().revision,
+            revision
+        );
     };
-    simulate(scenario(true));
-    simulate(scenario(false));
+    model.with_frozen(check).await;
 }

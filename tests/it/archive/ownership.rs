@@ -94,3 +94,51 @@ async fn copy_whose_mark_is_ahead_restores_with_a_warning() {
     assert!(cluster.members[0].log().contains("up to revision 3, are missing"));
     put_and_archive(&cluster, &offsite, "continued").await;
 }
+
+async fn recover(cluster: &mut Cluster) {
+    let data_dir = cluster.members[0].data_dir();
+    succeeds(Archive::of(cluster).pontoon(&["recover", "--data-dir", text(&data_dir)])).await;
+    cluster.restart(0).await;
+}
+
+#[test]
+#[ignore = "slow"]
+async fn recovered_cluster_keeps_its_location_even_after_a_compaction() {
+    let (mut cluster, archive, archiver) = archived_member(&[]).await;
+    cluster.kill(0);
+    recover(&mut cluster).await;
+    archive
+        .await_revision(cluster.client(0).put("k", "first").await.unwrap())
+        .await;
+    archiver.terminate().await;
+
+    cluster.kill(0);
+    recover(&mut cluster).await;
+    let revision = cluster.client(0).put("k", "compacted").await.unwrap();
+    cluster.client(0).compact(revision).await.unwrap();
+    put_and_archive(&cluster, &archive, "second").await;
+    assert_eq!(newest_value(&archive, &[]).await, "second");
+}
+
+#[test]
+#[ignore = "slow"]
+async fn recovered_clone_stays_refused_after_a_restart() {
+    let mut production = Cluster::start(1).await;
+    let mut clone = Cluster::prepare(1, &[]).await;
+    production.client(0).put("k", "v").await.unwrap();
+    production.kill(0);
+    copy(production.members[0].data_dir(), clone.members[0].data_dir()).await;
+    recover(&mut clone).await;
+    production.restart(0).await;
+    let archive = Archive::of(&production);
+    put_and_archive(&production, &archive, "production").await;
+    let inherited = Archive {
+        location: archive.location,
+        ..Archive::of(&clone)
+    };
+    for reason in ["went on after", "as an earlier check found"] {
+        assert!(fails(inherited.command("run", &[])).await.contains(reason));
+        assert!(clone.terminate(0).await.success());
+        clone.restart(0).await;
+    }
+}

@@ -71,7 +71,7 @@ fn finding(archive: &ArchiveStatus, now_ms: i64) -> Finding {
     let max_lag_ms = archive.interval_ms.saturating_mul(2).saturating_add(MAX_LAG_MS);
     if now_ms.saturating_sub(archive.complete_ms) > max_lag_ms {
         Finding::warn("archive", found, check_archiver)
-    } else if archive.gaps + archive.damaged_files > 0 {
+    } else if archive.gaps + archive.damaged_files > 0 && !archive.shared {
         let next =
             "pontoon archive verify lists the gaps and the damaged files; newer revisions are restorable";
         Finding::warn("archive", found, next)
