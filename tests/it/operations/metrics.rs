@@ -172,7 +172,11 @@ async fn metrics_have_etcd_names_and_track_requests() {
         "etcd_disk_wal_fsync_duration_seconds_count",
         "etcd_disk_wal_write_bytes_total",
     ] {
-        assert!(grew(name) > 9.0, "{name} grew by {}", grew(name));
+        // A write can be acknowledged before its duration is recorded.
+        wait_for(PATIENCE, name, || async {
+            (samples(&get(&metrics_url, "/metrics").await)[name] - before[name] > 9.0).then_some(())
+        })
+        .await;
     }
     assert!(after["etcd_server_has_leader"] > 0.5 && after["process_resident_memory_bytes"] > 1e6);
     let unknown = r#"etcd_server_client_requests_total{client_api_version="unknown",type="unary"}"#;
