@@ -202,6 +202,9 @@ pub trait Engine: Send + Sync {
     /// The first `limit` blocks that a read has found damaged or unreadable since their last write.
     fn damaged_blocks(&self, limit: usize) -> Vec<Bytes>;
 
+    /// Whether any of those blocks was read, and did not match its checksum.
+    fn has_corrupt_blocks(&self) -> bool;
+
     /// Removes the engine's files when the last reference to it is dropped.
     fn discard(&self);
 }

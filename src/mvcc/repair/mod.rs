@@ -120,9 +120,14 @@ impl Store {
     /// Whether there is damage for which the search for copies has not finished.
     pub fn is_repairing(&self) -> bool {
         // Check this first: a block is reported before it is rewritten.
-        self.has_unwritten_repairs() || {
+        self.has_unwritten_repairs() || self.has_unrepaired_damage()
+    }
+
+    /// Like [`Store::is_repairing`], but ignores blocks that are only unreadable.
+    pub fn has_unrepaired_damage(&self) -> bool {
+        self.engine().has_corrupt_blocks() || {
             let damage = &self.read().damage;
-            damage.is_repairing || damage.unreported.is_some()
+            damage.is_repairing || damage.unreported.is_some() || !damage.copies.is_empty()
         }
     }
 

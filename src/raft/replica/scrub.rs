@@ -59,7 +59,7 @@ impl Replica {
     /// Like [`Replica::damage`], but includes damage that a running member repairs.
     pub fn any_damage(&self) -> Option<Damage> {
         let in_state = || {
-            self.reader().store().is_repairing().then(|| Damage {
+            self.reader().store().has_unrepaired_damage().then(|| Damage {
                 what: "some versions are damaged".to_string(),
                 kind: DamageKind::State,
             })
@@ -74,7 +74,8 @@ impl Replica {
     /// Whether no damage is known, and no version is lost.
     #[cfg(test)]
     pub fn is_intact(&self) -> bool {
-        self.any_damage().is_none() && self.reader().store().placeholder_count() == 0
+        let store = self.reader().store();
+        self.any_damage().is_none() && !store.is_repairing() && store.placeholder_count() == 0
     }
 
     pub(super) fn snapshot_damage(&self) -> Option<String> {

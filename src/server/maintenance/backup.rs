@@ -78,8 +78,11 @@ impl Backups {
     /// Writes a backup of this member's current applied state. A damaged version fails it, unless
     /// `skips_damaged` is set.
     pub async fn take(&self, skips_damaged: bool) -> Result<SpooledBackup, BackupError> {
-        // A version must not be skipped while a copy may still arrive.
-        let skips_damaged = skips_damaged && !self.replica.reader().store().is_repairing();
+        // A version must not be skipped while a copy may still arrive. Read errors can last forever.
+        let skips_damaged = skips_damaged && {
+            let store = self.replica.reader().store();
+            !store.is_repairing() || store.unreadable().is_some()
+        };
         self.replica.reader().check_serving()?;
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| Error::TooManyRequests)?;

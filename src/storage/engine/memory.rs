@@ -140,5 +140,9 @@ impl Engine for MemoryEngine {
         Vec::new()
     }
 
+    fn has_corrupt_blocks(&self) -> bool {
+        false
+    }
+
     fn discard(&self) {}
 }

@@ -190,7 +190,7 @@ impl Replica {
         }
         let deadline = Instant::now() + BUILD_TIMEOUT;
         while Instant::now() < deadline {
-            if self.any_damage().is_some() {
+            if self.any_damage().is_some() || self.reader().store().is_repairing() {
                 return Err(Status::data_loss("its copy is damaged too"));
             }
             let covers = |current: &Snapshot| {

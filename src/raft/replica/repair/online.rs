@@ -173,7 +173,9 @@ impl Replica {
             {
                 // openraft takes no second snapshot of the same entry.
                 let snapshots = self.snapshots().clone();
-                return threads::spawn_blocking(move || snapshots.rewrite(&old, source)).await?;
+                let written = threads::spawn_blocking(move || snapshots.rewrite(&old, source)).await?;
+                let has_new_damage = self.reader().store().is_repairing();
+                return if has_new_damage { Ok(()) } else { written };
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -51,8 +51,14 @@ pub struct DiskEngine {
     gc: Mutex<Option<GcCursor>>,
     damage: OnceLock<String>,
     /// At most one key for each block in the tree.
-    damaged_blocks: Mutex<BTreeSet<Bytes>>,
+    damaged_blocks: Mutex<BTreeMap<Bytes, BlockFault>>,
     dir: Directory,
+}
+
+#[derive(PartialEq)]
+enum BlockFault {
+    Corrupt,
+    Unreadable,
 }
 
 /// The directory, which is removed on drop if the engine was discarded.
@@ -105,7 +111,7 @@ impl DiskEngine {
         self.gc.lock().ignore_poison()
     }
 
-    fn lock_damaged_blocks(&self) -> MutexGuard<'_, BTreeSet<Bytes>> {
+    fn lock_damaged_blocks(&self) -> MutexGuard<'_, BTreeMap<Bytes, BlockFault>> {
         self.damaged_blocks.lock().ignore_poison()
     }
 
@@ -115,8 +121,16 @@ impl DiskEngine {
             Err(Error::Corrupt(what)) => {
                 self.damage.get_or_init(|| what.clone());
             }
-            Err(error) => self.lock_damaged_blocks().extend(error.block_key().cloned()),
-            Ok(_) => {}
+            Err(Error::DamagedBlock(block)) => {
+                self.lock_damaged_blocks()
+                    .insert(block.key.clone(), BlockFault::Corrupt);
+            }
+            Err(Error::UnreadableBlock(block)) => {
+                self.lock_damaged_blocks()
+                    .entry(block.key.clone())
+                    .or_insert(BlockFault::Unreadable);
+            }
+            _ => {}
         }
         result
     }
@@ -299,6 +313,12 @@ impl Engine for DiskEngine {
                 None => changes.delete(key),
             }
         }
+        for (key, pointer) in &replaced {
+            // The replacement may be unreadable too if it is in the same file.
+            if self.lock_damaged_blocks().get(key) == Some(&BlockFault::Unreadable) {
+                self.values.stop_appending_to(pointer.file)?;
+            }
+        }
         self.record_damage(self.write(&large, changes, &replaced))?;
         for key in repaired {
             self.lock_damaged_blocks().remove(&key);
@@ -339,7 +359,13 @@ impl Engine for DiskEngine {
     }
 
     fn damaged_blocks(&self, limit: usize) -> Vec<Bytes> {
-        self.lock_damaged_blocks().iter().take(limit).cloned().collect()
+        self.lock_damaged_blocks().keys().take(limit).cloned().collect()
+    }
+
+    fn has_corrupt_blocks(&self) -> bool {
+        self.lock_damaged_blocks()
+            .values()
+            .any(|fault| *fault == BlockFault::Corrupt)
     }
 
     fn discard(&self) {

@@ -131,6 +131,14 @@ impl ValueLog {
         Ok(())
     }
 
+    /// Starts a new file if the given one is the newest.
+    pub(crate) fn stop_appending_to(&self, number: u32) -> io::Result<()> {
+        if self.newest().0 == number {
+            self.start_file()?;
+        }
+        Ok(())
+    }
+
     /// Returns the number and length of the newest file.
     fn newest(&self) -> (u32, u64) {
         let files = self.files();
