@@ -7,7 +7,6 @@ ARG RUNTIME=debian:bookworm-slim
 FROM scratch AS manifests
 LABEL pontoon.stage=build
 COPY Cargo.toml Cargo.lock /
-COPY crates/base2histogram /crates/base2histogram
 COPY crates/cli/Cargo.toml /crates/cli/
 COPY crates/client/Cargo.toml /crates/client/
 COPY crates/proto/Cargo.toml /crates/proto/

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::apply::applied_meta::AppliedMeta;
-use super::entry::new_log_id;
+use super::entry::{new_log_id, new_membership};
 use super::membership::member_specs;
 use super::replica::Replica;
 use super::snapshot::{self, SnapshotFile};
@@ -126,7 +126,7 @@ impl Replica {
 fn meta(members: BTreeMap<u64, Node>) -> io::Result<SnapshotMeta> {
     let initial = members.iter().filter(|(_, node)| node.role == Role::Initial);
     let voters: BTreeSet<u64> = initial.map(|(id, _)| *id).collect();
-    let membership = openraft::Membership::new(vec![voters], members).map_err(io::Error::other)?;
+    let membership = new_membership(vec![voters], members)?;
     let log_id = new_log_id(TERM, LEADER, RESTORED_LOG_INDEX);
     Ok(SnapshotMeta {
         last_log_id: Some(log_id),

@@ -32,7 +32,7 @@ pub type LogId = openraft::LogId<LeaderId>;
 /// candidates.
 pub type Vote = openraft::impls::Vote<LeaderId>;
 /// A membership with the log id of its entry.
-pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, Node>;
+pub type StoredMembership = openraft::StoredMembership<LeaderId, Membership<u64, Node>>;
 
 /// An encoded `pontoon.command.Command`.
 #[derive(Clone, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl fmt::Display for Node {
 }
 
 /// Blank, a command or a membership.
-pub type Payload = EntryPayload<CommandBytes, u64, Node>;
+pub type Payload = EntryPayload<CommandBytes, Membership<u64, Node>>;
 
 /// One entry of the Raft log, with its encoding once it has one.
 #[derive(Clone, Debug)]
@@ -96,8 +96,18 @@ pub struct Entry {
     pub log_id: LogId,
     /// Blank, a command or a membership.
     pub payload: Payload,
+    encoding: Encoding,
+}
+
+#[derive(Clone, Debug)]
+enum Encoding {
+    Pending,
     /// Set by the first [`Entry::encoded`], or by [`Entry::decode`].
-    encoded: Option<Bytes>,
+    Cached(Bytes),
+    /// See [`Entry::deferred`].
+    Deferred {
+        range_end: u64,
+    },
 }
 
 impl PartialEq for Entry {
@@ -120,17 +130,12 @@ impl RaftEntry for Entry {
         Entry {
             log_id,
             payload,
-            encoded: None,
+            encoding: Encoding::Pending,
         }
     }
 
     fn log_id_parts(&self) -> (&LeaderId, u64) {
         (&self.log_id.leader_id, self.log_id.index)
-    }
-
-    fn set_log_id(&mut self, log_id: LogId) {
-        self.log_id = log_id;
-        self.encoded = None;
     }
 
     fn get_membership(&self) -> Option<Membership<u64, Node>> {
@@ -150,12 +155,32 @@ impl Entry {
     /// The encoding used in the log and on the network. It is computed on the first call and shared
     /// afterwards.
     pub fn encoded(&mut self) -> Bytes {
-        if let Some(bytes) = &self.encoded {
-            return bytes.clone();
+        match &self.encoding {
+            Encoding::Cached(bytes) => bytes.clone(),
+            Encoding::Pending => {
+                let bytes = encode(&self.log_id, &self.payload);
+                self.encoding = Encoding::Cached(bytes.clone());
+                bytes
+            }
+            Encoding::Deferred { .. } => panic!("deferred entry {} must not be stored or sent", self.log_id),
         }
-        let bytes = encode(&self.log_id, &self.payload);
-        self.encoded = Some(bytes.clone());
-        bytes
+    }
+
+    /// A [placeholder](super::log::deferred) for a committed entry, in a range that ends before `range_end`.
+    pub fn deferred(log_id: LogId, range_end: u64) -> Entry {
+        Entry {
+            log_id,
+            payload: EntryPayload::Blank,
+            encoding: Encoding::Deferred { range_end },
+        }
+    }
+
+    /// If this is a placeholder, the end of its range.
+    pub fn deferred_range_end(&self) -> Option<u64> {
+        match self.encoding {
+            Encoding::Deferred { range_end } => Some(range_end),
+            _ => None,
+        }
     }
 
     /// The size of its command in bytes.
@@ -193,7 +218,7 @@ impl Entry {
         Ok(Entry {
             log_id,
             payload,
-            encoded: Some(bytes),
+            encoding: Encoding::Cached(bytes),
         })
     }
 }
@@ -347,7 +372,18 @@ fn decode_membership(bytes: Bytes) -> io::Result<Membership<u64, Node>> {
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(configs, nodes).map_err(io::Error::other)
+    new_membership(configs, nodes)
+}
+
+/// Fails if a voter has no node, or if a voter set is empty, which openraft would accept.
+pub fn new_membership(
+    voters: Vec<BTreeSet<u64>>,
+    nodes: BTreeMap<u64, Node>,
+) -> io::Result<Membership<u64, Node>> {
+    if voters.iter().any(BTreeSet::is_empty) {
+        return Err(invalid("membership without voters"));
+    }
+    Membership::new(voters, nodes).map_err(io::Error::other)
 }
 
 fn to_wire_node(id: u64, node: &Node) -> peer::Node {
@@ -469,6 +505,12 @@ mod tests {
             decode_stored_membership(encode_stored_membership(&none)).unwrap(),
             none
         );
+    }
+
+    #[test]
+    fn deferred_entry_cannot_be_encoded() {
+        let encode = || Entry::deferred(new_log_id(3, 7, 42), 43).encoded();
+        assert!(std::panic::catch_unwind(encode).is_err());
     }
 
     #[test]

@@ -34,6 +34,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::entry::new_membership;
 use super::{Node, Role};
 use crate::state::MemberSpec;
 
@@ -110,7 +111,7 @@ pub(super) fn apply_change(now: &Membership, change: &Change) -> Option<Membersh
         }
     }
     // Fails if no voter is left.
-    Membership::new(sets, nodes).ok()
+    new_membership(sets, nodes).ok()
 }
 
 /// The members as the replicated state stores them.

@@ -10,20 +10,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures::future::ready;
 use futures::{Stream, StreamExt, stream};
-use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_server::{Peer, PeerServer};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::network::{MAX_MESSAGE, wire_vote};
 use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::identity::{Contact, Identity};
 use crate::raft::proposals::forward_codec::ForwardResult;
+use crate::raft::replica::votes::VoteKind;
 use crate::raft::replica::{DiskSpace, InboundProbes, Replica};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, Raft, Types};
@@ -259,18 +257,22 @@ impl Peer for PeerService {
         let request = request.into_inner();
         check_target_of_voter(&self.replica, request.target, request.vote)?;
         self.replica.record_leader_contact(request.vote);
-        let result = heartbeat(&self.replica, request).await?;
+        let result = append(&self.replica, request).await?;
         Ok(Response::new(with_position(append_reply(result), &self.replica)))
     }
 
     async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteReply>, Status> {
         let request = request.into_inner();
         check_target_of_voter(&self.replica, request.target, request.vote)?;
-        let mut raft_request = VoteRequest::new(wire_vote(request.vote)?, request.last.map(from_wire_log_id));
-        raft_request.leadership_transfer = request.leadership_transfer;
+        let raft_request = VoteRequest::new(wire_vote(request.vote)?, request.last.map(from_wire_log_id));
+        let kind = match (request.pre_vote, request.leadership_transfer) {
+            (true, _) => VoteKind::PreVote,
+            (false, true) => VoteKind::Transfer,
+            (false, false) => VoteKind::Election,
+        };
         // What is in the log before the vote reaches the disk before it.
         let last_before = self.replica.log().last_log_id()?;
-        let reply = self.replica.handle_vote(&raft_request, request.pre_vote).await?;
+        let reply = self.replica.handle_vote(&raft_request, kind).await?;
         self.replica
             .peers()
             .record_vote_response(&raft_request, request.pre_vote, &reply);
@@ -497,39 +499,21 @@ impl Peer for PeerService {
     }
 }
 
-/// Passes a heartbeat to Raft. openraft responds only when all earlier appends are durable, so slow disks
-/// would make a healthy leader lose its quorum. But a heartbeat confirms nothing except the vote, which is
-/// known without the disk.
-async fn heartbeat(
-    replica: &Replica,
-    request: peer::AppendRequest,
-) -> Result<StreamAppendResult<Types>, Status> {
-    let leader = wire_vote(request.vote)?.leader_id;
-    let prev = request.prev.map(from_wire_log_id);
-    let has_entries = !request.entries.is_empty();
-    let mut response = std::pin::pin!(append(replica, request));
-    if let Ok(response) = timeout(replica.timing().heartbeat / 4, &mut response).await {
-        return response;
-    }
-    match replica.vote()? {
-        Some(own) if own.leader_id == leader && !has_entries => Ok(Ok(prev)),
-        Some(own) if own.leader_id > leader => Ok(Err(StreamAppendError::HigherVote(own))),
-        _ => response.await,
-    }
-}
-
 /// Passes a request to Raft when it is first polled.
-async fn append(
-    replica: &Replica,
-    request: peer::AppendRequest,
-) -> Result<StreamAppendResult<Types>, Status> {
+async fn append(replica: &Replica, request: peer::AppendRequest) -> Result<AppendResult<Types>, Status> {
     let request = append_request(request)?;
     let prev = request.prev_log_id;
-    let last = request.entries.last().map(|entry| entry.log_id).or(prev);
     let log_ids = request.entries.iter().map(|entry| entry.log_id);
     replica.check_leader(&request.vote, prev.into_iter().chain(log_ids))?;
-    let response = replica.raft().append_entries(request).await.map_err(stopping)?;
-    Ok(response.into_stream_result(prev, last))
+    // openraft handles no message while it saves a vote. If the leader kept appending meanwhile, the target
+    // of a leadership transfer would lose its election.
+    if let Some(write) = replica.log().vote_write()
+        && write.synced.is_none()
+        && write.vote.leader_id > request.vote.leader_id
+    {
+        return Ok(Err(AppendError::HigherVote(write.vote)));
+    }
+    replica.raft().append_entries(request).await.map_err(stopping)
 }
 
 fn append_request(message: peer::AppendRequest) -> Result<AppendEntriesRequest<Types>, Status> {
@@ -545,14 +529,14 @@ fn append_request(message: peer::AppendRequest) -> Result<AppendEntriesRequest<T
     })
 }
 
-fn append_reply(result: StreamAppendResult<Types>) -> peer::AppendReply {
+fn append_reply(result: AppendResult<Types>) -> peer::AppendReply {
     use peer::append_reply::Result as Wire;
     let result = match result {
         Ok(last) => Wire::Appended(peer::Appended {
             last: last.as_ref().map(to_wire_log_id),
         }),
-        Err(StreamAppendError::Conflict(at)) => Wire::Conflict(to_wire_log_id(&at)),
-        Err(StreamAppendError::HigherVote(vote)) => Wire::HigherVote(to_wire_vote(&vote)),
+        Err(AppendError::Conflict { log_id, .. }) => Wire::Conflict(to_wire_log_id(&log_id)),
+        Err(AppendError::HigherVote(vote)) => Wire::HigherVote(to_wire_vote(&vote)),
     };
     peer::AppendReply {
         result: Some(result),

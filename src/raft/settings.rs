@@ -2,21 +2,17 @@
 //!
 //! Safety or liveness depends on these, as experiments showed (docs/internals/decisions.md):
 //!
-//! * `enable_leader_restore: false`. A leader may commit through its followers before its own disk has the
-//!   entry. If it then loses power and resumes leading its old term, it assigns the same log id twice, and
-//!   members diverge.
+//! * `enable_leader_restore: false`. A restarted leader would otherwise campaign without a pre-vote, and
+//!   depose its successor.
 //! * openraft never starts an election itself, and its leader lease is bypassed.
 //!   [`leadership`](super::leadership) runs the timer and the pre-vote, using health information that
 //!   openraft lacks.
-//! * Reads do not rely on a leader lease (which is unrelated to client leases). A restarted voter has no
-//!   record of the lease that it granted, and after a crash of the leader the voters do not wait for it to
-//!   expire.
+//! * Reads do not rely on a leader lease (which is unrelated to client leases). After a crash of the leader,
+//!   the voters do not wait for that lease to expire.
 
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
-
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Raft's timing, from etcd's two flags.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +52,7 @@ impl Timing {
             enable_elect: false,
             election_timeout_min: request_timeout,
             election_timeout_max: request_timeout + 1,
-            enable_leader_restore: Some(is_injected(InjectedBug::LeaderRestore)),
+            enable_leader_restore: Some(false),
             // The log reader limits the bytes.
             max_payload_entries: 4096,
             max_append_entries: Some(4096),
@@ -65,7 +61,7 @@ impl Timing {
             snapshot_policy: SnapshotPolicy::Never,
             // See `log::purge`.
             max_in_snapshot_log_to_keep: u64::MAX,
-            backoff: "50ms 100ms 200ms ...1s".to_string(),
+            backoff: Some("50ms 100ms 200ms ...1s".to_string()),
             ..Default::default()
         }
         .validate()

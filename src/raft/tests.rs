@@ -53,8 +53,17 @@ fn defragmenter() -> Defragmenter {
     Defragmenter::new(EngineDirs::on_sled("/nowhere".into()), Arc::new(|| Ok(memory())))
 }
 
+pub(super) fn empty_log() -> LogStore {
+    let options = WalOptions {
+        segment_bytes: 4096,
+        ..WalOptions::default()
+    };
+    LogStore::new(Wal::open(Arc::new(SimFs::default()), &PathBuf::from("/wal"), options).unwrap())
+}
+
 fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
     StateMachineContext {
+        log: empty_log(),
         snapshots,
         defragmenter: defragmenter(),
         options: Options::default(),
@@ -285,7 +294,7 @@ async fn preloaded_snapshot_is_installed_without_reloading() {
 
 #[test(multi_thread)]
 async fn next_change_ignores_earlier_changes() {
-    let cluster = Cluster::start(Duration::from_millis(500), false, false).await;
+    let cluster = Cluster::start(Duration::from_millis(500), false).await;
     let warm = cluster.must_put(0, "warm").await;
     cluster.all_applied(warm.index).await;
     let changed = next_change(cluster.members[0].raft.server_metrics());
@@ -297,7 +306,7 @@ async fn next_change_ignores_earlier_changes() {
 
 #[test(multi_thread)]
 async fn stopped_raft_reports_no_changes() {
-    let cluster = Cluster::start(Duration::from_millis(500), false, false).await;
+    let cluster = Cluster::start(Duration::from_millis(500), false).await;
     let raft = &cluster.members[0].raft;
     raft.shutdown().await.unwrap();
     let changed = next_change(raft.server_metrics());

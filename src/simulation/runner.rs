@@ -420,8 +420,7 @@ impl Checker {
 }
 
 /// Each injected bug, the check that must report it, and a seed with which it does.
-const FOUND_BY: [(InjectedBug, Checker, u64); 28] = [
-    (InjectedBug::LeaderRestore, Checker::History, 32),
+const FOUND_BY: [(InjectedBug, Checker, u64); 27] = [
     (InjectedBug::ReadWithoutQuorum, Checker::History, 10),
     (InjectedBug::ReadFromFollower, Checker::History, 1),
     (InjectedBug::ReadBeforeApply, Checker::History, 5),

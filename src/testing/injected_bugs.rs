@@ -11,9 +11,6 @@
 )]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
-    /// openraft's default: a leader that lost entries in a power failure resumes its term and reuses their
-    /// log ids.
-    LeaderRestore,
     /// A leader serves reads without confirming its leadership.
     ReadWithoutQuorum,
     /// A follower serves linearizable reads from its local state.
@@ -99,8 +96,7 @@ mod inject {
     }
 
     impl InjectedBug {
-        pub const ALL: [InjectedBug; 28] = [
-            InjectedBug::LeaderRestore,
+        pub const ALL: [InjectedBug; 27] = [
             InjectedBug::ReadWithoutQuorum,
             InjectedBug::ReadFromFollower,
             InjectedBug::ReadBeforeApply,

@@ -45,6 +45,7 @@ use super::digests::Digests;
 use super::persist_thread::PersistThread;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::log::log_store::LogStore;
 use crate::raft::proposals::forwarded::ForwardedProposals;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Reply, StoredMembership, Types};
@@ -80,6 +81,8 @@ pub type LeaseSink = Arc<dyn Fn(&[LeaseChange]) + Send + Sync>;
 
 /// The dependencies of the state machine, other than the state.
 pub struct StateMachineContext {
+    /// The source of deferred entries.
+    pub log: LogStore,
     /// Snapshots on disk.
     pub snapshots: Arc<SnapshotStore>,
     /// Defragments, and opens engines for installed snapshots.

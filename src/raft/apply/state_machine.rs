@@ -36,6 +36,8 @@ use super::snapshot_loader::SnapshotLoader;
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::log::deferred::EntryLoader;
+use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Reader, SnapshotSource, State};
@@ -70,6 +72,7 @@ pub struct StateMachine {
     unfinished: Arc<AtomicUsize>,
     failure: FatalErrorSignal,
     reader: Reader,
+    log: LogStore,
     /// Turns an installed snapshot into a state.
     loader: SnapshotLoader,
     snapshots: Arc<SnapshotStore>,
@@ -86,6 +89,7 @@ impl StateMachine {
             unfinished: Arc::default(),
             failure: failure.clone(),
             reader: state.reader(),
+            log: context.log.clone(),
             loader: SnapshotLoader::new(context.defragmenter.clone(), context.options.clone()),
             snapshots: context.snapshots.clone(),
             metrics: context.metrics.clone(),
@@ -191,16 +195,21 @@ async fn run(
 
 /// Takes the next batch from openraft. The batch ends at the deadline or after a permission change; see
 /// [`State::publish`].
-async fn next_batch<S>(entries: &mut S, deadline: Deadline) -> io::Result<VecDeque<CommittedEntry>>
+async fn next_batch<S>(
+    entries: &mut S,
+    loader: &mut EntryLoader<'_>,
+    deadline: Deadline,
+) -> io::Result<VecDeque<CommittedEntry>>
 where
     S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
 {
     let mut batch = VecDeque::new();
     let mut bytes = 0;
     while batch.len() < MAX_BATCH && bytes < MAX_BATCH_BYTES {
-        let Some((entry, responder)) = entries.try_next().await? else {
+        let Some((mut entry, responder)) = entries.try_next().await? else {
             break;
         };
+        loader.load(&mut entry).await?;
         bytes += entry.size();
         let entry = CommittedEntry::new(entry, responder)?;
         let is_last = entry.may_change_permissions() || Deadline::now() >= deadline;
@@ -229,9 +238,10 @@ impl RaftStateMachine<Types> for StateMachine {
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
         let applied = async {
+            let mut loader = EntryLoader::new(&self.log);
             let mut deadline = Deadline::now() + TURN;
             loop {
-                let batch = next_batch(&mut entries, deadline).await?;
+                let batch = next_batch(&mut entries, &mut loader, deadline).await?;
                 if batch.is_empty() {
                     return Ok(());
                 }
@@ -380,9 +390,11 @@ mod tests {
             Ok((Entry::new(new_log_id(1, 1, at as u64), payload), None))
         });
         let mut entries = futures::stream::iter(entries);
+        let log = crate::raft::tests::empty_log();
+        let mut loader = EntryLoader::new(&log);
         let mut lengths = Vec::new();
         let deadline = Deadline::now() + TURN;
-        while let Some(length) = next_batch(&mut entries, deadline)
+        while let Some(length) = next_batch(&mut entries, &mut loader, deadline)
             .await
             .ok()
             .map(|batch| batch.len())

@@ -245,7 +245,7 @@ impl LogStore {
     }
 
     /// Reads entries for openraft, limited to the size of one read.
-    async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+    pub(super) async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let read = self.wal.start_read(from, to, READ_BYTES);
         if read.disk_reads() == 0 {
             return decode_all(read.finish()?);
@@ -301,28 +301,13 @@ impl RaftLogReader<Types> for LogStore {
         self.read(start, end).await
     }
 
-    /// Read in chunks, so that a long log is not held in memory when it is replayed after a restart.
+    /// openraft calls this only for the entries that it passes to the state machine.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (from, to) = self.bounds(&range);
-        let log = self.clone();
-        let chunks = futures::stream::try_unfold(from, move |next| {
-            let log = log.clone();
-            async move {
-                if next >= to {
-                    return Ok::<_, io::Error>(None);
-                }
-                let entries = log.read(next, to).await?;
-                let Some(last) = entries.last() else {
-                    return Ok(None);
-                };
-                let next = last.index() + 1;
-                Ok(Some((futures::stream::iter(entries.into_iter().map(Ok)), next)))
-            }
-        });
-        Box::pin(futures::TryStreamExt::try_flatten(chunks))
+        super::deferred::placeholders(self, from, to)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

@@ -4,9 +4,11 @@
 //! |---|---|
 //! | [`log_store`] | reads, appends, truncates and purges |
 //! | [`backlog`] | the writes that are not durable yet |
+//! | [`deferred`] | placeholders for the entries that wait to be applied |
 //! | [`purge`] | how much of the log is kept after a snapshot |
 
 pub mod backlog;
 pub mod damaged;
+pub mod deferred;
 pub mod log_store;
 pub mod purge;

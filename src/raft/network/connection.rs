@@ -1,31 +1,31 @@
 //! openraft's calls to one peer, as gRPC requests.
 //!
-//! openraft bounds the time of unary calls. An append stream has no time limit, so [`end_when_silent`] ends
-//! it if the peer does not respond while requests are in flight. HTTP/2 pings detect dead idle connections.
+//! openraft waits for every call to end, so each one has a time limit. [`end_when_silent`] ends an append
+//! stream if the peer does not respond while requests are in flight. HTTP/2 pings detect dead idle
+//! connections.
 
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
 use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -81,12 +81,18 @@ impl PeerConnection {
     async fn heartbeat(
         &self,
         request: AppendEntriesRequest<Types>,
-    ) -> Result<StreamAppendResult<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let prev = request.prev_log_id;
         let message = append_request(request, Some(self.target()));
         let client = self.client(ChannelKind::Control);
         let heartbeat = send_heartbeat(self.peers.clone(), self.target, client, message);
-        let response = self.heartbeats.exchange(prev, heartbeat).await;
+        let response = timeout(
+            self.peers.timing.heartbeat,
+            self.heartbeats.exchange(prev, heartbeat),
+        )
+        .await;
+        let response =
+            response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the next heartbeat is due")));
         response.map_err(|status| self.rpc_failed(status))
     }
 
@@ -161,10 +167,7 @@ impl NetStreamAppend<Types> for PeerConnection {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -174,8 +177,6 @@ impl NetStreamAppend<Types> for PeerConnection {
             return Box::pin(async move { Ok(Box::pin(replies) as BoxStream<'s, _>) });
         }
         Box::pin(async move {
-            // openraft applies its backoff for a failed peer when the next request is polled, so dial the
-            // peer only once there is a request.
             let mut input = input;
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures::stream::empty()) as BoxStream<'s, _>);
@@ -184,19 +185,12 @@ impl NetStreamAppend<Types> for PeerConnection {
                 return Ok(Box::pin(futures::stream::iter([Ok(Ok(Some(matched)))])) as BoxStream<'s, _>);
             }
             let has_upto = first.prev_log_id.map_or(0, |prev| prev.index);
-            let (session, ended) = oneshot::channel();
-            let input = end_with_session(futures::stream::iter([first]).chain(input), ended);
+            let input = futures::stream::iter([first]).chain(input);
+            let input =
+                delay_commit_updates(input, self.log.appended(), append_coalescing::COMMIT_UPDATE_DELAY);
             // The number of requests awaiting a response.
             let in_flight = Arc::new(AtomicUsize::new(0));
-            let sent = in_flight.clone();
-            let mut target = Some(self.target());
-            let requests =
-                delay_commit_updates(input, self.log.appended(), append_coalescing::COMMIT_UPDATE_DELAY).map(
-                    move |request| {
-                        sent.fetch_add(1, Ordering::Relaxed);
-                        append_request(request, target.take())
-                    },
-                );
+            let requests = spawn_requests(input, self.target(), in_flight.clone());
             let idle = self.peers.timing.stream_idle();
             let mut client = self.client(self.kind).map_err(|status| self.rpc_failed(status))?;
             let replies = with_timeout(idle, client.append(requests))
@@ -206,38 +200,34 @@ impl NetStreamAppend<Types> for PeerConnection {
             let id = self.target;
             let replies = replies.inspect_ok(move |reply| peers.record_position(id, reply.position));
             let replies = Box::pin(end_when_silent(replies, in_flight, idle));
-            let replies = Box::pin(end_when_behind(
-                replies,
-                has_upto,
-                self.peers.oldest_sent(&self.node),
-            ));
-            // The session ends when openraft drops the replies.
-            let replies = replies.map(move |reply| {
-                let _session = &session;
-                reply
-            });
+            let replies = end_when_behind(replies, has_upto, self.peers.oldest_sent(&self.node));
             Ok(Box::pin(replies) as BoxStream<'s, _>)
         })
     }
 }
 
-/// Yields requests until `session` is dropped. HTTP/2 may poll for more after that, and openraft's next
-/// session shares its state with this one: it would lose that request and then restart from entries that may
-/// have been purged.
-fn end_with_session<S: Stream + Unpin>(
-    requests: S,
-    mut session: oneshot::Receiver<()>,
-) -> impl Stream<Item = S::Item> + Unpin {
-    let mut requests = Some(requests);
-    futures::stream::poll_fn(move |cx| {
-        if requests.is_some() && session.poll_unpin(cx).is_ready() {
-            requests = None;
+/// Produces a session's requests in a task, which ends with the session or the gRPC stream. HTTP/2 must not
+/// poll `input` itself: it stops polling while the peer's window is full, and openraft purges nothing while a
+/// read of the log is suspended.
+fn spawn_requests(
+    input: impl Stream<Item = AppendEntriesRequest<Types>> + Send + 'static,
+    target: peer::Target,
+    in_flight: Arc<AtomicUsize>,
+) -> ReceiverStream<peer::AppendRequest> {
+    // The next request is not read until HTTP/2 has taken the previous one.
+    let (requests_tx, requests) = mpsc::channel(1);
+    tokio::spawn(async move {
+        let mut input = pin!(input);
+        let mut target = Some(target);
+        while let Ok(slot) = requests_tx.reserve().await {
+            let request = input.next().await;
+            // The end counts as a request, because openraft waits until the peer ends its replies too.
+            in_flight.fetch_add(1, Ordering::Relaxed);
+            let Some(request) = request else { return };
+            slot.send(append_request(request, target.take()));
         }
-        match &mut requests {
-            Some(requests) => requests.poll_next_unpin(cx),
-            None => Poll::Ready(None),
-        }
-    })
+    });
+    ReceiverStream::new(requests)
 }
 
 /// Sends one heartbeat.
@@ -246,7 +236,7 @@ async fn send_heartbeat(
     target: u64,
     client: Result<PeerClient<MeteredClient>, Status>,
     message: peer::AppendRequest,
-) -> Result<StreamAppendResult<Types>, Status> {
+) -> Result<AppendResult<Types>, Status> {
     let exchange = async { with_timeout(peers.timing.patience(), client?.heartbeat(message)).await };
     let reply = exchange
         .await
@@ -263,7 +253,7 @@ fn end_when_silent(
     replies: impl Stream<Item = Result<peer::AppendReply, Status>> + Unpin,
     in_flight: Arc<AtomicUsize>,
     idle: Duration,
-) -> impl Stream<Item = Result<StreamAppendResult<Types>, RPCError<Types>>> {
+) -> impl Stream<Item = Result<AppendResult<Types>, RPCError<Types>>> {
     futures::stream::unfold(Some((replies, in_flight)), move |state| async move {
         let (mut replies, in_flight) = state?;
         loop {
@@ -292,10 +282,10 @@ fn end_when_silent(
 /// Yields replies until the log must be purged up to an entry that the peer does not have yet. `has_upto` is
 /// the peer's last entry. Once the stream has ended, openraft purges the log and sends a snapshot.
 fn end_when_behind(
-    replies: impl Stream<Item = Result<StreamAppendResult<Types>, RPCError<Types>>> + Unpin,
+    replies: impl Stream<Item = Result<AppendResult<Types>, RPCError<Types>>> + Unpin,
     has_upto: u64,
     oldest_sent: watch::Receiver<u64>,
-) -> impl Stream<Item = Result<StreamAppendResult<Types>, RPCError<Types>>> {
+) -> impl Stream<Item = Result<AppendResult<Types>, RPCError<Types>>> {
     futures::stream::unfold(Some((replies, has_upto, oldest_sent)), |state| async move {
         let (mut replies, mut has_upto, mut oldest_sent) = state?;
         let reply = tokio::select! {
@@ -401,12 +391,15 @@ fn append_request(request: AppendEntriesRequest<Types>, target: Option<peer::Tar
     }
 }
 
-fn append_result(reply: peer::AppendReply) -> Result<StreamAppendResult<Types>, Status> {
+fn append_result(reply: peer::AppendReply) -> Result<AppendResult<Types>, Status> {
     use peer::append_reply::Result as Wire;
     match reply.result {
         Some(Wire::Appended(appended)) => Ok(Ok(appended.last.map(from_wire_log_id))),
-        Some(Wire::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(from_wire_log_id(at)))),
-        Some(Wire::HigherVote(vote)) => Ok(Err(StreamAppendError::HigherVote(from_wire_vote(vote)))),
+        Some(Wire::Conflict(at)) => Ok(Err(AppendError::Conflict {
+            log_id: from_wire_log_id(at),
+            hint: None,
+        })),
+        Some(Wire::HigherVote(vote)) => Ok(Err(AppendError::HigherVote(from_wire_vote(vote)))),
         None => Err(Status::internal("append reply without a result")),
     }
 }
@@ -427,4 +420,35 @@ fn rpc_error(status: Status) -> RPCError<Types> {
 
 fn unreachable(status: &Status) -> Unreachable<Types> {
     Unreachable::from_string(status.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[test]
+    async fn read_of_the_log_ends_although_http2_has_stopped_polling() {
+        let (done_tx, done) = oneshot::channel();
+        let read = futures::stream::once(async {
+            tokio::task::yield_now().await;
+            done_tx.send(()).unwrap();
+            AppendEntriesRequest {
+                vote: Vote::new_committed(1, 1),
+                prev_log_id: None,
+                entries: Vec::new(),
+                leader_commit: None,
+            }
+        });
+        let in_flight = Arc::new(AtomicUsize::new(0));
+        let requests = spawn_requests(read, peer::Target::default(), in_flight.clone());
+        done.await.unwrap();
+        assert_eq!(requests.count().await, 1);
+        assert_eq!(
+            in_flight.load(Ordering::Relaxed),
+            2,
+            "the end awaits a response too"
+        );
+    }
 }

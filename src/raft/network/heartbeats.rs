@@ -1,9 +1,9 @@
 //! Sends heartbeats to one peer at a fixed interval, regardless of the round-trip time.
 //!
-//! openraft waits for a response before it sends the next heartbeat, and times out after one interval. With a
-//! longer round trip, heartbeats would reach the peer late and no response would ever count. Each heartbeat
-//! therefore runs in its own task, and openraft receives the next response that arrives, even if it belongs
-//! to an earlier heartbeat:
+//! openraft waits for a response before it sends the next heartbeat. The last acknowledged heartbeat is then
+//! up to two round trips old, so a leader would lose its quorum at a round trip of half an election timeout.
+//! Each heartbeat therefore runs in its own task. openraft waits for one interval, and receives the next
+//! response that arrives, even if it belongs to an earlier heartbeat:
 //!
 //! ```text
 //!   openraft   send 1   send 2   send 3   send 4
@@ -16,7 +16,7 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use openraft::raft::{StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendError, AppendResult};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tonic::Status;
 
@@ -25,7 +25,7 @@ use crate::raft::{LogId, Types};
 /// Maximum unanswered heartbeats. An unresponsive peer gets no more until they time out.
 const MAX_IN_FLIGHT: usize = 32;
 
-type HeartbeatResult = Result<StreamAppendResult<Types>, Status>;
+type HeartbeatResult = Result<AppendResult<Types>, Status>;
 
 /// The heartbeats of one leader to one peer.
 pub(super) struct Heartbeats {
@@ -66,14 +66,14 @@ impl Heartbeats {
         let mut results = self.results.lock().await;
         let mut next = results.recv().await;
         // Only the latest response counts, unless an earlier one reports a higher vote.
-        while !matches!(next, Some((_, Ok(Err(StreamAppendError::HigherVote(_))))))
+        while !matches!(next, Some((_, Ok(Err(AppendError::HigherVote(_))))))
             && let Ok(later) = results.try_recv()
         {
             next = Some(later);
         }
         match next {
             // The conflict concerns an entry that openraft is no longer checking.
-            Some((requested, Ok(Err(StreamAppendError::Conflict(_))))) if requested != prev => Ok(Ok(prev)),
+            Some((requested, Ok(Err(AppendError::Conflict { .. })))) if requested != prev => Ok(Ok(prev)),
             Some((_, result)) => result,
             None => Err(Status::unavailable("this member is stopping")),
         }
@@ -98,7 +98,10 @@ mod tests {
     }
 
     fn conflict(at: LogId) -> HeartbeatResult {
-        Ok(Err(StreamAppendError::Conflict(at)))
+        Ok(Err(AppendError::Conflict {
+            log_id: at,
+            hint: None,
+        }))
     }
 
     #[test]
@@ -109,7 +112,7 @@ mod tests {
             let (result, heartbeat) = heartbeat();
             assert!(
                 heartbeats.exchange(None, heartbeat).now_or_never().is_none(),
-                "openraft times out"
+                "the interval ends"
             );
             pending.push(result);
         }
@@ -134,6 +137,6 @@ mod tests {
         new_tx.send(conflict(new)).unwrap();
         let never = std::future::pending();
         let result = heartbeats.exchange(Some(new), never).await;
-        assert!(matches!(result, Ok(Err(StreamAppendError::Conflict(at))) if at == new));
+        assert!(matches!(result, Ok(Err(AppendError::Conflict { log_id, .. })) if log_id == new));
     }
 }

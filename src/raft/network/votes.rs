@@ -36,7 +36,7 @@ impl Peers {
             vote: Some(to_wire_vote(&request.vote)),
             last: request.last_log_id.as_ref().map(to_wire_log_id),
             pre_vote: pre,
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
         };
         let exchange = async {
             let mut client = self.client(id, node, ChannelKind::Control)?;

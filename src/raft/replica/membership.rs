@@ -1,5 +1,7 @@
 //! Changes the membership through Raft, one entry per change ([`crate::raft::membership`]).
 
+#![deny(clippy::disallowed_methods)]
+
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;

@@ -274,6 +274,7 @@ impl Replica {
         let forwarded_proposals = Arc::new(ForwardedProposals::default());
         let agreement = Agreement::default();
         let context = StateMachineContext {
+            log: log.clone(),
             snapshots: snapshots.clone(),
             defragmenter: defragmenter.clone(),
             options: options.store.clone(),

@@ -1,6 +1,8 @@
 //! Vote requests. The [leadership state machine](crate::raft::leadership) decides whether this member still
 //! supports its leader, and openraft checks the term and the log.
 
+use std::fmt::Display;
+
 use openraft::raft::{VoteRequest, VoteResponse};
 use tokio::time::Instant;
 use tonic::Status;
@@ -10,24 +12,33 @@ use crate::raft::entry::LeaderId;
 use crate::raft::leadership::Event;
 use crate::raft::{Raft, Types, Vote};
 
+/// The purpose of a vote request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::raft) enum VoteKind {
+    PreVote,
+    Election,
+    /// An election that the leader has requested.
+    Transfer,
+}
+
 impl Replica {
     /// Handles a vote request. A pre-vote changes nothing, so it does not wait for openraft or the disk.
     pub(in crate::raft) async fn handle_vote(
         &self,
         request: &VoteRequest<Types>,
-        is_pre_vote: bool,
+        kind: VoteKind,
     ) -> Result<VoteResponse<Types>, Status> {
         self.health().handle(Event::Observed(Box::new(self.observe())));
         let now = Instant::now();
         let support = self.health().read(|machine| machine.support(now));
         let mut response = self.vote_refusal()?;
-        if is_pre_vote {
+        if kind == VoteKind::PreVote {
             response.vote_granted = support.until <= now
                 && request.last_log_id >= response.last_log_id
                 && request.vote >= response.vote;
             return Ok(response);
         }
-        if request.leadership_transfer {
+        if kind == VoteKind::Transfer {
             self.health()
                 .handle(Event::SuccessorRequest(request.vote.leader_id));
         } else if support.leader.is_some() && support.until > now {
@@ -66,12 +77,24 @@ impl Replica {
     }
 }
 
-/// Passes a request to openraft. Its own leader lease is skipped, as for a transfer.
+/// Passes a request to openraft. Its leader lease is skipped, as for a transfer from the current leader.
 pub(in crate::raft) async fn vote_despite_lease(
     raft: &Raft,
     mut request: VoteRequest<Types>,
 ) -> Result<VoteResponse<Types>, Status> {
-    request.leadership_transfer = true;
-    let response = raft.vote(request).await;
-    response.map_err(|error| Status::unavailable(format!("this member is stopping: {error}")))
+    let stopping = |error: &dyn Display| Status::unavailable(format!("this member is stopping: {error}"));
+    // The vote must equal the one in openraft's memory. A restarted leader has a different one in its log.
+    let own = raft.with_raft_state(|state| *state.vote_ref()).await;
+    let mut own = own.map_err(|error| stopping(&error))?;
+    loop {
+        request.leadership_transfer_from = Some(own);
+        let response = raft
+            .vote(request.clone())
+            .await
+            .map_err(|error| stopping(&error))?;
+        if response.vote_granted || response.vote == own {
+            return Ok(response);
+        }
+        own = response.vote;
+    }
 }

@@ -60,14 +60,13 @@ pub struct Cluster {
     pub members: Vec<Member>,
     pub network: Arc<SimNetwork>,
     timing: Timing,
-    leader_restore: bool,
     elect: bool,
 }
 
 impl Cluster {
     /// Starts a cluster with member 0 as the leader. Without `elect` members campaign only through
     /// [`Cluster::elect`].
-    pub async fn start(election: Duration, elect: bool, leader_restore: bool) -> Cluster {
+    pub async fn start(election: Duration, elect: bool) -> Cluster {
         let timing = Timing {
             heartbeat: election / 10,
             election,
@@ -76,7 +75,6 @@ impl Cluster {
             members: Vec::new(),
             network: Arc::default(),
             timing,
-            leader_restore,
             elect,
         };
         for id in 0..3 {
@@ -105,7 +103,8 @@ impl Cluster {
             log.reconcile_with_snapshot(&at).unwrap();
         }
         let (state, applied_meta) = rebuild(&super::defragmenter(), &snapshots, Default::default()).unwrap();
-        let context = context(Arc::new(snapshots));
+        let mut context = context(Arc::new(snapshots));
+        context.log = log.clone();
         let forwarded_proposals = context.forwarded_proposals.clone();
         let machine = StateMachine::new(state, applied_meta, context);
         let reader = machine.reader();
@@ -115,7 +114,6 @@ impl Cluster {
         config.election_timeout_min = election * 7 / 20;
         config.election_timeout_max = election * 11 / 20;
         config.enable_pre_vote = Some(true);
-        config.enable_leader_restore = Some(self.leader_restore);
         config.max_in_snapshot_log_to_keep = 3;
         let links = || NetworkLinks {
             network: self.network.clone(),

@@ -52,7 +52,7 @@ fn leader_of(cluster: &Cluster, member: u64) -> Option<LeaderId> {
 }
 
 async fn led_by_0() -> (Cluster, LeaderId) {
-    let cluster = Cluster::start(ELECTION, false, false).await;
+    let cluster = Cluster::start(ELECTION, false).await;
     let warm = cluster.must_put(0, "warm").await;
     cluster.all_applied(warm.index).await;
     let leader = leader_of(&cluster, 2).unwrap();
@@ -278,7 +278,7 @@ async fn write_until_stopped(
 
 async fn run_with_faults(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
-    let cluster = Arc::new(Cluster::start(ELECTION, true, false).await);
+    let cluster = Arc::new(Cluster::start(ELECTION, true).await);
     let stop = Arc::new(AtomicBool::new(false));
     let counters = Arc::new(Counters::default());
     let writers: Vec<_> = (0..9)

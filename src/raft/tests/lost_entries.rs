@@ -13,16 +13,9 @@ use crate::raft::Raft;
 
 const ELECTION: Duration = Duration::from_millis(500);
 
-/// The state after one write that was acknowledged while the leader's disk stalled, and another after the
-/// leader had lost power and restarted.
-struct Outcome {
-    same_log_id: bool,
-    held_by_all: bool,
-    members_agree: bool,
-}
-
-async fn a_leader_loses_what_its_followers_have(leader_restore: bool) -> Outcome {
-    let mut cluster = Cluster::start(ELECTION, false, leader_restore).await;
+#[test(multi_thread)]
+async fn leader_that_lost_entries_restarts_as_a_follower() {
+    let mut cluster = Cluster::start(ELECTION, false).await;
     let warm = cluster.must_put(0, "warm").await;
     cluster.all_applied(warm.index).await;
 
@@ -34,39 +27,14 @@ async fn a_leader_loses_what_its_followers_have(leader_restore: bool) -> Outcome
         "the entry never reached the leader's disk"
     );
 
-    let next = if leader_restore { 0 } else { 1 };
-    if leader_restore {
-        until("the member to resume leading its old term", || {
-            cluster.is_leader(0)
-        })
-        .await;
-    } else {
-        assert!(!cluster.is_leader(0));
-        cluster.elect(1).await;
-    }
-    let second = cluster.must_put(next, "second").await;
+    assert!(!cluster.is_leader(0));
+    cluster.elect(1).await;
+    let second = cluster.must_put(1, "second").await;
     cluster.all_applied(second.index).await;
+    assert_ne!(first, second);
+    assert!((0..3).all(|id| cluster.holds(id, "first") && cluster.holds(id, "second")));
     let hashes = cluster.hashes();
-    Outcome {
-        same_log_id: first == second,
-        held_by_all: (0..3).all(|id| cluster.holds(id, "first") && cluster.holds(id, "second")),
-        members_agree: hashes.iter().all(|hash| *hash == hashes[0]),
-    }
-}
-
-#[test(multi_thread)]
-async fn leader_that_lost_entries_restarts_as_a_follower() {
-    let outcome = a_leader_loses_what_its_followers_have(false).await;
-    assert!(outcome.held_by_all && outcome.members_agree && !outcome.same_log_id);
-}
-
-/// The same scenario with openraft's default, which [`crate::raft::Timing::config`] turns off. It shows that
-/// the test above detects the problem.
-#[test(multi_thread)]
-async fn members_diverge_if_leader_that_lost_entries_resumes_its_term() {
-    let outcome = a_leader_loses_what_its_followers_have(true).await;
-    assert!(outcome.same_log_id, "two entries have the same log id");
-    assert!(!outcome.held_by_all && !outcome.members_agree);
+    assert!(hashes.iter().all(|hash| *hash == hashes[0]));
 }
 
 /// Puts one key after another through the current leader. Returns those that were acknowledged.
@@ -117,7 +85,7 @@ async fn inject_fault(cluster: &mut Cluster, rng: &mut StdRng) {
 
 async fn run_with_faults(seed: u64) -> (usize, u64) {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut cluster = Cluster::start(ELECTION / 2, true, false).await;
+    let mut cluster = Cluster::start(ELECTION / 2, true).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..3)
         .map(|name| {
@@ -179,7 +147,7 @@ async fn members_converge_and_keep_acknowledged_writes_after_random_faults() {
 /// A disk error stops its member. The others continue, and after a restart the member catches up.
 #[test(multi_thread)]
 async fn disk_error_stops_only_the_leader() {
-    let mut cluster = Cluster::start(ELECTION, true, false).await;
+    let mut cluster = Cluster::start(ELECTION, true).await;
     cluster.must_put(0, "before").await;
     cluster.members[0].disk.fail_sync_after(0);
     // Acknowledged or unknown, as its followers may have the entry.

@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
+use tokio::sync::oneshot;
 
 use super::cluster::{Cluster, put, until};
 use super::sim_network::Invented;
+use crate::raft::proposals::batcher::await_outcome;
 use crate::raft::replica::votes::vote_despite_lease;
-use crate::raft::{LogId, Vote};
+use crate::raft::{LogId, ProposeError, Vote};
 
 /// A cluster that member 0 leads, and its last entry.
 async fn start() -> (Cluster, LogId) {
-    let cluster = Cluster::start(Duration::from_secs(1), false, false).await;
+    let cluster = Cluster::start(Duration::from_secs(1), false).await;
     let last = cluster.must_put(0, "first").await;
     cluster.all_applied(last.index).await;
     (cluster, last)
@@ -45,8 +47,7 @@ async fn await_acknowledgments(cluster: &Cluster, leader: usize) {
     }
 }
 
-/// `network/heartbeats.rs` returns the response to another heartbeat, and `peer_service.rs` acknowledges a
-/// heartbeat without checking the log.
+/// `network/heartbeats.rs` returns the response to another heartbeat.
 #[test(multi_thread)]
 async fn heartbeat_response_is_not_replication_progress() {
     let (cluster, first) = start().await;
@@ -112,4 +113,130 @@ async fn adopted_vote_is_not_granted_to_a_candidate_with_a_shorter_log() {
     assert_eq!(voter.log.vote().unwrap(), Some(vote));
     let response = vote_despite_lease(&voter.raft, VoteRequest::new(vote, None)).await;
     assert!(!response.unwrap().vote_granted);
+}
+
+/// A restarted follower renews the lease of its leader, and a restarted leader changes its vote in memory.
+#[test(multi_thread)]
+async fn transfer_flag_skips_the_leader_lease_after_a_restart() {
+    for voter in [0, 2] {
+        let (mut cluster, last) = start().await;
+        cluster.lose_power(voter, |_| true).await;
+        let request = VoteRequest::new(Vote::new(last.leader_id.term + 1, 1), Some(last));
+        let response = vote_despite_lease(&cluster.members[voter as usize].raft, request).await;
+        assert!(response.unwrap().vote_granted);
+    }
+}
+
+/// Otherwise slow disks would cost a healthy leader its quorum.
+#[test(multi_thread)]
+async fn heartbeat_response_does_not_wait_for_earlier_appends() {
+    let (cluster, first) = start().await;
+    let followers = &cluster.members[1..];
+    until("the first entry to be durable", || {
+        followers.iter().all(|it| it.log.synced_entry() == Some(first))
+    })
+    .await;
+    followers.iter().for_each(|member| member.disk.stall(true));
+    tokio::spawn(put(cluster.members[0].raft.clone(), "second".to_string()));
+    until("the followers to have the entry", || {
+        (1..3).all(|id| last_entry(&cluster, id) > Some(first))
+    })
+    .await;
+    await_acknowledgments(&cluster, 0).await;
+    assert_eq!(cluster.applied(0), Some(first));
+    followers.iter().for_each(|member| member.disk.stall(false));
+}
+
+/// Blocks a member's state machine until the result is dropped.
+async fn block_state_machine(cluster: &Cluster, id: usize) -> oneshot::Receiver<()> {
+    let (blocked_tx, blocked) = oneshot::channel();
+    let (mut released, release) = oneshot::channel();
+    let raft = cluster.members[id].raft.clone();
+    let block = async move {
+        blocked_tx.send(()).unwrap();
+        released.closed().await;
+    };
+    tokio::spawn(async move { raft.with_state_machine(|_| Box::pin(block)).await });
+    blocked.await.unwrap();
+    release
+}
+
+/// Writes through `leader` until it has purged the entries that a partitioned member needs.
+async fn write_and_purge(cluster: &Cluster, leader: u64) -> LogId {
+    let needed = cluster.must_put(leader, "needed").await;
+    let member = &cluster.members[leader as usize];
+    let mut last = needed;
+    while member.log.log_id_at(needed.index).unwrap().is_some() {
+        last = cluster.must_put(leader, "later").await;
+        member.raft.trigger().snapshot().await.unwrap();
+    }
+    last
+}
+
+/// `log/deferred.rs` reads an entry only when the state machine reaches it.
+#[test(multi_thread)]
+async fn entries_that_wait_to_be_applied_are_not_purged() {
+    let (cluster, _) = start().await;
+    let follower = &cluster.members[2];
+    let blocked = block_state_machine(&cluster, 2).await;
+    let waiting = cluster.must_put(0, "waiting").await;
+    until("the commit", || {
+        follower.log.committed().unwrap() == Some(waiting)
+    })
+    .await;
+    follower.raft.trigger().snapshot().await.unwrap();
+    follower.raft.trigger().purge_log(waiting.index).await.unwrap();
+
+    cluster.network.link(0, 2, false);
+    let last = write_and_purge(&cluster, 0).await;
+    cluster.network.restore();
+    let received = || {
+        follower
+            .raft
+            .with_raft_state(|state| state.snapshot_meta.last_log_id)
+    };
+    while received().await.unwrap() <= Some(waiting) {
+        tokio::task::yield_now().await;
+    }
+    await_acknowledgments(&cluster, 0).await;
+    assert_eq!(
+        follower
+            .log
+            .entries(waiting.index, waiting.index + 1)
+            .unwrap()
+            .len(),
+        1
+    );
+
+    drop(blocked);
+    cluster.all_applied(last.index).await;
+    until("the purge", || {
+        follower.log.log_id_at(waiting.index).unwrap().is_none()
+    })
+    .await;
+    assert!(cluster.holds(2, "waiting"));
+}
+
+/// The entries after a snapshot can be applied before the log is purged. If a write that the snapshot covers
+/// were still waiting then, openraft would look up its entry and panic.
+#[test(multi_thread)]
+async fn deposed_leader_ends_its_waiting_writes_before_it_installs_a_snapshot() {
+    let (cluster, first) = start().await;
+    let blocked = block_state_machine(&cluster, 0).await;
+    cluster.network.link(0, 1, false);
+    cluster.network.link(0, 2, false);
+    let write = cluster.members[0]
+        .proposals
+        .propose(None, Default::default())
+        .await;
+    until("the entry", || last_entry(&cluster, 0) > Some(first)).await;
+    cluster.elect(1).await;
+    let last = write_and_purge(&cluster, 1).await;
+    cluster.network.restore();
+    assert!(matches!(
+        await_outcome(write).await,
+        Err(ProposeError::Unknown(_))
+    ));
+    drop(blocked);
+    cluster.all_applied(last.index).await;
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use openraft::ReadPolicy;
+use openraft::raft::TransferLeaderRequest;
 
 use super::cluster::{Cluster, until};
 use crate::raft::read_index::ReadIndexError;
@@ -13,7 +14,7 @@ const ELECTION: Duration = Duration::from_millis(500);
 
 /// A cluster led by member 0, with one write that all members applied.
 async fn led_by_0(election: Duration) -> Cluster {
-    let cluster = Cluster::start(election, false, false).await;
+    let cluster = Cluster::start(election, false).await;
     let warm = cluster.must_put(0, "warm").await;
     cluster.all_applied(warm.index).await;
     cluster
@@ -157,17 +158,21 @@ async fn leader_replaced_during_its_round_is_not_confirmed() {
     assert_not_older(late.await.unwrap(), &new);
 }
 
-/// A voter that restarts keeps its vote, but forgets the lease that it granted, so it elects a new leader
-/// while the old one still trusts its lease. A lease read would be stale, but a read index is refused.
+/// The target of a transfer is elected while the old leader still trusts its lease. A lease read would be
+/// stale, but a read index is refused.
 #[test(multi_thread)]
-async fn leader_lease_does_not_confirm_reads_after_voter_restart() {
+async fn leader_lease_does_not_confirm_reads_after_a_transfer() {
     for attempt in 0..10 {
-        let mut cluster = led_by_0(16 * ELECTION).await;
+        let cluster = led_by_0(16 * ELECTION).await;
         cluster.network.link(0, 2, false);
         cluster.network.link(0, 1, false);
-        cluster.lose_power(1, |_| false).await;
-        let trigger = cluster.members[2].raft.trigger();
-        trigger.elect(false).await.unwrap();
+        let request = TransferLeaderRequest::new(saved_vote(&cluster, 2).unwrap(), 2, None);
+        cluster.members[2]
+            .raft
+            .handle_transfer_leader(request)
+            .await
+            .unwrap()
+            .unwrap();
         until("the new leader", || cluster.is_leader(2)).await;
         let new = cluster.must_put(2, "new").await;
         let by_lease = cluster.members[0]

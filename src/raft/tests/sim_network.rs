@@ -11,9 +11,7 @@ use std::time::Duration;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use tokio::sync::watch;
 
 use crate::raft::log::log_store::LogStore;
@@ -192,17 +190,15 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         mut request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         if self.network.hides_commit_index.load(Ordering::Relaxed) {
             request.leader_commit = None;
         }
         let invented = *self.network.invented.lock().unwrap();
         match invented {
             None => self.call(async |raft| raft.append_entries(request).await).await,
-            Some(_) if self.is_for_heartbeats => Ok(AppendEntriesResponse::Success),
-            Some(Invented::AppendsUpTo(last)) if request.prev_log_id < Some(last) => {
-                Ok(AppendEntriesResponse::PartialSuccess(Some(last)))
-            }
+            Some(_) if self.is_for_heartbeats => Ok(Ok(request.prev_log_id)),
+            Some(Invented::AppendsUpTo(last)) if request.prev_log_id < Some(last) => Ok(Ok(Some(last))),
             Some(_) => Err(Unreachable::from_string("the entries are lost").into()),
         }
     }

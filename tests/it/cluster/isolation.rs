@@ -113,7 +113,7 @@ fn delete_everything(prev_kv: bool) -> Request {
 }
 
 /// A field of a member's `/proc/PID/status`, in MiB.
-fn memory_mib(cluster: &Cluster, member: usize, field: &str) -> u64 {
+pub fn memory_mib(cluster: &Cluster, member: usize, field: &str) -> u64 {
     let id = cluster.members[member].process_id().unwrap();
     let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(field));
@@ -192,7 +192,7 @@ async fn lease_with_many_keys_does_not_stall_consensus() {
     assert_no_consensus_stall(&cluster, revoke).await;
 }
 
-/// Cargo only warns if the patch in `crates/base2histogram` stops matching, which would add 26 MiB.
+/// The unused histograms of openraft and sled would add tens of megabytes if a Cargo feature enabled them.
 #[test]
 #[ignore = "gate"]
 async fn idle_member_allocates_little_memory() {

@@ -1,6 +1,7 @@
 //! Bootstrap, membership changes and replication.
 
 mod addresses;
+mod backlog;
 pub mod catch_up;
 mod clone;
 mod discovery;
