@@ -84,6 +84,8 @@ impl Tree for SledTree {
                 None => changes.remove(&key[..]),
             }
         }
+        // This holds a lock that all sled databases of the process share. Each batch of a snapshot load or a
+        // defragmentation therefore delays uncached reads of the live database, so those batches are small.
         self.check(self.tree.apply_batch(changes))
     }
 
@@ -122,8 +124,12 @@ fn sync_recursively(dir: &Path) -> io::Result<()> {
         let path = entry?.path();
         if path.is_dir() {
             sync_recursively(&path)?;
-        } else {
-            File::open(&path)?.sync_all()?;
+            continue;
+        }
+        match File::open(&path) {
+            // sled deletes unused blob files in the background.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            file => file?.sync_all()?,
         }
     }
     File::open(dir)?.sync_all()
@@ -139,5 +145,19 @@ fn failed(dir: &Path, error: sled::Error) -> Error {
             Error::Corrupt(format!("{}: {error}", dir.join(SLED_FILE).display()))
         }
         error => Error::Engine(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sync_skips_a_file_that_was_deleted_after_the_listing() {
+        let dir = tempfile::tempdir().unwrap();
+        // Like such a file, a dangling link is listed but cannot be opened.
+        std::os::unix::fs::symlink("deleted", dir.path().join("blob")).unwrap();
+        sync_recursively(dir.path()).unwrap();
+        assert!(sync_recursively(&dir.path().join("missing")).is_err());
     }
 }
