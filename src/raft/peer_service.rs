@@ -160,16 +160,6 @@ fn check_target(replica: &Replica, target: Option<peer::Target>) -> Result<(), S
     replica.check_seen(&target)
 }
 
-/// Like [`check_target`], for a request that only a voter sends, with its `vote`.
-fn check_target_of_voter(
-    replica: &Replica,
-    target: Option<peer::Target>,
-    vote: Option<peer::Vote>,
-) -> Result<(), Status> {
-    check_target(replica, target)?;
-    replica.check_seen_bytes(&target.unwrap_or_default(), vote.unwrap_or_default().member)
-}
-
 /// Updates the addresses of a member of this cluster from its request. If the sender is a copy of a running
 /// member, returns the URL of the original instead.
 async fn update_addresses(replica: &Replica, request: &peer::IdentifyRequest) -> Option<String> {
@@ -227,7 +217,7 @@ impl Peer for PeerService {
         let Some(first) = messages.message().await? else {
             return Err(Status::invalid_argument("append stream without a request"));
         };
-        check_target_of_voter(&self.replica, first.target, first.vote)?;
+        check_target(&self.replica, first.target)?;
         // A read error ends the stream, and the leader opens a new one.
         let rest = messages.scan((), |(), message| ready(message.ok()));
         let replica = self.replica.clone();
@@ -255,7 +245,7 @@ impl Peer for PeerService {
         request: Request<peer::AppendRequest>,
     ) -> Result<Response<peer::AppendReply>, Status> {
         let request = request.into_inner();
-        check_target_of_voter(&self.replica, request.target, request.vote)?;
+        check_target(&self.replica, request.target)?;
         self.replica.record_leader_contact(request.vote);
         let result = append(&self.replica, request).await?;
         Ok(Response::new(with_position(append_reply(result), &self.replica)))
@@ -263,7 +253,7 @@ impl Peer for PeerService {
 
     async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteReply>, Status> {
         let request = request.into_inner();
-        check_target_of_voter(&self.replica, request.target, request.vote)?;
+        check_target(&self.replica, request.target)?;
         let raft_request = VoteRequest::new(wire_vote(request.vote)?, request.last.map(from_wire_log_id));
         let kind = match (request.pre_vote, request.leadership_transfer) {
             (true, _) => VoteKind::PreVote,

@@ -27,9 +27,6 @@
 //!
 //! The last three need no reports, so they also work after a restart. A voter applies the last two too:
 //! restored voters may have elected a leader without it, and Raft cannot reconcile two committed histories.
-//!
-//! Members of 0.2.0 compare byte positions in the log instead. These are still reported, and are checked if a
-//! report has nothing else, so that a rollback is also detected during a rolling upgrade.
 
 mod progress;
 
@@ -44,7 +41,6 @@ use self::progress::{Progress, excludes, is_later_term_of};
 use super::log::log_store::LogStore;
 use super::quorum::is_quorum;
 use super::{LogId, Vote};
-use crate::storage::wal::LogPosition;
 
 /// The reason why this member must not continue with its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,11 +99,8 @@ impl RollbackCheck {
 
     /// The position to report.
     pub fn position(&self) -> DiskPosition {
-        let LogPosition { segment, offset } = self.log.durable_end();
         DiskPosition {
             run: self.run,
-            segment,
-            offset,
             progress: Some(self.durable().permanent().to_wire()),
         }
     }
@@ -129,26 +122,6 @@ impl RollbackCheck {
         };
         if let Some(loss) = own.loss_since(progress_of(seen)) {
             self.detect(Side::Own, vec![target.sender], format!("this member {loss}"));
-        }
-    }
-
-    /// Checks a position that 0.2.0 has reported or returned. `voter` must be a voter, because the read
-    /// replicas of 0.2.0 return positions too.
-    pub fn check_seen_bytes(&self, target: &Target, voter: u64) {
-        let Some(seen) = target.seen.filter(|seen| seen.progress.is_none()) else {
-            return;
-        };
-        let own = if seen.run == self.run {
-            self.log.durable_end()
-        } else {
-            self.log.recovered_end()
-        };
-        if own < bytes_of(seen) {
-            let evidence = format!(
-                "this member had its log on disk up to byte {} of segment {}, but now has only {} of {}",
-                seen.offset, seen.segment, own.offset, own.segment
-            );
-            self.detect(Side::Own, vec![voter], evidence);
         }
     }
 
@@ -253,7 +226,7 @@ impl PeerPositions {
         let Some(reported) = reported else { return };
         let mut positions = self.lock();
         let latest = positions.entry(id).or_insert(reported);
-        if progress_of(reported) > progress_of(*latest) || bytes_of(reported) > bytes_of(*latest) {
+        if progress_of(reported) > progress_of(*latest) {
             *latest = reported;
         }
     }
@@ -268,14 +241,6 @@ impl PeerPositions {
     }
 }
 
-fn bytes_of(position: DiskPosition) -> LogPosition {
-    LogPosition {
-        segment: position.segment,
-        offset: position.offset,
-    }
-}
-
-/// A position from 0.2.0 has no progress.
 fn progress_of(position: DiskPosition) -> Progress {
     position.progress.map(Progress::from_wire).unwrap_or_default()
 }
@@ -327,11 +292,6 @@ mod tests {
 
         let restored = open(copy);
         vote(&restored, 2).await;
-        let from_previous_release = DiskPosition {
-            progress: None,
-            ..seen
-        };
-        assert_eq!(witnesses(&restored, from_previous_release), None);
         assert_eq!(
             witnesses(&restored, seen),
             Some(vec![7]),

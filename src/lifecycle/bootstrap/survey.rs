@@ -150,7 +150,7 @@ fn to_report(
     };
     let quorum_responds = !reply.voter_sets.is_empty() && reply.voter_sets.iter().all(is_majority);
     // A leader that has lost its quorum still sends heartbeats, so its followers report contact. Only a pod
-    // queries all voters, and can therefore refute that. 0.2.0 reports no voters.
+    // queries all voters, and can therefore refute that. A member without a log reports no voters.
     let is_refuted = config.pod.is_some() && !reply.voter_sets.is_empty() && !quorum_responds;
     let position = |entry: peer::LogId| (entry.term, entry.index);
     let is_sought = reply.sought_by != 0 && !config.founding_wait.is_zero();

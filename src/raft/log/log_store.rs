@@ -33,7 +33,6 @@ use super::backlog::Backlog;
 use crate::raft::entry::{decode_log_id, decode_vote, encode_log_id, encode_vote, log_id_from_prefix};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Types, Vote};
-use crate::storage::wal::LogPosition;
 use crate::storage::wal::Wal;
 use crate::tasks::threads;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
@@ -107,16 +106,6 @@ impl LogStore {
     /// The highest log id that this run has synced. A later leader may have truncated that entry.
     pub fn synced_entry(&self) -> Option<LogId> {
         *self.durable_entry.lock().ignore_poison()
-    }
-
-    /// The byte position up to which the log is durable.
-    pub fn durable_end(&self) -> LogPosition {
-        self.wal.durable_end()
-    }
-
-    /// The byte position at which the log ended at startup.
-    pub fn recovered_end(&self) -> LogPosition {
-        self.wal.recovered_end()
     }
 
     /// The last entry that is known to be committed.

@@ -7,8 +7,7 @@
 //!
 //! * A request from another run is refused, for as long as the probe stream to that address is open.
 //! * A new address is accepted only if no other run responds at the old one.
-//! * A member with a new address first queries its old one, and exits if another run responds there. This
-//!   also protects members of 0.2.0, which check nothing.
+//! * A member with a new address first queries its old one, and exits if another run responds there.
 //!
 //! A restart is not delayed, because the old process has closed its connections. After a power loss or a
 //! partition, keep-alive pings close them within seconds.
@@ -45,9 +44,8 @@ enum Decision {
     Refuse(String),
 }
 
-/// Members of 0.2.0 send no run, so they are never taken for a copy.
 fn is_other_run(claimed: u64, known: Option<u64>) -> bool {
-    claimed != 0 && known.is_some_and(|known| known != claimed)
+    known.is_some_and(|known| known != claimed)
 }
 
 /// `responder` has answered a query at the known address, and `probed` is the run on the open probe stream.
@@ -177,11 +175,5 @@ mod tests {
         assert_eq!(decide(2, None, None), Decision::Accept);
         assert_eq!(decide(2, None, Some(2)), Decision::Accept);
         assert_eq!(decide(2, responder(2), Some(1)), Decision::Accept);
-    }
-
-    #[test]
-    fn member_that_sends_no_run_is_accepted() {
-        assert_eq!(decide(0, responder(1), Some(1)), Decision::Accept);
-        assert!(!is_other_run(0, Some(1)));
     }
 }

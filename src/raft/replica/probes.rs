@@ -30,7 +30,6 @@ pub(super) async fn run(replica: Replica, peer: u64) {
     let health = replica.health();
     let node = replica.node(peer).unwrap_or_default();
     let mut pause = Duration::ZERO;
-    let mut has_warned = false;
     loop {
         let url = replica.peers().url(peer, &node);
         let (replied, replies) = watch::channel(false);
@@ -47,9 +46,6 @@ pub(super) async fn run(replica: Replica, peer: u64) {
         if error.code() == Code::FailedPrecondition {
             // An outdated address may have led to another member.
             replica.peers().close_connections(&url);
-        }
-        if error.code() == Code::Unimplemented && !std::mem::replace(&mut has_warned, true) {
-            tracing::warn!(member = %node, "a member does not support probes: if it runs 0.1.0, upgrade it");
         }
         let (why, is_connect_error) = (root_cause(&error), is_connect_error(&error));
         health.handle(Event::Link(

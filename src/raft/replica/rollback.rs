@@ -18,12 +18,6 @@ impl Replica {
         self.stop_after_rollback()
     }
 
-    /// Like [`Replica::check_seen`], for the byte position that a leader or candidate of 0.2.0 has seen.
-    pub(in crate::raft) fn check_seen_bytes(&self, target: &Target, voter: u64) -> Result<(), Status> {
-        self.rollback().check_seen_bytes(target, voter);
-        self.stop_after_rollback()
-    }
-
     /// Refuses a request whose log ids show that the voters have lost entries that this member has committed.
     pub(in crate::raft) fn check_leader(
         &self,

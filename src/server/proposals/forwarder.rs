@@ -267,8 +267,8 @@ impl ResponseReader {
         while forwarded.is_any_pending(self.leader, ids) {
             match self.replica.request_fence(self.leader, node, self.stream).await {
                 Ok(last) => return forwarded.record_fence(self.leader, ids, last),
-                // The leader runs 0.2.0, or has refused. Only the log can resolve the commands now.
-                Err(status) if matches!(status.code(), Code::Unimplemented | Code::Aborted) => return,
+                // The leader has refused. Only the log can resolve the commands now.
+                Err(status) if status.code() == Code::Aborted => return,
                 Err(status) => tracing::debug!(%status, "cannot fence a forwarding stream yet"),
             }
             backoff.wait(&self.replica).await;

@@ -86,7 +86,6 @@ pub(super) struct Index {
     pub(super) extents: BTreeMap<u64, Extent>,
     pub(super) bytes_written: u64,
     pub(super) durable_end: LogPosition,
-    pub(super) recovered_end: LogPosition,
     /// Total size of the entries that have a location.
     entry_bytes: u64,
 }

@@ -326,11 +326,6 @@ impl Wal {
         self.shared.lock().durable_end
     }
 
-    /// The end of the log as recovered at startup.
-    pub fn recovered_end(&self) -> LogPosition {
-        self.shared.lock().recovered_end
-    }
-
     pub fn bytes_written(&self) -> u64 {
         self.shared.lock().bytes_written
     }

@@ -104,7 +104,6 @@ fn persist_recovered_tail(mut thread: IoThread, mut index: Index) -> Result<(IoT
     thread.tail.durable = thread.tail.at;
     index.bytes_written = index.entry_bytes();
     index.durable_end = thread.tail.at;
-    index.recovered_end = thread.tail.at;
     let shared = Shared {
         index: std::sync::Mutex::new(index),
     };

@@ -147,7 +147,6 @@ async fn requests_from_another_run_of_a_running_member_are_refused() {
     let seen = Some(DiskPosition {
         run: 2,
         progress: Some(Progress { vote, last }),
-        ..DiskPosition::default()
     });
     let accusation = ConfirmVoteRequest {
         target: Some(Target { seen, ..target }),

@@ -113,8 +113,7 @@ impl<'a> Fetcher<'a> {
         with_timeout(REQUEST_TIMEOUT, client.identify(request)).await
     }
 
-    /// Returns a member's last index, if a quorum confirms that it is the leader. Members of 0.2.0 do not
-    /// report it.
+    /// Returns a member's last index, if a quorum confirms that it is the leader.
     async fn last_index_of_leader(&self, url: &str, before: &peer::IdentifyReply) -> Option<u64> {
         let request = peer::ReadIndexRequest {
             target: Some(self.peers.target(before.member_id)),

@@ -303,11 +303,8 @@ async fn sample_checksums(replica: &Replica, membership: &MembershipStatus) -> O
 /// overwrite the only correct copy.
 async fn other_build(replica: &Replica, membership: &MembershipStatus) -> Option<String> {
     let request = |id, node| async move {
-        match replica.request_digest(id, node, 0, DIGEST_TIMEOUT).await {
-            Ok(reply) => Some(reply.build),
-            Err(status) if status.code() == tonic::Code::Unimplemented => Some("an older one".to_string()),
-            Err(_) => None,
-        }
+        let reply = replica.request_digest(id, node, 0, DIGEST_TIMEOUT).await;
+        reply.ok().map(|reply| reply.build)
     };
     let builds = from_voters(replica, membership, request).await;
     builds.into_values().find(|build| build != BUILD)
