@@ -41,10 +41,14 @@ impl Timing {
         self.patience() / 2
     }
 
+    /// How long a leadership transfer may pause writes. Their retries get the rest of the election timeout.
+    pub fn transfer_pause(&self) -> Duration {
+        self.election * 9 / 10
+    }
+
     /// openraft's settings.
     pub fn config(&self) -> Result<openraft::Config, openraft::ConfigError> {
-        // With openraft's elections disabled, this only limits vote requests and leadership transfers, which
-        // wait for several syncs.
+        // With openraft's elections disabled, this only limits vote requests, which wait for several syncs.
         let request_timeout = 5 * self.patience().as_millis() as u64;
         openraft::Config {
             cluster_name: "pontoon".to_string(),

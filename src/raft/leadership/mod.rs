@@ -270,6 +270,15 @@ impl Machine {
         ranked.max().map(|(.., id)| id)
     }
 
+    /// Whether `peer` responds, and would not keep writes waiting while it applies a backlog.
+    pub fn can_take_over(&self, now: Instant, peer: u64) -> bool {
+        let max_lag_ms = self.report.apply_lag_ms + self.timing.patience().as_millis() as u64 / 2;
+        self.link(peer).is_some_and(|link| link.responds(now))
+            && self
+                .peer_report(now, peer)
+                .is_none_or(|report| report.apply_lag_ms <= max_lag_ms)
+    }
+
     fn record_contact(&mut self, leader: LeaderId, at: Instant) {
         self.contact = self.contact.max(Some((leader, at)));
     }

@@ -64,7 +64,9 @@ impl Placement {
     fn observe(&mut self, now: Instant, patience: Duration, best: Option<Successor>) -> Option<Successor> {
         let (moves, since_move) = self.backoff(now);
         let backoff = BACKOFF.iter().take(moves as usize).next_back();
+        // A move is counted at its first attempt, which must not delay the retry of a failed transfer.
         let is_backing_off = backoff.is_some_and(|units| since_move < patience * *units)
+            && !(self.acted_at.is_some() && self.pending.is_some())
             && !is_injected(InjectedBug::MovesWithoutBackoff);
         let Some(best) = best.filter(|best| best.is_urgent || !is_backing_off) else {
             self.pending = None;

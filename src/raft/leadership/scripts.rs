@@ -47,6 +47,8 @@ struct Member {
     is_unreachable: bool,
     /// Parts of a large entry keep arriving.
     is_receiving: bool,
+    /// The next transfer to it fails.
+    misses_transfer: bool,
 }
 
 #[derive(Default)]
@@ -128,6 +130,7 @@ impl World {
                 cannot_connect: false,
                 is_unreachable: false,
                 is_receiving: false,
+                misses_transfer: false,
             };
             self.members.insert(id, member);
             self.vote(id, leader_id(1, 1), true);
@@ -149,6 +152,7 @@ impl World {
         member.cannot_connect |= args.flag("cannot_connect");
         member.is_unreachable |= args.flag("unreachable");
         member.is_receiving |= args.flag("receiving");
+        member.misses_transfer |= args.flag("misses_transfer");
     }
 
     fn status(&self, id: u64) -> String {
@@ -362,7 +366,8 @@ impl World {
                 Action::Campaign => self.campaign(id, false),
                 Action::Transfer(to, reason) => {
                     self.print(id, &format!("transfers leadership to m{to}: {reason:?}"));
-                    if self.can_dial(id, to) {
+                    let is_missed = std::mem::take(&mut self.members.get_mut(&to).unwrap().misses_transfer);
+                    if self.can_dial(id, to) && !is_missed {
                         self.campaign(to, true);
                     }
                 }

@@ -337,27 +337,17 @@ impl NetSnapshot<Types> for PeerConnection {
     }
 }
 
+/// openraft calls this when the leader has removed itself from the cluster.
 impl NetTransferLeader<Types> for PeerConnection {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let message = peer::TransferLeaderRequest {
-            target: Some(self.target()),
-            from: Some(to_wire_vote(request.from_leader())),
-            to: *request.to_node_id(),
-            last: request.last_log_id().map(to_wire_log_id),
-        };
-        let mut client = self
-            .client(ChannelKind::Control)
-            .map_err(|status| self.rpc_failed(status))?;
-        let reply = with_timeout(option.hard_ttl(), client.transfer_leader(message))
-            .await
-            .map_err(|status| self.rpc_failed(status))?;
-        if !reply.refused.is_empty() {
-            return Err(rpc_error(Status::failed_precondition(reply.refused)));
-        }
+        let sent = self
+            .peers
+            .request_campaign(self.target, &self.node, &request, option.hard_ttl());
+        sent.await.map_err(|status| self.rpc_failed(status))?;
         Ok(Ok(()))
     }
 }

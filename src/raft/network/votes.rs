@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
 use tokio::time::Instant;
@@ -66,6 +66,29 @@ impl Peers {
         };
         self.vote_events.record(journal, event);
         response
+    }
+
+    /// Sends a leadership transfer to member `id`. The target responds when it starts its election.
+    pub async fn request_campaign(
+        &self,
+        id: u64,
+        node: &Node,
+        request: &TransferLeaderRequest<Types>,
+        limit: Duration,
+    ) -> Result<(), Status> {
+        let message = peer::TransferLeaderRequest {
+            target: Some(self.target(id)),
+            from: Some(to_wire_vote(request.from_leader())),
+            to: *request.to_node_id(),
+            last: request.last_log_id().map(to_wire_log_id),
+        };
+        let mut client = self.client(id, node, ChannelKind::Control)?;
+        let reply = with_timeout(limit, client.transfer_leader(message)).await?;
+        if reply.refused.is_empty() {
+            Ok(())
+        } else {
+            Err(Status::failed_precondition(reply.refused))
+        }
     }
 
     /// Journals this member's response to a candidate.

@@ -6,6 +6,7 @@
 //! others. Commands therefore go first to a task that [gathers](crate::tasks::batch) them, and then sends
 //! them to openraft together.
 
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use pontoon_proto::pb::pontoon::command::{Command, Header};
 use pontoon_proto::pb::pontoon::peer::ForwardStreamId;
 use prost::Message;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 
 use super::fence::Fences;
 use super::forwarded::ProposalOutcome;
@@ -41,9 +42,10 @@ pub type WriteResultReceiver = oneshot::Receiver<ClientWriteResult<Types>>;
 
 enum Request {
     Propose(Proposal),
-    Fence {
+    /// Returns the last entry after all earlier proposals, and optionally fences a stream.
+    LastEntry {
         leader: LeaderId,
-        stream: ForwardStreamId,
+        fence: Option<ForwardStreamId>,
         last_tx: oneshot::Sender<Option<LogId>>,
     },
 }
@@ -60,6 +62,8 @@ struct Proposal {
 /// Appends commands to the log in batches, while this member is the leader.
 pub struct ProposalBatcher {
     queue: mpsc::Sender<Request>,
+    /// Proposals are refused while its only permit is held.
+    pause: Arc<Semaphore>,
 }
 
 impl ProposalBatcher {
@@ -70,8 +74,9 @@ impl ProposalBatcher {
     /// threads on their way to the log.
     pub fn start(raft: Raft, consensus: &Handle) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_CAPACITY);
-        consensus.spawn(run_batches(raft, proposals));
-        ProposalBatcher { queue }
+        let pause = Arc::new(Semaphore::new(1));
+        consensus.spawn(run_batches(raft, proposals, pause.clone()));
+        ProposalBatcher { queue, pause }
     }
 
     /// Proposes a command. If `leader` is set, the command is appended only if this member is still that
@@ -105,10 +110,25 @@ impl ProposalBatcher {
     /// Fences a stream, and returns the last entry that may have one of its commands. Returns `None` unless
     /// this member is `leader` and has room for the fence.
     pub async fn fence(&self, leader: LeaderId, stream: ForwardStreamId) -> Option<LogId> {
+        self.last_entry(leader, Some(stream)).await
+    }
+
+    /// Refuses proposals until the permit is dropped, and returns the last entry of the log. Returns `None`
+    /// if this member is not `leader`, or is paused already.
+    pub async fn pause(&self, leader: LeaderId) -> Option<(SemaphorePermit<'_>, LogId)> {
+        let permit = self.pause.try_acquire().ok()?;
+        Some((permit, self.last_entry(leader, None).await?))
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.pause.available_permits() == 0
+    }
+
+    async fn last_entry(&self, leader: LeaderId, fence: Option<ForwardStreamId>) -> Option<LogId> {
         let (last_tx, last) = oneshot::channel();
-        let request = Request::Fence {
+        let request = Request::LastEntry {
             leader,
-            stream,
+            fence,
             last_tx,
         };
         self.queue.send(request).await.ok()?;
@@ -116,14 +136,17 @@ impl ProposalBatcher {
     }
 }
 
-async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Request>) {
+async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Request>, pause: Arc<Semaphore>) {
     let mut requests = Vec::new();
     let mut fences = Fences::default();
     while gather(&mut queue, &mut requests, BATCH_MAX).await {
         let time = encode_time(SystemTime::now());
+        let is_paused = pause.available_permits() == 0;
         for request in requests.drain(..) {
             match request {
-                Request::Propose(proposal) if proposal.stream.is_some_and(|id| fences.contains(id)) => {
+                Request::Propose(proposal)
+                    if is_paused || proposal.stream.is_some_and(|id| fences.contains(id)) =>
+                {
                     let refused = ClientWriteError::ForwardToLeader(ForwardToLeader::empty());
                     proposal.responder.on_complete(Err(refused));
                 }
@@ -139,14 +162,14 @@ async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Request>) {
                         return;
                     }
                 }
-                Request::Fence {
+                Request::LastEntry {
                     leader,
-                    stream,
+                    fence,
                     last_tx,
                 } => {
                     let last = last_entry_as(&raft, leader).await;
-                    // The follower may have stopped waiting.
-                    let _ = last_tx.send(last.filter(|_| fences.add(leader, stream)));
+                    // The caller may have stopped waiting.
+                    let _ = last_tx.send(last.filter(|_| fence.is_none_or(|id| fences.add(leader, id))));
                 }
             }
         }

@@ -1,25 +1,17 @@
-//! The leader according to this member's vote, and leadership transfers.
+//! The leader according to this member's vote.
 //!
 //! The vote determines where to send a request, even if that leader is long gone or from before a restart.
 //! [`Health`](crate::raft::health::Health) has the answer to whether there is a leader.
 
-use std::time::Duration;
-
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::pontoon::peer;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{Replica, next_change};
-use crate::journal::event::TransferReason;
-use crate::journal::{self, Id};
 use crate::raft::Node;
 use crate::raft::entry::{LeaderId, from_wire_vote, leader_id};
 use crate::raft::leadership::Event;
-
-/// How long a leader that is shutting down waits for its successor.
-const TRANSFER_LIMIT: Duration = Duration::from_secs(2);
 
 impl Replica {
     /// The leader and its node.
@@ -122,62 +114,5 @@ impl Replica {
         let (started_at, raft_started_at) = self.inner.started_at;
         let acked = metrics.last_quorum_acked?.into_inner();
         Some(started_at + acked.saturating_duration_since(raft_started_at))
-    }
-
-    /// Returns a queue of the transfers that are about to begin. Each waits briefly for the response.
-    pub fn subscribe_to_transfers(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
-        // A transfer that finds the queue full does not wait.
-        let (subscriber, transfers) = mpsc::channel(1);
-        let subscribed = self.inner.transfer_subscriber.set(subscriber);
-        assert!(subscribed.is_ok(), "only the lessor subscribes to transfers");
-        transfers
-    }
-
-    /// If this member is the leader, transfers leadership to the best-placed other voter.
-    pub async fn step_down(&self, why: TransferReason) {
-        if !self.is_leader() {
-            return;
-        }
-        let matched = self.membership_status().matched;
-        let successor = self
-            .health()
-            .read(|it| it.best_successor(Instant::now(), &matched));
-        if let Some(successor) = successor
-            && !self.transfer_leader(successor, why, TRANSFER_LIMIT).await
-        {
-            tracing::warn!("no member took over leadership in time");
-        }
-    }
-
-    /// Transfers leadership to a voter. Returns whether it, or a third member, became the leader within
-    /// `limit`.
-    pub async fn transfer_leader(&self, to: u64, why: TransferReason, limit: Duration) -> bool {
-        let raft = &self.inner.raft;
-        let me = self.inner.identity.member_id();
-        self.metrics()
-            .journal
-            .record(journal::Event::HandingOver { to: Id(to), why });
-        let (prepared_tx, prepared) = oneshot::channel();
-        let subscriber = self.inner.transfer_subscriber.get();
-        if let Some(subscriber) = subscriber.filter(|_| why != TransferReason::Stalled)
-            && subscriber.try_send(prepared_tx).is_ok()
-        {
-            let _ = timeout(self.timing().patience() / 2, prepared).await;
-        }
-        if raft.trigger().transfer_leader(to).await.is_err() {
-            return false;
-        }
-        let followed = raft
-            .wait(Some(limit))
-            .metrics(
-                |metrics| match metrics.current_leader {
-                    Some(leader) => leader != me,
-                    // A removed member is not notified of its successor.
-                    None => metrics.membership_config.membership().get_node(&me).is_none(),
-                },
-                "another member is the leader",
-            )
-            .await;
-        followed.is_ok()
     }
 }

@@ -98,6 +98,9 @@ impl Replica {
                 "another membership change is in progress".into(),
             ));
         }
+        if self.inner.batcher.is_paused() {
+            return Err(AttemptError::Retry("a leadership transfer is in progress".into()));
+        }
         let next = apply_change(effective.membership(), change).ok_or_else(|| {
             refused(format!(
                 "{change:?} conflicts with the current membership {effective}"

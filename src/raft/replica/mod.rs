@@ -10,7 +10,8 @@
 //! | `scrub`, `log_scrub`, [`repair`] | find damage on disk, and repair it |
 //! | `rollback` | stops this member if it or the voters were restored from an older copy |
 //! | `duplicates` | keeps a copy of a running member out of the cluster |
-//! | `leader`, `leader_backoff` | the leader according to the vote, and leadership transfers |
+//! | `leader`, `leader_backoff` | the leader according to the vote |
+//! | `transfer` | leadership transfers |
 //! | `supervisor`, `probes`, `votes` | the I/O of the [leadership state machine](super::leadership) |
 //! | `membership` | membership changes through Raft |
 //! | `peer_rpc` | requests to other members besides Raft's own |
@@ -38,6 +39,7 @@ mod rollback;
 mod scrub;
 mod snapshot_install;
 mod supervisor;
+mod transfer;
 pub(in crate::raft) mod votes;
 
 use std::collections::BTreeMap;

@@ -58,7 +58,7 @@ pub(super) async fn run(replica: Replica) {
                 }
                 Action::Transfer(to, why) => {
                     let limit = 5 * replica.timing().patience();
-                    tasks.spawn(async move { owned.transfer_leader(to, why, limit).map(drop).await });
+                    tasks.spawn(async move { owned.transfer_leader(to, why, limit).await });
                 }
             }
         }

@@ -132,15 +132,10 @@ impl Members {
         if to == self.replica.identity().member_id() {
             return Ok(());
         }
-        // The leader rejects writes during a transfer, so don't begin one to a member that can't take over.
-        let limit = self.replica.timing().stream_idle();
-        let is_active = status.since_last_contact.get(&to).is_some_and(|ago| *ago < limit);
-        let is_active_leader = is_active
-            && self
-                .replica
-                .transfer_leader(to, TransferReason::Requested, self.timeout)
-                .await;
-        if is_active_leader && self.replica.leader().is_some_and(|(leader, _)| leader == to) {
+        self.replica
+            .transfer_leader(to, TransferReason::Requested, self.timeout)
+            .await;
+        if self.replica.leader().is_some_and(|(leader, _)| leader == to) {
             Ok(())
         } else {
             Err(Error::TimeoutLeaderTransfer)

@@ -23,6 +23,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::api::history::{all_changes, summaries};
 use crate::faults::crash::{assert_members_equal, await_progress, check_history};
+use crate::faults::failover::move_leader;
 use crate::storage::backup::succeeds;
 use crate::storage::fixtures::unpack;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
@@ -375,6 +376,7 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     cluster.await_ready().await;
     let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_url.clone()).collect();
     let workload = Workload::start(&endpoints, 2, seed);
+    let lease = Leases::new(&endpoints[0]).grant(0, 600).await.unwrap().id;
     for (binary, count) in [(BINARY, 2), (&previous, 2), (BINARY, 3)] {
         for member in 0..count {
             let writes = Tally::of(&workload.recorder.operations()).writes;
@@ -388,6 +390,16 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
             )
             .await
             .unwrap();
+            // Leadership moves between the versions in both directions.
+            for leader in [2, 0] {
+                move_leader(&cluster, leader).await;
+                let writes = Tally::of(&workload.recorder.operations()).writes;
+                await_progress(&workload.recorder, writes).await;
+                for endpoint in &endpoints {
+                    let renewed = Leases::new(endpoint).keep_alive(&[lease]).await.unwrap();
+                    assert_eq!(renewed[0].ttl, 600);
+                }
+            }
         }
     }
     let history = async |member: usize| all_changes(channel(&endpoints[member]), 0).await;

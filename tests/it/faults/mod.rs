@@ -2,7 +2,7 @@
 
 mod checkers;
 pub mod crash;
-mod failover;
+pub mod failover;
 mod forwarding;
 mod locks;
 mod power_loss;

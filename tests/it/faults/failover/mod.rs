@@ -2,6 +2,7 @@
 
 mod connections;
 mod crash_detection;
+mod transfer;
 mod unhealthy_leader;
 mod unhealthy_machine;
 
@@ -82,7 +83,7 @@ async fn grant_lease(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
         .id
 }
 
-async fn move_leader(cluster: &Cluster, to: usize) {
+pub async fn move_leader(cluster: &Cluster, to: usize) {
     let target_id = cluster.status(to).await.header.unwrap().member_id;
     let client = library_client(cluster, cluster.leader().await);
     client.move_leader(MoveLeaderRequest { target_id }).await.unwrap();

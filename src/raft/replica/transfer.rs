@@ -1,0 +1,160 @@
+//! Leadership transfers (Raft thesis §3.10).
+//!
+//! The target can only win its election with the leader's whole log, so the leader must pause its writes. It
+//! keeps that pause short:
+//!
+//! 1. It serves writes as usual until the target has caught up.
+//! 2. It refuses proposals, which their senders retry, and sends its last log id to the target.
+//! 3. The target campaigns as soon as it has that entry.
+//! 4. If the leader has not been replaced within an election timeout, it accepts proposals again.
+//!
+//! openraft's own transfer is not used, because it cannot be aborted. To the leader's openraft, step 3 is an
+//! ordinary election, so a target that campaigns after step 4 costs another election but no safety.
+
+use std::future::pending;
+use std::time::Duration;
+
+use openraft::RaftMetrics;
+use openraft::raft::TransferLeaderRequest;
+use pontoon_transport::root_cause::root_cause;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::Replica;
+use crate::journal::event::TransferReason;
+use crate::journal::{self, Id};
+use crate::raft::entry::LeaderId;
+use crate::raft::{Types, Vote};
+
+/// How long a leader that is shutting down waits for its successor.
+const STEP_DOWN_LIMIT: Duration = Duration::from_secs(2);
+/// How often the target's health report is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Debug, thiserror::Error)]
+enum TransferError {
+    #[error("the target is unreachable or has not caught up")]
+    Behind,
+    #[error("the target did not start an election: {0}")]
+    NoCampaign(String),
+    #[error("the target was not elected in time")]
+    NotElected,
+}
+
+impl Replica {
+    /// Returns a queue of the transfers that are about to begin. Each waits briefly for the response.
+    pub fn subscribe_to_transfers(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
+        // A transfer that finds the queue full does not wait.
+        let (subscriber, transfers) = mpsc::channel(1);
+        let subscribed = self.inner.transfer_subscriber.set(subscriber);
+        assert!(subscribed.is_ok(), "only the lessor subscribes to transfers");
+        transfers
+    }
+
+    /// If this member is the leader, transfers leadership to the best-placed other voter.
+    pub async fn step_down(&self, why: TransferReason) {
+        let matched = self.membership_status().matched;
+        let successor = self
+            .health()
+            .read(|it| it.best_successor(Instant::now(), &matched));
+        if let Some(successor) = successor {
+            self.transfer_leader(successor, why, STEP_DOWN_LIMIT).await;
+        }
+    }
+
+    /// If this member is the leader, transfers leadership to a voter. Returns when there is a new leader,
+    /// when the transfer has failed, or after `limit`.
+    pub async fn transfer_leader(&self, to: u64, why: TransferReason, limit: Duration) {
+        let me = self.identity().member_id();
+        let Some(leader) = self.leader_id().filter(|leader| leader.node_id == me) else {
+            return;
+        };
+        let deadline = Instant::now() + limit;
+        let transfer = async {
+            if timeout_at(deadline, self.wait_caught_up(to)).await.is_err() {
+                return TransferError::Behind;
+            }
+            let failure = timeout_at(deadline, self.hand_over(leader, to, why)).await;
+            failure.unwrap_or(TransferError::NotElected)
+        };
+        let is_replaced = |metrics: &RaftMetrics<Types>| match metrics.current_leader {
+            Some(_) => metrics.vote.leader_id != leader,
+            // A removed member is not notified of its successor.
+            None => metrics.membership_config.membership().get_node(&me).is_none(),
+        };
+        let wait = self.raft().wait(None);
+        tokio::select! {
+            biased;
+            _ = wait.metrics(is_replaced, "a new leader") => {}
+            error = transfer => {
+                let to = self.node(to).unwrap_or_default().name;
+                tracing::warn!(%to, %error, "leadership transfer failed");
+            }
+        }
+    }
+
+    /// Starts the election of a target that has caught up. Returns only if that fails.
+    async fn hand_over(&self, leader: LeaderId, to: u64, why: TransferReason) -> TransferError {
+        self.metrics()
+            .journal
+            .record(journal::Event::HandingOver { to: Id(to), why });
+        self.prepare_transfer(why).await;
+        let paused = self.while_leader(leader, self.pause_for(leader, to));
+        match timeout(self.timing().transfer_pause(), paused).await {
+            Ok(Some(error)) => error,
+            // An election has begun.
+            Ok(None) => pending().await,
+            Err(_) => TransferError::NotElected,
+        }
+    }
+
+    /// Waits until `to` is less than half a pause behind. The log keeps growing, so this measures how long
+    /// the target takes to reach the commit index, and repeats that until it is quick.
+    async fn wait_caught_up(&self, to: u64) {
+        loop {
+            let began = Instant::now();
+            let committed = self.status().committed;
+            let has_matched = |metrics: &RaftMetrics<Types>| {
+                let matched = metrics.replication.as_ref().and_then(|all| *all.get(&to)?);
+                matched.is_some_and(|matched| matched.index >= committed)
+            };
+            let wait = self.raft().wait(None);
+            if wait.metrics(has_matched, "the target caught up").await.is_ok()
+                && began.elapsed() < self.timing().transfer_pause() / 2
+                && self.health().read(|it| it.can_take_over(Instant::now(), to))
+            {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Lets the subscriber write what the next leader needs, unless this leader cannot commit it.
+    async fn prepare_transfer(&self, why: TransferReason) {
+        let (prepared_tx, prepared) = oneshot::channel();
+        let subscriber = self.inner.transfer_subscriber.get();
+        if let Some(subscriber) = subscriber.filter(|_| why != TransferReason::Stalled)
+            && subscriber.try_send(prepared_tx).is_ok()
+        {
+            let _ = timeout(self.timing().patience() / 2, prepared).await;
+        }
+    }
+
+    /// Pauses proposals until this future is dropped, and requests an election from `to`.
+    async fn pause_for(&self, leader: LeaderId, to: u64) -> TransferError {
+        let Some((_pause, last)) = self.inner.batcher.pause(leader).await else {
+            // Another transfer or an election is in progress.
+            return pending().await;
+        };
+        let vote = Vote::new_committed(leader.term, leader.node_id);
+        let request = TransferLeaderRequest::new(vote, to, Some(last));
+        let node = self.node(to).unwrap_or_default();
+        let sent = self
+            .peers()
+            .request_campaign(to, &node, &request, self.timing().election);
+        match sent.await {
+            Ok(()) => pending().await,
+            Err(status) => TransferError::NoCampaign(root_cause(&status)),
+        }
+    }
+}
