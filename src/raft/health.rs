@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer::HealthReport;
 use pontoon_proto::poison::IgnorePoison;
@@ -104,6 +105,11 @@ impl Health {
     /// Whether there is a leader, or an election that is expected to end quickly.
     pub fn has_leader(&self) -> bool {
         matches!(self.leader(), Leader::Established(_) | Leader::Changing)
+    }
+
+    /// See [`State::round_trip`].
+    pub fn round_trip(&self) -> Duration {
+        self.state.borrow().round_trip
     }
 
     /// See [`State::unavailable`].

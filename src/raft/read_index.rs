@@ -27,8 +27,10 @@
 //! substitute: openraft matches an old response to any later append that ends with the same entry, so it
 //! could confirm a deposed leader whose connection has just recovered.
 //!
-//! **Batching.** One round serves all reads that were queued when it began. Reads that arrive during a round
-//! wait for the next one.
+//! **Rounds overlap** ([`rounds`]). Each takes its own commit index, sends its own requests, and serves only
+//! the reads that were queued before it began. So the argument holds for each round alone, in whatever order
+//! they end. A read must not take the result of an earlier round, even one that ends after the read arrived:
+//! that round's commit index may lack a write that was acknowledged in between.
 //!
 //! **Hedging.** A round first queries just enough voters for a quorum, preferring those that responded in the
 //! previous round. It queries the others if one of them disagrees or is late.
@@ -36,19 +38,20 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pontoon_proto::pb::pontoon::peer::ConfirmVoteRequest;
+use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{mpsc, oneshot};
 
 use super::entry::from_wire_vote;
 use super::network::{ChannelKind, Peers, with_timeout};
 use super::quorum::is_quorum;
 use super::{LogId, Node, Raft, Vote};
-use crate::tasks::batch::gather;
+use crate::tasks::rounds;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Why this member cannot provide a read index.
@@ -68,19 +71,18 @@ pub enum ReadIndexError {
 
 type Waiter = oneshot::Sender<Result<LogId, ReadIndexError>>;
 
-/// How long a round waits for the first voters before it queries the others. A request whose response is not
-/// awaited is cancelled, and a voter closes the connection if most requests are cancelled, so no voter is
-/// queried unnecessarily.
+/// How much longer than a round trip a round waits for the first voters before it queries the others. A
+/// request whose response is not awaited is cancelled, and a voter closes the connection if most requests are
+/// cancelled, so no voter is queried unnecessarily.
 const HEDGE_DELAY: Duration = Duration::from_millis(10);
-
-/// Maximum reads waiting for a round. Each belongs to a request that is counted in flight, so the queue does
-/// not fill up.
-const QUEUE_CAPACITY: usize = 65_536;
 
 /// Requests the vote that a voter holds in memory.
 pub trait VoteClient: Send + Sync + 'static {
     /// Returns the voter's vote, or `None` if it does not respond within `limit`.
     fn vote_of(&self, id: u64, node: &Node, limit: Duration) -> impl Future<Output = Option<Vote>> + Send;
+
+    /// The round-trip time to the nearest quorum.
+    fn round_trip(&self) -> Duration;
 }
 
 impl VoteClient for Peers {
@@ -91,6 +93,10 @@ impl VoteClient for Peers {
         let mut client = self.client(id, node, ChannelKind::Control).ok()?;
         let reply = with_timeout(limit, client.confirm_vote(request)).await.ok()?;
         reply.vote.map(from_wire_vote)
+    }
+
+    fn round_trip(&self) -> Duration {
+        self.health().round_trip()
     }
 }
 
@@ -104,8 +110,16 @@ pub struct ReadIndexBatcher {
 impl ReadIndexBatcher {
     /// Starts the task that runs the rounds. It exits when the last clone is dropped.
     pub fn start(raft: Raft, voters: Arc<impl VoteClient>, limit: Duration) -> Self {
-        let (waiters, queue) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(run_rounds(queue, raft.clone(), voters, limit));
+        let confirmer = Arc::new(Confirmer {
+            raft: raft.clone(),
+            voters: voters.clone(),
+            limit,
+            recent: Mutex::default(),
+        });
+        let waiters = rounds::start(
+            move || voters.round_trip(),
+            move |waiters| confirmer.clone().serve(waiters),
+        );
         ReadIndexBatcher { raft, waiters }
     }
 
@@ -130,20 +144,35 @@ impl ReadIndexBatcher {
     }
 }
 
-async fn run_rounds(
-    mut queue: mpsc::Receiver<Waiter>,
+/// The state that all rounds share.
+struct Confirmer<V> {
     raft: Raft,
-    voters: Arc<impl VoteClient>,
+    voters: Arc<V>,
     limit: Duration,
-) {
-    let mut waiters = Vec::new();
-    let mut recent = BTreeSet::new();
-    while gather(&mut queue, &mut waiters, usize::MAX).await {
-        let result = confirm_round(&raft, &*voters, limit, &mut recent).await;
-        for waiter in waiters.drain(..) {
+    /// The quorum of the last successful round.
+    recent: Mutex<BTreeSet<u64>>,
+}
+
+impl<V: VoteClient> Confirmer<V> {
+    async fn serve(self: Arc<Self>, waiters: Vec<Waiter>) {
+        let result = self.confirm().await;
+        for waiter in waiters {
             // The request may have been cancelled.
             let _ = waiter.send(result);
         }
+    }
+
+    async fn confirm(&self) -> Result<LogId, ReadIndexError> {
+        let leader = leader_state(&self.raft).await?;
+        let committed = leader.committed.ok_or(ReadIndexError::NoQuorum)?;
+        if is_injected(InjectedBug::ReadWithoutQuorum) {
+            return Ok(committed);
+        }
+        let recent = self.recent.lock().ignore_poison().clone();
+        let quorum =
+            confirming_quorum(*self.raft.node_id(), &*self.voters, &leader, self.limit, &recent).await;
+        *self.recent.lock().ignore_poison() = quorum.ok_or(ReadIndexError::NoQuorum)?;
+        Ok(committed)
     }
 }
 
@@ -155,23 +184,6 @@ struct LeaderState {
     committed: Option<LogId>,
     voters: Vec<BTreeSet<u64>>,
     nodes: Vec<(u64, Node)>,
-}
-
-/// Runs one round. `recent` holds the voters that responded in the previous round, and is updated.
-async fn confirm_round(
-    raft: &Raft,
-    voters: &impl VoteClient,
-    limit: Duration,
-    recent: &mut BTreeSet<u64>,
-) -> Result<LogId, ReadIndexError> {
-    let leader = leader_state(raft).await?;
-    let committed = leader.committed.ok_or(ReadIndexError::NoQuorum)?;
-    if is_injected(InjectedBug::ReadWithoutQuorum) {
-        return Ok(committed);
-    }
-    let quorum = confirming_quorum(*raft.node_id(), voters, &leader, limit, recent).await;
-    *recent = quorum.ok_or(ReadIndexError::NoQuorum)?;
-    Ok(committed)
 }
 
 async fn leader_state(raft: &Raft) -> Result<LeaderState, ReadIndexError> {
@@ -220,7 +232,7 @@ async fn confirming_quorum(
     let (first, mut rest) = split_first_quorum(me, leader, recent);
     let request_vote = |(id, node)| async move { (id, voters.vote_of(id, node, limit).await) };
     let mut responses: FuturesUnordered<_> = first.into_iter().map(request_vote).collect();
-    let mut hedge_delay = pin!(tokio::time::sleep(HEDGE_DELAY));
+    let mut hedge_delay = pin!(tokio::time::sleep(voters.round_trip() + HEDGE_DELAY));
     while !is_quorum(&leader.voters, &quorum) {
         let response = tokio::select! {
             response = responses.next() => Some(response?),

@@ -1,9 +1,9 @@
 //! The read barrier, which a linearizable read waits on before it reads the local state.
 //!
 //! One read index serves all queued reads. A leader confirms its leadership ([`crate::raft::read_index`]); a
-//! follower requests the index from the leader. A read that arrives during a fetch waits for the next one,
-//! because the index being fetched may predate the read. The read then waits until its index is applied
-//! locally.
+//! follower requests the index from the leader. A read that arrives during a fetch needs another one
+//! ([`rounds`]), because the index being fetched may predate the read. The read then waits until its index is
+//! applied locally.
 //!
 //! Without a leader, or if no quorum confirms it, the read index is fetched again until the read times out.
 
@@ -12,18 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_proto::error::Error;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::metrics::Metrics;
 use crate::raft::health::Interrupted;
 use crate::raft::replica::{LeaderBackoff, Replica};
-use crate::tasks::batch::gather;
+use crate::tasks::rounds;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 use crate::traces::{Phase, phase_at};
-
-/// Maximum reads waiting for a read index. Each belongs to a request.
-const QUEUE_CAPACITY: usize = 65_536;
 
 /// Delivers the read index to a waiting read.
 type Waiter = oneshot::Sender<u64>;
@@ -41,8 +38,15 @@ impl ReadBarrier {
     /// Starts the task that fetches read indexes. It exits when the last clone is dropped. A read waits for
     /// at most `timeout`.
     pub fn new(replica: Replica, timeout: Duration, metrics: Arc<Metrics>) -> Self {
-        let (waiters, queue) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(run_batches(replica.clone(), queue));
+        let waiters = {
+            let peers = replica.peers().clone();
+            let replica = replica.clone();
+            let shared = is_injected(InjectedBug::ReadFromEarlierRound).then(|| watch::Sender::new(0));
+            rounds::start(
+                move || peers.health().round_trip(),
+                move |waiters| serve(replica.clone(), waiters, shared.clone()),
+            )
+        };
         ReadBarrier {
             waiters,
             replica,
@@ -89,15 +93,27 @@ impl ReadBarrier {
     }
 }
 
-async fn run_batches(replica: Replica, mut queue: mpsc::Receiver<Waiter>) {
-    let mut waiters = Vec::new();
-    while gather(&mut queue, &mut waiters, usize::MAX).await {
-        let index = fetch_with_retries(&replica, &mut waiters).await;
-        for waiter in waiters.drain(..) {
-            // The read may have timed out.
-            let _ = waiter.send(index);
-        }
+/// Runs one round. `shared` is only set by an injected bug.
+async fn serve(replica: Replica, mut waiters: Vec<Waiter>, shared: Option<watch::Sender<u64>>) {
+    let index = match shared {
+        None => fetch_with_retries(&replica, &mut waiters).await,
+        Some(shared) => Box::pin(first_result(shared, fetch_with_retries(&replica, &mut waiters))).await,
+    };
+    for waiter in waiters {
+        // The read may have timed out.
+        let _ = waiter.send(index);
     }
+}
+
+/// The injected bug: all rounds in flight return the index of the first one that ends.
+async fn first_result(shared: watch::Sender<u64>, own: impl Future<Output = u64>) -> u64 {
+    let mut others = shared.subscribe();
+    tokio::select! {
+        biased;
+        _ = others.changed() => {}
+        index = own => shared.send_modify(|latest| *latest = index.max(*latest)),
+    }
+    *shared.borrow()
 }
 
 /// Fetches a read index, and retries for as long as any read waits.

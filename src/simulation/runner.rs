@@ -420,12 +420,13 @@ impl Checker {
 }
 
 /// Each injected bug, the check that must report it, and a seed with which it does.
-const FOUND_BY: [(InjectedBug, Checker, u64); 27] = [
+const FOUND_BY: [(InjectedBug, Checker, u64); 28] = [
+    (InjectedBug::ReadFromEarlierRound, Checker::History, 5),
     (InjectedBug::ReadWithoutQuorum, Checker::History, 10),
     (InjectedBug::ReadFromFollower, Checker::History, 1),
     (InjectedBug::ReadBeforeApply, Checker::History, 5),
     (InjectedBug::VoteNotSaved, Checker::DurableVote, 1),
-    (InjectedBug::AppendBeforeDisk, Checker::Agreement, 8),
+    (InjectedBug::AppendBeforeDisk, Checker::Agreement, 11),
     (InjectedBug::WriteRepeated, Checker::History, 8),
     (InjectedBug::LeaseForgotten, Checker::LateExpiry, 3),
     (InjectedBug::LeaseCutShort, Checker::EarlyExpiry, 9),
@@ -446,7 +447,7 @@ const FOUND_BY: [(InjectedBug, Checker, u64); 27] = [
     (InjectedBug::UnusedStateLeaks, Checker::StateDirectories, 21),
     (InjectedBug::LogPurgedInTransit, Checker::LogAfterSnapshot, 21),
     (InjectedBug::SickLeaderStays, Checker::Progress, 10),
-    (InjectedBug::MovesWithoutBackoff, Checker::Stability, 32),
+    (InjectedBug::MovesWithoutBackoff, Checker::Stability, 77),
     (InjectedBug::StampFromOwnClock, Checker::Stamps, 2),
 ];
 

@@ -2,4 +2,5 @@
 
 pub mod batch;
 pub mod progress;
+pub mod rounds;
 pub mod threads;

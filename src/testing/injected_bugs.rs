@@ -11,6 +11,8 @@
 )]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
+    /// A read takes the read index of a round that was in flight when the read arrived.
+    ReadFromEarlierRound,
     /// A leader serves reads without confirming its leadership.
     ReadWithoutQuorum,
     /// A follower serves linearizable reads from its local state.
@@ -96,7 +98,8 @@ mod inject {
     }
 
     impl InjectedBug {
-        pub const ALL: [InjectedBug; 27] = [
+        pub const ALL: [InjectedBug; 28] = [
+            InjectedBug::ReadFromEarlierRound,
             InjectedBug::ReadWithoutQuorum,
             InjectedBug::ReadFromFollower,
             InjectedBug::ReadBeforeApply,

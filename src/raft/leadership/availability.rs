@@ -1,5 +1,7 @@
 //! The published state: whether there is a leader, and whether this member can serve.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 
 use super::Machine;
@@ -35,6 +37,8 @@ pub struct State {
     pub unavailable: Option<&'static str>,
     /// Whether this member is more than a second behind, while a majority of the voters is not.
     pub is_lagging: bool,
+    /// The round-trip time to the leader, or to the nearest quorum on the leader. Zero if it is unknown.
+    pub round_trip: Duration,
     /// The lasting problems of all members.
     pub problems: Vec<Problem>,
 }
@@ -75,6 +79,7 @@ impl Machine {
             is_leader_unfit: deposal.is_some(),
             unavailable: self.unavailable(now, &cluster),
             is_lagging: cluster.lags(self.me, patience),
+            round_trip: self.round_trip(),
             problems: cluster.problems(),
         };
         let key = |problem: &Problem| (problem.member, problem.problem);

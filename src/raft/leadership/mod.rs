@@ -258,6 +258,24 @@ impl Machine {
         self.links.get(&peer)
     }
 
+    /// See [`State::round_trip`].
+    fn round_trip(&self) -> Duration {
+        let to = |id: &u64| match self.links.get(id) {
+            Some(link) => (!link.is_down()).then(|| link.round_trip()),
+            None => (*id == self.me).then_some(Duration::ZERO),
+        };
+        let to_majority = |voters: &BTreeSet<u64>| {
+            let mut times: Vec<Duration> = voters.iter().filter_map(to).collect();
+            times.sort_unstable();
+            times.get(voters.len() / 2).copied()
+        };
+        let round_trip = match self.local.leader {
+            Some(leader) if leader.node_id != self.me => to(&leader.node_id),
+            _ => self.local.voters.iter().filter_map(to_majority).max(),
+        };
+        round_trip.unwrap_or_default()
+    }
+
     /// The best-placed other voter. `matched` is the last index in the log of each.
     pub fn best_successor(&self, now: Instant, matched: &BTreeMap<u64, u64>) -> Option<u64> {
         let cluster = self.cluster(now);

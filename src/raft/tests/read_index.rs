@@ -158,6 +158,29 @@ async fn leader_replaced_during_its_round_is_not_confirmed() {
     assert_not_older(late.await.unwrap(), &new);
 }
 
+#[test(multi_thread)]
+async fn overlapping_round_takes_its_own_commit_index() {
+    let cluster = led_by_0(4 * ELECTION).await;
+    cluster.network.hold_vote_responses(true);
+    let mut reads = Vec::new();
+    for round in 1..=3 {
+        let acknowledged = cluster.must_put(0, "key").await;
+        let batcher = cluster.members[0].read_indexes.clone();
+        reads.push((
+            acknowledged,
+            tokio::spawn(async move { batcher.read_index().await }),
+        ));
+        until("the round to begin", || {
+            *cluster.network.vote_requests.borrow() == 2 * round
+        })
+        .await;
+    }
+    cluster.network.hold_vote_responses(false);
+    for (acknowledged, read) in reads {
+        assert_eq!(read.await.unwrap(), Ok(acknowledged));
+    }
+}
+
 /// The target of a transfer is elected while the old leader still trusts its lease. A lease read would be
 /// stale, but a read index is refused.
 #[test(multi_thread)]

@@ -264,4 +264,8 @@ impl VoteClient for VoteRequests {
         };
         peer.log.vote().unwrap()
     }
+
+    fn round_trip(&self) -> Duration {
+        Duration::ZERO
+    }
 }

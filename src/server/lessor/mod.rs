@@ -18,20 +18,14 @@ use std::time::Duration;
 
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest};
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use self::primary::PrimaryLessor;
 use crate::raft::health::Interrupted;
 use crate::raft::peer_service::LeaseClock;
 use crate::raft::replica::{LeaderBackoff, Replica};
-
-/// The maximum number of queries in a batch.
-const BATCH_MAX: usize = 4096;
-/// The maximum number of batches in flight. Further queries wait.
-const MAX_IN_FLIGHT_BATCHES: usize = 8;
-/// The maximum number of queued queries. Each belongs to a client request.
-const QUEUE_CAPACITY: usize = 65_536;
+use crate::tasks::rounds;
 
 /// A query for the leader's lease clock, and the channel for its response.
 enum LeaseQuery {
@@ -62,8 +56,14 @@ impl Lessor {
     /// Starts the task that sends queries, which ends when the last clone is dropped. Each query times out
     /// after `timeout`.
     pub fn new(replica: Replica, primary: Arc<PrimaryLessor>, timeout: Duration) -> Self {
-        let (queries, queue) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(run_query_batches(replica.clone(), primary, queue));
+        let queries = {
+            let peers = replica.peers().clone();
+            let replica = replica.clone();
+            rounds::start(
+                move || peers.health().round_trip(),
+                move |batch| query_with_retries(replica.clone(), primary.clone(), batch),
+            )
+        };
         Lessor {
             replica,
             queries,
@@ -111,40 +111,19 @@ impl Lessor {
     }
 }
 
-async fn run_query_batches(
-    replica: Replica,
-    primary: Arc<PrimaryLessor>,
-    mut queue: mpsc::Receiver<LeaseQuery>,
-) {
-    let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT_BATCHES));
-    let mut batch = Vec::new();
-    while queue.recv_many(&mut batch, BATCH_MAX).await > 0 {
-        let Ok(slot) = slots.clone().acquire_owned().await else {
-            return;
-        };
-        let replica = replica.clone();
-        let primary = primary.clone();
-        let batch = std::mem::take(&mut batch);
-        tokio::spawn(async move {
-            query_with_retries(&replica, &primary, batch).await;
-            drop(slot);
-        });
-    }
-}
-
 /// Retries the batch until the leader responds or all of its queries are cancelled.
-async fn query_with_retries(replica: &Replica, primary: &PrimaryLessor, mut batch: Vec<LeaseQuery>) {
+async fn query_with_retries(replica: Replica, primary: Arc<PrimaryLessor>, mut batch: Vec<LeaseQuery>) {
     let mut backoff = LeaderBackoff::default();
     loop {
         batch.retain(|query| !query.is_cancelled());
         if batch.is_empty() {
             return;
         }
-        match query_leader(replica, primary, request(&batch)).await {
+        match query_leader(&replica, &primary, request(&batch)).await {
             Ok(reply) => return send_responses(batch, reply),
             Err(why) => {
                 tracing::debug!(%why, "no response from the lease clock");
-                backoff.wait(replica).await;
+                backoff.wait(&replica).await;
             }
         }
     }
