@@ -7,6 +7,7 @@ use futures::Stream;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
+use tokio::time::Instant;
 use tonic::Streaming;
 
 use super::{ProposeError, Replica};
@@ -158,7 +159,8 @@ impl Replica {
         }
     }
 
-    /// Requests lease times from the leader.
+    /// Requests lease times from the leader. This member's vote saves the leader a round trip, but supports a
+    /// renewal for only an election timeout. After a slower reply, the request is repeated without the vote.
     pub async fn request_lease_clock(
         &self,
         leader: u64,
@@ -166,11 +168,22 @@ impl Replica {
         request: peer::LeaseClockRequest,
         limit: Duration,
     ) -> Result<peer::LeaseClockReply, tonic::Status> {
-        let request = peer::LeaseClockRequest {
+        let began = Instant::now();
+        let mut request = peer::LeaseClockRequest {
             target: Some(self.inner.peers.target(leader)),
+            vote: self
+                .vote()?
+                .filter(|_| self.is_voter())
+                .as_ref()
+                .map(to_wire_vote),
             ..request
         };
         let mut client = self.inner.peers.client(leader, node, ChannelKind::Forward)?;
+        let reply = with_timeout(limit, client.lease_clock(request.clone())).await?;
+        if request.vote.is_none() || began.elapsed() < self.timing().election {
+            return Ok(reply);
+        }
+        request.vote = None;
         with_timeout(limit, client.lease_clock(request)).await
     }
 

@@ -6,8 +6,13 @@
 //! resource that the lease protects. This is true even if this member is being deposed. Suppose that the
 //! confirmation began at time *a*. Any newer leader was elected after *a*, and gives every lease its TTL plus
 //! one election timeout *E*, starting at some time after *a*. This member responds before *a* + *E*, or
-//! confirms again. So the lease lasts for at least its TTL after the response, regardless of which member is
-//! the leader.
+//! confirms again. So the lease lasts for at least its TTL after this member renewed it, regardless of which
+//! member is the leader. The response can be delayed, so clients count from their request.
+//!
+//! **A follower's request carries its vote,** which completes the quorum among three voters. Then *a* is the
+//! time at which the follower read its vote, after the renewals had arrived. The leader cannot measure how
+//! long the request was in transit, so the follower enforces the limit: it discards a reply that arrives
+//! after *a* + *E* ([`Replica::request_lease_clock`]).
 //!
 //! **Its proposals include its term,** and have no effect if they enter the log in another term
 //! (`state/lease.rs`). So it does not matter how long a proposal takes, or whether this member is deposed
@@ -30,7 +35,9 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::clock::{Clock, Renewal, Settings};
 use super::serving_time::ServingTime;
+use crate::raft::Vote;
 use crate::raft::apply::state_machine::LeaseSink;
+use crate::raft::entry::from_wire_vote;
 use crate::raft::peer_service::LeaseClock;
 use crate::raft::replica::Replica;
 use crate::server::proposals::encode_system_command;
@@ -96,9 +103,12 @@ impl PrimaryLessor {
     }
 
     /// Confirms this member's leadership, and waits until it has applied all previously acknowledged writes.
-    /// Returns its term and the read index.
-    async fn confirm_leadership(&self) -> Result<(u64, u64), Refused> {
-        let read = self.replica.read_index().await;
+    /// Returns its term and the read index. `sender` is the id and the vote of a requesting follower.
+    async fn confirm_leadership(&self, sender: Option<(u64, Vote)>) -> Result<(u64, u64), Refused> {
+        let read = match sender {
+            Some((id, vote)) => self.replica.read_index_for(id, Some(vote)).await,
+            None => self.replica.read_index().await,
+        };
         // The read index belongs to the leader's own term.
         let read = read.map_err(|error| Refused(error.to_string()))?;
         let mut applied = self.replica.applied();
@@ -126,9 +136,11 @@ impl PrimaryLessor {
     }
 
     async fn try_respond(&self, request: &LeaseClockRequest) -> Result<LeaseClockReply, Refused> {
+        let sender = request.target.zip(request.vote);
+        let sender = sender.map(|(target, vote)| (target.sender, from_wire_vote(vote)));
         loop {
             let began = Instant::now();
-            let (term, index) = self.confirm_leadership().await?;
+            let (term, index) = self.confirm_leadership(sender).await?;
             self.remove_checkpoints(term, &request.renew).await?;
             let reply = self.with_clock(term, |clock, now| reply(clock, request, now))?;
             let in_time = began.elapsed() < self.settings.extension;
@@ -246,7 +258,7 @@ impl PrimaryLessor {
     }
 
     async fn expire_leases(&self) -> Result<(), Refused> {
-        let (term, _) = self.confirm_leadership().await?;
+        let (term, _) = self.confirm_leadership(None).await?;
         let expired = {
             let _in_order = self.checkpoints.lock().await;
             let due = self.with_clock(term, |clock, now| {

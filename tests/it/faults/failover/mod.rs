@@ -502,3 +502,20 @@ async fn unreachable_follower_does_not_depose_the_leader() {
         assert_eq!(term(&cluster, healthy).await, before, "{link:?}");
     }
 }
+
+/// The leader cannot request any vote here, so the renewal must have carried one.
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn forwarded_renewal_needs_no_request_from_the_leader() {
+    let cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
+    let leader = cluster.leader().await;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let lease = grant_lease(&cluster, followers[0], 100).await;
+    followers
+        .iter()
+        .for_each(|member| cluster.set_link(*member, Link::Hold));
+    let renewal = library_client(&cluster, followers[0])
+        .lease_keep_alive_once(lease)
+        .await;
+    assert_eq!(renewal.unwrap().ttl, 100);
+}
