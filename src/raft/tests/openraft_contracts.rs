@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use futures::StreamExt;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
 use tokio::sync::oneshot;
@@ -12,7 +13,7 @@ use super::cluster::{Cluster, put, until};
 use super::sim_network::Invented;
 use crate::raft::proposals::batcher::await_outcome;
 use crate::raft::replica::votes::vote_despite_lease;
-use crate::raft::{LogId, ProposeError, Vote};
+use crate::raft::{Entry, LogId, ProposeError, Vote};
 
 /// A cluster that member 0 leads, and its last entry.
 async fn start() -> (Cluster, LogId) {
@@ -239,4 +240,30 @@ async fn deposed_leader_ends_its_waiting_writes_before_it_installs_a_snapshot() 
     ));
     drop(blocked);
     cluster.all_applied(last.index).await;
+}
+
+/// Another task polls the requests, possibly after a successor has truncated the log. A stream that
+/// continued would read a range that ends before it starts.
+#[test(multi_thread)]
+async fn requests_of_a_deposed_leader_end_after_its_log_is_truncated() {
+    let (cluster, first) = start().await;
+    until("the followers to match", || {
+        (1..3).all(|id| matched(&cluster, 0, id) == Some(first))
+    })
+    .await;
+    cluster.network.link(0, 1, false);
+    cluster.network.link(0, 2, false);
+    for _ in 0..5 {
+        tokio::spawn(put(cluster.members[0].raft.clone(), "lost".to_string()));
+    }
+    let mut requests = cluster.network.intercept_session().await;
+    let is_last = |entry: &Entry| entry.log_id.index == first.index + 5;
+    while !requests.next().await.unwrap().entries.iter().any(is_last) {}
+
+    cluster.elect(1).await;
+    let last = cluster.must_put(1, "new").await;
+    cluster.network.restore();
+    cluster.all_applied(last.index).await;
+    assert!(last.index < first.index + 5);
+    assert!(requests.next().await.is_none());
 }

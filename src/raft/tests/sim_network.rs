@@ -8,11 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::Stream;
+use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
-use openraft::network::{RPCOption, RaftNetworkFactory};
+use openraft::network::{RPCOption, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use crate::raft::log::log_store::LogStore;
 use crate::raft::read_index::VoteClient;
@@ -28,6 +30,9 @@ pub enum Invented {
     AppendsUpTo(LogId),
 }
 
+type Requests = BoxStream<'static, AppendEntriesRequest<Types>>;
+type Responses<'a> = BoxStream<'a, Result<AppendResult<Types>, RPCError<Types>>>;
+
 /// The running members and the partitioned links.
 pub struct SimNetwork {
     peers: Mutex<BTreeMap<u64, Peer>>,
@@ -39,6 +44,8 @@ pub struct SimNetwork {
     /// Whether the commit index is removed from appends.
     hides_commit_index: AtomicBool,
     invented: Mutex<Option<Invented>>,
+    /// Receives the requests of the next replication session, in place of its follower.
+    interceptor: Mutex<Option<oneshot::Sender<Requests>>>,
     /// The number of vote requests sent so far.
     pub vote_requests: watch::Sender<usize>,
 }
@@ -52,6 +59,7 @@ impl Default for SimNetwork {
             vote_requests_pass: AtomicBool::default(),
             hides_commit_index: AtomicBool::default(),
             invented: Mutex::default(),
+            interceptor: Mutex::default(),
             vote_requests: watch::channel(0).0,
         }
     }
@@ -96,6 +104,13 @@ impl SimNetwork {
 
     pub fn invent(&self, responses: Option<Invented>) {
         *self.invented.lock().unwrap() = responses;
+    }
+
+    /// Returns the requests of the next replication session, which gets no responses.
+    pub async fn intercept_session(&self) -> Requests {
+        let (interceptor, requests) = oneshot::channel();
+        *self.interceptor.lock().unwrap() = Some(interceptor);
+        requests.await.unwrap()
     }
 
     /// The running members.
@@ -201,6 +216,27 @@ impl RaftNetworkV2<Types> for Link {
             Some(Invented::AppendsUpTo(last)) if request.prev_log_id < Some(last) => Ok(Ok(Some(last))),
             Some(_) => Err(Unreachable::from_string("the entries are lost").into()),
         }
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<Responses<'s>, RPCError<Types>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+    {
+        let interceptor = self
+            .network
+            .interceptor
+            .lock()
+            .unwrap()
+            .take_if(|_| !self.is_for_heartbeats);
+        let Some(interceptor) = interceptor else {
+            return stream_append_sequential(self, input, option);
+        };
+        assert!(interceptor.send(Box::pin(input)).is_ok());
+        Box::pin(std::future::pending())
     }
 
     async fn vote(
