@@ -10,7 +10,7 @@ previous_release := "c1a475f"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
 # The Python scripts in bench/ that have type annotations.
-typed_bench_scripts := "{bar_charts,compare_*,failover*,hardship,isolation,kernel_counts,limits,scaling*}.py"
+typed_bench_scripts := "{bar_charts,compare_*,failover*,hardship,isolation,kernel_counts,limits,round_trips,scaling*}.py"
 
 [private]
 list:
