@@ -93,6 +93,6 @@ async fn count_leader_changes(server: Server) {
         }
         last = current.or(last);
         // The timeout bounds the delay if the leader changes between these two statements.
-        let _ = tokio::time::timeout(LEADER_CHECK, server.replica().wait_raft_change()).await;
+        let _ = tokio::time::timeout(LEADER_CHECK, server.replica().wait_leader_change()).await;
     }
 }

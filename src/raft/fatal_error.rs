@@ -50,8 +50,8 @@ impl FatalErrorSignal {
 
 /// Reports a fatal error if openraft's core stops unexpectedly, which closes its channels.
 pub(in crate::raft) async fn watch_core(raft: Raft, failure: FatalErrorSignal) {
-    // The server metrics change rarely; the full metrics change with every entry.
-    let mut changes = raft.server_metrics();
+    // The vote changes rarely; all metrics change with every entry.
+    let mut changes = raft.watch_vote_progress();
     while changes.changed().await.is_ok() {}
     let state = raft.metrics().borrow_watched().running_state.clone();
     match state {

@@ -12,29 +12,39 @@
 //! The entries are still there when they are loaded. Committed entries are never truncated, a purge waits for
 //! its snapshot, and a snapshot waits for all earlier entries (`tests/openraft_contracts.rs`).
 
+use std::task::Poll;
 use std::{io, vec};
 
 use futures::{Stream, stream};
 
 use super::log_store::LogStore;
-use crate::raft::Entry;
+use crate::raft::{Entry, LogId};
 
 /// The number of placeholders after which heartbeats and votes get a turn.
 const YIELD_INTERVAL: u64 = 16_384;
 
 /// Placeholders for the entries `from..to`. Never reads the disk.
 pub(super) fn placeholders(log: &LogStore, from: u64, to: u64) -> impl Stream<Item = io::Result<Entry>> {
-    stream::unfold(from, move |index| async move {
-        if index >= to {
-            return None;
+    let last = log.log_id_at(to.saturating_sub(1)).ok().flatten();
+    let mut previous: Option<LogId> = None;
+    let mut indexes = from..to;
+    let mut budget = YIELD_INTERVAL;
+    stream::poll_fn(move |cx| {
+        budget -= 1;
+        if budget == 0 {
+            budget = YIELD_INTERVAL;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
         }
-        if index % YIELD_INTERVAL == 0 {
-            tokio::task::yield_now().await;
-        }
-        let log_id = log
-            .log_id_at(index)
-            .and_then(|found| found.ok_or_else(|| missing(index)));
-        Some((log_id.map(|log_id| Entry::deferred(log_id, to)), index + 1))
+        Poll::Ready(indexes.next().map(|index| {
+            let log_id = match previous.zip(last) {
+                // The entries of one leader are consecutive, so most need no lookup.
+                Some((previous, last)) if previous.leader_id == last.leader_id => LogId { index, ..last },
+                _ => log.log_id_at(index)?.ok_or_else(|| missing(index))?,
+            };
+            previous = Some(log_id);
+            Ok(Entry::deferred(log_id, to))
+        }))
     })
 }
 
@@ -70,4 +80,43 @@ impl<'a> EntryLoader<'a> {
 
 fn missing(index: u64) -> io::Error {
     io::Error::other(format!("committed entry {index} is not in the log"))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt, StreamExt, TryStreamExt};
+    use openraft::EntryPayload;
+    use openraft::entry::RaftEntry;
+    use openraft::storage::{IOFlushed, RaftLogStorage};
+
+    use super::*;
+    use crate::raft::CommandBytes;
+    use crate::raft::entry::new_log_id;
+    use crate::raft::tests::empty_log;
+
+    #[test]
+    async fn long_range_of_several_terms_yields_and_loads_in_pieces() {
+        let end = YIELD_INTERVAL + 10;
+        let command = EntryPayload::Normal(CommandBytes(vec![7; 100].into()));
+        let entry = |index| Entry::new(new_log_id(index / 5000, 1, index), command.clone());
+        let mut log = empty_log();
+        log.append((0..end).map(entry), IOFlushed::noop()).await.unwrap();
+        assert!(placeholders(&log, 0, end).count().now_or_never().is_none());
+
+        let deferred: Vec<Entry> = placeholders(&log, 0, end).try_collect().await.unwrap();
+        assert_eq!(deferred.len() as u64, end);
+        let mut loader = EntryLoader::new(&log);
+        for (index, mut next) in (0..).zip(deferred) {
+            assert_eq!(next.size(), 0);
+            loader.load(&mut next).await.unwrap();
+            assert_eq!(next, entry(index));
+            assert!(loader.loaded.len() * next.size() < 1 << 20);
+        }
+        assert!(
+            loader
+                .load(&mut Entry::deferred(entry(end).log_id, end + 1))
+                .await
+                .is_err()
+        );
+    }
 }

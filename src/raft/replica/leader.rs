@@ -8,7 +8,7 @@ use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::pontoon::peer;
 use tokio::time::Instant;
 
-use super::{Replica, next_change};
+use super::Replica;
 use crate::raft::Node;
 use crate::raft::entry::{LeaderId, from_wire_vote, leader_id};
 use crate::raft::leadership::Event;
@@ -85,9 +85,10 @@ impl Replica {
             .term
     }
 
-    /// Waits for the next change of leader, term, role or membership. Never returns once Raft has stopped.
-    pub async fn wait_raft_change(&self) {
-        next_change(self.inner.raft.server_metrics()).await;
+    /// Waits until this member loses its leader or gets one. Never returns once it has stopped.
+    pub async fn wait_leader_change(&self) {
+        let current = self.health().leader();
+        self.health().wait_for(|state| state.leader != current).await;
     }
 
     /// Records a request from the leader with this vote. Requests from a deposed leader are ignored.

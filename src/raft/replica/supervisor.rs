@@ -22,6 +22,7 @@ pub(super) async fn run(replica: Replica) {
     let mut transitions = Transitions::default();
     let mut votes = replica.log().vote_writes();
     let mut server_metrics = replica.raft().server_metrics();
+    let mut durable_votes = replica.raft().watch_vote_progress();
     let mut pre_votes = FuturesUnordered::new();
     // These tasks end with this one.
     let mut tasks = JoinSet::new();
@@ -63,13 +64,18 @@ pub(super) async fn run(replica: Replica) {
             }
         }
         while tasks.try_join_next().is_some() {}
+        let is_established = matches!(health.leader(), Leader::Established(_));
         // A leader is established by the first acknowledgment of a quorum.
-        let awaits_quorum = replica.is_leader() && !matches!(health.leader(), Leader::Established(_));
+        let awaits_quorum = replica.is_leader() && !is_established;
+        // A follower's server metrics change with every request from its leader. A new leader also changes
+        // its vote, and a new membership can wait for the next poll.
+        let is_following = !replica.is_leader() && is_established;
         tokio::select! {
             biased;
-            changed = server_metrics.changed() => if changed.is_err() {
+            changed = durable_votes.changed() => if changed.is_err() {
                 return;
             },
+            Ok(()) = server_metrics.changed(), if !is_following => {}
             _ = votes.changed() => {}
             Some(response) = pre_votes.next() => health.handle(response),
             () = health.wait_for_event() => {}

@@ -50,7 +50,7 @@ use crate::raft::replica::{ProposeError, Replica};
 const QUEUE_CAPACITY: usize = 64;
 /// How long a member may take to identify itself.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A rejected change is retried when Raft's state changes, or after this delay.
+/// A rejected change is retried when the leader changes, or after this delay.
 const RETRY: Duration = Duration::from_millis(20);
 
 /// The member list for clients, ordered by id.
@@ -113,7 +113,7 @@ impl Members {
                 }
                 Ok(Outcome::NotProposed(_)) if Instant::now() + RETRY < deadline => {
                     // Either way, the next attempt looks up the leader again.
-                    let _ = tokio::time::timeout(RETRY, self.replica.wait_raft_change()).await;
+                    let _ = tokio::time::timeout(RETRY, self.replica.wait_leader_change()).await;
                 }
                 Ok(Outcome::NotProposed(_)) => return Err(Error::NoLeader),
             }
