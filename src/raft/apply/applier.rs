@@ -262,6 +262,9 @@ impl Applier {
         let started_at = deadline.map_or_else(Instant::now, |_| arrived_at);
         let mut count = 0;
         let mut responses = Responses::default();
+        if entries.front().is_some_and(|entry| entry.responder.is_some()) {
+            responses.proposed.reserve(entries.len());
+        }
         while deadline.is_none_or(|deadline| Deadline::now() < deadline)
             && let Some(entry) = entries.front_mut()
             && self.apply_entry(entry, arrived_at, deadline.is_some(), &mut responses)?

@@ -203,7 +203,7 @@ async fn next_batch<S>(
 where
     S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
 {
-    let mut batch = VecDeque::new();
+    let mut batch = VecDeque::with_capacity(entries.size_hint().0.min(MAX_BATCH));
     let mut bytes = 0;
     while batch.len() < MAX_BATCH && bytes < MAX_BATCH_BYTES {
         let Some((mut entry, responder)) = entries.try_next().await? else {

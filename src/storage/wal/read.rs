@@ -52,7 +52,8 @@ impl PendingRead {
     ) -> Self {
         let mut read = PendingRead {
             ranges: Vec::new(),
-            cached: Vec::new(),
+            // The byte limit may end a long range early.
+            cached: Vec::with_capacity(range.end.saturating_sub(range.start).min(256) as usize),
             dir,
             damage,
         };
