@@ -24,6 +24,7 @@
 //! | [`membership`] | membership changes, one at a time |
 //! | [`replica`] | opens and runs all of this: the handle that the server uses |
 //! | `settings` | openraft's settings: timeouts, log retention, safety-critical options |
+//! | `runtime` | openraft's async runtime |
 //! | [`identity`] | member id and cluster id |
 //! | [`rollback`] | detects a member that was started from an older copy of its data |
 //! | [`fatal_error`] | errors that must stop this member |
@@ -47,6 +48,7 @@ pub mod quorum;
 pub mod read_index;
 pub mod replica;
 pub mod rollback;
+mod runtime;
 mod settings;
 pub mod snapshot;
 #[cfg(test)]
@@ -93,6 +95,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = Node,
         Entry = Entry,
+        AsyncRuntime = runtime::Runtime,
 );
 
 /// openraft's handle, over our types.
