@@ -38,7 +38,7 @@ fn summary(report: &Report) -> String {
             let name = if node.name.is_empty() {
                 node.peer_urls.join(",")
             } else {
-                node.name.clone()
+                node.name.to_string()
             };
             let learner = if *votes { "" } else { ", learner" };
             format!("{name} ({id:x}{learner})")

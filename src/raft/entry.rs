@@ -14,6 +14,7 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -51,13 +52,13 @@ impl fmt::Display for CommandBytes {
 }
 
 /// A member as its membership entry describes it. Later changes, such as new addresses, are in the replicated
-/// state.
+/// state. Cheap to clone, because openraft clones the leader's node several times for each message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     /// `--name`; empty if it was added before it started.
-    pub name: String,
+    pub name: Arc<str>,
     /// Host names are resolved on every connection attempt.
-    pub peer_urls: Vec<String>,
+    pub peer_urls: Arc<[String]>,
     /// Why it was added, which decides whether it becomes a voter.
     pub role: Role,
 }
@@ -396,8 +397,8 @@ fn to_wire_node(id: u64, node: &Node) -> peer::Node {
     };
     peer::Node {
         id,
-        name: node.name.clone(),
-        peer_urls: node.peer_urls.clone(),
+        name: node.name.to_string(),
+        peer_urls: node.peer_urls.to_vec(),
         role: role.into(),
         replaces,
         is_read_replica: node.role == Role::ReadReplica,
@@ -414,8 +415,8 @@ fn from_wire_node(node: peer::Node) -> Node {
             peer::Role::Learner if node.is_read_replica => Role::ReadReplica,
             peer::Role::Learner => Role::Learner,
         },
-        name: node.name,
-        peer_urls: node.peer_urls,
+        name: node.name.into(),
+        peer_urls: node.peer_urls.into(),
     }
 }
 
@@ -485,8 +486,8 @@ mod tests {
             (
                 id,
                 Node {
-                    name,
-                    peer_urls,
+                    name: name.into(),
+                    peer_urls: peer_urls.into(),
                     role,
                 },
             )
@@ -544,8 +545,8 @@ mod tests {
     #[test]
     fn damaged_entries_are_refused() {
         let node = Node {
-            name: "n1".to_string(),
-            peer_urls: vec!["http://n1".to_string()],
+            name: "n1".into(),
+            peer_urls: vec!["http://n1".to_string()].into(),
             role: Role::Replacing(9),
         };
         let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, node)]));

@@ -121,8 +121,8 @@ pub fn member_specs(membership: &Membership) -> Vec<MemberSpec> {
         let is_unclaimed = matches!(node.role, Role::Added | Role::Learner) && node.name.is_empty();
         MemberSpec {
             id: *id,
-            name: node.name.clone(),
-            peer_urls: node.peer_urls.clone(),
+            name: node.name.to_string(),
+            peer_urls: node.peer_urls.to_vec(),
             // A member that was added as a voter is listed as one even while it is a learner, as etcd clients
             // expect.
             is_learner: !voters.contains(id) && node.role != Role::Added,

@@ -21,8 +21,8 @@ pub(super) async fn bootstrap_cluster(
     let mut members = BTreeMap::new();
     for report in survey.voters() {
         let node = Node {
-            name: report.name.clone(),
-            peer_urls: vec![report.url.clone()],
+            name: report.name.as_str().into(),
+            peer_urls: vec![report.url.clone()].into(),
             role: Role::Initial,
         };
         if members.insert(report.member_id, node).is_some() {

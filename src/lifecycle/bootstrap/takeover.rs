@@ -242,8 +242,8 @@ fn new_members(etcd: &Takeover, replies: &BTreeMap<Hex, DescribeReply>) -> BTree
         (
             id,
             Node {
-                name,
-                peer_urls,
+                name: name.into(),
+                peer_urls: peer_urls.into(),
                 role,
             },
         )

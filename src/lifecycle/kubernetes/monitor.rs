@@ -89,7 +89,7 @@ async fn survey_pods(pod: &Pod, replica: &Replica, config: &BootstrapConfig, clu
 /// ordinal therefore finds the other, even without the API server.
 fn known_addresses(pod: &Pod, replica: &Replica) -> Vec<Address> {
     let nodes = replica.membership_status().nodes;
-    let names = nodes.values().map(|node| &node.name).chain([&pod.name]);
+    let names = nodes.values().map(|node| &*node.name).chain([pod.name.as_str()]);
     let highest = names.filter_map(|name| pod_ordinal(name, &pod.sets.voters)).max();
     let pods = pod.voter_pods(highest.unwrap_or(0) + 1).into_keys();
     let pods = BTreeSet::from_iter(pods.chain([pod.name.clone()]));

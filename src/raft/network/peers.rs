@@ -416,7 +416,7 @@ mod tests {
     async fn latest_urls_are_used_in_rotation() {
         let peers = peers();
         let node = Node {
-            peer_urls: vec!["http://added:1".to_string()],
+            peer_urls: vec!["http://added:1".to_string()].into(),
             ..Node::default()
         };
         assert_eq!(peers.url(2, &node), "http://added:1");

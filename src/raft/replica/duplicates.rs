@@ -117,7 +117,7 @@ impl Replica {
             let record = self.reader().members().into_iter().find(|record| record.id == id);
             record.map(|record| record.peer_urls)
         };
-        let added = || Some(self.membership_status().nodes.remove(&id)?.peer_urls);
+        let added = || Some(self.membership_status().nodes.remove(&id)?.peer_urls.to_vec());
         let announced = self.peers().addresses(id);
         announced.or_else(recorded).or_else(added).unwrap_or_default()
     }

@@ -131,7 +131,7 @@ impl Replica {
         let metrics = self.raft().server_metrics().borrow_watched().clone();
         let state = self.health().state();
         let membership = metrics.membership_config.membership();
-        let names = membership.nodes().map(|(id, node)| (*id, node.name.as_str()));
+        let names = membership.nodes().map(|(id, node)| (*id, &*node.name));
         let observation = Observation {
             role: role(metrics.state),
             term: metrics.vote.leader_id.term,

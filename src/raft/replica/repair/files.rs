@@ -142,7 +142,11 @@ impl Files {
         let me = self.options.identity.member_id();
         let others = membership.nodes().filter(|(id, _)| **id != me);
         Ok(others
-            .flat_map(|(_, node)| node.peer_urls.iter().map(|url| (url.clone(), node.name.clone())))
+            .flat_map(|(_, node)| {
+                node.peer_urls
+                    .iter()
+                    .map(|url| (url.clone(), node.name.to_string()))
+            })
             .collect())
     }
 

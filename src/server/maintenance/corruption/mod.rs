@@ -151,7 +151,7 @@ impl Checker {
     /// Describes a difference, without keys or values.
     fn describe(&self, verdict: &Verdict, sample: &Sample, membership: &MembershipStatus) -> Option<String> {
         let name = |id: &u64| match membership.nodes.get(id) {
-            Some(node) if !node.name.is_empty() => node.name.clone(),
+            Some(node) if !node.name.is_empty() => node.name.to_string(),
             _ => format!("{id:x}"),
         };
         let exposure = match self.confirmed {

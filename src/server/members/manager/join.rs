@@ -53,8 +53,8 @@ impl MembershipManager {
             }
         };
         let node = Node {
-            name: request.name,
-            peer_urls: request.peer_urls,
+            name: request.name.into(),
+            peer_urls: request.peer_urls.into(),
             role,
         };
         tracing::info!(member = %node, id = format!("{id:x}"), "adding a member that starts with an empty directory");

@@ -164,8 +164,8 @@ impl MembershipManager {
                 self.check_add(&add.peer_urls, add.is_learner).await?;
                 let id = random_id();
                 let node = Node {
-                    name: String::new(),
-                    peer_urls: add.peer_urls,
+                    name: "".into(),
+                    peer_urls: add.peer_urls.into(),
                     role: if add.is_learner {
                         Role::Learner
                     } else {
