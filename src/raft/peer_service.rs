@@ -24,7 +24,7 @@ use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::replica::votes::VoteKind;
 use crate::raft::replica::{DiskSpace, InboundProbes, Replica};
 use crate::raft::snapshot::SnapshotStore;
-use crate::raft::{Entry, Raft, Types};
+use crate::raft::{Entry, Types};
 
 /// Requests of one stream that are processed concurrently.
 const MAX_CONCURRENT: usize = 64;
@@ -109,7 +109,6 @@ pub type StatusReply = fn(&Replica, peer::LookRequest) -> peer::LookReply;
 /// The gRPC service for peer requests.
 pub struct PeerService {
     replica: Replica,
-    raft: Raft,
     identity: Arc<Identity>,
     info: PeerInfo,
     membership_requests: mpsc::Sender<MembershipRequest>,
@@ -129,7 +128,6 @@ impl PeerService {
         status_reply: StatusReply,
     ) -> PeerServer<PeerService> {
         let service = PeerService {
-            raft: replica.raft().clone(),
             identity: replica.identity().clone(),
             replica,
             info,
@@ -343,15 +341,12 @@ impl Peer for PeerService {
             request.to,
             request.last.map(from_wire_log_id),
         );
-        let refused = match self
-            .raft
-            .handle_transfer_leader(raft_request)
+        let refused = self
+            .replica
+            .accept_transfer(raft_request)
             .await
-            .map_err(stopping)?
-        {
-            Ok(()) => String::new(),
-            Err(refused) => refused.to_string(),
-        };
+            .err()
+            .unwrap_or_default();
         Ok(Response::new(peer::TransferLeaderReply { refused }))
     }
 

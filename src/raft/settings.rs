@@ -46,6 +46,11 @@ impl Timing {
         self.election * 9 / 10
     }
 
+    /// How much of that pause the target gets to start its election.
+    pub fn transfer_start(&self) -> Duration {
+        self.election * 8 / 10
+    }
+
     /// openraft's settings.
     pub fn config(&self) -> Result<openraft::Config, openraft::ConfigError> {
         // With openraft's elections disabled, this only limits vote requests, which wait for several syncs.

@@ -47,6 +47,7 @@ use self::election::PreVote;
 use self::lag::Lags;
 pub use self::link::{Link, LinkEvent};
 use self::placement::Placement;
+pub use self::support::TransferStage;
 use super::entry::LeaderId;
 use super::log::log_store::VoteWrite;
 use super::{LogId, Timing, Types};
@@ -101,8 +102,8 @@ pub enum Event {
     Observed(Box<Local>),
     /// A leader sent entries or a heartbeat.
     LeaderRequest(LeaderId),
-    /// The target of a leadership transfer requested a vote.
-    SuccessorRequest(LeaderId),
+    /// The target of a leadership transfer is this candidate.
+    Transfer(LeaderId, TransferStage),
     /// The result of [`Action::RequestPreVote`]; `None` if the request failed.
     PreVoteResponse(u64, Option<VoteResponse<Types>>),
     /// Something happened on the link to this peer.
@@ -137,7 +138,7 @@ pub struct Machine {
     /// The latest contact with a leader, or with a quorum if this member was the leader.
     contact: Option<(LeaderId, Instant)>,
     /// The last candidate that was the target of a transfer.
-    successor: Option<LeaderId>,
+    successor: Option<(LeaderId, TransferStage)>,
     started_at: Instant,
     polled_at: Instant,
     /// When a poll last was late, and when it last was so late that the process was probably paused.
@@ -195,7 +196,7 @@ impl Machine {
                 self.record_contact(leader, now);
                 return self.state.leader != Leader::Established(leader);
             }
-            Event::SuccessorRequest(candidate) => self.successor = Some(candidate),
+            Event::Transfer(candidate, stage) => self.successor = Some((candidate, stage)),
             Event::PreVoteResponse(voter, response) => {
                 if let Some(pre_vote) = &mut self.pre_vote {
                     pre_vote.record(now, self.timing, voter, response);

@@ -31,6 +31,17 @@ pub struct Support {
     pub leader: Option<LeaderId>,
 }
 
+/// The progress of a leadership transfer, which determines how long its target is supported.
+#[derive(Debug, Clone, Copy)]
+pub enum TransferStage {
+    /// This member has started the transfer, and expects the target's vote request by this time.
+    Started(Instant),
+    /// The target has requested a vote.
+    VoteRequested,
+    /// The target has requested a vote, but its log is shorter than this member's.
+    Outdated,
+}
+
 impl Machine {
     /// This member's support for the member that it has voted for.
     pub fn support(&self, now: Instant) -> Support {
@@ -52,7 +63,7 @@ impl Machine {
             // openraft does nothing else until the vote is on disk.
             (None, _) => until_silent(now + timing.heartbeat, leader),
             (Some((at, _)), Some(leader)) => self.support_for(now, leader, at + timing.election),
-            (Some((at, took)), None) => until_silent(at + self.candidate_timeout(&write, took), None),
+            (Some((at, took)), None) => until_silent(self.candidate_deadline(&write, at, took), None),
         }
     }
 
@@ -89,19 +100,59 @@ impl Machine {
         }
     }
 
-    /// How long a candidate gets to win after the vote for it is on disk. It needs further syncs, which
-    /// probably take as long as this one did, and some round trips. The time doubles with each failed
-    /// election.
-    fn candidate_timeout(&self, write: &VoteWrite, sync_time: Duration) -> Duration {
+    /// By when a candidate must win, once the vote for it is on disk. It needs further syncs, which probably
+    /// take as long as this one did, and some round trips. The time doubles with each failed election.
+    fn candidate_deadline(&self, write: &VoteWrite, synced_at: Instant, sync_time: Duration) -> Instant {
         let candidate = write.vote.leader_id;
-        let base = if self.successor == Some(candidate) {
+        let round_trip = self
+            .link(candidate.node_id)
+            .map(Link::round_trip)
+            .unwrap_or_default();
+        let earliest = synced_at + 3 * sync_time + 4 * round_trip;
+        let doubled = self.timing.heartbeat * 2u32.pow(write.elections.saturating_sub(1).min(8));
+        let usual = earliest + doubled.min(self.timing.election);
+        match self.successor.filter(|(target, _)| *target == candidate) {
+            None => usual,
+            Some((_, TransferStage::Started(deadline))) => usual.max(deadline),
             // The leader has chosen it, even if the others would be quicker.
-            self.timing.election
-        } else {
-            let doubled = self.timing.heartbeat * 2u32.pow(write.elections.saturating_sub(1).min(8));
-            doubled.min(self.timing.election)
+            Some((_, TransferStage::VoteRequested)) => earliest + self.timing.election,
+            Some((_, TransferStage::Outdated)) => synced_at,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::leadership::Event;
+    use crate::raft::{Timing, Vote};
+
+    const MS: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn support_for_the_target_of_a_transfer_depends_on_its_stage() {
+        let now = Instant::now();
+        let timing = Timing {
+            heartbeat: 100 * MS,
+            election: 1000 * MS,
         };
-        let link = self.links.get(&candidate.node_id);
-        base + 3 * sync_time + 4 * link.map(Link::round_trip).unwrap_or_default()
+        let mut machine = Machine::new(1, timing, now);
+        let vote = Vote::new(5, 2);
+        machine.local.vote_write = Some(VoteWrite {
+            vote,
+            synced: Some((now, 10 * MS)),
+            elections: 1,
+        });
+        let other = Vote::new(4, 2).leader_id;
+        for (candidate, stage, millis) in [
+            (other, TransferStage::Outdated, 130),
+            (vote.leader_id, TransferStage::Started(now), 130),
+            (vote.leader_id, TransferStage::Started(now + 800 * MS), 800),
+            (vote.leader_id, TransferStage::VoteRequested, 1030),
+            (vote.leader_id, TransferStage::Outdated, 0),
+        ] {
+            machine.handle(now, Event::Transfer(candidate, stage));
+            assert_eq!(machine.support(now).until - now, millis * MS, "{stage:?}");
+        }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! 1. It serves writes as usual until the target has caught up.
 //! 2. It refuses proposals, which their senders retry, and sends its last log id to the target.
-//! 3. The target campaigns as soon as it has that entry.
+//! 3. The target campaigns as soon as it has that entry, unless the pause is about to end.
 //! 4. If the leader has not been replaced within an election timeout, it accepts proposals again.
 //!
 //! openraft's own transfer is not used, because it cannot be aborted. To the leader's openraft, step 3 is an
@@ -23,7 +23,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::Replica;
 use crate::journal::event::TransferReason;
 use crate::journal::{self, Id};
-use crate::raft::entry::LeaderId;
+use crate::raft::entry::{LeaderId, leader_id};
+use crate::raft::leadership::{Event, Link, TransferStage};
 use crate::raft::{Types, Vote};
 
 /// How long a leader that is shutting down waits for its successor.
@@ -120,7 +121,7 @@ impl Replica {
             };
             let wait = self.raft().wait(None);
             if wait.metrics(has_matched, "the target caught up").await.is_ok()
-                && began.elapsed() < self.timing().transfer_pause() / 2
+                && began.elapsed() < self.timing().transfer_pause() / 2 + self.round_trip_to(to)
                 && self.health().read(|it| it.can_take_over(Instant::now(), to))
             {
                 return;
@@ -146,15 +147,40 @@ impl Replica {
             // Another transfer or an election is in progress.
             return pending().await;
         };
+        let stage = TransferStage::Started(Instant::now() + self.timing().transfer_start());
+        self.health()
+            .handle(Event::Transfer(leader_id(leader.term + 1, to), stage));
         let vote = Vote::new_committed(leader.term, leader.node_id);
         let request = TransferLeaderRequest::new(vote, to, Some(last));
         let node = self.node(to).unwrap_or_default();
         let sent = self
             .peers()
             .request_campaign(to, &node, &request, self.timing().election);
-        match sent.await {
-            Ok(()) => pending().await,
-            Err(status) => TransferError::NoCampaign(root_cause(&status)),
+        if let Err(status) = sent.await {
+            return TransferError::NoCampaign(root_cause(&status));
         }
+        // The target's vote request waits for its disk. Its response to a heartbeat does not, and deposes
+        // this member before the pause ends. An error means that Raft has stopped.
+        let _ = self.raft().trigger().heartbeat().await;
+        pending().await
+    }
+
+    /// Handles a leader's transfer request. Returns the reason if this member starts no election.
+    pub(in crate::raft) async fn accept_transfer(
+        &self,
+        request: TransferLeaderRequest<Types>,
+    ) -> Result<(), String> {
+        // A later election would depose a leader that has resumed its writes, and then fail.
+        let round_trip = self.round_trip_to(request.from_leader().leader_id.node_id);
+        let limit = self.timing().transfer_start().saturating_sub(round_trip);
+        match timeout(limit, self.raft().handle_transfer_leader(request)).await {
+            Ok(Ok(result)) => result.map_err(|refused| refused.to_string()),
+            Ok(Err(fatal)) => Err(fatal.to_string()),
+            Err(_) => Err("the leader's last entry did not reach its disk in time".to_string()),
+        }
+    }
+
+    fn round_trip_to(&self, peer: u64) -> Duration {
+        self.health().link(peer, Link::round_trip).unwrap_or_default()
     }
 }

@@ -9,7 +9,7 @@ use tonic::Status;
 
 use super::Replica;
 use crate::raft::entry::LeaderId;
-use crate::raft::leadership::Event;
+use crate::raft::leadership::{Event, TransferStage};
 use crate::raft::{Raft, Types, Vote};
 
 /// The purpose of a vote request.
@@ -39,8 +39,13 @@ impl Replica {
             return Ok(response);
         }
         if kind == VoteKind::Transfer {
+            let stage = if request.last_log_id < response.last_log_id {
+                TransferStage::Outdated
+            } else {
+                TransferStage::VoteRequested
+            };
             self.health()
-                .handle(Event::SuccessorRequest(request.vote.leader_id));
+                .handle(Event::Transfer(request.vote.leader_id, stage));
         } else if support.leader.is_some() && support.until > now {
             return Ok(response);
         }
