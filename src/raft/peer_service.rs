@@ -245,7 +245,7 @@ impl Peer for PeerService {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
         self.replica.record_leader_contact(request.vote);
-        let result = append(&self.replica, request).await?;
+        let result = heartbeat(&self.replica, request).await?;
         Ok(Response::new(with_position(append_reply(result), &self.replica)))
     }
 
@@ -482,6 +482,18 @@ impl Peer for PeerService {
         self.membership_requests.send(queued).await.map_err(stopping)?;
         Ok(Response::new(reply.await.map_err(stopping)?))
     }
+}
+
+/// Passes a heartbeat to Raft, unless Raft is busy saving its vote for this leader. A new leader accepts no
+/// writes before a quorum has responded, so waiting would add a sync to every failover.
+async fn heartbeat(replica: &Replica, request: peer::AppendRequest) -> Result<AppendResult<Types>, Status> {
+    let leader = wire_vote(request.vote)?;
+    let write = replica.log().vote_write();
+    if request.entries.is_empty() && write.is_some_and(|write| write.synced.is_none() && write.vote == leader)
+    {
+        return Ok(Ok(request.prev.map(from_wire_log_id)));
+    }
+    append(replica, request).await
 }
 
 /// Passes a request to Raft when it is first polled.

@@ -48,7 +48,8 @@ async fn await_acknowledgments(cluster: &Cluster, leader: usize) {
     }
 }
 
-/// `network/heartbeats.rs` returns the response to another heartbeat.
+/// `network/heartbeats.rs` returns the response to another heartbeat, and `peer_service.rs` acknowledges a
+/// heartbeat without checking the log while it saves a vote.
 #[test(multi_thread)]
 async fn heartbeat_response_is_not_replication_progress() {
     let (cluster, first) = start().await;
