@@ -57,10 +57,7 @@ pub(super) async fn run(replica: Replica) {
                 Action::Campaign => {
                     tasks.spawn(async move { drop(owned.raft().trigger().elect(false).await) });
                 }
-                Action::Transfer(to, why) => {
-                    let limit = 5 * replica.timing().patience();
-                    tasks.spawn(async move { owned.transfer_leader(to, why, limit).await });
-                }
+                Action::Transfer(to, why) => drop(tasks.spawn(owned.place_leader(to, why))),
             }
         }
         while tasks.try_join_next().is_some() {}

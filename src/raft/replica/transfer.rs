@@ -15,12 +15,13 @@ use std::future::pending;
 use std::time::Duration;
 
 use openraft::RaftMetrics;
-use openraft::raft::TransferLeaderRequest;
+use openraft::raft::{TransferLeaderRequest, VoteRequest};
 use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Replica;
+use super::votes::vote_despite_lease;
 use crate::journal::event::TransferReason;
 use crate::journal::{self, Id};
 use crate::raft::entry::{LeaderId, leader_id};
@@ -61,6 +62,31 @@ impl Replica {
         if let Some(successor) = successor {
             self.transfer_leader(successor, why, STEP_DOWN_LIMIT).await;
         }
+    }
+
+    /// Moves leadership to a better-placed voter.
+    pub(super) async fn place_leader(self, to: u64, why: TransferReason) {
+        let Some(leader) = self.leader_id() else { return };
+        if why == TransferReason::PacketLoss {
+            // Retransmissions can delay the last entries for seconds, and resumed writes would be as slow.
+            self.transfer_leader(to, why, self.timing().transfer_start())
+                .await;
+            self.resign(leader, to).await;
+        } else {
+            self.transfer_leader(to, why, 5 * self.timing().patience()).await;
+        }
+    }
+
+    /// If this member is still `leader`, it becomes a follower, and leaves the election to the other voters.
+    async fn resign(&self, leader: LeaderId, to: u64) {
+        let Some((_pause, last)) = self.inner.batcher.pause(leader).await else {
+            return;
+        };
+        let vote = Vote::new(leader.term + 1, to);
+        let stage = TransferStage::Started(Instant::now() + 2 * self.timing().election);
+        self.health().handle(Event::Transfer(vote.leader_id, stage));
+        // As in `adopt_vote`, this grants nothing. An error means that Raft has stopped.
+        let _ = vote_despite_lease(self.raft(), VoteRequest::new(vote, Some(last))).await;
     }
 
     /// If this member is the leader, transfers leadership to a voter. Returns when there is a new leader,
