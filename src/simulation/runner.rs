@@ -22,7 +22,7 @@ use crate::testing::injected_bugs::{InjectedBug, inject};
 
 /// Regression seeds, each with the bug that it found. `just test-simulator` runs them. Add each seed that
 /// fails in `just simulate`.
-const REGRESSION_SEEDS: [u64; 6] = [
+const REGRESSION_SEEDS: [u64; 7] = [
     // After a partition, the leader kept trying to send a member entries that were already purged.
     2_886_188_303,
     // Receiving the same snapshot twice deleted the files of the first copy.
@@ -35,6 +35,8 @@ const REGRESSION_SEEDS: [u64; 6] = [
     6_000_866,
     // A full disk after a read error was reported as damage.
     27,
+    // An automatic transfer kept waiting for a target that had just been partitioned.
+    7_210_106,
 ];
 /// The other seeds of `just test-simulator`.
 const FIXED_SEEDS: RangeInclusive<u64> = 1..=16;

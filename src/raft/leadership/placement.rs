@@ -66,7 +66,7 @@ impl Placement {
         let backoff = BACKOFF.iter().take(moves as usize).next_back();
         // A move is counted at its first attempt, which must not delay the retry of a failed transfer.
         let is_backing_off = backoff.is_some_and(|units| since_move < patience * *units)
-            && !(self.acted_at.is_some() && self.pending.is_some())
+            && self.acted_at.is_none()
             && !is_injected(InjectedBug::MovesWithoutBackoff);
         let Some(best) = best.filter(|best| best.is_urgent || !is_backing_off) else {
             self.pending = None;
@@ -107,7 +107,7 @@ impl Machine {
         }
         let due = placement.observe(now, patience, best);
         let may_act =
-            leader.node_id == self.me && placement.acted_at.is_none_or(|at| now >= at + 5 * patience);
+            leader.node_id == self.me && placement.acted_at.is_none_or(|at| now >= at + 2 * patience);
         let Some(successor) = due.filter(|_| may_act) else {
             return;
         };

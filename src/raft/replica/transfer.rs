@@ -64,7 +64,8 @@ impl Replica {
         }
     }
 
-    /// Moves leadership to a better-placed voter.
+    /// Moves leadership to a better-placed voter. If that voter does not catch up soon, the next attempt may
+    /// choose another one.
     pub(super) async fn place_leader(self, to: u64, why: TransferReason) {
         let Some(leader) = self.leader_id() else { return };
         if why == TransferReason::PacketLoss {
@@ -72,7 +73,10 @@ impl Replica {
             self.transfer_leader(to, why, self.timing().transfer_start())
                 .await;
             self.resign(leader, to).await;
-        } else {
+        } else if timeout(self.timing().patience(), self.wait_caught_up(to))
+            .await
+            .is_ok()
+        {
             self.transfer_leader(to, why, 5 * self.timing().patience()).await;
         }
     }
