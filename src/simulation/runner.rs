@@ -22,7 +22,9 @@ use crate::testing::injected_bugs::{InjectedBug, inject};
 
 /// Regression seeds, each with the bug that it found. `just test-simulator` runs them. Add each seed that
 /// fails in `just simulate`.
-const REGRESSION_SEEDS: [u64; 7] = [
+const REGRESSION_SEEDS: [u64; 8] = [
+    // After an unreadable block was replaced, a failed read of a snapshot was reported as damage.
+    7_210_779,
     // After a partition, the leader kept trying to send a member entries that were already purged.
     2_886_188_303,
     // Receiving the same snapshot twice deleted the files of the first copy.

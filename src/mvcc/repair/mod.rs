@@ -53,12 +53,18 @@ pub(super) struct KnownDamage {
     /// The first damage since the last repair began.
     unreported: Option<String>,
     is_repairing: bool,
+    /// Whether a block was read and found wrong. A repair also replaces blocks that are only unreadable.
+    has_found_corruption: bool,
     unreadable: UnreadableBlocks,
     /// Why only a restart can repair the store.
     needs_restart: Option<String>,
 }
 
 impl KnownDamage {
+    fn has_unfinished_repair(&self) -> bool {
+        self.is_repairing || self.unreported.is_some() || !self.copies.is_empty()
+    }
+
     pub(super) fn has_placeholders(&self) -> bool {
         !self.placeholders.is_empty()
     }
@@ -120,14 +126,14 @@ impl Store {
     /// Whether there is damage for which the search for copies has not finished.
     pub fn is_repairing(&self) -> bool {
         // Check this first: a block is reported before it is rewritten.
-        self.has_unwritten_repairs() || self.has_unrepaired_damage()
+        self.has_unwritten_repairs() || self.read().damage.has_unfinished_repair()
     }
 
     /// Like [`Store::is_repairing`], but ignores blocks that are only unreadable.
     pub fn has_unrepaired_damage(&self) -> bool {
         self.engine().has_corrupt_blocks() || {
             let damage = &self.read().damage;
-            damage.is_repairing || damage.unreported.is_some() || !damage.copies.is_empty()
+            damage.has_unfinished_repair() && (damage.has_found_corruption || damage.has_placeholders())
         }
     }
 
