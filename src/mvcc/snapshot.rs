@@ -95,7 +95,7 @@ impl Store {
         let inner = self.read();
         let published = inner.published.clone();
         let until = Revision::end_of(view.revision);
-        let unsaved = inner.recent.range(inner.saved, until).cloned().collect();
+        let unsaved = inner.recent.copies(inner.saved, until).collect();
         let records = inner
             .records
             .iter()

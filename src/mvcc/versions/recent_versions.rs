@@ -105,6 +105,11 @@ impl RecentVersions {
             .filter(|version| !is_gap(version))
     }
 
+    /// Copies of the versions after `after`, up to `until`.
+    pub fn copies(&self, after: Revision, until: Revision) -> impl Iterator<Item = Version> {
+        self.range(after, until).cloned()
+    }
+
     /// Removes the oldest version, unless it is after `until`, and returns its revision.
     pub fn pop(&mut self, until: Revision) -> Option<Revision> {
         self.versions.front().filter(|oldest| oldest.revision <= until)?;
