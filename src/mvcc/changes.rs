@@ -131,8 +131,8 @@ impl View {
             let evicted = {
                 let inner = self.store.read();
                 if after >= inner.evicted {
-                    let next = inner.recent.range(after, end).take(max_in_memory);
-                    let next: Vec<Entry> = next.cloned().map(Entry::Intact).collect();
+                    let next = inner.recent.copies(after, end).take(max_in_memory);
+                    let next: Vec<Entry> = next.map(Entry::Intact).collect();
                     return Ok((!next.is_empty()).then_some(next));
                 }
                 inner.evicted
