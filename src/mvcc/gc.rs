@@ -13,12 +13,13 @@
 //!
 //! In a large store, a [survey](super::gc_survey) comes first, and may defer the collection.
 
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, RwLockReadGuard};
 
 use pontoon_proto::poison::IgnorePoison;
 
+use super::footprint::CompactedTombstones;
 use super::gc_survey::Survey;
 use super::index::split_key::Key;
 use super::versions::block::{self, Block};
@@ -57,6 +58,7 @@ pub(super) enum GcTask {
         compacted: i64,
         after: Bound<Key>,
         removed: Vec<Revision>,
+        retained: CompactedTombstones,
     },
     /// Rewrites the blocks that contain the `removed` versions.
     Blocks {
@@ -72,6 +74,7 @@ impl GcTask {
             compacted,
             after: Bound::Unbounded,
             removed: Vec::new(),
+            retained: CompactedTombstones::default(),
         }
     }
 }
@@ -148,7 +151,8 @@ impl Persister {
                     compacted,
                     after,
                     removed,
-                }) => Some(self.gc_index(compacted, after, removed, slice)),
+                    retained,
+                }) => Some(self.gc_index(compacted, after, removed, retained, slice)),
                 Some(GcTask::Blocks {
                     compacted,
                     removed,
@@ -248,7 +252,14 @@ impl Persister {
         None
     }
 
-    fn gc_index(&self, compacted: i64, after: Bound<Key>, mut removed: Vec<Revision>, keys: usize) -> GcTask {
+    fn gc_index(
+        &self,
+        compacted: i64,
+        after: Bound<Key>,
+        mut removed: Vec<Revision>,
+        mut retained: CompactedTombstones,
+        keys: usize,
+    ) -> GcTask {
         let mut inner = self.store.lock();
         let oldest_read = self.store.pins().keys().next().copied();
         assert!(
@@ -258,31 +269,37 @@ impl Persister {
         let mut empty = Vec::new();
         let mut last = None;
         let mut visited = 0;
-        for (key, versions) in inner
-            .index
-            .range_mut((after.as_ref().map(|key| &key[..]), Bound::Unbounded))
-            .take(keys)
-        {
+        let bounds = (after.as_ref().map(|key| &key[..]), Bound::Unbounded);
+        inner.index.update_range(bounds, |key, versions| {
             versions.compact(compacted, &mut removed);
-            if versions.is_empty() {
-                empty.push(key.to_key());
+            match versions.with_versions(|versions| versions.last().copied()) {
+                None => empty.push(key.to_key()),
+                Some(newest) if newest.is_tombstone() && newest.revision.main == compacted => {
+                    retained.add(key)
+                }
+                Some(_) => {}
             }
             visited += 1;
-            if visited == keys {
-                last = Some(key.to_key());
+            if visited < keys {
+                return ControlFlow::Continue(());
             }
-        }
+            last = Some(key.to_key());
+            ControlFlow::Break(())
+        });
         for key in empty {
             inner.index.remove(&key);
         }
+        self.store.publish_footprint(&inner);
         match last {
             Some(last) => GcTask::Index {
                 compacted,
                 after: Bound::Excluded(last),
                 removed,
+                retained,
             },
             None => {
                 drop(inner);
+                self.set_compacted_tombstones(compacted, retained);
                 self.reclaimed.fetch_add(removed.len() as u64, Ordering::Relaxed);
                 removed.sort_unstable();
                 GcTask::Blocks {
@@ -292,6 +309,16 @@ impl Persister {
                 }
             }
         }
+    }
+
+    fn set_compacted_tombstones(&self, main: i64, mut tombstones: CompactedTombstones) {
+        // All versions of a revision have the same stamp. The engine records a failed read.
+        if tombstones.count > 0
+            && let Ok(first) = self.store.load_version(Revision { main, sub: 0 })
+        {
+            tombstones.stored_bytes += tombstones.count * first.stamp_len() as u64;
+        }
+        self.store.lock().compacted_tombstones = tombstones;
     }
 
     /// Returns the remaining work, and whether it begins with a damaged block.

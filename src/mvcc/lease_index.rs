@@ -12,9 +12,22 @@ use std::collections::BTreeSet;
 use super::index::Index;
 use super::index::split_key::Key;
 
+/// An element of the set, whose nodes may be half empty.
+const ELEMENT_BYTES: usize = 2 * size_of::<(i64, Key)>();
+/// An expiry cannot be refused, so each key pays in advance for its tombstone. This is the part of the
+/// tombstone that exceeds the element and the copy of the key, which the expiry frees.
+const EXPIRY_BYTES: usize = 48;
+/// The footprint of attaching a short key to a lease.
+pub const ATTACHMENT_BYTES: usize = ELEMENT_BYTES + EXPIRY_BYTES;
+
+fn footprint(key: &Key) -> usize {
+    ATTACHMENT_BYTES + key.footprint()
+}
+
 #[derive(Default)]
 pub struct LeaseKeyIndex {
     keys: BTreeSet<(i64, Key)>,
+    footprint: usize,
 }
 
 impl LeaseKeyIndex {
@@ -23,18 +36,25 @@ impl LeaseKeyIndex {
             .iter()
             .filter_map(|(key, versions)| Some((versions.at(i64::MAX)?.lease, key)))
             .filter(|(lease, _)| *lease != 0);
+        let keys: BTreeSet<_> = current.map(|(lease, key)| (lease, key.to_key())).collect();
         LeaseKeyIndex {
-            keys: current.map(|(lease, key)| (lease, key.to_key())).collect(),
+            footprint: keys.iter().map(|(_, key)| footprint(key)).sum(),
+            keys,
         }
+    }
+
+    /// The memory of this index, and the memory that is reserved for expiries.
+    pub fn footprint(&self) -> usize {
+        self.footprint
     }
 
     /// Moves a key from one lease to another. 0 means no lease.
     pub fn reattach(&mut self, key: &Key, from: i64, to: i64) {
-        if from != 0 {
-            self.keys.remove(&(from, key.clone()));
+        if from != 0 && self.keys.remove(&(from, key.clone())) {
+            self.footprint -= footprint(key);
         }
-        if to != 0 {
-            self.keys.insert((to, key.clone()));
+        if to != 0 && self.keys.insert((to, key.clone())) {
+            self.footprint += footprint(key);
         }
     }
 

@@ -29,6 +29,7 @@
 //! | `read_budget` | limits on the work of one read, and how a read is sliced |
 //! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
 //! | `gc_survey` | whether a garbage collection is worth its cost |
+//! | `footprint` | an estimate of the memory that grows with the data |
 //! | `digest` | a running checksum of the current state |
 //! | [`repair`] | finds damaged blocks, and restores their versions from copies |
 //! | `snapshot` | export and restore of the whole store as a stream of records |
@@ -39,6 +40,7 @@
 mod changes;
 mod defrag;
 mod digest;
+mod footprint;
 mod gc;
 mod gc_survey;
 mod history;
@@ -62,7 +64,7 @@ mod write_budget;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, ControlFlow};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use arc_swap::ArcSwap;
@@ -74,11 +76,14 @@ pub use self::changes::Changes;
 pub use self::defrag::DefragResult;
 pub use self::digest::DIGEST_VERSION;
 use self::digest::Terms;
+use self::footprint::CompactedTombstones;
+pub use self::footprint::RECORD_BYTES;
 pub use self::gc::GcPace;
 use self::index::Index;
 use self::index::key_versions::{KeyVersions, VersionMeta};
 use self::index::split_key::{Key, SplitKey};
 pub use self::key_range::KeyRange;
+pub use self::lease_index::ATTACHMENT_BYTES;
 use self::lease_index::LeaseKeyIndex;
 pub use self::persist::Persister;
 pub use self::read_budget::{ReadBudget, SLICE_BYTES};
@@ -200,6 +205,8 @@ pub struct Store {
     /// Replaced when a defragmentation completes.
     engine: ArcSwap<Arc<dyn Engine>>,
     options: Options,
+    /// See [`Store::footprint`].
+    footprint: AtomicU64,
     cache: Mutex<ClockCache<KeyValue>>,
     encoded_ranges: Mutex<ClockCache<EncodedSegment>>,
     /// The compacted revisions that views have pinned, each with its reference count.
@@ -242,8 +249,11 @@ struct Inner {
     gc_required: i64,
     /// The last compacted revision whose collection was not worthwhile.
     gc_deferred: i64,
+    compacted_tombstones: CompactedTombstones,
     /// All unversioned records (`keys::records`).
     records: BTreeMap<Bytes, Bytes>,
+    /// The footprint of `records`.
+    record_bytes: usize,
     /// Records changed since the last publish. They are kept apart from `unsaved_records`, which are
     /// published but not persisted, because a save must contain exactly one published state. Otherwise,
     /// replaying "revoke lease 7" on a state that has lost the lease but not its keys would leave the keys in
@@ -283,7 +293,9 @@ impl Inner {
             gc_revision: NEVER_COMPACTED,
             gc_required: NEVER_COMPACTED,
             gc_deferred: NEVER_COMPACTED,
+            compacted_tombstones: CompactedTombstones::default(),
             records: BTreeMap::new(),
+            record_bytes: 0,
             unpublished_records: BTreeMap::new(),
             unsaved_records: BTreeMap::new(),
             published: PublishedState {
@@ -321,6 +333,14 @@ impl Inner {
         });
         self.live_keys = self.live_keys + usize::from(after.is_some()) - usize::from(before.is_some());
         self.terms.replace_version(before.as_ref(), after.as_ref());
+        before
+    }
+
+    /// Sets or removes a record, and returns its previous value.
+    fn set_record(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
+        self.record_bytes += footprint::of_record(value.as_ref());
+        let before = write::set_entry(&mut self.records, key, value);
+        self.record_bytes -= footprint::of_record(before.as_ref());
         before
     }
 
@@ -403,6 +423,7 @@ impl Store {
             raft_meta,
             unsaved: true,
         };
+        self.publish_footprint(&inner);
     }
 
     /// Total size of the keys and values of all versions.
@@ -486,6 +507,11 @@ impl Store {
         range
             .bounds()
             .map_or(0, |bounds| self.read().index.count(bounds, max))
+    }
+
+    /// Counts the keys of a lease, up to `max`.
+    pub fn count_lease_keys(&self, lease: i64, max: usize) -> usize {
+        self.read().lease_keys.keys(lease).take(max).count()
     }
 
     /// The revision that readers see.

@@ -37,6 +37,7 @@ impl Store {
 
     fn from_parts(inner: Inner, engine: Arc<dyn Engine>, options: Options) -> Arc<Store> {
         Arc::new(Store {
+            footprint: inner.footprint().into(),
             inner: RwLock::new(inner),
             engine: ArcSwap::from_pointee(engine),
             cache: Mutex::new(ClockCache::for_pairs(options.cache_bytes)),
@@ -84,7 +85,7 @@ fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, inner: &mut Inner) -> Res
     for range in keys::records() {
         for pair in engine.scan(range) {
             let (key, value) = pair?;
-            inner.records.insert(key, Bytes::copy_from_slice(&value));
+            inner.set_record(key, Some(Bytes::copy_from_slice(&value)));
         }
     }
     inner.terms = Terms::of(inner);

@@ -1,7 +1,7 @@
 //! The write path: applies the changes of one command, all at one main revision.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::RwLockWriteGuard;
 
 use bytes::Bytes;
@@ -114,17 +114,20 @@ impl Write<'_> {
         let Some(bounds) = range.bounds() else { return 0 };
         let main = self.main;
         let mut deleted = Vec::new();
-        for (key, versions) in self.inner.index.range_mut(bounds) {
+        self.inner.index.update_range(bounds, |key, versions| {
             let found = versions.at(main).map(|before| (key.to_bytes(), before));
             if !self.budget.spend(found.as_ref().map_or(0, |(key, _)| key.len())) {
-                break;
+                return ControlFlow::Break(());
             }
-            let Some((key, before)) = found else { continue };
+            let Some((key, before)) = found else {
+                return ControlFlow::Continue(());
+            };
             let revision = Revision { main, sub: self.sub };
             self.sub += 1;
             versions.push(VersionMeta::tombstone(revision));
             deleted.push((revision, key, before));
-        }
+            ControlFlow::Continue(())
+        });
         let count = deleted.len() as i64;
         self.inner.live_keys -= deleted.len();
         for (revision, key, before) in deleted {
@@ -244,7 +247,7 @@ impl Write<'_> {
     /// Sets an unversioned record, or removes it.
     pub fn set_record(&mut self, key: Bytes, value: Option<Bytes>) {
         self.budget.spend(value.as_ref().map_or(0, Bytes::len));
-        let before = set_entry(&mut self.inner.records, key.clone(), value.clone());
+        let before = self.inner.set_record(key.clone(), value.clone());
         self.inner
             .terms
             .replace_record(&key, before.as_deref(), value.as_deref());
@@ -272,7 +275,7 @@ impl Write<'_> {
                     value,
                     unpublished,
                 } => {
-                    set_entry(&mut inner.records, key.clone(), value);
+                    inner.set_record(key.clone(), value);
                     set_entry(&mut inner.unpublished_records, key, unpublished);
                 }
             }
@@ -302,7 +305,7 @@ impl Write<'_> {
 }
 
 /// Inserts or removes an entry, and returns its previous value.
-fn set_entry<T>(map: &mut BTreeMap<Bytes, T>, key: Bytes, value: Option<T>) -> Option<T> {
+pub(super) fn set_entry<T>(map: &mut BTreeMap<Bytes, T>, key: Bytes, value: Option<T>) -> Option<T> {
     match value {
         Some(value) => map.insert(key, value),
         None => map.remove(&key),

@@ -233,6 +233,24 @@ impl Reader {
         self.unsaved_bytes() + self.size_on_disk()
     }
 
+    /// An estimate of the memory that keys, versions and leases take, without the caches. Takes no lock.
+    pub fn footprint(&self) -> u64 {
+        self.current.load().footprint()
+    }
+
+    /// The part of [`size`](Self::size) that counts toward NOSPACE. It excludes the tombstones at the compacted
+    /// revision, which cannot be removed until another write has succeeded.
+    pub fn quota_size(&self) -> u64 {
+        let exempt = self.current.load().compacted_tombstones();
+        self.size().saturating_sub(exempt.stored_bytes)
+    }
+
+    /// Like [`quota_size`](Self::quota_size), for the [`footprint`](Self::footprint).
+    pub fn quota_footprint(&self) -> u64 {
+        let exempt = self.current.load().compacted_tombstones();
+        self.footprint().saturating_sub(exempt.footprint)
+    }
+
     /// Total size of the keys and values of all retained versions.
     pub fn size_in_use(&self) -> u64 {
         self.current.load().logical_bytes().min(self.size())

@@ -13,12 +13,16 @@
 //! compacted revision and must receive all events of that revision. (etcd drops such tombstones.) The next
 //! compaction removes the tombstone, and it is not part of the checksum.
 //!
-//! Most keys have one version and no lease, and are stored without a heap allocation.
+//! Most keys have one version and no lease, and are stored without a heap allocation. A tombstone adds at most
+//! one [`VersionMeta`] to a short history, because one command can delete millions of keys.
 
 use pontoon_proto::pb::mvccpb::KeyValue;
 
 use crate::mvcc::revision::Revision;
 use crate::mvcc::versions::pair::KeyValueRef;
+
+/// A history of this many versions grows by a quarter instead of doubling.
+const LONG_HISTORY: usize = 1024;
 
 /// A version without its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,6 +116,14 @@ enum Repr {
         fingerprint: u32,
         sub: u16,
     },
+    /// Any other single put.
+    Boxed(Box<VersionMeta>),
+    /// A tombstone at `main.sub`, and the put before it unless that has been collected.
+    Deleted {
+        put: Option<Box<VersionMeta>>,
+        main: i64,
+        sub: u32,
+    },
     #[expect(
         clippy::box_collection,
         reason = "an unboxed vector would make every `KeyVersions` larger"
@@ -121,6 +133,9 @@ enum Repr {
 
 impl Repr {
     fn of(meta: VersionMeta) -> Repr {
+        if meta.is_tombstone() {
+            return Repr::deleted(None, meta.revision);
+        }
         let single = || {
             Some(Repr::Single {
                 main: meta.revision.main,
@@ -136,7 +151,20 @@ impl Repr {
             })
         };
         let single = single().filter(|_| meta.lease == 0);
-        single.unwrap_or_else(|| Repr::Many(Box::new(vec![meta])))
+        single.unwrap_or_else(|| Repr::Boxed(Box::new(meta)))
+    }
+
+    fn deleted(put: Option<VersionMeta>, Revision { main, sub }: Revision) -> Repr {
+        let put = put.map(Box::new);
+        Repr::Deleted { put, main, sub }
+    }
+
+    fn of_all(versions: &[VersionMeta]) -> Repr {
+        match versions {
+            [one] => Repr::of(*one),
+            [put, last] if last.is_tombstone() => Repr::deleted(Some(*put), last.revision),
+            _ => Repr::Many(Box::new(versions.to_vec())),
+        }
     }
 
     fn single(&self) -> Option<VersionMeta> {
@@ -174,17 +202,40 @@ impl KeyVersions {
             self.with_versions(|versions| versions.last().is_none_or(|last| last.revision < meta.revision)),
             "versions must be added in revision order"
         );
-        match &mut self.0 {
-            Repr::Many(versions) => versions.push(meta),
-            one => *one = Repr::Many(Box::new(one.single().into_iter().chain([meta]).collect())),
+        let Repr::Many(versions) = &mut self.0 else {
+            self.0 = self.with_versions(|versions| match versions {
+                [one] => Repr::of_all(&[*one, meta]),
+                _ => Repr::Many(Box::new([versions, &[meta]].concat())),
+            });
+            return;
+        };
+        if versions.len() == versions.capacity() {
+            versions.reserve_exact(match versions.len() {
+                len @ LONG_HISTORY.. => len / 4,
+                _ if meta.is_tombstone() => 1,
+                len => len,
+            });
         }
+        versions.push(meta);
     }
 
     /// Removes the newest version.
     pub fn pop(&mut self) {
         match &mut self.0 {
-            Repr::Many(versions) => drop(versions.pop()),
-            one => *one = Repr::Many(Box::default()),
+            Repr::Many(versions) if versions.len() > 2 => drop(versions.pop()),
+            _ => self.0 = self.with_versions(|all| Repr::of_all(&all[..all.len().saturating_sub(1)])),
+        }
+    }
+
+    /// The heap memory of the versions, including their entries in the list of a garbage collection.
+    pub fn footprint(&self) -> usize {
+        const META: usize = size_of::<VersionMeta>();
+        const LISTED: usize = size_of::<Revision>();
+        match &self.0 {
+            Repr::Single { .. } | Repr::Deleted { put: None, .. } => 0,
+            Repr::Boxed(_) => META,
+            Repr::Deleted { .. } => META + 2 * LISTED,
+            Repr::Many(all) => size_of::<Vec<VersionMeta>>() + all.capacity() * META + all.len() * LISTED,
         }
     }
 
@@ -214,10 +265,21 @@ impl KeyVersions {
 
     /// Calls `visit` with all versions that have not been collected.
     pub fn with_versions<T>(&self, visit: impl FnOnce(&[VersionMeta]) -> T) -> T {
-        match (&self.0, self.0.single()) {
-            (Repr::Many(versions), _) => visit(versions),
-            (_, one) => visit(one.as_slice()),
-        }
+        let one;
+        let two;
+        visit(match &self.0 {
+            Repr::Single { .. } => {
+                one = self.0.single();
+                one.as_slice()
+            }
+            Repr::Many(versions) => versions,
+            Repr::Boxed(put) => std::slice::from_ref(put),
+            &Repr::Deleted { ref put, main, sub } => {
+                let tombstone = VersionMeta::tombstone(Revision { main, sub });
+                two = [*put.as_deref().unwrap_or(&tombstone), tombstone];
+                &two[usize::from(put.is_none())..]
+            }
+        })
     }
 
     /// Calls `visit` with the versions that remain readable after a compaction to `compacted`, including the
@@ -236,11 +298,7 @@ impl KeyVersions {
         if count == 0 {
             return;
         }
-        let rest = self.with_versions(|versions| versions[count..].to_vec());
-        *self = match &rest[..] {
-            [one] => KeyVersions::new(*one),
-            _ => KeyVersions(Repr::Many(Box::new(rest))),
-        };
+        self.0 = self.with_versions(|versions| Repr::of_all(&versions[count..]));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -285,6 +343,24 @@ mod tests {
         assert!(!versions.is_empty() && versions.readable_since(3, <[VersionMeta]>::is_empty));
         versions.compact(4, &mut removed);
         assert!(versions.is_empty());
+    }
+
+    #[test]
+    fn tombstone_adds_at_most_80_bytes_and_can_be_undone() {
+        for count in 1..40 {
+            let puts: Vec<_> = (1..=count).map(|version| meta(version + 1, 2, version)).collect();
+            let mut versions = KeyVersions::new(puts[0]);
+            puts[1..].iter().for_each(|put| versions.push(*put));
+            let before = versions.footprint();
+            versions.push(VersionMeta::tombstone(Revision {
+                main: 99,
+                sub: 1 << 20,
+            }));
+            assert!(versions.footprint() <= before + 80, "{count} versions");
+            assert_eq!((versions.at(98), versions.at(99)), (puts.last().copied(), None));
+            versions.pop();
+            assert_eq!(versions.with_versions(<[VersionMeta]>::to_vec), puts);
+        }
     }
 
     #[test]

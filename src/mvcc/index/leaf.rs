@@ -26,10 +26,15 @@ const GROWTH: usize = 8;
 /// A key's suffix after the prefix, and the key's versions.
 type Item = (Key, KeyVersions);
 
+/// The memory of a short key with one version.
+pub const KEY_BYTES: usize = size_of::<Item>();
+
 #[derive(Debug, Default)]
 pub(crate) struct IndexLeaf {
     prefix: Box<[u8]>,
     items: Vec<Item>,
+    /// The heap memory of the suffixes that are too long to be inline.
+    suffix_bytes: usize,
     /// Computed by the first count after a change, so that writes do not pay for it.
     summary: OnceLock<Summary>,
 }
@@ -53,12 +58,22 @@ impl IndexLeaf {
         IndexLeaf {
             prefix: key.into(),
             items: vec![(Key::default(), versions)],
+            suffix_bytes: 0,
             summary: OnceLock::new(),
         }
     }
 
     pub(crate) fn len(&self) -> usize {
         self.items.len()
+    }
+
+    /// The heap memory of the leaf, without that of its keys' versions.
+    pub(crate) fn footprint(&self) -> usize {
+        self.prefix.len() + self.items.capacity() * KEY_BYTES + self.suffix_bytes
+    }
+
+    fn count_suffix_bytes(&mut self) {
+        self.suffix_bytes = self.items.iter().map(|(rest, _)| rest.footprint()).sum();
     }
 
     pub(crate) fn key_at(&self, at: usize) -> Option<SplitKey<'_>> {
@@ -130,6 +145,7 @@ impl IndexLeaf {
                 .reserve_exact(capacity.min(LEAF_KEYS) - self.items.len());
         }
         let rest = Key::from(&key[self.prefix.len()..]);
+        self.suffix_bytes += rest.footprint();
         self.items.insert(at, (rest, versions));
     }
 
@@ -138,6 +154,7 @@ impl IndexLeaf {
         let mut right = IndexLeaf {
             prefix: self.prefix.clone(),
             items: self.items.split_off(LEAF_KEYS / 2),
+            suffix_bytes: 0,
             summary: OnceLock::new(),
         };
         self.items.shrink_to(LEAF_KEYS / 2 + GROWTH);
@@ -156,6 +173,7 @@ impl IndexLeaf {
             *rest = Key::from(&[cut, &rest[..]].concat()[..]);
         }
         self.prefix = prefix.into();
+        self.count_suffix_bytes();
     }
 
     /// Extends the prefix by the bytes that all suffixes share. The keys are sorted, so comparing the first
@@ -169,11 +187,12 @@ impl IndexLeaf {
         for (rest, _) in &mut self.items {
             *rest = Key::from(&rest[more..]);
         }
+        self.count_suffix_bytes();
     }
 
     pub(crate) fn remove(&mut self, at: usize) {
         self.summary.take();
-        self.items.remove(at);
+        self.suffix_bytes -= self.items.remove(at).0.footprint();
         if self.items.len() + 2 * GROWTH < self.items.capacity() {
             self.items.shrink_to(self.items.len() + GROWTH);
         }

@@ -21,7 +21,7 @@ pub mod leaf;
 pub mod split_key;
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, Range};
+use std::ops::{Bound, ControlFlow, Range};
 
 use self::key_versions::KeyVersions;
 use self::leaf::IndexLeaf;
@@ -35,20 +35,29 @@ pub type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 pub struct Index {
     /// The first leaf always exists, and its lower bound is the empty key. No other leaf is ever empty.
     leaves: BTreeMap<LeafBound, IndexLeaf>,
+    len: usize,
+    footprint: usize,
 }
 
 impl Default for Index {
     fn default() -> Self {
         Index {
             leaves: BTreeMap::from([(LeafBound::default(), IndexLeaf::default())]),
+            len: 0,
+            footprint: 0,
         }
     }
 }
 
 impl Index {
-    #[cfg(test)]
+    /// The number of keys, including deleted keys that have not been collected.
     pub fn len(&self) -> usize {
-        self.iter().count()
+        self.len
+    }
+
+    /// The memory of the index, in bytes.
+    pub fn footprint(&self) -> usize {
+        self.footprint
     }
 
     /// Returns the leaf that contains `key` or would contain it.
@@ -80,27 +89,60 @@ impl Index {
     ) {
         let leaf = self.leaf_mut(key);
         match leaf.search(key) {
-            Ok(at) => drop(change(Some(leaf.versions_at_mut(at)))),
+            Ok(at) => {
+                let versions = leaf.versions_at_mut(at);
+                let before = versions.footprint();
+                change(Some(versions));
+                self.footprint = versions.footprint() + self.footprint - before;
+            }
             Err(at) => {
                 let Some(versions) = change(None) else { return };
-                if let Some(new_leaf) = leaf.insert(at, key, versions)
+                let before = leaf.footprint();
+                let added = versions.footprint();
+                let new_leaf = leaf.insert(at, key, versions);
+                self.footprint = leaf.footprint() + added + self.footprint - before;
+                self.len += 1;
+                if let Some(new_leaf) = new_leaf
                     && let Some(first) = new_leaf.key_at(0)
                 {
-                    self.leaves
-                        .insert(LeafBound::from(&first.to_bytes()[..]), new_leaf);
+                    let bound = LeafBound::from(&first.to_bytes()[..]);
+                    self.footprint += entry_footprint(&bound, &new_leaf);
+                    self.leaves.insert(bound, new_leaf);
                 }
             }
         }
     }
 
+    /// Calls `change` to modify the versions of each key in a range, until it stops the scan.
+    pub fn update_range(
+        &mut self,
+        bounds: Bounds<'_>,
+        mut change: impl FnMut(SplitKey<'_>, &mut KeyVersions) -> ControlFlow<()>,
+    ) {
+        let mut footprint = self.footprint;
+        let _ = self.range_mut(bounds).try_for_each(|(key, versions)| {
+            footprint -= versions.footprint();
+            let flow = change(key, versions);
+            footprint += versions.footprint();
+            flow
+        });
+        self.footprint = footprint;
+    }
+
     pub fn remove(&mut self, key: &[u8]) {
         let leaf = self.leaf_mut(key);
         let Ok(at) = leaf.search(key) else { return };
+        let before = leaf.footprint() + leaf.versions_at(at).footprint();
         leaf.remove(at);
-        if leaf.len() == 0 {
+        let is_empty = leaf.len() == 0;
+        self.footprint = leaf.footprint() + self.footprint - before;
+        self.len -= 1;
+        if is_empty {
             let first = self.leaf(key).0.clone();
-            if !first.is_empty() {
-                self.leaves.remove(&first);
+            if !first.is_empty()
+                && let Some(leaf) = self.leaves.remove(&first)
+            {
+                self.footprint -= entry_footprint(&first, &leaf);
             }
         }
     }
@@ -169,7 +211,7 @@ impl Index {
     }
 
     /// Like `range`, but yields mutable versions.
-    pub fn range_mut<'a>(
+    fn range_mut<'a>(
         &'a mut self,
         (start, end): Bounds<'a>,
     ) -> impl Iterator<Item = (SplitKey<'a>, &'a mut KeyVersions)> {
@@ -187,6 +229,11 @@ impl Index {
 }
 
 const FIRST_LEAF: &str = "the first leaf starts at the empty key";
+
+/// The memory of a leaf and of its entry in the map, whose nodes may be half empty.
+fn entry_footprint(bound: &LeafBound, leaf: &IndexLeaf) -> usize {
+    2 * size_of::<(LeafBound, IndexLeaf)>() + bound.footprint() + leaf.footprint()
+}
 
 /// A lower bound of the range.
 fn lower_bound<'a>(start: &Bound<&'a [u8]>) -> &'a [u8] {

@@ -29,6 +29,14 @@ impl<const N: usize> SmallKey<N> {
     pub fn to_bytes(&self) -> Bytes {
         Bytes::copy_from_slice(self)
     }
+
+    /// The heap memory of the key. The allocator rounds sizes up by about an eighth.
+    pub fn footprint(&self) -> usize {
+        match &self.0 {
+            Repr::Inline(..) => 0,
+            Repr::Boxed(bytes) => (bytes.len() + bytes.len() / 8).next_multiple_of(16),
+        }
+    }
 }
 
 /// A key as stored in a leaf: the leaf's common prefix and the key's suffix.
@@ -49,6 +57,14 @@ impl<'a> SplitKey<'a> {
 
     pub fn to_bytes(self) -> Bytes {
         [self.prefix, self.rest].concat().into()
+    }
+
+    pub fn size(self) -> usize {
+        self.prefix.len() + self.rest.len()
+    }
+
+    pub fn suffix(self) -> Key {
+        Key::from(self.rest)
     }
 
     pub fn to_key(self) -> Key {

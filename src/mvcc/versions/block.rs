@@ -38,6 +38,8 @@ use crate::storage::{Error, Result};
 /// Target size of a block in bytes: a trade-off between the cost of a put and the cost of reading one
 /// version.
 const BLOCK_BYTES: usize = 6 << 10;
+/// The approximate size of a tombstone in a block, without its key and its stamp.
+pub const TOMBSTONE_BYTES: usize = 30;
 const TOMBSTONE_FLAG: u8 = 1;
 /// Since feature level 4.
 const STAMP_FLAG: u8 = 2;
