@@ -176,7 +176,7 @@ pub fn quota_cost(op: &Op) -> u64 {
     }
 }
 
-fn put_cost(request: &PutRequest) -> u64 {
+pub(super) fn put_cost(request: &PutRequest) -> u64 {
     PUT_OVERHEAD + (request.key.len() + request.value.len()) as u64
 }
 

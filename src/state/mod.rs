@@ -25,6 +25,7 @@
 //! | `clock` | the revisions at which the leader's clock went backwards |
 //! | `follow` | a cursor over all changes, for the archiver |
 //! | `damage` | rejects requests that need a damaged version |
+//! | `estimate` | the expected cost of a command, before it is proposed |
 //! | `counts` | operation counts for metrics |
 //!
 //! The scripts in `testscripts/` show the semantics of the commands by example.
@@ -38,6 +39,7 @@ mod clock;
 mod cluster;
 mod counts;
 mod damage;
+mod estimate;
 pub mod feature_level;
 mod follow;
 mod history;
@@ -71,6 +73,7 @@ pub use self::check::{
 pub use self::cluster::{MemberSpec, member_records};
 pub use self::counts::OpCounts;
 pub use self::damage::range_value_compares;
+pub use self::estimate::Estimate;
 pub use self::feature_level::{
     FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, USER_KEYS_LEVEL, USER_REVISION_LEVEL,
 };

@@ -80,6 +80,53 @@ fn command_cost_depends_on_the_stored_data() {
 }
 
 #[test]
+fn estimate_counts_tombstones_copies_and_scans() {
+    let mut member = filled();
+    let put = |value: Vec<u8>| PutRequest {
+        key: "large".into(),
+        ignore_value: value.is_empty(),
+        value: value.into(),
+        ..PutRequest::default()
+    };
+    applied(&mut member, vec![Op::Put(put(vec![0; 50_000]))]);
+    let reader = member.state.reader();
+    for op in [
+        Op::DeleteRange(delete_until("l")),
+        Op::LeaseRevoke(LeaseRevokeRequest { id: LEASE }),
+    ] {
+        let estimate = reader.estimate(&op);
+        assert_eq!(estimate.keys_scanned, KEYS as u64);
+        assert_eq!(estimate.stored_bytes, estimate.tombstone_bytes);
+    }
+    let branch = |request| {
+        vec![RequestOp {
+            request: Some(request),
+        }]
+    };
+    let estimate = reader.estimate(&Op::Txn(TxnRequest {
+        compare: vec![Compare {
+            key: "k".into(),
+            range_end: "k00010".into(),
+            ..Compare::default()
+        }],
+        success: branch(Request::RequestPut(put(Vec::new()))),
+        failure: branch(Request::RequestDeleteRange(delete_until("l"))),
+    }));
+    assert_eq!(estimate.keys_scanned, KEYS as u64 + 10);
+    assert!((50_000..51_000).contains(&(estimate.stored_bytes - estimate.tombstone_bytes)));
+
+    let get = branch(Request::RequestRange(RangeRequest {
+        key: "large".into(),
+        ..RangeRequest::default()
+    }));
+    let gets = Op::Txn(TxnRequest {
+        success: vec![get[0].clone(); 14],
+        ..TxnRequest::default()
+    });
+    assert_eq!(reader.estimate(&gets).loaded_bytes, 10 * 50_000);
+}
+
+#[test]
 fn engine_read_exhausts_a_limited_budget() {
     let mut member = filled();
     let replace = |key: &'static str| {

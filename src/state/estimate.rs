@@ -1,0 +1,185 @@
+//! Estimates the cost of a command before it is proposed.
+//!
+//! The size of a request says little about its cost: a delete may find a million keys, and a put with
+//! `ignore_value` copies the stored value. An estimate uses the current state, which may change before the
+//! command is applied. It counts the leaves of the index instead of visiting keys, and does not evaluate compares.
+
+use bytes::Bytes;
+use pontoon_proto::pb::etcdserverpb::compare::CompareTarget;
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use pontoon_proto::pb::pontoon::command::command::Op;
+
+use super::Reader;
+use super::check::{put_cost, quota_cost};
+use crate::mvcc::{ATTACHMENT_BYTES, KeyRange, RECORD_BYTES};
+
+/// Counting stops after this many keys in the ranges of one command, which takes a few milliseconds.
+const MAX_RANGE_KEYS: usize = 2_000_000;
+/// The keys of a lease are counted one by one.
+const MAX_LEASE_KEYS: usize = 100_000;
+/// The size of a value is known only by reading it, which would slow down ordinary transactions.
+const UNMEASURED_LOADS: usize = 4;
+/// A stored tombstone with a typical stamp, and the part of its key that the request does not show.
+const TOMBSTONE_BYTES: u64 = 80;
+/// The average footprint of a version, without its key.
+const VERSION_FOOTPRINT: u64 = 80;
+
+/// The expected cost of a command. A transaction counts with its more expensive branch.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Estimate {
+    /// The bytes that the command adds to the store, including copied values and tombstones.
+    pub stored_bytes: u64,
+    /// The part of `stored_bytes` that deletes add. The quota must not refuse it.
+    pub tombstone_bytes: u64,
+    /// The growth of the [footprint](Reader::footprint).
+    pub footprint: u64,
+    /// The keys that the command visits, including deleted keys that are still in the index.
+    pub keys_scanned: u64,
+    /// The values of single keys that apply loads for compares and for the response, except the first few.
+    pub loaded_bytes: u64,
+}
+
+impl Estimate {
+    fn of_tombstones(count: u64, key_bytes: usize) -> Estimate {
+        let bytes = count * (TOMBSTONE_BYTES + key_bytes as u64);
+        Estimate {
+            stored_bytes: bytes,
+            tombstone_bytes: bytes,
+            footprint: count * VERSION_FOOTPRINT,
+            keys_scanned: count,
+            loaded_bytes: 0,
+        }
+    }
+
+    fn combine(self, other: Estimate, combine: impl Fn(u64, u64) -> u64) -> Estimate {
+        let put_bytes = |estimate: Estimate| estimate.stored_bytes - estimate.tombstone_bytes;
+        let tombstone_bytes = combine(self.tombstone_bytes, other.tombstone_bytes);
+        Estimate {
+            stored_bytes: combine(put_bytes(self), put_bytes(other)) + tombstone_bytes,
+            tombstone_bytes,
+            footprint: combine(self.footprint, other.footprint),
+            keys_scanned: combine(self.keys_scanned, other.keys_scanned),
+            loaded_bytes: combine(self.loaded_bytes, other.loaded_bytes),
+        }
+    }
+}
+
+impl Reader {
+    /// Estimates the cost of a command. Operations on single keys take no lock, except that copied and
+    /// [loaded](Estimate::loaded_bytes) values are read, possibly from disk.
+    pub fn estimate(&self, op: &Op) -> Estimate {
+        let mut estimator = Estimator {
+            reader: self,
+            keys_left: MAX_RANGE_KEYS,
+            loads: 0,
+        };
+        match op {
+            Op::Put(request) => estimator.put(request),
+            Op::DeleteRange(request) => estimator.delete(request),
+            Op::Txn(request) => estimator.txn(request),
+            Op::LeaseRevoke(request) => estimator.revoke(request.id),
+            Op::LeaseExpire(request) => estimator.revoke(request.id),
+            Op::LeaseGrant(_) => Estimate {
+                stored_bytes: quota_cost(op),
+                footprint: RECORD_BYTES as u64,
+                ..Estimate::default()
+            },
+            _ => Estimate::default(),
+        }
+    }
+}
+
+struct Estimator<'a> {
+    reader: &'a Reader,
+    keys_left: usize,
+    loads: usize,
+}
+
+impl Estimator<'_> {
+    fn put(&mut self, request: &PutRequest) -> Estimate {
+        let mut stored_bytes = put_cost(request);
+        if request.ignore_value {
+            stored_bytes += self.value_bytes(&request.key);
+        }
+        let attachment = match request.lease {
+            0 => 0,
+            _ => ATTACHMENT_BYTES + request.key.len(),
+        };
+        Estimate {
+            stored_bytes,
+            tombstone_bytes: 0,
+            footprint: VERSION_FOOTPRINT + (request.key.len() + attachment) as u64,
+            keys_scanned: 1,
+            loaded_bytes: self.load_if(request.prev_kv, &request.key),
+        }
+    }
+
+    fn delete(&mut self, request: &DeleteRangeRequest) -> Estimate {
+        Estimate {
+            loaded_bytes: self.load_if(request.prev_kv && request.range_end.is_empty(), &request.key),
+            ..Estimate::of_tombstones(self.count(&request.key, &request.range_end), request.key.len())
+        }
+    }
+
+    fn revoke(&self, lease: i64) -> Estimate {
+        let count = self.reader.store().count_lease_keys(lease, MAX_LEASE_KEYS);
+        Estimate {
+            footprint: 0,
+            ..Estimate::of_tombstones(count as u64, 0)
+        }
+    }
+
+    fn txn(&mut self, request: &TxnRequest) -> Estimate {
+        let success = self.branch(&request.success);
+        let mut estimate = success.combine(self.branch(&request.failure), u64::max);
+        for compare in &request.compare {
+            estimate.keys_scanned += self.count(&compare.key, &compare.range_end);
+            estimate.loaded_bytes += self.load_if(compare.target() == CompareTarget::Value, &compare.key);
+        }
+        estimate
+    }
+
+    fn branch(&mut self, ops: &[RequestOp]) -> Estimate {
+        let requests = ops.iter().filter_map(|op| op.request.as_ref());
+        let estimates = requests.map(|request| match request {
+            Request::RequestPut(put) => self.put(put),
+            Request::RequestDeleteRange(delete) => self.delete(delete),
+            Request::RequestTxn(nested) => self.txn(nested),
+            Request::RequestRange(range) => Estimate {
+                keys_scanned: self.count(&range.key, &range.range_end),
+                loaded_bytes: self.load_if(range.range_end.is_empty(), &range.key),
+                ..Estimate::default()
+            },
+        });
+        estimates.fold(Estimate::default(), |sum, next| {
+            sum.combine(next, u64::saturating_add)
+        })
+    }
+
+    fn load_if(&mut self, is_loaded: bool, key: &Bytes) -> u64 {
+        self.loads += usize::from(is_loaded);
+        if is_loaded && self.loads > UNMEASURED_LOADS {
+            self.value_bytes(key)
+        } else {
+            0
+        }
+    }
+
+    fn value_bytes(&self, key: &Bytes) -> u64 {
+        let current = self.reader.view().prev_kv(key, i64::MAX);
+        current.ok().flatten().map_or(0, |pair| pair.value.len() as u64)
+    }
+
+    fn count(&mut self, key: &Bytes, range_end: &Bytes) -> u64 {
+        if range_end.is_empty() {
+            return 1;
+        }
+        let count = self
+            .reader
+            .store()
+            .count_keys(&KeyRange::new(key, range_end), self.keys_left);
+        self.keys_left -= count;
+        count as u64
+    }
+}
