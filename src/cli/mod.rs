@@ -34,7 +34,8 @@ use rustix::fs::Mode;
 use self::local_data::Files;
 use crate::config::{self, Values};
 use crate::lifecycle::environment::Environment;
-use crate::server::resources::cache_budget::CacheBudget;
+use crate::server::resources::memory;
+use crate::server::resources::memory_plan::MemoryPlan;
 use crate::tasks::progress::Reporter;
 use crate::traces::Tracer;
 
@@ -233,7 +234,8 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    let mut environment = Environment::of_process(CacheBudget::new(config.cache_bytes))?;
+    let memory_limit = config.memory_limit.unwrap_or_else(memory::available);
+    let mut environment = Environment::of_process(MemoryPlan::new(memory_limit, config.cache_bytes))?;
     if let Some(fs) = faulty_fs {
         environment.fs = fs;
     }

@@ -22,6 +22,8 @@ use super::{feature_gates, kind, tls};
 const DEFAULT_QUOTA: u64 = 2 << 30;
 /// The upper bound of `--max-request-bytes`: a log entry must fit into a message between members.
 const MAX_REQUEST_BYTES: usize = 32 << 20;
+/// The process alone needs about half of this.
+const MIN_MEMORY_LIMIT: u64 = 64 << 20;
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
 const DEFAULT_BCRYPT_COST: u32 = 10;
 
@@ -90,6 +92,7 @@ impl Values {
                 _ => Some(self.number("disk-reserve-bytes")?),
             },
             auto_recover_space: self.boolean("auto-recover-space"),
+            memory_limit: self.memory_limit()?,
             cache_bytes: match self.get("cache-bytes") {
                 "" => None,
                 _ => Some(self.number("cache-bytes")?),
@@ -146,6 +149,19 @@ impl Values {
             bail!(problem);
         }
         Ok(config)
+    }
+
+    fn memory_limit(&self) -> anyhow::Result<Option<u64>> {
+        if self.get("memory-limit").is_empty() {
+            return Ok(None);
+        }
+        let limit = self.number("memory-limit")?;
+        ensure!(
+            limit >= MIN_MEMORY_LIMIT,
+            "{}: must be at least 64MiB",
+            self.label("memory-limit")
+        );
+        Ok(Some(limit))
     }
 
     /// Warnings for valid settings that do not take effect as given.

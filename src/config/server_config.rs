@@ -199,6 +199,8 @@ pub struct Config {
     pub disk_reserve_bytes: Option<u64>,
     /// `--auto-recover-space`.
     pub auto_recover_space: bool,
+    /// `--memory-limit`; `None` uses the cgroup's limit or the physical memory.
+    pub memory_limit: Option<u64>,
     /// `--cache-bytes`; `None` scales the default to the memory limit.
     pub cache_bytes: Option<u64>,
     /// `--scrub-bytes-per-second`; 0 disables scrubbing.

@@ -482,11 +482,17 @@ pub const SETTINGS: &[Setting] = &[
          smaller than 2 GiB]",
     ),
     served(
+        "memory-limit",
+        Size,
+        "",
+        "Memory that the member may use, at least 64 MiB. Requests wait or are refused to stay within it \
+         [default: the cgroup's memory limit, or else the physical memory]",
+    ),
+    served(
         "cache-bytes",
         Size,
         "",
-        "Memory for all caches together [default: 128 MiB, or a quarter of the cgroup's memory limit if that \
-         is less]",
+        "Memory for all caches together [default: 128 MiB, or a quarter of --memory-limit if that is less]",
     ),
     served(
         "scrub-bytes-per-second",

@@ -565,3 +565,11 @@ fn variables_that_disagree_cause_a_warning() {
     );
     assert!(warnings("a").is_empty() && warnings("").is_empty());
 }
+
+#[test]
+fn memory_limit_is_optional_and_has_a_minimum() {
+    let limit = |flags: &[&str]| gather(flags, &[]).unwrap().config().unwrap().memory_limit;
+    assert_eq!(limit(&[]), None);
+    assert_eq!(limit(&["--memory-limit=512MiB"]), Some(512 << 20));
+    assert!(refusal(&["--memory-limit=512"]).contains("must be at least 64MiB"));
+}

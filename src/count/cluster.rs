@@ -19,7 +19,7 @@ use super::memory_tree::MemoryTree;
 use super::network::proxy;
 use crate::config::{self, Config, Values};
 use crate::lifecycle::environment::Environment;
-use crate::server::resources::cache_budget::CacheBudget;
+use crate::server::resources::memory_plan::MemoryPlan;
 use crate::storage::DiskBudget;
 
 pub const MEMBERS: usize = 3;
@@ -92,7 +92,7 @@ impl Member {
                 open_tree: Arc::new(|_| Ok(Box::<MemoryTree>::default())),
                 disk_budget: Some(DiskBudget::default()),
                 stop: Some(stop),
-                ..Environment::of_process(CacheBudget::new(None))?
+                ..Environment::of_process(MemoryPlan::new(4 << 30, None))?
             };
             crate::lifecycle::run(config, environment).await
         });

@@ -9,6 +9,7 @@ use super::Restart;
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
 use crate::server::resources::cache_budget::CacheBudget;
+use crate::server::resources::memory_plan::MemoryPlan;
 use crate::server::runtimes::ConsensusRuntime;
 use crate::state::{self, FEATURE_LEVEL};
 use crate::storage::fs::{Fs, RealFs};
@@ -26,6 +27,8 @@ pub struct Environment {
     pub disk_budget: Option<DiskBudget>,
     /// Settings of the log, except its segment size.
     pub wal: WalOptions,
+    /// The memory limit, and its shares.
+    pub memory: MemoryPlan,
     /// The sizes of the store's caches.
     pub store: state::Options,
     /// How much of the log is retained after a snapshot.
@@ -46,7 +49,8 @@ pub struct Environment {
 
 impl Environment {
     /// The environment of a real process.
-    pub fn of_process(caches: CacheBudget) -> io::Result<Environment> {
+    pub fn of_process(memory: MemoryPlan) -> io::Result<Environment> {
+        let caches = CacheBudget::new(memory.cache_bytes());
         Ok(Environment {
             fs: Arc::new(RealFs),
             open_tree: sled_trees(caches.engine),
@@ -55,6 +59,7 @@ impl Environment {
                 cache_bytes: caches.log,
                 ..WalOptions::default()
             },
+            memory,
             store: caches.store,
             purge_limits: purge::Limits::default(),
             feature_level: FEATURE_LEVEL,

@@ -94,6 +94,7 @@ pub async fn start(
         jwt,
         lease_clock,
         quota: quota_config(config, data_dir, environment),
+        memory: environment.memory,
         spool: data_dir.join("spool"),
         certificates: certificates.presented(),
     };
@@ -163,11 +164,12 @@ fn resource_report(
 ) -> ResourceReport {
     let space = quota_config(config, data_dir, environment);
     let presented = certificates.presented();
+    let plan = environment.memory;
     Arc::new(move || Resources {
         quota: space.quota.unwrap_or(0),
         free_disk: space.free_bytes().ok(),
         memory: memory::resident(),
-        memory_limit: memory::limit(),
+        memory_limit: Some(plan.limit()).filter(|limit| *limit < memory::UNLIMITED),
         certificate_expires: presented.iter().map(|(_, tls)| tls.not_after()).min(),
     })
 }

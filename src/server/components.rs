@@ -18,6 +18,7 @@ use super::members::manager::MembershipManager;
 use super::members::{self, Members, Rules};
 use super::proposals::{Limits, Proposer};
 use super::read_barrier::ReadBarrier;
+use super::resources::memory_plan::MemoryPlan;
 use super::resources::quota::{QuotaConfig, QuotaGuard};
 use super::runtimes::LongWork;
 use super::watches::{self, Watches};
@@ -35,6 +36,7 @@ pub struct Inputs {
     /// Receives the replica's lease changes.
     pub lease_clock: Arc<LeaseClockHandle>,
     pub quota: QuotaConfig,
+    pub memory: MemoryPlan,
     /// The directory for backups that are being sent.
     pub spool: PathBuf,
     pub certificates: PresentedCertificates,
@@ -89,6 +91,7 @@ impl Components {
             watches: watches(config, &replica),
             cluster_monitor: ClusterMonitor::start(replica.clone()),
             metrics,
+            memory_plan: inputs.memory,
             certificates: inputs.certificates,
             long_work: LongWork::start(config.bulk_read_cpu_percent).context("cannot start a thread")?,
             single_cluster: SingleCluster::default(),

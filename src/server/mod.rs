@@ -49,6 +49,7 @@ use self::maintenance::backup::Backups;
 use self::members::Members;
 use self::proposals::{Limits, Proposer};
 use self::read_barrier::ReadBarrier;
+use self::resources::memory_plan::MemoryPlan;
 use self::resources::quota::QuotaGuard;
 use self::runtimes::LongWork;
 pub use self::single_cluster::SingleCluster;
@@ -82,6 +83,7 @@ pub struct Server {
     quota_guard: QuotaGuard,
     cluster_monitor: ClusterMonitor,
     metrics: Arc<Metrics>,
+    memory_plan: MemoryPlan,
     certificates: PresentedCertificates,
     long_work: LongWork,
     single_cluster: SingleCluster,
@@ -142,6 +144,11 @@ impl Server {
     /// The state of all members, for the web page and `pontoon top`.
     pub fn cluster_monitor(&self) -> &ClusterMonitor {
         &self.cluster_monitor
+    }
+
+    /// The memory limit, and its shares.
+    pub fn memory_plan(&self) -> MemoryPlan {
+        self.memory_plan
     }
 
     /// Limits on proposals.

@@ -18,6 +18,7 @@ use crate::lifecycle::Restart;
 use crate::lifecycle::environment::Environment;
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
+use crate::server::resources::memory_plan::MemoryPlan;
 use crate::server::runtimes::ConsensusRuntime;
 use crate::state::FEATURE_LEVEL;
 use crate::storage::DiskBudget;
@@ -138,6 +139,7 @@ impl Member {
                 open_tree,
                 disk_budget: Some(disk_budget),
                 wal,
+                memory: MemoryPlan::new(4 << 30, None),
                 store: Default::default(),
                 purge_limits,
                 feature_level,

@@ -1,0 +1,106 @@
+//! Divides `--memory-limit` among its users.
+//!
+//! ```text
+//! limit   | margin | caches | buffers |                  pool                  |
+//! pool                                | footprint |            room            |
+//! room                                            | next entry |   requests    |
+//! ```
+//!
+//! The margin is for the allocator and the page cache. The buffers are the process itself, the log's backlog,
+//! unpersisted versions, the change feed, and snapshots that are being written. The pool has no fixed shares:
+//! memory that the state's [footprint](crate::state::Reader::footprint) does not take is available to requests.
+
+const MIB: u64 = 1 << 20;
+
+/// The default size of the caches, unless that is more than a quarter of the limit.
+const DEFAULT_CACHE_BYTES: u64 = 128 * MIB;
+/// The buffers are rarely all full, so a small member reserves less than this.
+const MAX_BUFFER_BYTES: u64 = 128 * MIB;
+/// Requests get this much even if the state is too large, so that clients can still delete it.
+const MIN_REQUEST_BYTES: u64 = 32 * MIB;
+/// The effect of the largest transaction of `ignore_value` puts, with the default request limits.
+const MAX_COPY_BYTES: u64 = 384 * MIB;
+/// Deleting a key takes up to this many times its footprint.
+const DELETE_FACTOR: u64 = 3;
+
+/// The memory limits of one member, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryPlan {
+    limit: u64,
+    caches: u64,
+    pool: u64,
+}
+
+impl MemoryPlan {
+    /// `cache_bytes` is `--cache-bytes`, if it is set.
+    pub fn new(limit: u64, cache_bytes: Option<u64>) -> MemoryPlan {
+        let caches = cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES.min(limit / 4));
+        let buffers = MAX_BUFFER_BYTES.min(limit / 16 * 3);
+        let rest = (limit - limit / 10 - buffers).saturating_sub(caches);
+        // Caches allocate only as they fill, so oversized ones must not leave a small store without memory.
+        let pool = rest.max(limit / 4);
+        MemoryPlan { limit, caches, pool }
+    }
+
+    pub fn limit(&self) -> u64 {
+        self.limit
+    }
+
+    /// The size of all caches together.
+    pub fn cache_bytes(&self) -> u64 {
+        self.caches
+    }
+
+    /// The memory that the state, the next entry and requests share.
+    pub fn pool(&self) -> u64 {
+        self.pool
+    }
+
+    /// The footprint above which NOSPACE is raised. Deletes use the rest of the pool until a compaction.
+    pub fn index_limit(&self) -> u64 {
+        self.pool / 4 * 3
+    }
+
+    /// The memory for requests and responses, while the state has this footprint.
+    pub fn request_bytes(&self, footprint: u64) -> u64 {
+        let room = self.pool.saturating_sub(footprint);
+        let copies = MAX_COPY_BYTES.min(room / 5);
+        let deletes = footprint.saturating_mul(DELETE_FACTOR).min(room / 2);
+        MIN_REQUEST_BYTES.max(room - copies.max(deletes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_stay_below_90_percent_of_the_limit() {
+        for limit in [512 * MIB, 4096 * MIB, 32_768 * MIB] {
+            let plan = MemoryPlan::new(limit, None);
+            for footprint in (0..=10).map(|tenths| plan.index_limit() / 10 * tenths) {
+                let requests = plan.request_bytes(footprint);
+                assert!(plan.cache_bytes() + 96 * MIB + footprint + requests <= limit / 10 * 9);
+            }
+        }
+    }
+
+    #[test]
+    fn requests_get_the_memory_that_the_state_does_not_use() {
+        let plan = MemoryPlan::new(32_768 * MIB, None);
+        assert!(plan.request_bytes(MIB) > plan.limit() / 8 * 7);
+        assert!(plan.request_bytes(plan.index_limit()) < plan.limit() / 8);
+        assert_eq!(plan.request_bytes(u64::MAX), MIN_REQUEST_BYTES);
+    }
+
+    #[test]
+    fn cache_bytes_override_the_default() {
+        assert_eq!(MemoryPlan::new(256 * MIB, None).cache_bytes(), 64 * MIB);
+        assert_eq!(MemoryPlan::new(4096 * MIB, None).cache_bytes(), 128 * MIB);
+        let oversized = MemoryPlan::new(512 * MIB, Some(1024 * MIB));
+        assert_eq!(
+            (oversized.cache_bytes(), oversized.pool()),
+            (1024 * MIB, 128 * MIB)
+        );
+    }
+}
