@@ -62,6 +62,7 @@
 //! | [`testing`], [`tasks`] | injected bugs and fuzzing; dedicated threads and batching |
 //! | [`config`], [`journal`] | settings; notable events |
 //! | [`traces`], [`metrics`] | slow request warnings and distributed tracing; counters |
+//! | [`admission`] | fair shares of memory, read threads and the write window for clients |
 //! | [`storage`] | write-ahead log, storage engine, file system |
 //! | [`mvcc`] | revisions of keys, on top of a storage engine |
 //! | [`state`] | the replicated state machine: deterministic, without clock or network |
@@ -83,6 +84,7 @@
 #[macro_use]
 extern crate pontoon_test;
 
+mod admission;
 mod api;
 mod archive;
 mod backup;

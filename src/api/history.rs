@@ -25,9 +25,11 @@ impl Api {
         self.server.barrier().wait_linearizable().await.map_err(status)?;
         let visible = self.visible_authors(&credentials).await?;
         let read = move |reader: &Reader| read(reader, &visible);
+        self.reserve_page(&credentials).await?;
+        let account = credentials.ticket.account().clone();
         let server = self.server.clone();
         let read = async move { server.read_as(&credentials, permit, read).await };
-        let result = self.server.long_work().read(ReadSize::Long, read).await;
+        let result = self.server.long_work().read(&account, ReadSize::Long, read).await;
         result
             .map_err(status)?
             .map_err(|error| read_error(&self.server, error))
@@ -80,6 +82,7 @@ impl Service for Api {
         request: Request<Streaming<FollowRequest>>,
     ) -> Result<Response<Self::FollowStream>, Status> {
         let credentials = credentials(&request);
+        self.reserve_page(&credentials).await?;
         let responses = history_follow::start(self.server.clone(), credentials, request.into_inner());
         Ok(Response::new(responses.await?))
     }

@@ -22,8 +22,11 @@ use tonic::{Request, Response, Status};
 
 use super::stall_timeout::with_stall_timeout;
 use super::{Api, credentials, header, read_error, status, unexpected};
+use crate::admission::Resource;
 use crate::raft::apply::defragmenter::DefragmentError;
+use crate::server::auth::Credentials;
 use crate::server::maintenance::backup::{BackupError, SpooledBackup};
+use crate::state::ReadError;
 use crate::tasks::threads;
 
 /// How long a client may hold a backup without reading. The archiver pauses while it uploads a part.
@@ -86,6 +89,26 @@ fn check_downgrade_target(version: &str, reported_minor: u32) -> Result<(), Stat
 /// A blocking task is cancelled only when this member stops.
 fn stopping(_: tokio::task::JoinError) -> Status {
     status(Error::Stopped)
+}
+
+impl Api {
+    /// Reads the whole store on a thread of its own. Such reads take turns, as they cannot be canceled.
+    async fn scan_store<T: Send + 'static>(
+        &self,
+        credentials: Credentials,
+        scan: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let slot = credentials
+            .ticket
+            .account()
+            .acquire(Resource::Hashes, 1, 1)
+            .await
+            .map_err(status)?;
+        let scanned = threads::spawn_blocking(move || (scan(), slot).0).await;
+        scanned
+            .map_err(stopping)?
+            .map_err(|error| read_error(&self.server, error))
+    }
 }
 
 #[tonic::async_trait]
@@ -160,13 +183,12 @@ impl Service for Api {
         }
     }
 
-    async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         let reader = self.server.reader().clone();
         let began = Instant::now();
-        let hash = threads::spawn_blocking(move || reader.hash()).await;
-        let hash = hash
-            .map_err(stopping)?
-            .map_err(|error| read_error(&self.server, error))?;
+        let hash = self
+            .scan_store(credentials(&request), move || reader.hash())
+            .await?;
         self.server.metrics().hashes.observe(began.elapsed());
         Ok(Response::new(HashResponse {
             header: self.header(),
@@ -176,12 +198,11 @@ impl Service for Api {
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
         let reader = self.server.reader().clone();
-        let revision = request.into_inner().revision;
+        let revision = request.get_ref().revision;
         let began = Instant::now();
-        let hashed = threads::spawn_blocking(move || reader.hash_kv(revision)).await;
-        let (hash, compact_revision, hash_revision) = hashed
-            .map_err(stopping)?
-            .map_err(|error| read_error(&self.server, error))?;
+        let (hash, compact_revision, hash_revision) = self
+            .scan_store(credentials(&request), move || reader.hash_kv(revision))
+            .await?;
         self.server.metrics().revision_hashes.observe(began.elapsed());
         Ok(Response::new(HashKvResponse {
             header: self.header(),

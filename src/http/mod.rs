@@ -18,6 +18,9 @@
 //! Before a request to the client port is routed, its `Host` is checked against `--host-whitelist`. Every
 //! response has CORS headers, as a member's web page also sends requests to the other members ([`access`]).
 //! While the member is starting, [`startup`] handles requests.
+//!
+//! Every request except a health check waits for its memory ([`request_body`]), and holds it until the response
+//! is sent ([`response_body`]).
 
 mod access;
 mod cluster_view;
@@ -26,17 +29,19 @@ mod gateway;
 mod grpc;
 mod health;
 mod kv;
+mod local_stream;
 mod metrics;
 mod page;
 mod query;
+mod request_body;
 mod response;
+mod response_body;
 mod startup;
 
 use std::convert::Infallible;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use tonic::body::Body;
@@ -49,8 +54,10 @@ use self::gateway::Gateway;
 use self::grpc::{CountedBody, CountedResponse, Grpc};
 use self::kv::KvEndpoint;
 use self::query::Query;
+use self::request_body::{Messages, RequestBody};
 use self::response::{add_date_header, method_not_allowed, text_response};
 pub use self::startup::StartupResponder;
+use crate::admission::Ticket;
 use crate::api;
 use crate::config::HttpOptions;
 use crate::server::Server;
@@ -107,25 +114,38 @@ impl PortService {
             http: Arc::new(http),
         }
     }
-}
 
-impl hyper::service::Service<Request<Incoming>> for PortService {
-    type Response = CountedResponse;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<CountedResponse, Infallible>> + Send>>;
-
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
-        match &self.grpc {
-            Some(grpc) if is_grpc(&request) => grpc.clone().call(request),
-            _ => {
-                let http = self.http.clone();
-                Box::pin(async move { Ok(http.respond(request).await.map(CountedBody::uncounted)) })
-            }
+    #[inline]
+    fn call(
+        &self,
+        request: Request<Incoming>,
+        ticket: Ticket,
+    ) -> BoxFuture<'static, Result<CountedResponse, Infallible>> {
+        let server = &self.http.server;
+        let limit = api::message_limit(server);
+        if let Some(grpc) = self.grpc.as_ref().filter(|_| is_grpc(&request)) {
+            // With authentication, a write keeps its request, in case it must be proposed again.
+            let copies = if server.reader().is_auth_enabled() { 2 } else { 1 };
+            let messages = Messages {
+                is_grpc: true,
+                max_bytes: limit as u64,
+                copies,
+            };
+            return grpc.clone().call(RequestBody::wrap(request, ticket, messages));
         }
+        ticket.set_extra_copies(1);
+        let messages = Messages {
+            is_grpc: false,
+            max_bytes: gateway::json_limit(limit) as u64,
+            copies: 2,
+        };
+        let request = RequestBody::wrap(request, ticket, messages);
+        let http = self.http.clone();
+        Box::pin(async move { Ok(http.respond(request).await.map(CountedBody::uncounted)) })
     }
 }
 
-fn is_grpc(request: &Request<Incoming>) -> bool {
+fn is_grpc<B>(request: &Request<B>) -> bool {
     let is_grpc_type = |kind: &HeaderValue| kind.as_bytes().starts_with(b"application/grpc");
     request.version() == http::Version::HTTP_2
         && request
@@ -135,7 +155,7 @@ fn is_grpc(request: &Request<Incoming>) -> bool {
 }
 
 impl Http {
-    async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn respond(&self, request: Request<RequestBody>) -> Response<Body> {
         let origin = request.headers().get(header::ORIGIN).cloned();
         let mut response = match is_host_allowed(&self.options, &request) {
             false => text_response(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED),
@@ -176,10 +196,16 @@ impl Http {
         self.kv.is_some() && self.options.page && page::member_origins(&self.server).iter().any(named)
     }
 
-    async fn route(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn route(&self, mut request: Request<RequestBody>) -> Response<Body> {
         let path = request.uri().path().to_string();
         if let Some(response) = self.health_response(&path, &request).await {
             return response;
+        }
+        if let Err(refused) = request.body_mut().admit().await {
+            return match gateway_path(&path) {
+                Some(_) => gateway::error_response(&refused),
+                None => text_response(StatusCode::TOO_MANY_REQUESTS, format!("{}\n", refused.message())),
+            };
         }
         if let Some(response) = self.ui_response(&path, &request).await {
             return response;
@@ -203,7 +229,7 @@ impl Http {
     }
 
     /// The response for a path of the web page, on the client port only.
-    async fn ui_response(&self, path: &str, request: &Request<Incoming>) -> Option<Response<Body>> {
+    async fn ui_response(&self, path: &str, request: &Request<RequestBody>) -> Option<Response<Body>> {
         let is_page = self.options.page && page::is_path(path);
         if self.kv.is_none() || !(is_page || cluster_view::is_path(path)) {
             return None;
@@ -217,7 +243,7 @@ impl Http {
     }
 
     /// The response for a health, version or metrics path.
-    async fn health_response(&self, path: &str, request: &Request<Incoming>) -> Option<Response<Body>> {
+    async fn health_response(&self, path: &str, request: &Request<RequestBody>) -> Option<Response<Body>> {
         let server = &self.server;
         let query = Query::of(request);
         let is_ours = ["/metrics", "/version", "/debug/vars"].contains(&path) || health::is_path(path);

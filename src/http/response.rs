@@ -5,21 +5,25 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::Incoming;
 use tonic::body::Body;
 use tonic::{Code, Status};
+
+use super::request_body::RequestBody;
 
 /// How long a client may take to send the body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads a whole body of at most `limit` bytes.
-pub(super) async fn read_body(body: Incoming, limit: usize) -> Result<Bytes, Status> {
+pub(super) async fn read_body(body: RequestBody, limit: usize) -> Result<Bytes, Status> {
     match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, limit).collect()).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(Status::resource_exhausted(format!(
             "received message larger than max ({limit} bytes)"
         ))),
-        Ok(Err(error)) => Err(Status::invalid_argument(error.to_string())),
+        Ok(Err(error)) => Err(match Status::from_error(error) {
+            refused if refused.code() == Code::ResourceExhausted => refused,
+            broken => Status::invalid_argument(broken.message()),
+        }),
         Err(_) => Err(Status::cancelled("timed out reading the request body")),
     }
 }

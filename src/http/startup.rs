@@ -6,8 +6,6 @@
 //! client's deadline.
 
 use std::convert::Infallible;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +20,9 @@ use tonic::body::Body;
 use super::access::{HOST_REFUSED, is_host_allowed, without_host_whitelist};
 use super::grpc::{self, CountedBody, CountedResponse};
 use super::response::text_response;
+use super::response_body::{PendingResponse, ResponseBody};
 use super::{PortService, health, is_grpc};
+use crate::admission::Ticket;
 use crate::config::HttpOptions;
 use crate::server::StartupStatus;
 
@@ -77,7 +77,11 @@ impl StartupResponder {
         self.port.wait().await;
     }
 
-    async fn respond(self, request: Request<Incoming>) -> Result<CountedResponse, Infallible> {
+    async fn respond(
+        self,
+        request: Request<Incoming>,
+        ticket: Ticket,
+    ) -> Result<CountedResponse, Infallible> {
         if self.is_for_clients && !is_status_request(request.uri().path()) {
             let max_wait = grpc::deadline(request.headers())
                 .ok()
@@ -86,7 +90,7 @@ impl StartupResponder {
                     limit.saturating_sub(DEADLINE_MARGIN).min(MAX_WAIT)
                 });
             if let Ok(port) = tokio::time::timeout(max_wait, self.port.wait()).await {
-                return port.call(request).await;
+                return port.call(request, ticket).await;
             }
         }
         Ok(self.startup_response(&request).map(CountedBody::uncounted))
@@ -109,14 +113,16 @@ fn is_status_request(path: &str) -> bool {
 }
 
 impl Service<Request<Incoming>> for StartupResponder {
-    type Response = CountedResponse;
+    type Response = Response<ResponseBody>;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<CountedResponse, Infallible>> + Send>>;
+    type Future = PendingResponse;
 
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
-        match self.port.get() {
-            Some(port) => port.call(request),
-            None => Box::pin(self.clone().respond(request)),
-        }
+    fn call(&self, request: Request<Incoming>) -> PendingResponse {
+        let ticket: Ticket = request.extensions().get().cloned().unwrap_or_default();
+        let response = match self.port.get() {
+            Some(port) => port.call(request, ticket.clone()),
+            None => Box::pin(self.clone().respond(request, ticket.clone())),
+        };
+        PendingResponse { response, ticket }
     }
 }

@@ -28,6 +28,7 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
         tokio::spawn(publish(server.clone(), own)),
         tokio::spawn(server.quota_guard().clone().measure()),
         tokio::spawn(server.quota_guard().clone().watch()),
+        tokio::spawn(monitor_clients(server.clone())),
         tokio::spawn(count_leader_changes(server.clone())),
         tokio::spawn(feature_level::raise(server.clone(), bootstrap.peer_info.clone())),
     ];
@@ -79,6 +80,12 @@ pub async fn publish(server: Server, own: SetMember) {
             tokio::time::sleep(PUBLISH_RETRY).await;
         }
     }
+}
+
+/// Gives clients the memory that the state does not use.
+async fn monitor_clients(server: Server) {
+    let memory = || server.memory_plan().request_bytes(server.reader().footprint());
+    server.admission().clone().monitor(memory).await;
 }
 
 /// Counts the leader changes that this member observes, excluding the first leader.

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
 use super::Restart;
+use crate::admission::Admission;
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
 use crate::server::resources::cache_budget::CacheBudget;
@@ -37,6 +38,8 @@ pub struct Environment {
     pub feature_level: u32,
     /// Runs votes, heartbeats and replication.
     pub consensus: ConsensusRuntime,
+    /// The resources that clients share.
+    pub admission: Arc<Admission>,
     /// Exports the spans of sampled requests.
     pub tracer: Option<Tracer>,
     /// Triggers shutdown. If `None`, process signals do.
@@ -64,6 +67,7 @@ impl Environment {
             purge_limits: purge::Limits::default(),
             feature_level: FEATURE_LEVEL,
             consensus: ConsensusRuntime::start()?,
+            admission: Arc::default(),
             tracer: None,
             stop: None,
             restart: Restart::of_process(),

@@ -232,7 +232,13 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     let certificates = Certificates::open(config, &config.data_dir)?;
     let status = StartupStatus::default();
     let encrypt = |sockets| BoundListener::encrypt(sockets, certificates.clients.as_ref());
-    let ports = Ports::open(encrypt(clients)?, encrypt(metrics)?, config, status.clone());
+    let ports = Ports::open(
+        encrypt(clients)?,
+        encrypt(metrics)?,
+        config,
+        status.clone(),
+        &environment.admission,
+    );
     Ok(Opened {
         admission,
         jwt,
@@ -297,6 +303,7 @@ fn serve_peers(
         sockets.collect::<std::io::Result<_>>()?,
         fd_limit::max_connections(),
         listen::PEER_CONNECTIONS,
+        Arc::default(),
         TowerToHyperService::new(service),
         stopping,
     );

@@ -6,12 +6,14 @@
 //! is waiting for.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::admission::Admission;
 use crate::config::Config;
 use crate::http::{PortService, StartupResponder};
 use crate::lifecycle::listen;
@@ -46,6 +48,7 @@ impl Port {
         sockets: Vec<Socket>,
         max_connections: usize,
         config: &Config,
+        admission: Arc<Admission>,
         responder: StartupResponder,
         begin: impl Future<Output = ()> + Send + 'static,
     ) -> Port {
@@ -54,7 +57,14 @@ impl Port {
         let service = responder.clone();
         let task = tokio::spawn(async move {
             begin.await;
-            let accepting = listen::serve(sockets, max_connections, connections, service, &stopping);
+            let accepting = listen::serve(
+                sockets,
+                max_connections,
+                connections,
+                admission,
+                service,
+                &stopping,
+            );
             join_all(accepting).await;
         });
         Port {
@@ -67,7 +77,13 @@ impl Port {
 
 impl Ports {
     /// Opens the ports at startup.
-    pub fn open(clients: Vec<Socket>, metrics: Vec<Socket>, config: &Config, status: StartupStatus) -> Ports {
+    pub fn open(
+        clients: Vec<Socket>,
+        metrics: Vec<Socket>,
+        config: &Config,
+        status: StartupStatus,
+        admission: &Arc<Admission>,
+    ) -> Ports {
         let addresses: Vec<String> = clients.iter().map(|socket| socket.listener.address()).collect();
         let for_clients = StartupResponder::for_clients(config.http.clone(), status.clone());
         let for_metrics = StartupResponder::for_metrics(config.http.clone(), status.clone());
@@ -80,11 +96,20 @@ impl Ports {
         };
         let max_connections = fd_limit::max_connections();
         Ports {
-            clients: Port::open(clients, max_connections, config, for_clients, begin),
+            clients: Port::open(
+                clients,
+                max_connections,
+                config,
+                admission.clone(),
+                for_clients,
+                begin,
+            ),
             metrics: Port::open(
                 metrics,
                 MAX_METRICS_CONNECTIONS,
                 config,
+                // Unlimited, so that probes and scrapes never wait for clients.
+                Arc::default(),
                 for_metrics,
                 std::future::ready(()),
             ),

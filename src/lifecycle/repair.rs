@@ -15,6 +15,7 @@
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -221,7 +222,14 @@ impl Opener<'_> {
             .map(Socket::try_clone)
             .collect::<Result<_, _>>()?;
         let (stop, stopping) = watch::channel(false);
-        listen::serve(sockets, usize::MAX, listen::PEER_CONNECTIONS, service, &stopping);
+        listen::serve(
+            sockets,
+            usize::MAX,
+            listen::PEER_CONNECTIONS,
+            Arc::default(),
+            service,
+            &stopping,
+        );
         Ok(stop)
     }
 

@@ -90,6 +90,7 @@ pub async fn start(
     data_dir.mark_opened()?;
 
     let inputs = Inputs {
+        admission: environment.admission.clone(),
         tokens,
         jwt,
         lease_clock,

@@ -86,7 +86,7 @@ pub use self::key_range::KeyRange;
 pub use self::lease_index::ATTACHMENT_BYTES;
 use self::lease_index::LeaseKeyIndex;
 pub use self::persist::Persister;
-pub use self::read_budget::{ReadBudget, SLICE_BYTES};
+pub use self::read_budget::{MemoryMeter, ReadBudget, SLICE_BYTES};
 use self::revision::INITIAL_REVISION;
 pub use self::revision::{NEVER_COMPACTED, Revision};
 pub use self::snapshot::{
@@ -151,6 +151,11 @@ pub trait Versions {
     /// Calls `visit` with the key-value pair of each of `revisions`, in the same order. The revisions must
     /// come from `find`.
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()>;
+
+    /// Charges memory to the [meter](MemoryMeter) of the read, if it has one.
+    fn spend_memory(&self, _response: usize, _scratch: usize) -> Result<()> {
+        Ok(())
+    }
 
     /// Whether a damaged version had this value, if that is known. Only a [`Write`] reports it, because a
     /// committed command cannot fail as a read can.

@@ -27,6 +27,9 @@ pub(super) const VERSIONS_PER_LOCK: usize = 200;
 /// entries that other reads need.
 const MAX_CACHED_READ: usize = 10_000;
 
+/// The maximum size of the key-value pairs that are read from the engine before they are visited.
+const MAX_READ_AHEAD_BYTES: usize = 2 << 20;
+
 /// Versions that are looked up and prefetched before the first of them is visited.
 const PREFETCHED: usize = 16;
 /// The size of a cache line, and the number of lines of a value to prefetch. The hardware prefetcher fetches
@@ -139,13 +142,23 @@ impl Store {
         missing
     }
 
+    /// Reads the first revision, and as many of the others as [`MAX_READ_AHEAD_BYTES`] allows.
     fn read_blocks(&self, mut revisions: Vec<Revision>) -> Result<Loaded> {
+        let first = revisions.first().copied();
         // Sort so that versions in the same block are adjacent.
         revisions.sort_unstable();
         let engine = self.engine();
         let mut blocks = BlockReader::new(&*engine);
-        let find = |revision: &Revision| Ok((*revision, blocks.find(*revision)?.kv));
-        revisions.iter().map(find).collect()
+        let mut loaded = Vec::with_capacity(revisions.len());
+        let mut bytes = 0;
+        for revision in revisions {
+            if bytes < MAX_READ_AHEAD_BYTES || Some(revision) == first {
+                let pair = blocks.find(revision)?.kv;
+                bytes += pair.key.len() + pair.value.len();
+                loaded.push((revision, pair));
+            }
+        }
+        Ok(loaded.into_iter().collect())
     }
 
     /// Loads a whole version without caching it, for history and for scans that read everything once.

@@ -13,7 +13,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::Key;
-use super::read_budget::in_slices;
+use super::read_budget::{SLICE_BYTES, in_slices};
 use super::revision_set::RevisionSet;
 use super::version_reader::{Caching, VERSIONS_PER_LOCK};
 use super::versions::pair;
@@ -164,14 +164,32 @@ impl Versions for View {
         in_slices(revisions, VERSIONS_PER_LOCK, |slice| {
             self.check_budget()?;
             let mut bytes = 0;
+            let mut unspent = 0;
+            let mut spent = Ok(());
             self.store
                 .load_each(|| self.store.read(), slice, caching, &mut |pair| {
                     bytes += pair::max_encoded_len(pair);
-                    visit(pair);
+                    unspent += pair::max_encoded_len(pair);
+                    // A slice is far too large if its values are much larger than the earlier ones.
+                    if unspent > SLICE_BYTES && spent.is_ok() {
+                        spent = self.spend_memory(std::mem::take(&mut unspent), 0);
+                    }
+                    if spent.is_ok() {
+                        visit(pair);
+                    }
                 })?;
+            spent?;
+            self.spend_memory(unspent, 0)?;
             self.end_slice(bytes);
             Ok(bytes)
         })
+    }
+
+    fn spend_memory(&self, response: usize, scratch: usize) -> Result<()> {
+        match &self.budget.memory {
+            Some(meter) if !meter.try_add(response, scratch) => Err(Error::OverBudget),
+            _ => Ok(()),
+        }
     }
 }
 

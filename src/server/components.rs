@@ -23,12 +23,14 @@ use super::resources::quota::{QuotaConfig, QuotaGuard};
 use super::runtimes::LongWork;
 use super::watches::{self, Watches};
 use super::{GRPC_OVERHEAD_BYTES, PresentedCertificates, Server, SingleCluster};
+use crate::admission::Admission;
 use crate::config::Config;
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::Replica;
 
 /// The parts of a server that exist before its replica is open.
 pub struct Inputs {
+    pub admission: Arc<Admission>,
     /// Simple tokens, which the replica updates as it applies entries.
     pub tokens: Arc<TokenStore>,
     /// `None` for simple tokens.
@@ -93,7 +95,9 @@ impl Components {
             metrics,
             memory_plan: inputs.memory,
             certificates: inputs.certificates,
-            long_work: LongWork::start(config.bulk_read_cpu_percent).context("cannot start a thread")?,
+            long_work: LongWork::start(config.bulk_read_cpu_percent, &inputs.admission)
+                .context("cannot start a thread")?,
+            admission: inputs.admission,
             single_cluster: SingleCluster::default(),
             etcd_version: config.http.etcd_version,
             replica,

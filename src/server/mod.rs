@@ -18,7 +18,6 @@
 //! * [`cluster_monitor`]: the state of all members; [`cluster_health`]: a summary of that state
 
 pub mod auth;
-pub mod client_name;
 pub mod cluster_health;
 pub mod cluster_monitor;
 pub mod components;
@@ -55,6 +54,7 @@ use self::runtimes::LongWork;
 pub use self::single_cluster::SingleCluster;
 pub use self::startup_status::StartupStatus;
 use self::watches::Watches;
+use crate::admission::Admission;
 use crate::config::EtcdVersion;
 use crate::metrics::Metrics;
 use crate::raft::replica::Replica;
@@ -86,6 +86,7 @@ pub struct Server {
     memory_plan: MemoryPlan,
     certificates: PresentedCertificates,
     long_work: LongWork,
+    admission: Arc<Admission>,
     single_cluster: SingleCluster,
     etcd_version: EtcdVersion,
 }
@@ -124,6 +125,11 @@ impl Server {
     /// Runs long-running client requests.
     pub fn long_work(&self) -> &LongWork {
         &self.long_work
+    }
+
+    /// The resources that clients share.
+    pub fn admission(&self) -> &Arc<Admission> {
+        &self.admission
     }
 
     /// Membership changes.
@@ -202,7 +208,7 @@ impl Server {
     pub async fn propose_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
         self.long_work.throttle().note_other_request();
         let _charge = self.quota_guard.admit(&op).await?;
-        let client = credentials.client.as_ref();
+        let client = Some(credentials.ticket.account());
         if !self.reader().auth().enabled() {
             return self
                 .proposer

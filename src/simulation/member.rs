@@ -144,6 +144,7 @@ impl Member {
                 purge_limits,
                 feature_level,
                 consensus: ConsensusRuntime::start()?,
+                admission: Default::default(),
                 tracer: None,
                 stop: Some(stopped),
                 restart,

@@ -55,6 +55,10 @@ impl Reader {
         self.auth.load_full()
     }
 
+    pub fn is_auth_enabled(&self) -> bool {
+        self.auth.load().enabled()
+    }
+
     pub fn revision(&self) -> i64 {
         self.current.load().published_revision()
     }

@@ -89,6 +89,8 @@ errors! {
     NameTooLong = InvalidArgument "pontoon: the name is longer than 32768 bytes",
     /// A response is limited to 4 GiB, the maximum length of a gRPC message.
     ResponseTooLarge = ResourceExhausted "pontoon: the response is larger than 4 GiB",
+    /// The response needs more memory than this member has for all its clients. Nothing was written.
+    ResponseExceedsMemory = ResourceExhausted "pontoon: the response does not fit in this member's memory (--memory-limit): read it in pages",
     /// A login proof is valid only once, and must be newer than the last proof signed with the same key: sign
     /// a new one.
     LoginProofUsed = InvalidArgument "pontoon: this login was signed before the last one with that key",
@@ -204,6 +206,8 @@ errors! {
     VersionDamaged = DataLoss "pontoon: a required version is damaged, and no reachable member has a copy",
     /// The write was applied, but its response would contain a version of a key that is damaged on disk.
     ResponseDamaged = DataLoss "pontoon: the write was applied, but a version in its response is damaged",
+    /// The write was applied, but this member had no memory for the key-value pairs in its response.
+    ResponseDropped = Internal "pontoon: the write was applied, but its response does not fit in this member's memory (--memory-limit)",
 }
 
 impl Error {
@@ -222,6 +226,7 @@ impl Error {
                 | Error::TimeoutConnectionLost
                 | Error::TimeoutWaitAppliedIndex
                 | Error::ResponseDamaged
+                | Error::ResponseDropped
         )
     }
 }

@@ -17,6 +17,8 @@ use pontoon_proto::pb::etcdserverpb::{
 use pontoon_proto::pb::mvccpb::KeyValue;
 use prost::Message;
 
+use super::read_memory::{Output, ReadMemory};
+use crate::admission::{Account, Ticket};
 use crate::server::Server;
 use crate::state::{ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs};
 use crate::traces::{Phase, phase};
@@ -48,10 +50,15 @@ impl DeferredRanges {
     }
 
     /// Reads the deferred ranges into the response.
-    pub async fn read(self, server: &Server, response: &mut TxnResponse) -> Result<(), ReadError> {
+    pub async fn read(
+        self,
+        server: &Server,
+        ticket: &Ticket,
+        response: &mut TxnResponse,
+    ) -> Result<(), ReadError> {
         let mut pending = PendingReads::default();
         pending.add_txn(&self.request, response);
-        pending.read(server, &self.pinned).await
+        pending.read(server, ticket, &self.pinned).await
     }
 }
 
@@ -72,10 +79,15 @@ impl DeferredPrevKvs {
     }
 
     /// Reads the deleted key-value pairs into the response.
-    pub async fn read(self, server: &Server, response: &mut DeleteRangeResponse) -> Result<(), ReadError> {
+    pub async fn read(
+        self,
+        server: &Server,
+        ticket: &Ticket,
+        response: &mut DeleteRangeResponse,
+    ) -> Result<(), ReadError> {
         let mut pending = PendingReads::default();
         pending.add_delete(&self.request, response);
-        pending.read(server, &self.pinned).await
+        pending.read(server, ticket, &self.pinned).await
     }
 }
 
@@ -183,11 +195,24 @@ impl<'a> PendingReads<'a> {
         self.changes.checked_sub(1).map(|sub| Revision { main, sub })
     }
 
-    async fn read(self, server: &Server, pinned: &Arc<View>) -> Result<(), ReadError> {
+    async fn read(self, server: &Server, ticket: &Ticket, pinned: &Arc<View>) -> Result<(), ReadError> {
         let _phase = phase(Phase::Read);
         let mut bytes = 0;
+        let mut held = ticket.account().no_memory();
         for pending in self.reads {
-            let read = read_range(server, pinned, &pending.request, pending.upto).await?;
+            let memory = ReadMemory::new(ticket, Output::Decoded);
+            let read = read_range(
+                server,
+                ticket.account(),
+                &memory,
+                pinned,
+                &pending.request,
+                pending.upto,
+            )
+            .await?;
+            if let Some(permit) = memory.finish(|| None) {
+                held.merge(permit);
+            }
             bytes += read.encoded_len() as u64;
             if bytes > ReadSize::Bulk.max_bytes() {
                 return Err(Error::ResponseTooLarge.into());
@@ -201,25 +226,34 @@ impl<'a> PendingReads<'a> {
                 tokio::task::yield_now().await;
             }
         }
+        ticket.hold_response(held);
         Ok(())
     }
 }
 
 async fn read_range(
     server: &Server,
+    account: &Account,
+    memory: &Arc<ReadMemory>,
     pinned: &Arc<View>,
     request: &RangeRequest,
     upto: Revision,
 ) -> Result<RangeResponse, ReadError> {
     let mut size = server.reader().range_size(request);
     loop {
-        let reader = server.reader().with_budget(server.long_work().budget(size));
+        let reader = server
+            .reader()
+            .with_budget(server.long_work().budget(size, memory.clone()));
         let pinned = pinned.clone();
         let request = request.clone();
         let read = async move { reader.pinned_range(&pinned, &request, upto) };
-        match server.long_work().read(size, read).await? {
+        match server.long_work().read(account, size, read).await? {
             Err(ReadError::Refused(Error::ResponseTooLarge)) => {
-                size = size.next().ok_or(Error::ResponseTooLarge)?
+                size = memory.prepare_retry(size).await.map_err(|error| match error {
+                    Error::ResponseTooLarge => error,
+                    // The other errors would mean that nothing was written.
+                    _ => Error::ResponseDropped,
+                })?;
             }
             Err(ReadError::Refused(Error::Repairing | Error::VersionDamaged)) => {
                 return Err(Error::ResponseDamaged.into());

@@ -6,12 +6,13 @@
 //!
 //! [`unary`] is the fast path for the most frequent methods, and [`range`] encodes the responses of Range.
 //! [`range_stream`] implements RangeStream, [`deferred_ranges`] moves the ranges that writes return out of
-//! apply, and [`bulk_response`] sends very large responses.
+//! apply, and [`bulk_response`] sends very large responses. [`read_memory`] bounds the memory of reads.
 
 pub mod bulk_response;
 pub mod deferred_ranges;
 pub mod range;
 pub mod range_stream;
+mod read_memory;
 pub mod unary;
 
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use tonic::{Request, Response, Status};
 
 use self::bulk_response::Bulk;
 use self::deferred_ranges::{DeferredPrevKvs, DeferredRanges};
+use self::read_memory::{Output, ReadMemory};
 use super::{Api, credentials, header, learner_filter, read_error, status, unexpected};
 use crate::server::auth::Credentials;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
@@ -58,6 +60,35 @@ struct Read<R, T> {
 
 type Counted<T> = (Result<T, ReadError>, OpCounts);
 
+/// The result of a read.
+trait ReadResult: Send + 'static {
+    const OUTPUT: Output = Output::Decoded;
+
+    fn encoded_bytes(&self) -> Option<usize> {
+        None
+    }
+}
+
+impl ReadResult for RangeResponse {}
+
+impl ReadResult for TxnResponse {}
+
+impl ReadResult for () {
+    const OUTPUT: Output = Output::Discarded;
+
+    fn encoded_bytes(&self) -> Option<usize> {
+        Some(0)
+    }
+}
+
+impl ReadResult for (i64, EncodedRange) {
+    const OUTPUT: Output = Output::Encoded;
+
+    fn encoded_bytes(&self) -> Option<usize> {
+        Some(self.1.bytes())
+    }
+}
+
 impl Api {
     /// Builds the response for a message of `len` bytes.
     fn response<T>(&self, message: T, len: usize) -> Result<Response<T>, Status> {
@@ -81,32 +112,41 @@ impl Api {
         self.response(message, len)
     }
 
-    /// Runs a read in the size class `size`, and retries it in larger classes while it exceeds their budget.
+    /// Runs a read in the size class `size`, and retries it while it needs a larger class or more memory.
     async fn read<R, T>(&self, mut size: ReadSize, read: Read<R, T>) -> Result<T, Status>
     where
         R: Send + Sync + 'static,
-        T: Send + 'static,
+        T: ReadResult,
     {
         let read = Arc::new(read);
+        let ticket = &read.creds.ticket;
+        let memory = ReadMemory::new(ticket, T::OUTPUT);
         let long_work = self.server.long_work();
         let (response, counts) = loop {
             let attempt = match size {
-                ReadSize::Short => self.try_read(size, &read).await,
+                ReadSize::Short => self.try_read(size, &read, &memory).await,
                 _ => {
                     // The other runtime has no timeline, so this phase includes the queue and authentication.
                     let _phase = phase(Phase::Read);
                     let api = self.clone();
                     let read = read.clone();
-                    let attempt = async move { api.try_read(size, &read).await };
+                    let memory = memory.clone();
+                    let attempt = async move { api.try_read(size, &read, &memory).await };
                     // Boxed to keep the future of a short read small.
-                    Box::pin(long_work.read(size, attempt)).await.flatten()
+                    Box::pin(long_work.read(ticket.account(), size, attempt))
+                        .await
+                        .flatten()
                 }
             };
-            match (attempt.map_err(status)?, size.next()) {
-                ((Err(ReadError::Refused(Error::ResponseTooLarge)), _), Some(next)) => size = next,
-                (done, _) => break done,
+            match attempt.map_err(status)? {
+                (Err(ReadError::Refused(Error::ResponseTooLarge)), _) => {}
+                done => break done,
             }
+            size = Box::pin(memory.prepare_retry(size)).await.map_err(status)?;
         };
+        if let Some(permit) = memory.finish(|| response.as_ref().map_or(Some(0), T::encoded_bytes)) {
+            ticket.hold_response(permit);
+        }
         if size != ReadSize::Bulk {
             long_work.throttle().note_other_request();
         }
@@ -115,10 +155,15 @@ impl Api {
         response.map_err(|error| read_error(&self.server, error))
     }
 
-    async fn try_read<R, T>(&self, size: ReadSize, read: &Read<R, T>) -> Result<Counted<T>, Error> {
+    async fn try_read<R, T>(
+        &self,
+        size: ReadSize,
+        read: &Read<R, T>,
+        memory: &Arc<ReadMemory>,
+    ) -> Result<Counted<T>, Error> {
         let run = |reader: &Reader| {
             let _phase = phase(Phase::Read);
-            let reader = reader.with_budget(self.server.long_work().budget(size));
+            let reader = reader.with_budget(self.server.long_work().budget(size, memory.clone()));
             Ok((read.run)(&reader, &read.request))
         };
         let permit = |auth: &Auth, creds: &Principal<'_>| (read.permit)(auth, creds, &read.request);
@@ -126,7 +171,7 @@ impl Api {
     }
 
     /// Reads a range with `run`, after the read barrier if the request is linearizable.
-    async fn consistent_range<T: Send + 'static>(
+    async fn consistent_range<T: ReadResult>(
         &self,
         request: Request<RangeRequest>,
         run: fn(&Reader, &RangeRequest) -> Counted<T>,
@@ -187,7 +232,7 @@ impl Api {
             request,
             permit: |auth, creds, request| auth.permit_txn(creds, request, &|_, _| None),
             // Apply counts the compare.
-            run: |reader, request| (reader.read_txn(request).0, OpCounts::default()),
+            run: |reader, request| (reader.read_txn(request).0.map(drop), OpCounts::default()),
         };
         match self.read(size, read).await {
             Err(status)
@@ -212,7 +257,7 @@ impl Api {
             return Err(unexpected());
         };
         if let Some(deferred) = deferred {
-            let read = deferred.read(&self.server, &mut response).await;
+            let read = deferred.read(&self.server, &creds.ticket, &mut response).await;
             read.map_err(|error| read_error(&self.server, error))?;
         }
         Ok(response)
@@ -266,6 +311,7 @@ impl Service for Api {
         if !request.serializable {
             self.server.barrier().wait_linearizable().await.map_err(status)?;
         }
+        self.reserve_page(&creds).await?;
         let chunks = self
             .server
             .read_as(
@@ -278,6 +324,7 @@ impl Service for Api {
         self.server.metrics().ranges.increment();
         Ok(Response::new(Box::pin(range_stream::stream(
             self.server.clone(),
+            creds.ticket,
             chunks,
         ))))
     }
@@ -313,7 +360,7 @@ impl Service for Api {
             return Err(unexpected());
         };
         if let Some(deferred) = deferred {
-            let read = deferred.read(&self.server, &mut response).await;
+            let read = deferred.read(&self.server, &creds.ticket, &mut response).await;
             read.map_err(|error| read_error(&self.server, error))?;
         }
         response.header = self.complete(response.header);

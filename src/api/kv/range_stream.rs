@@ -7,10 +7,12 @@ use std::time::Duration;
 use futures::Stream;
 use pontoon_proto::pb::etcdserverpb::RangeStreamResponse;
 use prost::Message;
+use tokio::time::Instant;
 use tonic::Status;
 
+use crate::admission::{Resource, Ticket};
 use crate::api::stall_timeout::with_stall_timeout;
-use crate::api::{header, read_error};
+use crate::api::{header, read_error, status};
 use crate::server::Server;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
 use crate::server::runtimes::bulk_throttle::timed;
@@ -22,11 +24,13 @@ const MAX_STALL: Duration = Duration::from_secs(60);
 /// Starts reading the chunks, and returns them as a stream.
 pub fn stream(
     server: Server,
+    ticket: Ticket,
     chunks: RangeChunks,
 ) -> impl Stream<Item = Result<RangeStreamResponse, Status>> {
     let long_work = server.long_work().clone();
     let reader = ChunkReader {
         server,
+        ticket,
         chunks,
         bytes: 0,
     };
@@ -38,6 +42,7 @@ pub fn stream(
 
 struct ChunkReader {
     server: Server,
+    ticket: Ticket,
     chunks: RangeChunks,
     /// The size of the chunks so far.
     bytes: usize,
@@ -45,7 +50,12 @@ struct ChunkReader {
 
 impl ChunkReader {
     async fn read(mut self) -> Result<Option<(RangeStreamResponse, Self)>, Status> {
+        let account = self.ticket.account();
+        let slot = account.read_slot(Resource::Reads).await.map_err(status)?;
+        let began = Instant::now();
         let (chunk, took) = timed(|| self.chunks.next_chunk());
+        account.record_read(began.elapsed());
+        drop(slot);
         let Some(mut chunk) = chunk.map_err(|error| read_error(&self.server, error))? else {
             return Ok(None);
         };

@@ -41,21 +41,31 @@ pub async fn json_body(long_work: &LongWork, of: &MessageDescriptor, encoded: By
     Ok(Body::new(StreamBody::new(frames)))
 }
 
-/// Converts the message `encoded` to a single JSON text. A large message is converted off the connection's
-/// task.
-pub async fn json_text(
+/// Converts the message `encoded` to one line of a response stream. A large message is converted off the
+/// connection's task.
+pub async fn result_line(
     long_work: &LongWork,
     of: &MessageDescriptor,
     encoded: Bytes,
 ) -> Result<Vec<u8>, Status> {
+    const OPEN: &[u8] = b"{\"result\":";
+    const CLOSE: &[u8] = b"}\n";
     if encoded.len() <= SHORT {
-        return to_json(&decode(of, encoded)?);
+        return Ok([OPEN, &to_json(&decode(of, encoded)?)?, CLOSE].concat());
     }
     let of = of.clone();
-    let text = long_work
-        .run(async move { to_json(&decode(&of, encoded)?) })
-        .await;
-    text.map_err(api::status)?
+    let convert = async move {
+        let mut line = Vec::with_capacity(encoded.len() / 2 * 3);
+        line.extend(OPEN);
+        let mut pieces = JsonPieces::new(&of, encoded)?;
+        while let Some(piece) = pieces.next() {
+            line.extend(piece?);
+            tokio::task::yield_now().await;
+        }
+        line.extend(CLOSE);
+        Ok(line)
+    };
+    long_work.run(convert).await.map_err(api::status)?
 }
 
 /// Parses the request in `text`. A large request is parsed off the connection's task.

@@ -17,6 +17,7 @@
 
 pub mod json_fields;
 pub mod json_pieces;
+mod metered_socket;
 pub mod protobuf_json;
 pub mod websocket;
 
@@ -32,19 +33,20 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Incoming;
 use pontoon_proto::pb;
 use prost_reflect::{DynamicMessage, ExtensionDescriptor, MessageDescriptor, MethodDescriptor, Value};
 use serde_json::json;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::{MetadataKey, MetadataMap, MetadataValue};
+use tonic::{Code, Status};
 
-use self::json_pieces::{json_body, json_text, parse_request};
+use self::json_pieces::{json_body, parse_request, result_line};
 use self::protobuf_json::{DynamicCodec, JsonObjectSplitter};
 use super::grpc::Grpc;
+use super::local_stream::{self, Responses};
+use super::request_body::RequestBody;
 use super::response::{read_body, status_code, text_response};
-use crate::server::client_name::ClientName;
+use crate::admission::Ticket;
 use crate::server::runtimes::LongWork;
 
 /// How long a client may take to send the first object of a request stream.
@@ -88,7 +90,7 @@ impl Gateway {
     }
 
     /// Responds to a request for `path`.
-    pub async fn respond(&self, path: &str, request: http::Request<Incoming>) -> Response<Body> {
+    pub async fn respond(&self, path: &str, request: http::Request<RequestBody>) -> Response<Body> {
         let Some(route) = self.routes.get(path) else {
             return text_response(StatusCode::NOT_FOUND, "Not Found\n");
         };
@@ -102,7 +104,7 @@ impl Gateway {
         }
     }
 
-    async fn call(&self, route: &Route, head: &Parts, body: Incoming) -> Result<Response<Body>, Status> {
+    async fn call(&self, route: &Route, head: &Parts, body: RequestBody) -> Result<Response<Body>, Status> {
         let requests: Requests = if route.is_client_streaming {
             requests(
                 self.long_work.clone(),
@@ -128,9 +130,8 @@ impl Gateway {
         self.routes.get(path)
     }
 
-    /// The maximum size of a message as JSON, allowing for base64.
-    pub fn json_limit(&self) -> usize {
-        self.limit / 3 * 4 + JSON_OVERHEAD_BYTES
+    fn json_limit(&self) -> usize {
+        json_limit(self.limit)
     }
 
     /// Calls the method with parsed requests. For a server-streaming method, each frame of the response body
@@ -142,15 +143,15 @@ impl Gateway {
         requests: Requests,
     ) -> Result<Response<Body>, Status> {
         let request = grpc_request(head, requests);
+        let method = route.method.clone();
+        if route.is_server_streaming {
+            let responses = local_stream::call(self.grpc.clone(), method, request).await?;
+            return self.lines(route, responses).await;
+        }
         let mut grpc = tonic::client::Grpc::new(self.grpc.clone()).max_decoding_message_size(usize::MAX);
         // `client_streaming` requires this call; the service is always ready.
         if grpc.ready().await.is_err() {
             return Err(Status::unavailable("this member is not ready"));
-        }
-        let method = route.method.clone();
-        if route.is_server_streaming {
-            let responses = grpc.streaming(request, method, DynamicCodec).await?.into_inner();
-            return self.lines(route, responses).await;
         }
         let response = grpc
             .client_streaming(request, method, DynamicCodec)
@@ -163,11 +164,7 @@ impl Gateway {
 
     /// Formats a response stream as lines. Waits for the first response, because an error there determines
     /// the HTTP status.
-    async fn lines(
-        &self,
-        route: &Route,
-        responses: tonic::Streaming<Bytes>,
-    ) -> Result<Response<Body>, Status> {
+    async fn lines(&self, route: &Route, responses: Responses) -> Result<Response<Body>, Status> {
         let mut responses = responses.fuse();
         let first = responses.next().await;
         let status = match &first {
@@ -197,6 +194,11 @@ impl Route {
             is_server_streaming: method.is_server_streaming(),
         })
     }
+}
+
+/// The maximum size of a message as JSON, allowing for base64.
+pub fn json_limit(message_limit: usize) -> usize {
+    message_limit / 3 * 4 + JSON_OVERHEAD_BYTES
 }
 
 /// Every path of every method, from the annotations.
@@ -239,8 +241,8 @@ fn paths(method: &MethodDescriptor, annotation: &ExtensionDescriptor) -> Vec<Str
 pub fn grpc_request<T>(head: &Parts, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     *request.metadata_mut() = metadata(&head.headers);
-    if let Some(client) = head.extensions.get::<ClientName>() {
-        request.extensions_mut().insert(client.clone());
+    if let Some(ticket) = head.extensions.get::<Ticket>() {
+        request.extensions_mut().insert(ticket.clone());
     }
     request
 }
@@ -271,7 +273,7 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
 async fn requests(
     long_work: LongWork,
     of: MessageDescriptor,
-    body: Incoming,
+    body: RequestBody,
     limit: usize,
 ) -> Result<Requests, Status> {
     let state = Some((JsonObjectSplitter::default(), body));
@@ -306,7 +308,7 @@ async fn requests(
 
 async fn next_object(
     objects: &mut JsonObjectSplitter,
-    body: &mut Incoming,
+    body: &mut RequestBody,
     limit: usize,
 ) -> Result<Option<Bytes>, Status> {
     loop {
@@ -320,7 +322,8 @@ async fn next_object(
         }
         match body.frame().await {
             Some(Ok(frame)) => frame.data_ref().into_iter().for_each(|data| objects.push(data)),
-            Some(Err(error)) => return Err(Status::cancelled(error.to_string())),
+            Some(Err(refused)) if refused.code() == Code::ResourceExhausted => return Err(refused),
+            Some(Err(broken)) => return Err(Status::cancelled(broken.message())),
             None => return Ok(objects.rest()),
         }
     }
@@ -329,13 +332,10 @@ async fn next_object(
 /// One response of a stream, or the error that ended it.
 async fn line(long_work: &LongWork, of: &MessageDescriptor, response: Result<Bytes, Status>) -> Vec<u8> {
     let text = match response {
-        Ok(response) => json_text(long_work, of, response).await,
+        Ok(response) => result_line(long_work, of, response).await,
         Err(status) => Err(status),
     };
-    text.map_or_else(
-        |status| stream_error(&status),
-        |text| [b"{\"result\":", text.as_slice(), b"}\n"].concat(),
-    )
+    text.unwrap_or_else(|status| stream_error(&status))
 }
 
 fn success(body: Body) -> Response<Body> {

@@ -4,31 +4,41 @@
 //! Browsers can't set headers on a WebSocket, so, as in etcd, a token may be sent as a subprotocol:
 //! `Sec-WebSocket-Protocol: Bearer, TOKEN`. Closing the socket cancels the client's calls, including watches.
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use pontoon_transport::upgrade::AfterUpgrade;
 use prost_reflect::DynamicMessage;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{self, Utf8Bytes};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::json_pieces::parse_request;
+use super::metered_socket::MeteredSocket;
 use super::{Gateway, Route, error_response, stream_error};
+use crate::admission::Ticket;
+use crate::http::local_stream::CONVERSION_COPIES;
+use crate::http::request_body::RequestBody;
 use crate::http::response::text_response;
 
 /// The maximum number of received requests that the service has not consumed yet.
-const MAX_WAITING: usize = 16;
+const MAX_WAITING: usize = 1;
+const READ_BUFFER_BYTES: usize = 4 << 10;
+/// A longer message is sent in fragments, because the write buffer keeps the size of the largest frame.
+const FRAGMENT_BYTES: usize = 64 << 10;
 
 /// Whether the request is a WebSocket upgrade.
 pub fn is_upgrade<B>(request: &Request<B>) -> bool {
@@ -39,7 +49,7 @@ pub fn is_upgrade<B>(request: &Request<B>) -> bool {
 }
 
 /// Accepts the upgrade. The WebSocket is served once the response is sent.
-pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<Incoming>) -> Response<Body> {
+pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<RequestBody>) -> Response<Body> {
     if gateway.route(&path).is_none() {
         return text_response(StatusCode::NOT_FOUND, "Not Found\n");
     }
@@ -62,10 +72,15 @@ pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<Incomin
         if let (Ok(upgraded), Some(route)) = (upgraded.await, gateway.route(&path)) {
             let limit = Some(gateway.json_limit());
             let config = WebSocketConfig::default()
+                .read_buffer_size(READ_BUFFER_BYTES)
                 .max_message_size(limit)
                 .max_frame_size(limit);
-            let io = TokioIo::new(upgraded);
+            let ticket: Ticket = head.extensions.get().cloned().unwrap_or_default();
+            ticket.set_extra_copies(CONVERSION_COPIES);
+            let received = AtomicU64::new(0);
+            let io = MeteredSocket::new(TokioIo::new(upgraded), &ticket, &received);
             let socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
+            let socket = socket.inspect(|_| received.store(0, Ordering::Relaxed));
             if let Err(error) = serve(&gateway, route, &head, socket).await {
                 tracing::debug!(%error, "WebSocket closed with an error");
             }
@@ -109,7 +124,7 @@ where
         sent = send(gateway, route, head, received, &mut responses) => return sent,
     };
     if let Err(status) = refusal {
-        responses.send(text(stream_error(&status))).await?;
+        send_line(head, &mut responses, stream_error(&status).into()).await?;
     }
     responses.close().await
 }
@@ -153,22 +168,32 @@ async fn send(
     if route.is_server_streaming {
         while let Some(Ok(frame)) = body.frame().await {
             if let Ok(line) = frame.into_data() {
-                responses.send(text(line.to_vec())).await?;
+                send_line(head, responses, line).await?;
             }
         }
     } else if let Ok(whole) = body.collect().await {
-        responses.send(text(whole.to_bytes().to_vec())).await?;
+        send_line(head, responses, whole.to_bytes()).await?;
     }
     responses.close().await
 }
 
-/// Converts a line to a text message without the newline. The line is JSON, so it is valid UTF-8.
-fn text(line: Vec<u8>) -> Message {
-    let line = Bytes::from(line);
-    let line = line
-        .strip_suffix(b"\n")
-        .map_or(line.clone(), |rest| line.slice_ref(rest));
-    Message::Text(Utf8Bytes::try_from(line).unwrap_or_default())
+/// Sends a line as a text message without the newline. The line is JSON, so it is valid UTF-8.
+async fn send_line(
+    head: &Parts,
+    responses: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
+    mut line: Bytes,
+) -> Result<(), tungstenite::Error> {
+    let ticket: Ticket = head.extensions.get().cloned().unwrap_or_default();
+    let _unsent = ticket.start_sending(line.len()).map_err(io::Error::other)?;
+    line.truncate(line.trim_ascii_end().len());
+    let mut kind = Data::Text;
+    while !line.is_empty() {
+        let fragment = line.split_to(line.len().min(FRAGMENT_BYTES));
+        let frame = Frame::message(fragment, OpCode::Data(kind), line.is_empty());
+        responses.send(Message::Frame(frame)).await?;
+        kind = Data::Continue;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

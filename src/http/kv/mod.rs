@@ -36,21 +36,22 @@ mod history;
 mod lines;
 mod request;
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
+use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use hyper::body::Incoming;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;
-use pontoon_proto::pb::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
     RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse,
 };
 use pontoon_proto::prefix_end;
 use prost::Message;
@@ -60,7 +61,9 @@ use tonic::{Code, Status};
 use self::lines::{PIECE_BYTES, cancel_status, list_lines, watch_lines};
 use self::request::{KvRequest, range_start};
 use super::grpc::Grpc;
+use super::local_stream;
 use super::query::{Query, percent_decode};
+use super::request_body::RequestBody;
 use super::response::{read_body, status_code, text_response};
 use crate::api::status;
 use crate::server::runtimes::{BULK_RESPONSE_BYTES, LongWork};
@@ -86,7 +89,7 @@ impl KvEndpoint {
     }
 
     /// Responds to one request. `key` is the path after `/kv/`.
-    pub async fn respond(&self, key: &str, request: Request<Incoming>) -> Response<Body> {
+    pub async fn respond(&self, key: &str, request: Request<RequestBody>) -> Response<Body> {
         let query = Query::of(&request);
         let (head, body) = request.into_parts();
         let request = KvRequest {
@@ -103,7 +106,7 @@ impl KvEndpoint {
         })
     }
 
-    async fn dispatch(&self, method: &Method, request: &KvRequest, body: Incoming) -> KvResult {
+    async fn dispatch(&self, method: &Method, request: &KvRequest, body: RequestBody) -> KvResult {
         request.check_combination()?;
         match *method {
             Method::GET | Method::HEAD if request.query.is_set("watch") => self.watch(request).await,
@@ -196,7 +199,7 @@ impl KvEndpoint {
         self.long_work.run(listed).await.map_err(status)?
     }
 
-    async fn put(&self, request: &KvRequest, body: Incoming) -> KvResult {
+    async fn put(&self, request: &KvRequest, body: RequestBody) -> KvResult {
         let condition = request.condition()?;
         let value = read_body(body, self.limit).await?;
         let lease = self.lease(request).await?;
@@ -313,16 +316,21 @@ impl KvEndpoint {
             key,
             range_end,
             start_revision: request.number("rev")?.unwrap_or(0),
+            // Each event is a line of its own, so a large revision need not be converted at once.
+            fragment: true,
             ..WatchCreateRequest::default()
         };
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
-        let mut watch = WatchClient::new(self.grpc.clone()).max_decoding_message_size(usize::MAX);
         // The request stream stays open, so that the watch continues until the client disconnects.
         let requests = stream::iter([create]).chain(stream::pending());
-        let mut replies = watch.watch(request.message(requests)).await?.into_inner();
-        let created = replies.message().await?.unwrap_or_default();
+        let method = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
+        let mut replies = local_stream::call(self.grpc.clone(), method, request.message(requests)).await?;
+        let decode = |reply: Result<Bytes, Status>| {
+            WatchResponse::decode(reply?).map_err(|error| Status::internal(error.to_string()))
+        };
+        let created = replies.next().await.map(decode).transpose()?.unwrap_or_default();
         if created.canceled {
             return Err(cancel_status(&created));
         }
@@ -331,10 +339,12 @@ impl KvEndpoint {
         let response = lines_response(replies.then(move |reply| {
             let long_work = long_work.clone();
             async move {
-                if reply.as_ref().map_or(0, Message::encoded_len) > PIECE_BYTES {
-                    long_work.run(async move { watch_lines(reply, keys_only) }).await
+                if reply.as_ref().map_or(0, Bytes::len) > PIECE_BYTES {
+                    long_work
+                        .run(async move { watch_lines(decode(reply), keys_only) })
+                        .await
                 } else {
-                    Ok(watch_lines(reply, keys_only))
+                    Ok(watch_lines(decode(reply), keys_only))
                 }
             }
         }));

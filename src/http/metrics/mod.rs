@@ -13,6 +13,7 @@
 //! - [`requests`] covers client requests
 //! - [`process`] covers the process
 
+mod admission;
 mod archive;
 mod disk;
 mod network;
@@ -45,6 +46,7 @@ pub fn respond(server: &Server, options: &HttpOptions, compress: bool) -> Respon
     let is_probed = |id| server.replica().health().link(id, |_| ()).is_some();
     network::write(&mut page, server.member_id(), metrics, is_probed);
     requests::write(&mut page, metrics);
+    admission::write(&mut page, server);
     process::write(&mut page, server, options);
     let compressed = compress.then(|| gzip(page.0.as_bytes())).and_then(Result::ok);
     let is_compressed = compressed.is_some();

@@ -3,10 +3,10 @@
 //! The first bytes of a connection distinguish HTTP/2 from HTTP/1. The service determines whether a request
 //! is gRPC. Several limits protect the member:
 //!
-//! * A connection that sends nothing, an incomplete HTTP/1 request head, and an idle HTTP/1 connection time
-//!   out after [`IDLE_TIMEOUT`]. An HTTP/2 connection is closed when it does not respond to pings.
-//! * Request heads are limited to [`MAX_HTTP1_HEAD_BYTES`]. The services limit bodies.
+//! * A connection that sends nothing times out after [`IDLE_TIMEOUT`]. HTTP has further limits
+//!   ([`protocol`]), and the services limit bodies.
 //! * The number of connections is limited. Further clients wait to be accepted.
+//! * Each connection has an [`Account`], which pays for its memory, and can have it closed.
 //! * TCP keepalive detects connections whose peer has disappeared.
 //!
 //! [`bind`] opens the sockets ([`socket`]), [`certificates`] sets up TLS, and [`authority`] works around a
@@ -17,6 +17,7 @@ mod authority;
 pub mod bind;
 pub mod certificates;
 pub mod grpc_only;
+mod protocol;
 mod socket;
 mod warnings;
 
@@ -31,8 +32,7 @@ use http::header;
 use http_body::Body;
 use hyper::body::Incoming;
 use hyper::service::Service;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
+use hyper_util::rt::TokioIo;
 use pontoon_transport::address::{Stream, remote};
 use pontoon_transport::root_cause::root_cause;
 use pontoon_transport::tls::{CommonName, Encrypted};
@@ -47,18 +47,17 @@ use tokio_util::either::Either;
 use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
 use self::warnings::Warnings;
+use crate::admission::{Account, Admission, Ticket};
 use crate::config::Connections;
-use crate::server::client_name::ClientName;
 
 /// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
-/// next request.
+/// first request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between TCP keepalive probes. The kernel drops the connection after nine unanswered probes.
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The maximum size of an HTTP/1 request head, in bytes.
-const MAX_HTTP1_HEAD_BYTES: usize = 64 << 10;
-/// The maximum size of a gRPC call's metadata, in bytes. Tokens and baggage can be large.
-const MAX_HTTP2_HEAD_BYTES: u32 = 1 << 20;
+/// The memory of a connection's buffers and task, and what TLS adds to it.
+const CONNECTION_BYTES: u64 = 24 << 10;
+const TLS_BYTES: u64 = 16 << 10;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
 /// The delay after a failed accept, which usually means that the process is out of file descriptors.
@@ -88,13 +87,13 @@ where
 }
 
 /// Adds connection information to each request: whether it uses TLS, the common name in the client's
-/// certificate, and the client's name for the history of keys.
+/// certificate, and a ticket for the request's memory.
 #[derive(Clone)]
 struct WithConnection<S> {
     inner: S,
     encrypted: Option<Encrypted>,
     name: Option<CommonName>,
-    client: ClientName,
+    account: Account,
     after_upgrade: AfterUpgrade,
 }
 
@@ -110,7 +109,7 @@ impl<S: Service<http::Request<Incoming>>> Service<http::Request<Incoming>> for W
         if let Some(name) = &self.name {
             request.extensions_mut().insert(name.clone());
         }
-        request.extensions_mut().insert(self.client.clone());
+        request.extensions_mut().insert(Ticket::new(self.account.clone()));
         if request.version() < http::Version::HTTP_2 && request.headers().contains_key(header::UPGRADE) {
             request.extensions_mut().insert(self.after_upgrade.clone());
         }
@@ -135,6 +134,7 @@ pub fn serve<B>(
     sockets: Vec<Socket>,
     max_connections: usize,
     connections: Connections,
+    admission: Arc<Admission>,
     service: impl HttpService<B>,
     stopping: &watch::Receiver<bool>,
 ) -> Tasks
@@ -149,6 +149,7 @@ where
                 socket,
                 permits.clone(),
                 connections,
+                admission.clone(),
                 service.clone(),
                 stopping.clone(),
             );
@@ -157,35 +158,11 @@ where
         .collect()
 }
 
-fn http_connection_builder(
-    connections: Connections,
-    executor: InlineExecutor,
-) -> auto::Builder<InlineExecutor> {
-    let mut builder = auto::Builder::new(executor);
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_TIMEOUT)
-        .max_buf_size(MAX_HTTP1_HEAD_BYTES);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .adaptive_window(false)
-        // gRPC does not need a `Date` header. `http` adds it to plain HTTP responses.
-        .auto_date_header(false)
-        .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(8 << 20)
-        .max_concurrent_streams(connections.max_streams)
-        .keep_alive_interval(connections.ping_interval)
-        .max_header_list_size(MAX_HTTP2_HEAD_BYTES)
-        .keep_alive_timeout(connections.ping_timeout);
-    builder
-}
-
 async fn accept_connections<B>(
     Socket { listener, encryption }: Socket,
     permits: Arc<Semaphore>,
     limits: Connections,
+    admission: Arc<Admission>,
     service: impl HttpService<B>,
     mut stopping: watch::Receiver<bool>,
 ) where
@@ -204,13 +181,14 @@ async fn accept_connections<B>(
             accepted = listener.accept() => match accepted {
                 Ok(stream) => {
                     let service = service.clone();
+                    let admission = admission.clone();
                     let encryption = encryption.clone();
                     let warnings = warnings.clone();
                     connections.spawn(async move {
                         let _permit = permit;
                         let opened = open_in_time(stream, &encryption, &warnings, &mut connection_stopping).await;
                         if let Some(opened) = opened {
-                            serve_connection(opened, limits, service, &mut connection_stopping).await;
+                            admit_connection(opened, limits, &admission, service, &mut connection_stopping).await;
                         }
                     });
                 }
@@ -248,7 +226,8 @@ struct Opened {
     stream: Either<Stream, TlsStream<Stream>>,
     /// The common name in the client's certificate.
     name: Option<CommonName>,
-    client: ClientName,
+    /// That name, or else the address.
+    client: String,
 }
 
 /// Waits for the first bytes, and performs the TLS handshake if the socket has certificates. Returns `None`
@@ -305,8 +284,8 @@ async fn open(stream: Stream, remote: SocketAddr, encryption: &Encryption) -> io
         Either::Right(stream) => stream.readable().await?,
     }
     let address = match &stream {
-        Either::Left(_) => ClientName::new(&remote.ip().to_string()),
-        Either::Right(_) => ClientName::new("unix"),
+        Either::Left(_) => remote.ip().to_string(),
+        Either::Right(_) => "unix".to_string(),
     };
     let tls = match encryption {
         Encryption::Off => None,
@@ -318,7 +297,7 @@ async fn open(stream: Stream, remote: SocketAddr, encryption: &Encryption) -> io
             let (stream, name) = tls.handshake(stream, remote).await?;
             let stream = Either::Right(stream);
             let named = name.as_ref().filter(|name| !name.0.is_empty());
-            let client = named.map_or(address, |name| ClientName::new(&name.0));
+            let client = named.map_or(address, |name| name.0.clone());
             Ok(Opened { stream, name, client })
         }
         None => Ok(Opened {
@@ -340,9 +319,43 @@ async fn begins_handshake(stream: &Stream) -> io::Result<bool> {
     Ok(first[0] == TLS_HANDSHAKE)
 }
 
+/// Serves a connection for as long as there is memory for it.
+async fn admit_connection<B>(
+    opened: Opened,
+    limits: Connections,
+    admission: &Arc<Admission>,
+    service: impl HttpService<B>,
+    stopping: &mut watch::Receiver<bool>,
+) where
+    B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+{
+    let account = Account::open(admission, &opened.client);
+    let tls = if matches!(opened.stream, Either::Right(_)) {
+        TLS_BYTES
+    } else {
+        0
+    };
+    let Ok(_memory) = account
+        .memory(CONNECTION_BYTES + tls, Ticket::BASE_BYTES + tls)
+        .await
+    else {
+        return;
+    };
+    // Boxed, so that a connection that is still waiting is small.
+    let serving = Box::pin(serve_connection(
+        opened,
+        account.clone(),
+        limits,
+        service,
+        stopping,
+    ));
+    account.until_evicted(serving).await;
+}
+
 /// Serves a connection until it closes.
 async fn serve_connection<B>(
-    Opened { stream, name, client }: Opened,
+    Opened { stream, name, .. }: Opened,
+    account: Account,
     limits: Connections,
     service: impl HttpService<B>,
     stopping: &mut watch::Receiver<bool>,
@@ -355,10 +368,10 @@ async fn serve_connection<B>(
         inner: service,
         encrypted: matches!(stream, Either::Right(_)).then_some(Encrypted),
         name,
-        client,
+        account,
     };
     let executor = InlineExecutor::default();
-    let builder = http_connection_builder(limits, executor.clone());
+    let builder = protocol::builder(limits, executor.clone());
     let (stream, flusher) = defer_flushes(stream);
     let connection =
         builder.serve_connection_with_upgrades(TokioIo::new(AuthorityRewriter::new(stream)), service);

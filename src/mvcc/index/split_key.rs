@@ -71,6 +71,10 @@ impl<'a> SplitKey<'a> {
         Key::from(&[self.prefix, self.rest].concat()[..])
     }
 
+    pub fn len(self) -> usize {
+        self.prefix.len() + self.rest.len()
+    }
+
     pub fn equals(self, key: &[u8]) -> bool {
         key.strip_prefix(self.prefix) == Some(self.rest)
     }

@@ -87,6 +87,7 @@ impl View {
             {
                 self.encode_uncached(revisions, encoded..at, total, out)?;
                 self.check_budget()?;
+                self.spend_memory(cached.len(), 0)?;
                 let typical = cached.len() / segment.len() + pair::OVERHEAD;
                 reserve(out, cached.len(), typical * (revisions.len() - at));
                 out.put_slice(&cached);

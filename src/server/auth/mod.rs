@@ -32,8 +32,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use self::jwt::{Claims, Jwt};
-use super::client_name::ClientName;
 use super::proposals::Proposer;
+use crate::admission::Ticket;
 use crate::state::auth::{Auth, LoginCredentials, Principal};
 use crate::state::{Reader, TokenChange};
 use crate::tasks::threads;
@@ -50,7 +50,7 @@ const MAX_LOGIN_ATTEMPTS: usize = 5;
 const TOKENS_PER_EXPIRY_SCAN: usize = 1024;
 
 /// The credentials that a request carries.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub struct Credentials {
     /// From the `authorization` header or the `token` field.
     pub token: Option<String>,
@@ -60,8 +60,8 @@ pub struct Credentials {
     /// The user, if the enclosing call has already authenticated. A blocking call, such as Lock, may outlive
     /// its token.
     pub verified_user: Option<VerifiedUser>,
-    /// The client to record in the history of keys. It grants no permissions.
-    pub client: Option<ClientName>,
+    /// The request's memory, and the account of its connection. It grants no permissions.
+    pub ticket: Ticket,
 }
 
 /// An authenticated user and their credentials at that time. The name alone is not enough, as it may later be
@@ -211,8 +211,8 @@ impl Authenticator {
         }
         let common_name = credentials.common_name.as_ref();
         let common_name = common_name.filter(|_| self.settings.by_certificate);
-        match (&credentials.token, common_name, &self.jwt) {
-            _ if !auth.enabled() => Ok(Caller::default()),
+        let caller = match (&credentials.token, common_name, &self.jwt) {
+            _ if !auth.enabled() => return Ok(Caller::default()),
             (Some(token), _, None) => self.simple_token_caller(token).await,
             (Some(token), _, Some(jwt)) => Box::pin(self.jwt_caller(jwt.verify(token)?)).await,
             (None, Some(name), _) => Ok(Caller {
@@ -220,7 +220,9 @@ impl Authenticator {
                 revision: auth.revision(),
             }),
             (None, None, _) => Ok(Caller::default()),
-        }
+        }?;
+        credentials.ticket.account().set_user(&caller.user);
+        Ok(caller)
     }
 
     /// Resolves credentials to a user, for a call that may outlive them. Returns `None` if authentication is

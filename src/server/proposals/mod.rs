@@ -28,7 +28,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
-use super::client_name::ClientName;
+use crate::admission::Account;
 use crate::metrics::Metrics;
 use crate::raft::Reply;
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
@@ -123,13 +123,13 @@ impl Proposer {
     pub async fn propose_for(
         &self,
         principal: Principal<'_>,
-        client: Option<&ClientName>,
+        client: Option<&Account>,
         op: Op,
     ) -> Result<Response, Error> {
         let header = Header {
             user: principal.user.to_string(),
             auth_revision: principal.revision,
-            client: client.map_or("", ClientName::as_str).to_string(),
+            client: client.map_or("", Account::name).to_string(),
             ..self.header()
         };
         self.propose_with(op, header).await

@@ -34,8 +34,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::bulk_throttle::{BulkThrottle, timed};
+use crate::admission::{Account, Admission, Resource};
 use crate::metrics::Metrics;
-use crate::state::{ReadBudget, ReadSize};
+use crate::state::{MemoryMeter, ReadBudget, ReadSize};
 use crate::tasks::threads;
 
 /// Converting and sending a larger response counts as bulk work.
@@ -127,11 +128,18 @@ impl ConsensusRuntime {
 impl LongWork {
     /// Starts one thread per core, as more would only hold more results in memory. Bulk reads get half as
     /// many threads, to leave cores for other work.
-    pub fn start(bulk_cpu_percent: u32) -> io::Result<Self> {
+    pub fn start(bulk_cpu_percent: u32, admission: &Admission) -> io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let bulk_threads = (cores / 2).max(1);
+        // The second slot of a thread keeps it busy while the next read is woken.
+        admission.pool(Resource::Reads).set_capacity(2 * cores as u64);
+        admission
+            .pool(Resource::BulkReads)
+            .set_capacity(bulk_threads as u64);
+        admission.pool(Resource::Hashes).set_capacity(bulk_threads as u64);
         Ok(LongWork {
             long: Arc::new(OwnedRuntime::start("long work", cores)?),
-            bulk: Arc::new(OwnedRuntime::start("bulk reads", (cores / 2).max(1))?),
+            bulk: Arc::new(OwnedRuntime::start("bulk reads", bulk_threads)?),
             throttle: Arc::new(BulkThrottle::new(cores, bulk_cpu_percent)),
         })
     }
@@ -144,22 +152,34 @@ impl LongWork {
         self.long.run(work).await
     }
 
-    /// Runs a read on the runtime for its size class.
+    /// Runs a read on the runtime for its size class, when it is the turn of its client.
     pub async fn read<T: Send + 'static>(
         &self,
+        account: &Account,
         size: ReadSize,
         read: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, Error> {
-        match size {
-            ReadSize::Short => Ok(read.await),
-            ReadSize::Long => self.long.run(read).await,
-            ReadSize::Bulk => self.bulk.run(read).await,
-        }
+        let (runtime, threads) = match size {
+            ReadSize::Short => return Ok(read.await),
+            ReadSize::Long => (&self.long, Resource::Reads),
+            ReadSize::Bulk => (&self.bulk, Resource::BulkReads),
+        };
+        let slot = account.read_slot(threads).await?;
+        let account = account.clone();
+        let timed = async move {
+            let _slot = slot;
+            let began = Instant::now();
+            let result = read.await;
+            account.record_read(began.elapsed());
+            result
+        };
+        runtime.run(timed).await
     }
 
     /// The budget for a read of this size class, when it is run by [`read`](Self::read).
-    pub fn budget(&self, size: ReadSize) -> ReadBudget {
+    pub fn budget(&self, size: ReadSize, memory: Arc<dyn MemoryMeter>) -> ReadBudget {
         ReadBudget {
+            memory: Some(memory),
             max_bytes: Some(size.max_bytes()),
             max_keys: size.max_keys(),
             pause: (size == ReadSize::Bulk).then(|| {
@@ -219,10 +239,13 @@ mod tests {
     fn bulk_reads_do_not_block_others_and_cancel_on_drop() {
         const READS: usize = 1000;
         let caller = Builder::new_current_thread().enable_time().build().unwrap();
-        let work = LongWork::start(100).unwrap();
+        let admission = Arc::default();
+        let work = LongWork::start(100, &admission).unwrap();
+        let account = Account::open(&admission, "client");
         let is_served = |size| {
-            let read =
-                async { tokio::time::timeout(Duration::from_secs(30), work.read(size, async {})).await };
+            let read = async {
+                tokio::time::timeout(Duration::from_secs(30), work.read(&account, size, async {})).await
+            };
             caller.block_on(read).is_ok()
         };
         let gate = Arc::new(RwLock::new(()));
@@ -232,7 +255,7 @@ mod tests {
         for _ in 0..READS {
             let gate = gate.clone();
             let begun = begun.clone();
-            let mut read = Box::pin(work.read(ReadSize::Bulk, async move {
+            let mut read = Box::pin(work.read(&account, ReadSize::Bulk, async move {
                 begun.fetch_add(1, Ordering::SeqCst);
                 drop(gate.read());
             }));

@@ -70,7 +70,7 @@ impl RangeChunks {
         while bytes < CHUNK_BYTES && !self.limit_reached() && self.has_more(view) {
             if let Some((key, meta)) = self.page.pop_front() {
                 let kv = load_pair(view, &key, &meta, self.request.keys_only)?;
-                bytes += kv.key.len() + kv.value.len();
+                bytes += size_of_val(&kv) + kv.key.len() + kv.value.len();
                 self.returned += 1;
                 chunk.kvs.push(kv);
             }

@@ -4,6 +4,7 @@ pub mod chunks;
 pub mod read_size;
 
 use std::cmp::Ordering;
+use std::mem::take;
 use std::ops::ControlFlow;
 
 use bytes::{Bytes, BytesMut};
@@ -15,7 +16,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::index::split_key::SplitKey;
 use crate::mvcc::versions::pair;
-use crate::mvcc::{KeyRange, Revision, Versions, View};
+use crate::mvcc::{KeyRange, Revision, SLICE_BYTES, Versions, View};
 use crate::storage;
 
 /// Why a read failed.
@@ -90,6 +91,13 @@ pub struct EncodedRange {
     pub count: i64,
 }
 
+impl EncodedRange {
+    /// The memory that the buffers occupy.
+    pub fn bytes(&self) -> usize {
+        self.kvs.len() + self.pieces.iter().map(Bytes::len).sum::<usize>()
+    }
+}
+
 /// Reads the range at main revision `at`. The response has no header yet.
 pub fn range(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<RangeResponse> {
     let Selection { found, more, count } = select(source, request, at)?;
@@ -113,8 +121,11 @@ pub fn encode_range(
     at: i64,
     mut kvs: BytesMut,
 ) -> storage::Result<EncodedRange> {
-    if is_by_value(request) || request.keys_only {
+    if is_by_value(request) {
         let response = range(view, request, at)?;
+        let len = response.kvs.iter().map(pair::max_encoded_len).sum();
+        view.spend_memory(0, len)?;
+        kvs.reserve(len + pair::OVERHEAD);
         response
             .kvs
             .iter()
@@ -124,6 +135,18 @@ pub fn encode_range(
             pieces: Vec::new(),
             more: response.more,
             count: response.count,
+        });
+    }
+    if request.keys_only {
+        let Selection { found, more, count } = select(view, request, at)?;
+        for found in found {
+            pair::encode_in_range(&found.meta.without_value(&found.key), &mut kvs);
+        }
+        return Ok(EncodedRange {
+            kvs,
+            pieces: Vec::new(),
+            more,
+            count,
         });
     }
     let Selection { found, more, count } = select_revisions(view, request, at)?;
@@ -189,16 +212,31 @@ fn collect<T>(
     let keys_left = source.keys_left();
     let mut found = Vec::with_capacity(source.size_hint(&keys, max_found.min(keys_left)));
     let mut count = 0;
+    // A key without its value is copied here. All others are charged when they are loaded.
+    let mut key_bytes = 0;
+    let mut scratch = 0;
+    let mut spent = Ok(());
     source.try_find(&keys, at, &mut |name, meta| {
         count += 1;
         if matches_filter(request, meta) {
             found.push(keep(name, meta));
-            if found.len() == max_found || found.len() > keys_left {
+            // Growing and sorting the list each take half as much again.
+            scratch += size_of::<T>() * 3 / 2;
+            if request.keys_only {
+                key_bytes += name.len() + pair::OVERHEAD / 4;
+                scratch += name.len();
+            }
+            if scratch > SLICE_BYTES {
+                spent = source.spend_memory(take(&mut key_bytes), take(&mut scratch));
+            }
+            if found.len() == max_found || found.len() > keys_left || spent.is_err() {
                 return ControlFlow::Break(());
             }
         }
         ControlFlow::Continue(())
     });
+    spent?;
+    source.spend_memory(key_bytes, scratch)?;
     source.spend_keys(found.len())?;
     if found.len() == max_found {
         count = source.count(&keys, at);
@@ -230,7 +268,8 @@ fn limit(request: &RangeRequest) -> usize {
 /// is first truncated to `limit + 1` keys in key order, and then sorted. All versions of etcd do this, and
 /// clients can observe it.
 fn keys_to_collect(request: &RangeRequest, limit: usize) -> Option<usize> {
-    let needs_all = request.sort_order != SortOrder::None as i32 || has_filter(request);
+    let is_unsorted = request.sort_order == SortOrder::None as i32;
+    let needs_all = has_filter(request) || !(is_unsorted || chunks::is_in_key_order(request));
     (limit > 0 && !needs_all).then_some(limit.saturating_add(1))
 }
 
@@ -298,6 +337,7 @@ fn apply_limit<T>(items: &mut Vec<T>, limit: usize) -> bool {
 }
 
 fn load(source: &impl Versions, found: &[Found], keys_only: bool) -> storage::Result<Vec<KeyValue>> {
+    source.spend_memory(0, found.len() * size_of::<KeyValue>())?;
     if keys_only {
         return Ok(found
             .iter()

@@ -1,5 +1,6 @@
 //! The client APIs: gRPC, the JSON gateway and plain HTTP.
 
+mod admission;
 mod bad_input;
 mod concurrency;
 mod gateway;

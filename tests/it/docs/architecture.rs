@@ -35,10 +35,11 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 const COMMON: [&str; 2] = ["tasks", "testing"];
 
 /// The modules that each module may import, in addition to `COMMON` and itself.
-const IMPORTS: [(&str, &[&str]); 14] = [
+const IMPORTS: [(&str, &[&str]); 15] = [
     ("journal", &[]),
     ("traces", &["config"]),
     ("metrics", &["journal", "traces"]),
+    ("admission", &["metrics"]),
     ("config", &[]),
     ("storage", &[]),
     ("mvcc", &["storage"]),
@@ -52,19 +53,51 @@ const IMPORTS: [(&str, &[&str]); 14] = [
     (
         "server",
         &[
-            "raft", "backup", "state", "mvcc", "storage", "journal", "metrics", "config", "traces",
+            "admission",
+            "raft",
+            "backup",
+            "state",
+            "mvcc",
+            "storage",
+            "journal",
+            "metrics",
+            "config",
+            "traces",
         ],
     ),
-    ("api", &["server", "raft", "state", "metrics", "traces"]),
+    (
+        "api",
+        &["admission", "server", "raft", "state", "metrics", "traces"],
+    ),
     (
         "http",
-        &["api", "server", "state", "journal", "metrics", "config", "traces"],
+        &[
+            "admission",
+            "api",
+            "server",
+            "state",
+            "journal",
+            "metrics",
+            "config",
+            "traces",
+        ],
     ),
     (
         "lifecycle",
         &[
-            "http", "api", "server", "raft", "archive", "backup", "state", "storage", "journal", "metrics",
-            "config", "traces",
+            "admission",
+            "http",
+            "api",
+            "server",
+            "raft",
+            "archive",
+            "backup",
+            "state",
+            "storage",
+            "journal",
+            "metrics",
+            "config",
+            "traces",
         ],
     ),
 ];

@@ -59,6 +59,16 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "A program passed other data in place of a name.",
             "Use a shorter name.",
         ),
+        Error::ResponseExceedsMemory => (
+            "One request reads more than the member has left beside its index and caches. Transactions and \
+             HTTP requests need at least twice the size of their response.",
+            "Paginate: set a limit, continue after the last key returned, and read all pages at the same \
+             revision. Or give the member more memory.",
+        ),
+        Error::ResponseDropped => (
+            "A write returns a large range, such as a delete with prev_kv, and memory is short.",
+            "Do not repeat the write. Read the keys in pages, at the revision before it.",
+        ),
         Error::ResponseTooLarge => (
             "One request reads a very large store, or a transaction reads the same keys many times. Any \
              writes in the request were applied.",
@@ -206,9 +216,10 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
              --auto-compaction-retention.",
         ),
         Error::TooManyRequests => (
-            "Clients write faster than a quorum can persist the writes, or quorum is lost and writes are \
-             queuing up.",
-            "Retry with exponential backoff. Run pontoon doctor to check the disks.",
+            "Clients exceed the member's memory or write rate, or --max-in-flight. The member's log names the \
+             client and the limit.",
+            "Retry with exponential backoff, and send fewer requests at once. Run pontoon doctor to check the \
+             disks.",
         ),
         Error::NotEnoughStarted => (
             "A member was added but has not started yet, so another membership change could cause a loss of \

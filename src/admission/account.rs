@@ -1,0 +1,315 @@
+//! The account of one client connection.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::hash::BuildHasher;
+use std::pin::pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, Weak};
+use std::task::Poll;
+use std::time::Duration;
+
+use futures::task::AtomicWaker;
+use pontoon_proto::error::Error;
+use pontoon_proto::poison::IgnorePoison;
+
+use super::eviction::Sample;
+use super::fair_queue::{Demand, Grant, Owner};
+use super::{Admission, Permit, Pool, Resource};
+
+/// The name is stored with every version, so it is truncated to X.509's limit for a common name.
+const MAX_NAME_CHARS: usize = 64;
+/// How long a request waits for memory. A stalled holder is evicted in half of this time.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
+/// The most that a connection's waiting requests may park. This is half of its HTTP/2 window, so that they
+/// never block its other streams.
+const MAX_PARKED_BYTES: u64 = 4 << 20;
+
+/// Acquires resources for one connection. Cheap to clone.
+#[derive(Clone)]
+pub struct Account(Arc<Inner>);
+
+pub(super) struct WeakAccount(Weak<Inner>);
+
+struct Inner {
+    admission: Arc<Admission>,
+    id: u64,
+    name: String,
+    /// The user of the latest authenticated request.
+    user: Mutex<String>,
+    /// A hash of the user, or else of the name.
+    client: AtomicU64,
+    held: [AtomicU64; Resource::ALL.len()],
+    parked: AtomicU64,
+    /// The number of [`Transfer`]s, and the bytes that they have moved so far.
+    transfers: AtomicU64,
+    moved: AtomicU64,
+    /// The duration of the latest read, in microseconds.
+    read_time: AtomicU64,
+    is_evicted: AtomicBool,
+    connection: AtomicWaker,
+}
+
+impl Account {
+    /// `name` is the common name in the client's certificate, or else its address.
+    pub fn open(admission: &Arc<Admission>, name: &str) -> Account {
+        let inner = Arc::new(Inner {
+            admission: admission.clone(),
+            id: admission.last_account.fetch_add(1, Relaxed),
+            name: name.chars().take(MAX_NAME_CHARS).collect(),
+            user: Mutex::default(),
+            client: hash(name).into(),
+            held: Default::default(),
+            parked: AtomicU64::default(),
+            transfers: AtomicU64::default(),
+            moved: AtomicU64::default(),
+            read_time: AtomicU64::default(),
+            is_evicted: AtomicBool::default(),
+            connection: AtomicWaker::new(),
+        });
+        let weak = WeakAccount(Arc::downgrade(&inner));
+        admission.accounts.lock().ignore_poison().insert(inner.id, weak);
+        Account(inner)
+    }
+
+    /// An account without limits, for work that no client has requested.
+    pub fn unlimited() -> Account {
+        Account::open(&Arc::default(), "")
+    }
+
+    /// Identifies the client in the history of keys, whether or not authentication is enabled.
+    pub fn name(&self) -> &str {
+        &self.0.name
+    }
+
+    /// Charges the connection's later demands to an authenticated user.
+    pub fn set_user(&self, user: &str) {
+        if !user.is_empty() && self.0.client.swap(hash(user), Relaxed) != hash(user) {
+            *self.0.user.lock().ignore_poison() = user.chars().take(MAX_NAME_CHARS).collect();
+        }
+    }
+
+    /// A permit for no memory, which can [grow](Permit::try_grow_to).
+    pub fn no_memory(&self) -> Permit {
+        Permit::empty(self.clone(), Resource::Memory)
+    }
+
+    /// The most memory that one request can wait for.
+    pub fn max_memory(&self) -> u64 {
+        self.pool(Resource::Memory).max_permit()
+    }
+
+    /// Acquires a resource, unless that would mean waiting.
+    pub fn try_acquire(&self, resource: Resource, cost: u64) -> Option<Permit> {
+        let mut permit = Permit::empty(self.clone(), resource);
+        permit.try_grow_to(cost).then_some(permit)
+    }
+
+    /// Waits for a resource. `weight` is what the demand counts toward the client's turns.
+    pub async fn acquire(&self, resource: Resource, cost: u64, weight: u64) -> Result<Permit, Error> {
+        let permit = self
+            .demand(
+                resource,
+                Demand {
+                    cost,
+                    weight,
+                    parked: 0,
+                },
+            )
+            .await;
+        permit.ok_or_else(|| self.refuse(resource))
+    }
+
+    /// Waits for memory, for a limited time. `parked` is the part that is in use even during the wait.
+    pub async fn memory(&self, bytes: u64, parked: u64) -> Result<Permit, Error> {
+        if let Some(permit) = self.try_acquire(Resource::Memory, bytes) {
+            return Ok(permit);
+        }
+        let others = self.0.parked.fetch_add(parked, Relaxed);
+        let _parked = Parked(self, parked);
+        if bytes > self.max_memory() || (others > 0 && parked > 0 && others + parked > MAX_PARKED_BYTES) {
+            return Err(self.refuse(Resource::Memory));
+        }
+        let demand = self.demand(
+            Resource::Memory,
+            Demand {
+                parked,
+                ..Demand::of(bytes)
+            },
+        );
+        let permit = tokio::time::timeout(MAX_MEMORY_WAIT, demand).await;
+        permit.ok().flatten().ok_or_else(|| self.refuse(Resource::Memory))
+    }
+
+    /// Charges memory that is allocated already. If even an overdraft cannot cover it, the connection is
+    /// evicted, and the caller must free the memory.
+    pub fn overdraw(&self, bytes: u64) -> Result<Permit, Error> {
+        let Some(grant) = self.pool(Resource::Memory).try_overdraw(self.owner(), bytes) else {
+            self.evict("there is no memory for its messages");
+            return Err(Error::TooManyRequests);
+        };
+        let mut permit = self.no_memory();
+        permit.add(grant);
+        Ok(permit)
+    }
+
+    /// Waits for a slot on the threads for reads. The duration of a read is unknown in advance, so each one
+    /// weighs as much as the [previous one](Self::record_read).
+    pub async fn read_slot(&self, threads: Resource) -> Result<Permit, Error> {
+        self.acquire(threads, 1, self.0.read_time.load(Relaxed) + 1).await
+    }
+
+    pub fn record_read(&self, took: Duration) {
+        self.0.read_time.store(took.as_micros() as u64, Relaxed);
+    }
+
+    /// Records a refusal. Clients match the exact text of the error, so the details go to the log.
+    pub fn refuse(&self, resource: Resource) -> Error {
+        let pool = self.pool(resource);
+        if pool.count_refusal() {
+            let stats = pool.stats();
+            tracing::warn!(
+                client = self.name(),
+                user = self.user(),
+                pool = resource.name(),
+                limit = stats.capacity,
+                refusals = stats.refusals,
+                "refused a request with \"too many requests\": {}",
+                resource.remedy()
+            );
+        }
+        Error::TooManyRequests
+    }
+
+    /// Marks the connection as waiting for its client to send or to read.
+    pub fn start_transfer(&self) -> Transfer {
+        self.0.transfers.fetch_add(1, Relaxed);
+        Transfer(self.clone())
+    }
+
+    /// Runs the connection, and drops it if it is evicted.
+    pub async fn until_evicted(&self, connection: impl Future<Output = ()>) {
+        let mut connection = pin!(connection);
+        poll_fn(|cx| {
+            self.0.connection.register(cx.waker());
+            if self.0.is_evicted.load(Relaxed) {
+                return Poll::Ready(());
+            }
+            connection.as_mut().poll(cx)
+        })
+        .await;
+    }
+
+    pub(super) fn evict(&self, reason: &str) {
+        if !self.0.is_evicted.swap(true, Relaxed) {
+            self.0.connection.wake();
+            self.0.admission.evictions.increment();
+            tracing::warn!(
+                client = self.name(),
+                user = self.user(),
+                held_bytes = self.held_memory(),
+                reason,
+                "closed a client connection"
+            );
+        }
+    }
+
+    /// `None` unless the connection is waiting for its client.
+    pub(super) fn sample(&self) -> Option<Sample> {
+        (self.0.transfers.load(Relaxed) > 0).then(|| Sample {
+            id: self.0.id,
+            held: self.held_memory(),
+            moved: self.0.moved.load(Relaxed),
+        })
+    }
+
+    pub(super) fn pool(&self, resource: Resource) -> &Pool {
+        self.0.admission.pool(resource)
+    }
+
+    pub(super) fn owner(&self) -> Owner {
+        Owner {
+            client: self.0.client.load(Relaxed),
+            connection: self.0.id,
+        }
+    }
+
+    pub(super) fn record_grant(&self, resource: Resource, grant: Grant) {
+        self.0.held[resource as usize].fetch_add(grant.total(), Relaxed);
+    }
+
+    pub(super) fn release(&self, resource: Resource, grant: Grant) {
+        self.0.held[resource as usize].fetch_sub(grant.total(), Relaxed);
+        self.pool(resource).release(self.0.id, grant);
+    }
+
+    async fn demand(&self, resource: Resource, demand: Demand) -> Option<Permit> {
+        let pool = self.pool(resource);
+        let mut permit = Permit::empty(self.clone(), resource);
+        permit.add(match pool.try_acquire(self.owner(), demand) {
+            Some(grant) => grant,
+            None => pool.wait(self.owner(), demand).await?,
+        });
+        Some(permit)
+    }
+
+    fn held_memory(&self) -> u64 {
+        self.0.held[Resource::Memory as usize].load(Relaxed)
+    }
+
+    fn user(&self) -> Option<String> {
+        Some(self.0.user.lock().ignore_poison().clone()).filter(|user| !user.is_empty())
+    }
+}
+
+fn hash(client: &str) -> u64 {
+    foldhash::quality::FixedState::default().hash_one(client)
+}
+
+impl PartialEq for Account {
+    fn eq(&self, other: &Account) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl fmt::Debug for Account {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Account({:?})", self.name())
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.admission.accounts.lock().ignore_poison().remove(&self.id);
+    }
+}
+
+impl WeakAccount {
+    pub fn upgrade(&self) -> Option<Account> {
+        self.0.upgrade().map(Account)
+    }
+}
+
+struct Parked<'a>(&'a Account, u64);
+
+impl Drop for Parked<'_> {
+    fn drop(&mut self) {
+        self.0.0.parked.fetch_sub(self.1, Relaxed);
+    }
+}
+
+/// Bytes that the client has yet to send or to read.
+pub struct Transfer(Account);
+
+impl Transfer {
+    pub fn advance(&self, bytes: usize) {
+        self.0.0.moved.fetch_add(bytes as u64, Relaxed);
+    }
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.0.0.transfers.fetch_sub(1, Relaxed);
+    }
+}

@@ -1,0 +1,309 @@
+//! Shares a capacity among clients. This module has no I/O and no clock.
+//!
+//! **Seven eighths are shared.** Anyone may take them. When they run out, clients take [turns](super::turns),
+//! and so do the connections of each client. A demand that exceeds the shared part is granted alone.
+//!
+//! **One eighth is a reserve** for demands that would otherwise wait. A connection may hold a quarter of what
+//! its client has left there, and a client no more than remains free. Each flood therefore takes only a
+//! fraction of the rest, and there is still room for the small requests of others. (Switches share their
+//! buffers this way: Choudhury and Hahne, "Dynamic queue length thresholds", 1998.)
+//!
+//! **The queue is bounded** by what its demands occupy while they wait. When it is full, it drops the newest
+//! demand of the heaviest connection of the heaviest client.
+
+use std::collections::BTreeMap;
+
+use super::turns::Turns;
+
+/// A client and one of its connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Owner {
+    pub client: u64,
+    pub connection: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Demand {
+    /// The part of the capacity that it needs.
+    pub cost: u64,
+    /// How much it counts toward its owner's turns.
+    pub weight: u64,
+    /// The part of the capacity that it already occupies without a grant, such as a received request.
+    pub parked: u64,
+}
+
+impl Demand {
+    pub fn of(cost: u64) -> Demand {
+        Demand {
+            cost,
+            weight: cost,
+            parked: 0,
+        }
+    }
+}
+
+/// Capacity that is in use.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Grant {
+    pub shared: u64,
+    pub reserved: u64,
+}
+
+impl Grant {
+    pub fn total(self) -> u64 {
+        self.shared + self.reserved
+    }
+}
+
+/// Identifies a waiting demand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Place {
+    pub owner: Owner,
+    pub number: u64,
+}
+
+#[derive(Default)]
+pub struct FairQueue {
+    capacity: u64,
+    used: Grant,
+    /// The use of the reserve by each client.
+    reserved_by_client: BTreeMap<u64, u64>,
+    /// The same for each connection, with the client that is charged for it.
+    reserved_by_connection: BTreeMap<u64, (u64, u64)>,
+    clients: BTreeMap<u64, WaitingClient>,
+    turns: Turns,
+    parked: u64,
+    /// The total cost of the waiting demands.
+    wanted: u64,
+    last_number: u64,
+}
+
+#[derive(Default)]
+struct WaitingClient {
+    connections: BTreeMap<u64, WaitingConnection>,
+    turns: Turns,
+    parked: u64,
+}
+
+#[derive(Default)]
+struct WaitingConnection {
+    demands: BTreeMap<u64, Demand>,
+    parked: u64,
+}
+
+impl WaitingClient {
+    /// The connection whose turn it is, and the number and demand at its front.
+    fn front(&self) -> Option<(u64, u64, Demand)> {
+        let connection = self.turns.next()?;
+        let (number, demand) = self.connections.get(&connection)?.demands.first_key_value()?;
+        Some((connection, *number, *demand))
+    }
+}
+
+impl FairQueue {
+    pub fn new(capacity: u64) -> FairQueue {
+        FairQueue {
+            capacity,
+            ..FairQueue::default()
+        }
+    }
+
+    pub fn capacity(&self) -> u64 {
+        self.capacity
+    }
+
+    /// Changes the capacity. Existing grants stay.
+    pub fn set_capacity(&mut self, capacity: u64) {
+        self.capacity = capacity;
+    }
+
+    /// The most that a lone client can rely on.
+    pub fn shared_capacity(&self) -> u64 {
+        self.capacity - self.capacity / 8
+    }
+
+    pub fn used(&self) -> u64 {
+        self.used.total()
+    }
+
+    /// How much must be released for all waiting demands to be granted.
+    pub fn shortage(&self) -> u64 {
+        (self.used.shared + self.wanted).saturating_sub(self.shared_capacity())
+    }
+
+    /// Grants a demand if it need not wait.
+    #[inline]
+    pub fn try_acquire(&mut self, owner: Owner, demand: Demand) -> Option<Grant> {
+        if self.fits(demand.cost) && (self.clients.is_empty() || self.take_turn(owner, demand)) {
+            return Some(self.grant_shared(demand.cost));
+        }
+        self.try_reserve(owner, demand.cost)
+    }
+
+    /// Grants what is in use already, out of turn, and up to a sixteenth beyond the capacity.
+    pub fn try_overdraw(&mut self, owner: Owner, cost: u64) -> Option<Grant> {
+        if self.used.shared + cost <= self.shared_capacity() + self.capacity / 16 {
+            return Some(self.grant_shared(cost));
+        }
+        self.try_reserve(owner, cost)
+    }
+
+    /// Makes a demand wait, until [`poll`](Self::poll) returns its place.
+    pub fn enqueue(&mut self, owner: Owner, demand: Demand) -> Place {
+        self.last_number += 1;
+        let client = self.clients.entry(owner.client).or_default();
+        let connection = client.connections.entry(owner.connection).or_default();
+        connection.demands.insert(self.last_number, demand);
+        connection.parked += demand.parked;
+        client.parked += demand.parked;
+        self.parked += demand.parked;
+        self.wanted += demand.cost;
+        self.update_turns(owner, 0);
+        Place {
+            owner,
+            number: self.last_number,
+        }
+    }
+
+    /// Removes a demand, if it is still waiting.
+    pub fn cancel(&mut self, place: Place) {
+        self.remove(place, 0);
+    }
+
+    #[inline]
+    pub fn release(&mut self, connection: u64, grant: Grant) {
+        self.used.shared -= grant.shared;
+        if grant.reserved > 0 {
+            self.release_reserved(connection, grant.reserved);
+        }
+    }
+
+    /// Returns a demand whose wait is over, with its grant, or with `None` if it is refused. Call this after
+    /// every change, until it returns `None`.
+    pub fn poll(&mut self) -> Option<(Place, Option<Grant>)> {
+        let (place, demand) = self.front()?;
+        if self.fits(demand.cost) || self.used.shared == 0 {
+            self.remove(place, demand.weight);
+            return Some((place, Some(self.grant_shared(demand.cost))));
+        }
+        if self.parked <= self.capacity / 16 {
+            return None;
+        }
+        let place = self.newest_of_heaviest()?;
+        self.cancel(place);
+        Some((place, None))
+    }
+
+    fn fits(&self, cost: u64) -> bool {
+        self.used.shared + cost <= self.shared_capacity()
+    }
+
+    fn grant_shared(&mut self, cost: u64) -> Grant {
+        self.used.shared += cost;
+        Grant {
+            shared: cost,
+            reserved: 0,
+        }
+    }
+
+    /// Uses up a turn if the demand would be at the front of the queue.
+    fn take_turn(&mut self, owner: Owner, demand: Demand) -> bool {
+        let place = self.enqueue(owner, demand);
+        let is_next = self.front().is_some_and(|(front, _)| front == place);
+        self.remove(place, if is_next { demand.weight } else { 0 });
+        is_next
+    }
+
+    fn try_reserve(&mut self, owner: Owner, cost: u64) -> Option<Grant> {
+        let held = self.reserved_by_connection.get(&owner.connection);
+        let (client, by_connection) = held.copied().unwrap_or((owner.client, 0));
+        let by_client = self.reserved_by_client.get(&client).copied().unwrap_or(0);
+        let free = (self.capacity / 8).saturating_sub(self.used.reserved);
+        if cost > 0 {
+            if 4 * (by_connection + cost) + by_client > free {
+                return None;
+            }
+            self.reserved_by_connection
+                .insert(owner.connection, (client, by_connection + cost));
+            self.reserved_by_client.insert(client, by_client + cost);
+            self.used.reserved += cost;
+        }
+        Some(Grant {
+            shared: 0,
+            reserved: cost,
+        })
+    }
+
+    fn release_reserved(&mut self, connection: u64, cost: u64) {
+        self.used.reserved -= cost;
+        let Some((client, held)) = self.reserved_by_connection.remove(&connection) else {
+            return;
+        };
+        if held > cost {
+            self.reserved_by_connection
+                .insert(connection, (client, held - cost));
+        }
+        if let Some(held) = self
+            .reserved_by_client
+            .remove(&client)
+            .filter(|held| *held > cost)
+        {
+            self.reserved_by_client.insert(client, held - cost);
+        }
+    }
+
+    fn front(&self) -> Option<(Place, Demand)> {
+        let client = self.turns.next()?;
+        let (connection, number, demand) = self.clients.get(&client)?.front()?;
+        let owner = Owner { client, connection };
+        Some((Place { owner, number }, demand))
+    }
+
+    fn newest_of_heaviest(&self) -> Option<Place> {
+        let (&client, waiting) = self.clients.iter().max_by_key(|(_, client)| client.parked)?;
+        let (&connection, waiting) = waiting.connections.iter().max_by_key(|(_, one)| one.parked)?;
+        let (&number, _) = waiting.demands.iter().rfind(|(_, demand)| demand.parked > 0)?;
+        let owner = Owner { client, connection };
+        Some(Place { owner, number })
+    }
+
+    fn remove(&mut self, Place { owner, number }: Place, served: u64) {
+        if let Some(client) = self.clients.get_mut(&owner.client)
+            && let Some(connection) = client.connections.get_mut(&owner.connection)
+            && let Some(demand) = connection.demands.remove(&number)
+        {
+            connection.parked -= demand.parked;
+            client.parked -= demand.parked;
+            self.parked -= demand.parked;
+            self.wanted -= demand.cost;
+            self.update_turns(owner, served);
+        }
+    }
+
+    /// Reorders an owner whose demands have changed, and forgets it if it has none left.
+    fn update_turns(&mut self, owner: Owner, served: u64) {
+        let Some(client) = self.clients.get_mut(&owner.client) else {
+            return;
+        };
+        let connection = client.connections.get(&owner.connection);
+        let next = connection.and_then(|one| Some(one.demands.values().next()?.weight));
+        client.turns.update(owner.connection, served, next);
+        if next.is_none() {
+            client.connections.remove(&owner.connection);
+        }
+        let next = client.front().map(|(_, _, demand)| demand.weight);
+        self.turns.update(owner.client, served, next);
+        if next.is_none() {
+            self.clients.remove(&owner.client);
+        }
+    }
+
+    /// Whether nothing is left of any earlier demand.
+    #[cfg(test)]
+    pub fn is_empty(&self) -> bool {
+        self.used() + self.parked + self.wanted == 0
+            && self.clients.is_empty()
+            && self.reserved_by_client.is_empty()
+            && self.reserved_by_connection.is_empty()
+    }
+}

@@ -1,0 +1,244 @@
+//! A [`FairQueue`] for tasks: they await a [`Permit`], and release it by dropping it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use pontoon_proto::poison::IgnorePoison;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::fair_queue::{Demand, FairQueue, Grant, Owner, Place};
+use super::{Account, Resource};
+
+/// The capacity of a new pool. Sums of such amounts do not overflow.
+const UNLIMITED: u64 = 1 << 56;
+/// A pool logs at most one refusal in this time.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+pub struct Pool(Mutex<State>);
+
+struct State {
+    queue: FairQueue,
+    /// By the number of their place. A refusal drops the sender.
+    waiters: BTreeMap<u64, oneshot::Sender<Grant>>,
+    /// The largest demand that was denied without waiting, since [`Pool::take_shortage`].
+    denied: u64,
+    totals: PoolStats,
+    warned_at: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PoolStats {
+    pub capacity: u64,
+    pub used: u64,
+    pub waiting: u64,
+    /// The waits that have ended, and their total duration.
+    pub waits: u64,
+    pub waited: Duration,
+    pub refusals: u64,
+}
+
+impl Default for Pool {
+    fn default() -> Pool {
+        Pool(Mutex::new(State {
+            queue: FairQueue::new(UNLIMITED),
+            waiters: BTreeMap::new(),
+            denied: 0,
+            totals: PoolStats::default(),
+            warned_at: None,
+        }))
+    }
+}
+
+impl Pool {
+    pub fn set_capacity(&self, capacity: u64) {
+        let mut state = self.lock();
+        state.queue.set_capacity(capacity.min(UNLIMITED));
+        state.wake();
+    }
+
+    /// The largest permit that is worth waiting for. Connections always hold a little of the shared part.
+    pub fn max_permit(&self) -> u64 {
+        self.lock().queue.shared_capacity() / 16 * 15
+    }
+
+    pub fn stats(&self) -> PoolStats {
+        let state = self.lock();
+        PoolStats {
+            capacity: state.queue.capacity(),
+            used: state.queue.used(),
+            waiting: state.waiters.len() as u64,
+            ..state.totals
+        }
+    }
+
+    /// How much is missing for the waiting demands, or was for those denied since the last call.
+    pub(super) fn take_shortage(&self) -> u64 {
+        let mut state = self.lock();
+        std::mem::take(&mut state.denied).max(state.queue.shortage())
+    }
+
+    pub(super) fn try_acquire(&self, owner: Owner, demand: Demand) -> Option<Grant> {
+        let mut state = self.lock();
+        let grant = state.queue.try_acquire(owner, demand);
+        if grant.is_none() {
+            state.denied = state.denied.max(demand.cost);
+        }
+        state.wake();
+        grant
+    }
+
+    pub(super) fn try_overdraw(&self, owner: Owner, cost: u64) -> Option<Grant> {
+        self.lock().queue.try_overdraw(owner, cost)
+    }
+
+    /// Waits in the queue. Returns `None` if the demand is dropped from it.
+    pub(super) async fn wait(&self, owner: Owner, demand: Demand) -> Option<Grant> {
+        let (sender, grant) = oneshot::channel();
+        let place = {
+            let mut state = self.lock();
+            let place = state.queue.enqueue(owner, demand);
+            state.waiters.insert(place.number, sender);
+            state.wake();
+            place
+        };
+        let mut waiter = Waiter {
+            pool: self,
+            place,
+            grant,
+            since: Instant::now(),
+        };
+        (&mut waiter.grant).await.ok()
+    }
+
+    pub(super) fn release(&self, connection: u64, grant: Grant) {
+        let mut state = self.lock();
+        state.queue.release(connection, grant);
+        state.wake();
+    }
+
+    /// Counts a refusal, and returns whether to log it.
+    pub(super) fn count_refusal(&self) -> bool {
+        let mut state = self.lock();
+        state.totals.refusals += 1;
+        let is_due = state.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            state.warned_at = Some(Instant::now());
+        }
+        is_due
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().ignore_poison()
+    }
+}
+
+impl State {
+    #[inline]
+    fn wake(&mut self) {
+        while !self.waiters.is_empty()
+            && let Some((place, grant)) = self.queue.poll()
+        {
+            if let Some((waiter, grant)) = self.waiters.remove(&place.number).zip(grant) {
+                // A waiter leaves the queue before it drops its receiver.
+                let _ = waiter.send(grant);
+            }
+        }
+    }
+}
+
+struct Waiter<'a> {
+    pool: &'a Pool,
+    place: Place,
+    grant: oneshot::Receiver<Grant>,
+    since: Instant,
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let mut state = self.pool.lock();
+        state.totals.waits += 1;
+        state.totals.waited += self.since.elapsed();
+        state.waiters.remove(&self.place.number);
+        state.queue.cancel(self.place);
+        if let Ok(unused) = self.grant.try_recv() {
+            state.queue.release(self.place.owner.connection, unused);
+        }
+        state.wake();
+    }
+}
+
+/// An amount of a resource. Dropping the permit releases it.
+#[must_use]
+pub struct Permit {
+    account: Account,
+    resource: Resource,
+    grant: Grant,
+}
+
+impl Permit {
+    pub(super) fn empty(account: Account, resource: Resource) -> Permit {
+        Permit {
+            account,
+            resource,
+            grant: Grant::default(),
+        }
+    }
+
+    pub fn amount(&self) -> u64 {
+        self.grant.total()
+    }
+
+    /// Grows the permit to at least `amount`, unless that would mean waiting.
+    pub fn try_grow_to(&mut self, amount: u64) -> bool {
+        if amount <= self.amount() {
+            return true;
+        }
+        let more = Demand::of(amount - self.amount());
+        let grant = self
+            .account
+            .pool(self.resource)
+            .try_acquire(self.account.owner(), more);
+        grant.map(|grant| self.add(grant)).is_some()
+    }
+
+    /// Releases everything beyond `amount`.
+    pub fn shrink_to(&mut self, amount: u64) {
+        let excess = self.amount().saturating_sub(amount);
+        if excess > 0 {
+            let reserved = excess.min(self.grant.reserved);
+            let shared = excess - reserved;
+            self.grant.reserved -= reserved;
+            self.grant.shared -= shared;
+            self.account.release(self.resource, Grant { shared, reserved });
+        }
+    }
+
+    /// Adds another permit for the same account and resource.
+    pub fn merge(&mut self, mut other: Permit) {
+        debug_assert!(self.account == other.account && self.resource == other.resource);
+        let other = std::mem::take(&mut other.grant);
+        self.grant.shared += other.shared;
+        self.grant.reserved += other.reserved;
+    }
+
+    pub(super) fn add(&mut self, grant: Grant) {
+        self.account.record_grant(self.resource, grant);
+        self.grant.shared += grant.shared;
+        self.grant.reserved += grant.reserved;
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+impl fmt::Debug for Permit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Permit({:?}, {})", self.resource, self.amount())
+    }
+}

@@ -1,0 +1,271 @@
+//! A request body that acquires the memory for each message before it is read.
+//!
+//! The size comes from gRPC's length prefix, or from `Content-Length`. While a message waits, flow control
+//! holds back its sender. A refused message is read and discarded, because many clients do not read a response
+//! until they have sent their request.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::{Request, Version};
+use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
+use pontoon_proto::error::Error;
+use pontoon_transport::grpc_frame::PREFIX_LEN;
+use tonic::Status;
+
+use crate::admission::{Ticket, Transfer};
+use crate::api::status;
+
+/// The most that DEFLATE can compress.
+const MAX_COMPRESSION_RATIO: u64 = 1032;
+/// hyper reads at most this much of an HTTP/1 body in advance. The rest stays in the kernel.
+const HTTP1_READ_AHEAD: u64 = 16 << 10;
+
+/// How a body is divided into messages, and what they cost.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Messages {
+    pub is_grpc: bool,
+    /// The service rejects larger ones.
+    pub max_bytes: u64,
+    /// How many copies of a message exist while it is processed.
+    pub copies: u64,
+}
+
+pub struct RequestBody {
+    body: Incoming,
+    ticket: Ticket,
+    messages: Messages,
+    is_http1: bool,
+    /// The memory of the request itself, until that is acquired.
+    head_bytes: u64,
+    /// The largest message that the ticket covers. A stream's buffer keeps that size.
+    covered: u64,
+    scanner: Scanner,
+    /// Set while the client has yet to send the rest of a message.
+    transfer: Option<Transfer>,
+    wait: Option<Box<Wait>>,
+    is_refused: bool,
+}
+
+struct Wait {
+    memory: Pin<Box<dyn Future<Output = Result<(), Error>> + Send + Sync>>,
+    /// The data that showed the need for it.
+    data: Option<Bytes>,
+}
+
+impl RequestBody {
+    #[inline]
+    pub(super) fn wrap(
+        request: Request<Incoming>,
+        ticket: Ticket,
+        messages: Messages,
+    ) -> Request<RequestBody> {
+        let headers: usize = request.headers().values().map(http::HeaderValue::len).sum();
+        let path = request
+            .uri()
+            .path_and_query()
+            .map_or(0, |path| path.as_str().len());
+        let is_http1 = request.version() < Version::HTTP_2;
+        request.map(|body| RequestBody {
+            body,
+            ticket,
+            messages,
+            is_http1,
+            head_bytes: Ticket::BASE_BYTES + 2 * (headers + path) as u64,
+            covered: Ticket::SMALL_BYTES,
+            scanner: Scanner::default(),
+            transfer: None,
+            wait: None,
+            is_refused: false,
+        })
+    }
+
+    /// Acquires the memory of a plain HTTP request, including a body of known length.
+    pub(super) async fn admit(&mut self) -> Result<(), Status> {
+        self.scanner.left = self.body.size_hint().lower();
+        self.cover(self.scanner.left, None);
+        std::future::poll_fn(|cx| self.poll_admitted(cx)).await.map(drop)
+    }
+
+    /// Returns `data` if there is memory for a message of `size` bytes. Otherwise, a wait begins.
+    #[inline]
+    fn cover(&mut self, size: u64, data: Option<Bytes>) -> Option<Bytes> {
+        let growth = size.min(self.messages.max_bytes).saturating_sub(self.covered);
+        self.covered += growth;
+        let head = std::mem::take(&mut self.head_bytes);
+        let bytes = head + growth * self.messages.copies;
+        if bytes == 0 || self.ticket.try_add(bytes) {
+            return data;
+        }
+        let unread = self
+            .scanner
+            .left
+            .min(if self.is_http1 { HTTP1_READ_AHEAD } else { growth });
+        let parked = head + unread + data.as_ref().map_or(0, Bytes::len) as u64;
+        let ticket = self.ticket.clone();
+        let memory = Box::pin(async move { ticket.add(bytes, parked).await });
+        self.wait = Some(Box::new(Wait { memory, data }));
+        self.transfer = None;
+        None
+    }
+
+    /// Finishes any wait, and returns the data that was held back.
+    fn poll_admitted(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        if let Some(wait) = &mut self.wait {
+            self.is_refused = ready!(wait.memory.as_mut().poll(cx)).is_err();
+        }
+        let data = self.wait.take().and_then(|wait| wait.data);
+        if !self.is_refused {
+            return Poll::Ready(Ok(data));
+        }
+        while (1..=self.messages.max_bytes).contains(&self.scanner.left)
+            && let Some(Ok(frame)) = ready!(self.poll_client(cx))
+        {
+            self.scanner.skip(frame.data_ref().map_or(0, Bytes::len));
+        }
+        Poll::Ready(Err(status(Error::TooManyRequests)))
+    }
+
+    #[inline]
+    fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        match (&polled, &self.transfer) {
+            (Poll::Pending, None) if self.scanner.left > 0 => {
+                self.transfer = Some(self.ticket.account().start_transfer());
+            }
+            (Poll::Ready(Some(Ok(frame))), Some(transfer)) => {
+                let len = frame.data_ref().map_or(0, Bytes::len);
+                transfer.advance(len);
+                self.transfer.take_if(|_| len as u64 >= self.scanner.left);
+            }
+            _ => {}
+        }
+        polled
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            if (self.wait.is_some() || self.is_refused)
+                && let Some(data) = ready!(self.poll_admitted(cx))?
+            {
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+            let data = match self.poll_client(cx) {
+                // A stream needs memory even before its first message, or if it has none.
+                Poll::Pending | Poll::Ready(None) if self.head_bytes > 0 => {
+                    self.cover(0, None);
+                    continue;
+                }
+                Poll::Pending => return Poll::Pending,
+                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Ready(Some(Err(error))) => {
+                    return Poll::Ready(Some(Err(Status::from_error(error.into()))));
+                }
+                Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
+                    Ok(data) => data,
+                    Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+                },
+            };
+            let size = if self.messages.is_grpc {
+                self.scanner.scan_grpc(&data)
+            } else {
+                self.scanner.scan_plain(&data)
+            };
+            if let Some(data) = self.cover(size, Some(data)) {
+                return Poll::Ready(Some(Ok(Frame::data(data))));
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.head_bytes == 0 && self.wait.is_none() && !self.is_refused && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// Finds the sizes of the messages in a body.
+#[derive(Default)]
+struct Scanner {
+    prefix: [u8; PREFIX_LEN],
+    prefix_len: u8,
+    /// The rest of the current message.
+    left: u64,
+    /// The bytes so far of a plain body without a length.
+    unannounced: u64,
+}
+
+impl Scanner {
+    /// Returns how many of the next `len` bytes belong to the current message.
+    fn skip(&mut self, len: usize) -> usize {
+        let skipped = self.left.min(len as u64);
+        self.left -= skipped;
+        skipped as usize
+    }
+
+    /// Returns the largest possible size, once decompressed, of a message whose prefix ends in `data`.
+    #[inline]
+    fn scan_grpc(&mut self, mut data: &[u8]) -> u64 {
+        let mut largest = 0;
+        loop {
+            data = &data[self.skip(data.len())..];
+            while usize::from(self.prefix_len) < PREFIX_LEN {
+                let Some(byte) = data.split_off_first() else {
+                    return largest;
+                };
+                self.prefix[usize::from(self.prefix_len)] = *byte;
+                self.prefix_len += 1;
+            }
+            let [is_compressed, length @ ..] = self.prefix;
+            self.prefix_len = 0;
+            self.left = u32::from_be_bytes(length).into();
+            largest = largest.max(
+                self.left
+                    * if is_compressed == 0 {
+                        1
+                    } else {
+                        MAX_COMPRESSION_RATIO
+                    },
+            );
+        }
+    }
+
+    /// Returns the size to provide for, if the body has no length.
+    fn scan_plain(&mut self, data: &[u8]) -> u64 {
+        self.unannounced += (data.len() - self.skip(data.len())) as u64;
+        self.unannounced.next_power_of_two()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_found_wherever_frames_end() {
+        let body = [&[0, 0, 0, 0, 2, 9, 9][..], &[0; 5], &[0, 0, 0, 1, 0, 9]].concat();
+        for frame_len in 1..=body.len() {
+            let mut scanner = Scanner::default();
+            let sizes = body.chunks(frame_len).map(|data| scanner.scan_grpc(data));
+            assert_eq!(sizes.max(), Some(256));
+            assert_eq!(scanner.left, 255);
+        }
+    }
+
+    #[test]
+    fn compressed_message_counts_with_its_largest_possible_size() {
+        assert_eq!(Scanner::default().scan_grpc(&[1, 0, 0, 0, 10]), 10_320);
+    }
+}

@@ -1,0 +1,177 @@
+//! Requests wait for memory, or are refused. `overload` checks the members' actual memory under floods.
+
+use futures::future::join_all;
+use pontoon::pb::etcdserverpb::kv_client::KvClient;
+use pontoon::pb::etcdserverpb::request_op::Request as Op;
+use pontoon::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::http::{self, Http};
+use crate::support::process::wait_for;
+use crate::support::rpc::{channel, everything, op};
+
+const MIB: usize = 1 << 20;
+const USED: &str = r#"pontoon_admission_used{pool="memory"}"#;
+const WAITS: &str = r#"pontoon_admission_waits_total{pool="memory"}"#;
+const EVICTIONS: &str = "pontoon_admission_evictions_total";
+
+/// A member with about 25 MiB for requests, and this many values of 1 MiB.
+async fn small_member(values: usize) -> Cluster {
+    let cluster = Cluster::start_with(1, &["--memory-limit=128MiB", "--cache-bytes=64MiB"]).await;
+    for number in 0..values {
+        cluster
+            .client(0)
+            .put(&format!("k{number}"), &"v".repeat(MIB))
+            .await
+            .unwrap();
+    }
+    cluster
+}
+
+fn kv(cluster: &Cluster) -> KvClient<Channel> {
+    KvClient::new(channel(&cluster.members[0].client_url)).max_decoding_message_size(usize::MAX)
+}
+
+/// Reads up to `limit` keys on a new connection, and returns their number.
+async fn list(cluster: &Cluster, limit: i64) -> Result<usize, Status> {
+    let response = kv(cluster)
+        .range(RangeRequest {
+            limit,
+            ..everything()
+        })
+        .await?;
+    Ok(response.into_inner().kvs.len())
+}
+
+async fn await_used(cluster: &Cluster, is_expected: impl Fn(usize) -> bool) {
+    wait_for(PATIENCE, "the memory in use to change", || async {
+        is_expected(cluster.metric(0, USED).await as usize).then_some(())
+    })
+    .await;
+}
+
+#[test(multi_thread)]
+async fn response_that_exceeds_the_memory_is_refused_on_every_api() {
+    let cluster = small_member(30).await;
+    let refused = list(&cluster, 0).await.unwrap_err();
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+    assert!(refused.message().contains("--memory-limit"), "{refused}");
+
+    let txn = TxnRequest {
+        success: vec![op(Op::RequestRange(everything()))],
+        ..TxnRequest::default()
+    };
+    assert_eq!(
+        kv(&cluster).txn(txn).await.map(drop).unwrap_err().message(),
+        refused.message()
+    );
+    let url = &cluster.members[0].client_url;
+    for response in [
+        http::get(url, "/kv/k?prefix").await,
+        http::post(url, "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).await,
+    ] {
+        assert_eq!(response.status, 429);
+        assert!(response.text().contains(refused.message()));
+    }
+    assert_eq!(list(&cluster, 20).await.unwrap(), 20);
+
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: true,
+    };
+    let dropped = kv(&cluster).delete_range(delete).await.map(drop).unwrap_err();
+    assert!(dropped.message().contains("the write was applied"), "{dropped}");
+    assert_eq!(list(&cluster, 0).await.unwrap(), 0);
+    await_used(&cluster, |used| used < MIB).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn concurrent_lists_wait_for_memory_and_succeed() {
+    let cluster = small_member(10).await;
+    for listed in join_all((0..30).map(|_| list(&cluster, 0))).await {
+        assert_eq!(listed.unwrap(), 10);
+    }
+    assert!(cluster.metric(0, WAITS).await > 0);
+    await_used(&cluster, |used| used < MIB).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn unread_response_is_evicted_when_its_memory_is_needed() {
+    let cluster = small_member(10).await;
+    let mut stalled = Http::connect(&cluster.members[0].client_url).await;
+    stalled.ask("GET", "/kv/k?prefix", &[], b"").await;
+    assert_eq!(stalled.head().await.unwrap().status, 200);
+
+    cluster.client(0).put("small", "v").await.unwrap();
+    assert_eq!(cluster.metric(0, EVICTIONS).await, 0);
+    assert_eq!(list(&cluster, 10).await.unwrap(), 10);
+    assert_eq!(cluster.metric(0, EVICTIONS).await, 1);
+    cluster.await_logged(0, "closed a client connection").await;
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn half_sent_requests_are_evicted_when_their_memory_is_needed() {
+    let cluster = small_member(10).await;
+    let mut stalled = Vec::new();
+    for _ in 0..10 {
+        let mut client = Http::connect(&cluster.members[0].client_url).await;
+        client
+            .send(format!(
+                "PUT /kv/x HTTP/1.1\r\nHost: localhost\r\nContent-Length: {MIB}\r\n\r\nv"
+            ))
+            .await;
+        stalled.push(client);
+    }
+    await_used(&cluster, |used| used > 20 * MIB).await;
+    assert_eq!(list(&cluster, 0).await.unwrap(), 10);
+    assert!(cluster.metric(0, EVICTIONS).await > 0);
+}
+
+/// An HTTP/2 frame (RFC 9113, section 4.1).
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u32).to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn canceled_requests_do_not_close_their_connection() {
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+    const LAST: u32 = 2001;
+    let cluster = Cluster::start(1).await;
+    // A complete `GET /`, in HPACK.
+    let get = |stream| frame(HEADERS, 5, stream, b"\x82\x86\x84\x01\x09localhost");
+    let mut sent = [
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        &frame(SETTINGS, 0, 0, &[])[..],
+    ]
+    .concat();
+    for stream in (1..LAST).step_by(2) {
+        sent.extend(get(stream));
+        sent.extend(frame(RESET, 0, stream, &[0, 0, 0, 8]));
+    }
+    sent.extend(get(LAST));
+    let address = cluster.members[0].client_url.trim_start_matches("http://");
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    socket.write_all(&sent).await.unwrap();
+    loop {
+        let length_and_kind = socket.read_u32().await.unwrap();
+        let mut rest = vec![0; 5 + (length_and_kind >> 8) as usize];
+        socket.read_exact(&mut rest).await.unwrap();
+        assert_ne!(length_and_kind as u8, GOAWAY, "{}", rest.escape_ascii());
+        if length_and_kind as u8 == HEADERS && rest[1..5] == LAST.to_be_bytes() {
+            return;
+        }
+    }
+}
