@@ -351,9 +351,10 @@ pub const SETTINGS: &[Setting] = &[
     ),
     served(
         "max-in-flight",
-        Integer(1, i64::MAX),
-        "5000",
-        "Maximum number of concurrent writes on this member; further writes fail with \"too many requests\"",
+        Integer(0, i64::MAX),
+        "0",
+        "Maximum number of concurrent writes on this member; further writes fail with \"too many requests\"; \
+         0: as many as fit in memory",
     ),
     served(
         "max-concurrent-streams",

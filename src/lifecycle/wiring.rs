@@ -211,6 +211,7 @@ fn quota_config(config: &Config, data_dir: &DataDir, environment: &Environment) 
     QuotaConfig {
         fs: environment.fs.clone(),
         quota: config.quota_bytes,
+        index_limit: environment.memory.index_limit(),
         auto_recover: config.auto_recover_space,
         reserve: config.disk_reserve_bytes.unwrap_or(default_reserve),
         data_dir: data_dir.path().to_path_buf(),

@@ -83,6 +83,8 @@ impl std::fmt::Display for Reply {
 pub enum ProposeError {
     /// The command is definitely not in any log, and may be proposed again.
     NotProposed(String),
+    /// Likewise, because the leader has no space for it.
+    NoSpace(pontoon_proto::pb::pontoon::peer::Shortage),
     /// The command may or may not be committed.
     Unknown(String),
 }

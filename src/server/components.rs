@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
 use super::auth::jwt::Jwt;
@@ -16,6 +16,7 @@ use super::lessor::primary::{LeaseClockHandle, PrimaryLessor};
 use super::maintenance::backup::Backups;
 use super::members::manager::MembershipManager;
 use super::members::{self, Members, Rules};
+use super::proposals::window::WINDOW_BYTES;
 use super::proposals::{Limits, Proposer};
 use super::read_barrier::ReadBarrier;
 use super::resources::memory_plan::MemoryPlan;
@@ -23,7 +24,7 @@ use super::resources::quota::{QuotaConfig, QuotaGuard};
 use super::runtimes::LongWork;
 use super::watches::{self, Watches};
 use super::{GRPC_OVERHEAD_BYTES, PresentedCertificates, Server, SingleCluster};
-use crate::admission::Admission;
+use crate::admission::{Admission, Resource};
 use crate::config::Config;
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::Replica;
@@ -69,6 +70,7 @@ impl Components {
         let (membership_requests, queue) = members::request_queue();
         let rules = membership_rules(config, timeout);
         tokio::spawn(MembershipManager::new(replica.clone(), barrier.clone(), rules).run(queue));
+        inputs.admission.pool(Resource::Writes).set_capacity(WINDOW_BYTES);
         let proposer = Proposer::new(replica.clone(), proposal_limits(config, timeout), metrics.clone());
         let quota_guard = QuotaGuard::new(replica.clone(), proposer.clone(), barrier.clone(), inputs.quota);
         let server = Server {
@@ -124,7 +126,10 @@ fn proposal_limits(config: &Config, timeout: Duration) -> Limits {
     Limits {
         request_bytes: config.max_request_bytes,
         txn_ops: config.max_txn_ops,
-        in_flight: config.max_in_flight,
+        in_flight: match config.max_in_flight {
+            0 => Semaphore::MAX_PERMITS,
+            limit => limit.min(Semaphore::MAX_PERMITS),
+        },
         timeout,
     }
 }

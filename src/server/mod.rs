@@ -46,7 +46,7 @@ use self::cluster_monitor::ClusterMonitor;
 use self::lessor::Lessor;
 use self::maintenance::backup::Backups;
 use self::members::Members;
-use self::proposals::{Limits, Proposer};
+use self::proposals::{Limits, Proposer, Writer};
 use self::read_barrier::ReadBarrier;
 use self::resources::memory_plan::MemoryPlan;
 use self::resources::quota::QuotaGuard;
@@ -142,7 +142,7 @@ impl Server {
         &self.backups
     }
 
-    /// Admits writes based on the storage quota and free disk space.
+    /// Measures the space for writes, and raises NOSPACE.
     pub fn quota_guard(&self) -> &QuotaGuard {
         &self.quota_guard
     }
@@ -199,7 +199,6 @@ impl Server {
 
     /// Writes through the log on behalf of the cluster itself: not subject to permissions.
     pub async fn propose(&self, op: Op) -> Result<Response, Error> {
-        let _charge = self.quota_guard.admit(&op).await?;
         self.proposer.propose(op).await
     }
 
@@ -207,19 +206,21 @@ impl Server {
     /// checked again.
     pub async fn propose_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
         self.long_work.throttle().note_other_request();
-        let _charge = self.quota_guard.admit(&op).await?;
-        let client = Some(credentials.ticket.account());
-        if !self.reader().auth().enabled() {
+        let account = credentials.ticket.account();
+        let estimate = &self.reader().estimate(&op);
+        self.quota_guard.check_read_replica(proposals::growth(estimate))?;
+        let writer = Some(Writer { account, estimate });
+        if !self.reader().is_auth_enabled() {
             return self
                 .proposer
-                .propose_for(Caller::default().principal(), client, op)
+                .propose_for(Caller::default().principal(), writer, op)
                 .await;
         }
         for _ in 0..MAX_AUTH_ATTEMPTS {
             let caller = self.authenticator.identify(credentials).await?;
             match self
                 .proposer
-                .propose_for(caller.principal(), client, op.clone())
+                .propose_for(caller.principal(), writer, op.clone())
                 .await
             {
                 // The member that rejected the write may have applied more entries than this one.

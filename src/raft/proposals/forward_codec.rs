@@ -38,6 +38,7 @@ impl ForwardResult {
             }
             Ok(reply) => Wire::Reply(reply_to_wire(reply)),
             Err(ProposeError::NotProposed(why)) => Wire::NotProposed(why),
+            Err(ProposeError::NoSpace(shortage)) => Wire::NoSpace(shortage.into()),
             Err(ProposeError::Unknown(why)) => Wire::Unknown(why),
         };
         peer::Forwarded { result: Some(result) }
@@ -49,6 +50,9 @@ impl ForwardResult {
         match wire.result {
             Some(Wire::Reply(bytes)) => reply_from_wire(bytes),
             Some(Wire::NotProposed(why)) => Err(ProposeError::NotProposed(why)),
+            Some(Wire::NoSpace(shortage)) => {
+                Err(ProposeError::NoSpace(shortage.try_into().unwrap_or_default()))
+            }
             Some(Wire::Unknown(why)) => Err(ProposeError::Unknown(why)),
             None => Err(ProposeError::Unknown("the leader's reply is empty".to_string())),
         }

@@ -11,3 +11,4 @@ mod fence;
 pub mod forward_codec;
 pub mod forwarded;
 pub mod forwarded_traces;
+pub mod space;

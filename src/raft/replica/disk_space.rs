@@ -35,9 +35,6 @@ pub enum DiskSpace {
     Full,
 }
 
-/// A write goes to the log and to the applied state.
-pub const WRITES_PER_COMMAND: u64 = 2;
-
 /// Only this many of the newest entries count as unapplied, because they are added up under the log's lock.
 const MAX_COUNTED_ENTRIES: u64 = 16_384;
 

@@ -57,7 +57,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-pub use self::disk_space::{DiskSpace, WRITES_PER_COMMAND};
+pub use self::disk_space::DiskSpace;
 use self::divergence::Agreement;
 pub use self::divergence::{BUILD, Divergence};
 pub use self::leader_backoff::LeaderBackoff;
@@ -81,6 +81,7 @@ use super::log::purge;
 use super::network::{Network, Peers};
 use super::proposals::batcher::{ProposalBatcher, await_outcome};
 use super::proposals::forwarded::ForwardedProposals;
+use super::proposals::space::SpaceLedger;
 use super::read_index::{ReadIndexBatcher, ReadIndexError};
 use super::rollback::RollbackCheck;
 use super::snapshot::SnapshotStore;
@@ -225,6 +226,7 @@ struct Inner {
     change_feed: ChangeFeed,
     forwarded_proposals: Arc<ForwardedProposals>,
     batcher: ProposalBatcher,
+    space: SpaceLedger,
     read_indexes: ReadIndexBatcher,
     defragmenter: Defragmenter,
     failure: FatalErrorSignal,
@@ -341,6 +343,7 @@ impl Replica {
             resources: options.resources,
             timing: options.timing,
             disk_space: AtomicU8::default(),
+            space: SpaceLedger::default(),
             headroom: disk_space::Headroom::default(),
             disk_budget: options.engines.budget,
             reclaim: Notify::new(),
@@ -534,6 +537,11 @@ impl Replica {
     /// Commands that were forwarded to a leader and are not resolved yet.
     pub fn forwarded_proposals(&self) -> &Arc<ForwardedProposals> {
         &self.inner.forwarded_proposals
+    }
+
+    /// The space for new writes.
+    pub fn space(&self) -> &SpaceLedger {
+        &self.inner.space
     }
 
     /// Raft positions of this member.

@@ -18,6 +18,7 @@ use crate::raft::proposals::batcher::await_entry;
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::proposals::forwarded::ProposalOutcome;
 use crate::raft::proposals::forwarded_traces::ForwardedTraces;
+use crate::raft::proposals::space::Growth;
 use crate::raft::{LogId, Node};
 
 impl Replica {
@@ -32,6 +33,8 @@ impl Replica {
             commands,
             traces,
             stream,
+            stored_bytes,
+            memory_bytes,
             ..
         } = batch;
         let mut traces = ForwardedTraces::start(&self.metrics().traces, traces);
@@ -41,13 +44,31 @@ impl Replica {
         }
         let leader = (term > 0).then(|| leader_id(term, self.inner.identity.member_id()));
         let mut proposed = Vec::with_capacity(commands.len());
+        // A member that is not the leader refuses the commands for that reason, whatever its space.
+        let is_leader = self.is_leader();
+        let mut sizes = stored_bytes.into_iter().zip(memory_bytes);
         for command in commands {
-            proposed.push(self.inner.batcher.propose_from(stream, leader, command).await);
+            let (stored, memory) = sizes.next().filter(|_| is_leader).unwrap_or_default();
+            let growth = Growth {
+                stored: stored.into(),
+                memory: memory.into(),
+            };
+            proposed.push(match self.space().charge(growth) {
+                Ok(charge) => Ok((
+                    self.inner.batcher.propose_from(stream, leader, command).await,
+                    charge,
+                )),
+                Err(shortage) => Err(ProposeError::NoSpace(shortage)),
+            });
         }
         let mut results = Vec::with_capacity(proposed.len());
         let mut committed = None;
         for proposed in proposed {
-            let outcome = await_entry(proposed).await.map(|(entry, reply)| {
+            let entry = match proposed {
+                Ok((result, _charge)) => await_entry(result).await,
+                Err(refused) => Err(refused),
+            };
+            let outcome = entry.map(|(entry, reply)| {
                 committed = committed.max(Some(entry));
                 reply
             });

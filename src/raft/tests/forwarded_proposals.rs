@@ -265,7 +265,7 @@ async fn write_until_stopped(
                 Some(Err(ProposeError::NotProposed(_))) if stop.load(Ordering::Relaxed) => {
                     break outcomes.not_applied.push(key);
                 }
-                Some(Err(ProposeError::NotProposed(_))) => {
+                Some(Err(ProposeError::NotProposed(_) | ProposeError::NoSpace(_))) => {
                     counters.retries.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }

@@ -189,6 +189,7 @@ pub fn request_queue() -> (mpsc::Sender<MembershipRequest>, mpsc::Receiver<Membe
 fn failed_outcome(error: ProposeError) -> Outcome {
     match error {
         ProposeError::NotProposed(why) => Outcome::NotProposed(why),
+        ProposeError::NoSpace(_) => Outcome::NotProposed(Error::NoSpace.to_string()),
         ProposeError::Unknown(why) => Outcome::Unknown(why),
     }
 }

@@ -25,6 +25,7 @@ use tonic::Code;
 use crate::raft::Node;
 use crate::raft::entry::LeaderId;
 use crate::raft::proposals::forwarded::{ForwardedProposals, OutcomeSender};
+use crate::raft::proposals::space::Growth;
 use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
 use crate::tasks::batch::gather;
 
@@ -39,6 +40,7 @@ const MAX_IN_FLIGHT_BATCHES: usize = 8;
 pub(crate) struct Proposal {
     pub id: u64,
     pub command: Bytes,
+    pub growth: Growth,
 }
 
 /// A command to forward, and the channel for its outcome.
@@ -220,6 +222,9 @@ fn register_all(
             request.traces.push(peer::ForwardedTrace { command, traceparent });
         }
         ids.push(pending.proposal.id);
+        let Growth { stored, memory } = pending.proposal.growth;
+        request.stored_bytes.push(stored.try_into().unwrap_or(u32::MAX));
+        request.memory_bytes.push(memory.try_into().unwrap_or(u32::MAX));
         request.commands.push(pending.proposal.command);
     }
     ids
@@ -313,7 +318,11 @@ mod tests {
         for (id, size) in (0..).zip(sizes) {
             let command = vec![0; *size].into();
             let pending = PendingProposal {
-                proposal: Proposal { id, command },
+                proposal: Proposal {
+                    id,
+                    command,
+                    growth: Growth::default(),
+                },
                 traceparent: None,
                 outcome_tx: oneshot::channel().0,
             };

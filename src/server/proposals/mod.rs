@@ -11,8 +11,12 @@
 //! a follower can read its write there. If the leader is killed, paused or partitioned, the followers'
 //! clients wait for an election, but their requests do not fail. If no later leader is elected, the outcome
 //! stays unknown and the request times out.
+//!
+//! **Admission.** A client's write first waits for its turn in the [`window`]. The leader then charges it
+//! against its [space](crate::raft::proposals::space).
 
 pub mod forwarder;
+pub mod window;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,26 +24,42 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::AlarmType;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Command, Header};
+use pontoon_proto::pb::pontoon::peer::Shortage;
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
-use crate::admission::Account;
+use self::window::Place;
+use crate::admission::{Account, Permit, Resource};
 use crate::metrics::Metrics;
 use crate::raft::Reply;
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
+use crate::raft::proposals::space::Growth;
 use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
-use crate::state;
 use crate::state::auth::Principal;
+use crate::state::{self, Estimate};
 use crate::traces::{Phase, phase, phase_at};
 
 /// The maximum nesting depth of transactions. The protobuf decoder rejects messages nested more than 100
 /// levels deep, and an undecodable command in the log would stop all members permanently.
 const MAX_TXN_DEPTH: usize = 32;
+
+/// The capacity of the queue to the forwarder, which is more than the window admits. Further commands wait.
+const FORWARD_QUEUE: usize = 16_384;
+/// A write stops waiting for space this long before its timeout, so that its outcome is known.
+const LAST_ATTEMPT: Duration = Duration::from_secs(1);
+
+/// The client of a write, and the write's expected cost.
+#[derive(Clone, Copy)]
+pub struct Writer<'a> {
+    pub account: &'a Account,
+    pub estimate: &'a Estimate,
+}
 
 /// Limits on proposals.
 #[derive(Debug, Clone, Copy)]
@@ -83,8 +103,7 @@ pub struct Proposer {
 impl Proposer {
     /// Starts the task that forwards commands, which ends when the last clone is dropped.
     pub fn new(replica: Replica, limits: Limits, metrics: Arc<Metrics>) -> Self {
-        // Each queued command belongs to a request that is counted in flight.
-        let (forward, queue) = mpsc::channel(limits.in_flight.max(1));
+        let (forward, queue) = mpsc::channel(FORWARD_QUEUE);
         tokio::spawn(run_forwarder(replica.clone(), queue));
         Proposer {
             replica,
@@ -115,6 +134,7 @@ impl Proposer {
                 system: true,
                 ..self.header()
             },
+            None,
         )
         .await
     }
@@ -123,16 +143,16 @@ impl Proposer {
     pub async fn propose_for(
         &self,
         principal: Principal<'_>,
-        client: Option<&Account>,
+        writer: Option<Writer<'_>>,
         op: Op,
     ) -> Result<Response, Error> {
         let header = Header {
             user: principal.user.to_string(),
             auth_revision: principal.revision,
-            client: client.map_or("", Account::name).to_string(),
+            client: writer.map_or("", |writer| writer.account.name()).to_string(),
             ..self.header()
         };
-        self.propose_with(op, header).await
+        self.propose_with(op, header, writer).await
     }
 
     fn header(&self) -> Header {
@@ -143,8 +163,13 @@ impl Proposer {
         }
     }
 
-    async fn propose_with(&self, op: Op, header: Header) -> Result<Response, Error> {
-        let response = self.propose_until(op, header).await;
+    async fn propose_with(
+        &self,
+        op: Op,
+        header: Header,
+        writer: Option<Writer<'_>>,
+    ) -> Result<Response, Error> {
+        let response = self.propose_until(op, header, writer).await;
         let failed = |error: &Error| {
             error.outcome_unknown() || matches!(error, Error::NoLeader | Error::TooManyRequests)
         };
@@ -154,44 +179,98 @@ impl Proposer {
         response
     }
 
-    async fn propose_until(&self, op: Op, header: Header) -> Result<Response, Error> {
-        let _permit = self.in_flight.try_acquire().map_err(|_| Error::TooManyRequests)?;
+    async fn propose_until(
+        &self,
+        op: Op,
+        header: Header,
+        writer: Option<Writer<'_>>,
+    ) -> Result<Response, Error> {
+        let counted = self.in_flight.try_acquire();
+        if counted.is_err() && !header.system {
+            return Err(Error::TooManyRequests);
+        }
         let proposal = Proposal {
             id: header.id,
             command: self.encode(op, header)?,
+            growth: writer.map_or_else(Growth::default, |writer| growth(writer.estimate)),
         };
-        // Whether an attempt is in flight, so that the outcome is unknown if the request ends now.
-        let mut is_in_flight = false;
+        let mut place = Place {
+            replica: &self.replica,
+            timeout: self.limits.timeout,
+            permit: None,
+            is_in_flight: false,
+        };
+        if let Some(writer) = writer {
+            let cost = window::cost(proposal.command.len(), writer.estimate);
+            place.permit = match writer.account.try_acquire(Resource::Writes, cost) {
+                // Boxed to keep the future of every write small.
+                None => Some(Box::pin(self.wait_for_window(writer, cost)).await?),
+                permit => permit,
+            };
+        }
         let began = Instant::now();
         let deadline = began + self.limits.timeout;
         let response = {
-            let attempts = pin!(self.propose_with_retries(&proposal, began, &mut is_in_flight));
+            let attempts = pin!(self.propose_with_retries(&proposal, began, &mut place.is_in_flight));
             self.replica.health().limit(deadline, attempts).await
         };
         match response {
             Ok(response) => response,
-            Err(_) if is_in_flight => Err(Error::Timeout),
+            Err(_) if place.is_in_flight => Err(Error::Timeout),
             Err(_) => Err(Error::NoLeader),
         }
+    }
+
+    async fn wait_for_window(
+        &self,
+        Writer { account, estimate }: Writer<'_>,
+        cost: u64,
+    ) -> Result<Permit, Error> {
+        let turn = pin!(account.acquire(Resource::Writes, cost, window::weight(cost, estimate)));
+        let health = self.replica.health();
+        match health.limit(Instant::now() + self.limits.timeout, turn).await {
+            Ok(_) if growth(estimate).stored > 0 && self.has_no_space() => Err(Error::NoSpace),
+            Ok(permit) => permit,
+            Err(_) if health.has_leader() && health.unavailable().is_none() => {
+                Err(account.refuse(Resource::Writes))
+            }
+            Err(_) => Err(Error::NoLeader),
+        }
+    }
+
+    fn has_no_space(&self) -> bool {
+        self.replica.reader().has_alarm(AlarmType::Nospace)
     }
 
     /// Retries for as long as the command is definitely not proposed.
     async fn propose_with_retries(
         &self,
         proposal: &Proposal,
-        mut now: Instant,
+        began: Instant,
         is_in_flight: &mut bool,
     ) -> Result<Response, Error> {
+        let mut now = began;
         let mut backoff = LeaderBackoff::default();
         loop {
             *is_in_flight = true;
-            match self.propose_once(proposal.clone(), now).await {
+            let outcome = self.propose_once(proposal.clone(), now).await;
+            *is_in_flight = false;
+            match outcome {
                 Ok(reply) => return reply.0,
                 Err(ProposeError::Unknown(why)) => {
                     tracing::debug!(%why, "a proposal's outcome is unknown");
                     return Err(Error::TimeoutConnectionLost);
                 }
-                Err(ProposeError::NotProposed(_)) => *is_in_flight = false,
+                Err(ProposeError::NotProposed(_)) => {}
+                Err(ProposeError::NoSpace(shortage)) => {
+                    let is_late = began.elapsed() + LAST_ATTEMPT >= self.limits.timeout;
+                    match shortage {
+                        _ if self.has_no_space() => return Err(Error::NoSpace),
+                        Shortage::Busy | Shortage::Full if !is_late => {}
+                        Shortage::Busy => return Err(Error::TooManyRequests),
+                        Shortage::Full | Shortage::TooLarge => return Err(Error::NoSpace),
+                    }
+                }
             }
             let waiting = phase(Phase::WaitLeader);
             Box::pin(backoff.wait(&self.replica)).await;
@@ -227,6 +306,11 @@ impl Proposer {
         let is_leader = self.replica.is_leader();
         let phase = phase_at(if is_leader { Phase::Commit } else { Phase::Forward }, now);
         let outcome = if is_leader {
+            let _charge = self
+                .replica
+                .space()
+                .charge(proposal.growth)
+                .map_err(ProposeError::NoSpace)?;
             self.replica.propose(proposal.command).await
         } else {
             self.forward(proposal, phase.traceparent()).await
@@ -257,6 +341,14 @@ impl Proposer {
         let outcome = outcome.await;
         request.resolved = outcome.is_ok();
         outcome.map_err(|_| ProposeError::Unknown("this member is stopping".to_string()))?
+    }
+}
+
+/// The growth that the leader may refuse. Tombstones are exempt, because deletes must remain possible.
+pub fn growth(estimate: &Estimate) -> Growth {
+    Growth {
+        stored: estimate.stored_bytes - estimate.tombstone_bytes,
+        memory: estimate.footprint,
     }
 }
 

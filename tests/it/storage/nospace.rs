@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use futures::future::join_all;
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::request_op::Request;
@@ -131,9 +132,8 @@ async fn assert_within_the_quota(cluster: &Cluster) {
     .await;
     let writes = cluster.status(0).await.header.unwrap().revision - 1;
     let stored = writes as usize * BURST_VALUE_BYTES;
-    // A write is not counted between the moment that its client gives up and its arrival in the log.
     assert!(
-        (QUOTA_BYTES / 2..=QUOTA_BYTES / 4 * 5).contains(&stored),
+        (QUOTA_BYTES / 2..=QUOTA_BYTES / 10 * 11).contains(&stored),
         "{stored}"
     );
 }
@@ -181,8 +181,10 @@ async fn start_with_paused_follower() -> (Cluster, usize, usize) {
 #[ignore = "timing"]
 async fn burst_of_writes_does_not_exceed_the_quota() {
     let cluster = Cluster::start_with(3, &[QUOTA]).await;
-    let writes = burst(&cluster, 0, 0..3 * WRITES_PER_QUOTA, storing).await;
-    assert!(writes.join_all().await.iter().any(Result::is_err));
+    let bursts = [0, 1, 2].map(|member| burst(&cluster, member, 0..WRITES_PER_QUOTA, storing));
+    for writes in join_all(bursts).await {
+        writes.join_all().await;
+    }
     assert_within_the_quota(&cluster).await;
 }
 
@@ -190,23 +192,22 @@ async fn burst_of_writes_does_not_exceed_the_quota() {
 #[test(multi_thread)]
 #[ignore = "timing"]
 async fn abandoned_writes_do_not_exceed_the_quota() {
-    const WRITES: usize = WRITES_PER_QUOTA / 4 * 3;
-    const GROUP: usize = 6;
+    const ABANDONED: usize = 12;
     let (cluster, leader, follower) = start_with_paused_follower().await;
     let last = cluster.figure(leader, "last").await.unwrap();
-    // In small groups, because a write that is both in flight and in the log may count twice.
-    for first in (0..WRITES).step_by(GROUP) {
-        let end = first + GROUP;
-        let abandoned = burst(&cluster, leader, first..end, storing).await;
-        wait_for(PATIENCE, "the writes to reach the log", || async {
-            (cluster.figure(leader, "last").await? >= last + end as u64).then_some(())
-        })
+    let abandoned = burst(&cluster, leader, 0..ABANDONED, storing).await;
+    wait_for(PATIENCE, "the writes to reach the log", || async {
+        (cluster.figure(leader, "last").await? >= last + ABANDONED as u64).then_some(())
+    })
+    .await;
+    drop(abandoned);
+    cluster.await_metric(leader, PENDING, 0).await;
+    let window = cluster
+        .metric(leader, r#"pontoon_admission_used{pool="writes"}"#)
         .await;
-        drop(abandoned);
-        cluster.await_metric(leader, PENDING, 0).await;
-    }
+    assert!(window as usize > ABANDONED * BURST_VALUE_BYTES, "{window}");
 
-    let writes = burst(&cluster, leader, WRITES..2 * WRITES, storing).await;
+    let writes = burst(&cluster, leader, 0..WRITES_PER_QUOTA - 2, storing).await;
     cluster.resume(follower);
     let mut errors = writes.join_all().await.into_iter().filter_map(Result::err);
     assert!(
@@ -226,12 +227,6 @@ async fn burst_that_adds_no_data_raises_no_alarm() {
         ..TxnRequest::default()
     })
     .await;
-    let admitted = cluster.metric(leader, PENDING).await as usize;
-    assert!(
-        admitted <= WRITES_PER_QUOTA,
-        "{admitted} writes did not wait for the quota"
-    );
-
     cluster.resume(follower);
     let results = writes.join_all().await;
     let log = cluster.members[leader].log();
@@ -240,6 +235,36 @@ async fn burst_that_adds_no_data_raises_no_alarm() {
     for error in results.into_iter().filter_map(Result::err) {
         assert_eq!(error.message(), "etcdserver: too many requests");
     }
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn write_that_exceeds_the_quota_by_itself_does_not_stop_others() {
+    let cluster = Cluster::start_with(2, &["--quota-backend-bytes=8MiB", "--max-request-bytes=10MiB"]).await;
+    for member in 0..2 {
+        let refused = cluster
+            .client(member)
+            .put("large", &"v".repeat(9 << 20))
+            .await
+            .unwrap_err();
+        assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
+        cluster.client(member).put("small", "v").await.unwrap();
+        assert_eq!(cluster.client(member).get("large").await.unwrap(), None);
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn small_write_passes_the_backlog_of_another_connection() {
+    let (cluster, leader, follower) = start_with_paused_follower().await;
+    let backlog = burst(&cluster, leader, 0..48, storing).await;
+    let mut client = cluster.client(leader);
+    let small = tokio::spawn(async move { client.put("small", "w").await });
+    cluster.await_metric(leader, PENDING, 49).await;
+    cluster.resume(follower);
+    let revision = small.await.unwrap().unwrap();
+    assert!(revision < 24, "{revision}");
+    assert!(backlog.join_all().await.iter().all(Result::is_ok));
 }
 
 #[test(multi_thread)]

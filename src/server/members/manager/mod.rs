@@ -60,6 +60,7 @@ impl Refusal {
         match self {
             Refusal::Error(error) => error.text().to_string(),
             Refusal::Failed(ProposeError::NotProposed(why) | ProposeError::Unknown(why)) => why,
+            Refusal::Failed(ProposeError::NoSpace(_)) => Error::NoSpace.to_string(),
         }
     }
 }

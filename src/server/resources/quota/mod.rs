@@ -1,7 +1,7 @@
-//! Storage limits: the quota on the applied state, and a reserve of free disk space.
+//! Storage limits: the quota on the applied state, a reserve of free disk space, and the memory of the index.
 //!
-//! Either limit can raise the NOSPACE alarm for this member. The alarm goes through the log, and makes every
-//! member reject writes that add data (`state/alarm.rs`). The request that exceeds the limit also fails.
+//! Each limit can raise the NOSPACE alarm for this member. The alarm goes through the log, and makes every
+//! member reject writes that add data (`state/alarm.rs`).
 //! Reads, deletes and compactions continue to work, and the member clears the alarm when its data fits again
 //! ([`recovery`]).
 //!
@@ -23,15 +23,12 @@
 //! **A read replica** never raises the alarm. While it is short of space it reports itself as not ready, and
 //! while it exceeds its quota it rejects writes that add data.
 //!
-//! Before either limit raises the alarm, space is reclaimed as fast as possible from compacted versions, the
+//! Before a limit raises the alarm, space is reclaimed as fast as possible from compacted versions, the
 //! log, and value files that only the snapshot links. The quota raises it only once the member has caught up,
 //! because the cluster may have deleted the data since.
 //!
-//! Measuring sizes costs system calls, so it is done periodically. Until a measurement includes an admitted
-//! write, its estimated cost is [charged](charges): once against the quota, and against the disk once for
-//! each copy that is written. Charges are only estimates, so they delay other writes but raise no alarm.
+//! This module measures. Between measurements, the leader [charges](crate::raft::proposals::space) each write.
 
-mod charges;
 mod own_alarm;
 mod policy;
 mod recovery;
@@ -39,28 +36,26 @@ mod recovery;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use pontoon_proto::pb::pontoon::command::command::Op;
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use self::charges::{Charge, Charges};
 use self::own_alarm::OwnAlarm;
 use self::recovery::Recovery;
 use crate::journal::event::TransferReason;
-use crate::raft::replica::{DiskSpace, Replica, WRITES_PER_COMMAND};
+use crate::raft::proposals::space::{Growth, Room, Space};
+use crate::raft::replica::{DiskSpace, Replica};
 use crate::server::proposals::Proposer;
 use crate::server::read_barrier::ReadBarrier;
-use crate::state;
 use crate::storage::fs::Fs;
 
 /// How often sizes are measured. A disk that writes 1 GB/s fills the default reserve in this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a write may wait for garbage collection, or for other writes to finish.
+/// How long the alarm waits for garbage collection. Writes wait a little longer.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -69,6 +64,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct QuotaConfig {
     /// `--quota-backend-bytes`. `None` means no quota.
     pub quota: Option<u64>,
+    /// The memory that the index and the leases may take.
+    pub index_limit: u64,
     /// `--disk-reserve-bytes`. 0 disables the check of free disk space.
     pub reserve: u64,
     /// `--auto-recover-space`.
@@ -87,7 +84,7 @@ impl QuotaConfig {
     }
 }
 
-/// Admits writes while there is space for them. Cheap to clone.
+/// Measures the space for writes, and raises NOSPACE. Cheap to clone.
 #[derive(Clone)]
 pub struct QuotaGuard {
     inner: Arc<Inner>,
@@ -98,19 +95,10 @@ struct Inner {
     proposer: Proposer,
     barrier: ReadBarrier,
     limits: QuotaConfig,
-    /// The bytes that counted against the quota at the last measurement.
-    size: AtomicU64,
-    /// The log entries that were not applied at the last measurement. They count like charges, because they
-    /// include the writes of other members, and those whose clients have given up.
-    unapplied: AtomicU64,
-    charges: Charges,
-    /// The free disk space at the last measurement, minus the reserve and pending writes. `u64::MAX` if disk
-    /// space is not checked.
-    disk_room: AtomicU64,
+    /// This member is a read replica, and exceeds its quota or its memory.
+    refuses_writes: AtomicBool,
     /// Disk space is low, and the other members cannot commit without this one.
     is_needed: AtomicBool,
-    /// Held while an alarm is being raised or cleared.
-    alarm: Mutex<OwnAlarm>,
 }
 
 impl QuotaGuard {
@@ -121,25 +109,14 @@ impl QuotaGuard {
         barrier: ReadBarrier,
         limits: QuotaConfig,
     ) -> QuotaGuard {
-        let alarm = OwnAlarm::new(
-            replica.clone(),
-            proposer.clone(),
-            barrier.clone(),
-            limits.fs.clone(),
-            &limits.data_dir,
-        );
         let guard = QuotaGuard {
             inner: Arc::new(Inner {
                 replica,
                 proposer,
                 barrier,
                 limits,
-                size: AtomicU64::new(0),
-                unapplied: AtomicU64::new(0),
-                charges: Charges::default(),
-                disk_room: AtomicU64::new(u64::MAX),
+                refuses_writes: AtomicBool::new(false),
                 is_needed: AtomicBool::new(false),
-                alarm: Mutex::new(alarm),
             }),
         };
         guard.refresh();
@@ -153,8 +130,11 @@ impl QuotaGuard {
 
     /// Describes the limit that this member has reached, if any.
     pub fn shortage(&self) -> Option<&'static str> {
-        if !self.quota_fits(0) {
+        let space = self.inner.replica.space().space();
+        if space.quota.is_exhausted() {
             Some("its data exceeds --quota-backend-bytes")
+        } else if space.memory.is_exhausted() {
+            Some("its index is too large for its memory")
         } else if self.inner.replica.disk_space() != DiskSpace::Enough {
             Some("its disk is nearly full")
         } else {
@@ -170,172 +150,138 @@ impl QuotaGuard {
         inner.limits.free_bytes().map_or(true, |free| free >= wanted)
     }
 
-    /// Rejects a write for which there is no space, and raises the alarm. As in etcd, an alarm that is
-    /// already active is checked when the command is proposed. The caller keeps the charge until the write
-    /// has finished.
-    pub async fn admit(&self, op: &Op) -> Result<Option<Charge<'_>>, Error> {
-        let cost = state::quota_cost(op);
-        if cost == 0 {
-            return Ok(None);
-        }
-        match self.try_charge(cost) {
-            Some(charge) => Ok(Some(charge)),
-            // Boxed to keep the future of every write small.
-            None => Box::pin(self.admit_when_full(cost)).await.map(Some),
-        }
-    }
-
-    async fn admit_when_full(&self, cost: u64) -> Result<Charge<'_>, Error> {
-        if self.inner.alarm.try_lock().is_err() && self.inner.replica.reader().has_alarm(AlarmType::Nospace) {
-            // The holder may be waiting for a quorum.
+    /// Rejects a write that adds data, if this member is a read replica without space for it.
+    pub fn check_read_replica(&self, growth: Growth) -> Result<(), Error> {
+        if growth.stored > 0 && self.inner.refuses_writes.load(Ordering::Relaxed) {
             return Err(Error::NoSpace);
         }
-        // Space may have been freed. After a defragmentation, the next put must not raise the alarm again.
-        self.refresh();
-        match self.try_charge(cost) {
-            Some(charge) => Ok(charge),
-            None => self.make_room(cost).await,
-        }
+        Ok(())
     }
 
-    /// Waits for space for `cost`, or else raises the alarm. Fails if the write must be rejected.
-    async fn make_room(&self, cost: u64) -> Result<Charge<'_>, Error> {
-        let inner = &*self.inner;
+    /// Frees space, or else raises the alarm.
+    async fn make_room(&self, alarm: &mut OwnAlarm) {
+        let replica = &self.inner.replica;
         // A member that is short of disk space may be unable to catch up.
-        if self.disk_fits(cost) && !own_alarm::is_active(&inner.replica) {
-            inner.barrier.wait_linearizable().await?;
-            self.refresh();
+        if replica.disk_space() == DiskSpace::Enough
+            && !own_alarm::is_active(replica)
+            && self.inner.barrier.wait_linearizable().await.is_err()
+        {
+            return;
         }
         let deadline = Instant::now() + MAX_WAIT;
-        loop {
-            if let Some(charge) = self.try_charge(cost) {
-                return Ok(charge);
-            }
-            let has_alarm = inner.replica.reader().has_alarm(AlarmType::Nospace);
-            let is_late = Instant::now() >= deadline;
-            if self.fits(cost) && !has_alarm {
-                // Only other writes in flight are in the way.
-                if is_late {
-                    return Err(Error::TooManyRequests);
-                }
-            } else if has_alarm || is_late || !self.request_space(cost) {
-                break;
+        while self.refresh().is_exhausted() {
+            if replica.reader().has_alarm(AlarmType::Nospace)
+                || Instant::now() >= deadline
+                || !self.request_space()
+            {
+                return self.raise_alarm(alarm).await;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            self.refresh();
-        }
-        if self.raise_alarm(cost).await {
-            Err(Error::NoSpace)
-        } else {
-            Ok(inner.charges.add(cost))
         }
     }
 
-    /// Starts freeing space for `cost`. Returns whether there is any to free.
-    fn request_space(&self, cost: u64) -> bool {
+    /// Starts freeing space. Returns whether there is any to free.
+    fn request_space(&self) -> bool {
         let replica = &self.inner.replica;
         let has_garbage = replica.reclaim_garbage();
-        (!self.disk_fits(cost) && replica.reclaim_disk_space()) || has_garbage
+        (replica.disk_space() != DiskSpace::Enough && replica.reclaim_disk_space()) || has_garbage
     }
 
-    fn try_charge(&self, cost: u64) -> Option<Charge<'_>> {
-        let inner = &*self.inner;
-        let fits = |total| self.fits(total + inner.unapplied.load(Ordering::Relaxed));
-        inner.charges.try_add(cost, fits)
-    }
-
-    fn fits(&self, charged: u64) -> bool {
-        self.disk_fits(charged) && self.quota_fits(charged)
-    }
-
-    fn quota_fits(&self, charged: u64) -> bool {
-        let size = self.inner.size.load(Ordering::Relaxed) + charged;
-        self.inner.limits.quota.is_none_or(|quota| size < quota)
-    }
-
-    /// Whether `charged` bytes fit into the disk space found by the last measurement.
-    fn disk_fits(&self, charged: u64) -> bool {
-        let room = self.inner.disk_room.load(Ordering::Relaxed);
-        self.inner.replica.disk_space() == DiskSpace::Enough
-            && charged.saturating_mul(WRITES_PER_COMMAND) <= room
-    }
-
-    /// Measures the sizes periodically, as other members also admit writes and other processes use the disk.
-    /// Frees space while disk space is low. Runs until it is aborted.
+    /// Measures the sizes periodically, and more often while writes wait for space. Frees space while disk
+    /// space is low. Runs until it is aborted.
     pub async fn measure(self) {
         let inner = &*self.inner;
         loop {
-            tokio::time::sleep(REFRESH_INTERVAL).await;
+            if tokio::time::timeout(REFRESH_INTERVAL, inner.replica.space().wait_short())
+                .await
+                .is_ok()
+            {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
             self.refresh();
             let is_low = inner.replica.disk_space() != DiskSpace::Enough;
             let is_needed =
                 is_low && !inner.replica.is_read_replica() && !inner.replica.others_have_disk_space().await;
             inner.is_needed.store(is_needed, Ordering::Relaxed);
             if is_low {
-                self.request_space(0);
+                self.request_space();
             }
         }
     }
 
-    /// Raises the alarm when a limit is exceeded, without waiting for a write, and recovers from it. Runs
-    /// until it is aborted.
+    /// Raises the alarm when a limit is reached, and recovers from it. Runs until it is aborted.
     pub async fn watch(self) {
-        let replica = &self.inner.replica;
-        let mut recovery = Recovery::new(
+        let Inner {
+            replica,
+            proposer,
+            barrier,
+            limits,
+            ..
+        } = &*self.inner;
+        let mut alarm = OwnAlarm::new(
             replica.clone(),
-            self.inner.limits.quota,
-            self.inner.limits.auto_recover,
+            proposer.clone(),
+            barrier.clone(),
+            limits.fs.clone(),
+            &limits.data_dir,
         );
+        let mut recovery = Recovery::new(replica.clone(), limits);
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
             if replica.disk_space() != DiskSpace::Enough && replica.is_snapshot_waiting_for_entry() {
                 // Listing the alarms appends an entry that changes nothing. On failure, the next round
                 // retries.
-                let _ = self
-                    .inner
-                    .proposer
-                    .propose(Op::Alarm(AlarmRequest::default()))
-                    .await;
+                let _ = proposer.propose(Op::Alarm(AlarmRequest::default())).await;
             }
             let is_needed = self.inner.is_needed.load(Ordering::Relaxed);
-            recovery.step(&self.inner.alarm, is_needed).await;
-            if !self.fits(0) {
-                // There is no write to reject, and the next round retries.
-                let _ = self.make_room(0).await;
+            recovery.step(&mut alarm, is_needed).await;
+            if replica.space().space().is_exhausted() {
+                self.make_room(&mut alarm).await;
             }
         }
     }
 
     /// Measures the sizes.
-    fn refresh(&self) {
-        let inner = &*self.inner;
-        let reader = inner.replica.reader();
-        // The stages of a write are measured in order, so that it may count twice, but is never missed.
-        let appending = inner.replica.appending_bytes();
-        let unapplied = inner.charges.settle(|| {
-            let unapplied = inner.replica.unapplied_bytes();
-            let size = match inner.limits.quota.filter(|_| inner.limits.auto_recover) {
-                Some(quota) => {
-                    policy::counted_bytes(reader.size(), reader.store().usage().dead_values, quota)
-                }
-                None => reader.size(),
-            };
-            inner.size.store(size, Ordering::Relaxed);
-            inner.unapplied.store(unapplied, Ordering::Relaxed);
-            unapplied
+    fn refresh(&self) -> Space {
+        let Inner { replica, limits, .. } = &*self.inner;
+        let space = replica.space().settle(|| {
+            // The stages of a write are measured in order, so that it may count twice, but is never missed.
+            let appending = replica.appending_bytes();
+            let unapplied = replica.unapplied_bytes();
+            Space {
+                quota: limits.quota.map_or_else(Room::default, |quota| {
+                    policy::room(self.counted_bytes(quota), quota)
+                }),
+                memory: policy::room(replica.reader().quota_footprint(), limits.index_limit),
+                disk: self.measure_disk(appending + unapplied).unwrap_or_default(),
+                unapplied,
+            }
         });
-        let unsaved = reader.unsaved_bytes();
-        if inner.limits.reserve == 0 {
-            return;
+        let refuses =
+            (space.quota.is_exhausted() || space.memory.is_exhausted()) && replica.is_read_replica();
+        self.inner.refuses_writes.store(refuses, Ordering::Relaxed);
+        space
+    }
+
+    /// The bytes that count against the quota.
+    fn counted_bytes(&self, quota: u64) -> u64 {
+        let reader = self.inner.replica.reader();
+        let size = reader.quota_size();
+        if !self.inner.limits.auto_recover {
+            return size;
         }
-        // If the free space is unknown, it is not checked.
-        let Ok(free) = inner.limits.free_bytes() else {
-            return;
-        };
-        let wanted = inner.limits.reserve + unsaved;
-        inner
-            .disk_room
-            .store(free.saturating_sub(wanted), Ordering::Relaxed);
+        policy::counted_bytes(size, reader.store().usage().dead_values, quota)
+    }
+
+    /// Returns the space above the reserve, or `None` if it is unknown or not checked. `accepted` is the size of
+    /// the entries that are not applied yet.
+    fn measure_disk(&self, accepted: u64) -> Option<Room> {
+        let inner = &*self.inner;
+        if inner.limits.reserve == 0 {
+            return None;
+        }
+        let unsaved = inner.replica.reader().unsaved_bytes();
+        let free = inner.limits.free_bytes().ok()?;
         let half = inner.limits.reserve / 2;
         let floor = half.min(inner.replica.disk_budget().log_floor());
         // The member accepts entries that add data down to this much free space.
@@ -347,16 +293,20 @@ impl QuotaGuard {
         let space = match free.saturating_sub(unsaved) {
             left if left < floor => DiskSpace::Full,
             left if left < data_floor => DiskSpace::Critical,
-            left if left < inner.limits.reserve => DiskSpace::Low,
+            left if left <= inner.limits.reserve => DiskSpace::Low,
             _ => DiskSpace::Enough,
         };
         // A burst may pass that level, or the member would lag without ever reporting a full disk. It stops
         // well above the hard floor, because snapshots also take space.
         let burst_floor = data_floor.midpoint(floor);
-        let headroom = free.saturating_sub(appending + unapplied + unsaved + burst_floor);
+        let headroom = free.saturating_sub(accepted + unsaved + burst_floor);
         if inner.replica.set_disk_space(space, headroom) != space {
             self.log_disk_space(space, free);
         }
+        Some(Room {
+            left: free.saturating_sub(inner.limits.reserve + unsaved),
+            slack: inner.limits.reserve / 3,
+        })
     }
 
     fn log_disk_space(&self, space: DiskSpace, free_bytes: u64) {
@@ -377,42 +327,45 @@ impl QuotaGuard {
     }
 
     /// Raises NOSPACE for this member, unless the alarm is already active or the only problem is this
-    /// member's own disk. Returns whether writes must be rejected. If raising the alarm fails, the next
-    /// request retries.
-    async fn raise_alarm(&self, cost: u64) -> bool {
-        let mut alarm = self.inner.alarm.lock().await;
-        let replica = &self.inner.replica;
-        // Space may have been freed during the wait for the lock.
-        if self.fits(cost) {
-            return false;
+    /// member's own disk. If that fails, the next round retries.
+    async fn raise_alarm(&self, alarm: &mut OwnAlarm) {
+        let Inner { replica, limits, .. } = &*self.inner;
+        // The last garbage may have been collected since the previous measurement.
+        let space = self.refresh();
+        if !space.is_exhausted() || replica.is_read_replica() {
+            return;
         }
-        if replica.is_read_replica() {
-            return !self.quota_fits(cost);
-        }
-        if self.quota_fits(cost) && replica.others_have_disk_space().await {
+        let is_only_disk = !space.quota.is_exhausted() && !space.memory.is_exhausted();
+        if is_only_disk && replica.others_have_disk_space().await {
             replica.step_down(TransferReason::LowDisk).await;
-            return false;
+            return;
         }
         if own_alarm::is_active(replica) {
-            return true;
+            return;
         }
-        if self.quota_fits(cost) {
+        if space.quota.is_exhausted() {
             tracing::warn!(
-                free_bytes = self.inner.limits.free_bytes().unwrap_or(0),
-                reserve_bytes = self.inner.limits.reserve,
-                "the disk is nearly full: raising NOSPACE; free some space (see pontoon explain no-space)"
-            )
-        } else {
-            tracing::warn!(
-                size_bytes = self.inner.size.load(Ordering::Relaxed),
+                size_bytes = self.counted_bytes(self.quota()),
                 quota_bytes = self.quota(),
                 "no space: raising NOSPACE; delete keys or compact history (--auto-compaction-retention), or \
                  raise --quota-backend-bytes (see pontoon explain no-space)"
-            )
+            );
+        } else if space.memory.is_exhausted() {
+            tracing::warn!(
+                index_bytes = replica.reader().footprint(),
+                limit_bytes = limits.index_limit,
+                "the index is too large for this member's memory: raising NOSPACE; delete keys and compact \
+                 history, or give the member more memory (--memory-limit)"
+            );
+        } else {
+            tracing::warn!(
+                free_bytes = limits.free_bytes().unwrap_or(0),
+                reserve_bytes = limits.reserve,
+                "the disk is nearly full: raising NOSPACE; free some space (see pontoon explain no-space)"
+            );
         }
         if let Err(error) = alarm.raise().await {
             tracing::warn!(%error, "cannot raise the alarm yet");
         }
-        true
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | condition | action |
 //! |---|---|
-//! | above 75% of the quota, or the disk is low | collect all garbage |
+//! | above 75% of the quota or of the memory for the index, or the disk is low | collect all garbage |
 //! | above 90%, and sled holds the waste | defragment |
 //! | below 90% for ten seconds, and a quorum or this member has its disk reserve | clear its own alarm |
 //!
@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::raft::proposals::space::Room;
 use crate::storage::Usage;
 
-const EAGER_PERCENT: u64 = 75;
+pub(super) const EAGER_PERCENT: u64 = 75;
 const FULL_PERCENT: u64 = 90;
 const DEFRAG_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long the data must fit before the alarm is cleared. The delay doubles whenever a cleared alarm returns
@@ -28,6 +29,14 @@ pub(super) fn counted_bytes(size: u64, dead_values: u64, quota: u64) -> u64 {
     size.saturating_sub(dead_values.min(quota / 4))
 }
 
+/// The distance to a limit. The last write may pass it by a twelfth, so that ordinary writes do reach it.
+pub(super) fn room(used: u64, limit: u64) -> Room {
+    Room {
+        left: limit.saturating_sub(used),
+        slack: limit / 12,
+    }
+}
+
 /// One measurement.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Space {
@@ -37,6 +46,8 @@ pub(super) struct Space {
     pub usage: Usage,
     /// The size of sled's files.
     pub tree_files: u64,
+    /// The memory of the index, relative to its limit.
+    pub index_percent: u64,
     pub is_disk_low: bool,
     /// The disk is low, and the other members cannot commit without this one.
     pub is_needed: bool,
@@ -47,9 +58,9 @@ impl Space {
         self.is_disk_low || self.exceeds(EAGER_PERCENT)
     }
 
-    /// Whether the files are larger than this share of the quota.
+    /// Whether the files or the index take more than this share of their limit.
     pub fn exceeds(&self, percent: u64) -> bool {
-        self.quota.is_some_and(|quota| self.size > quota / 100 * percent)
+        self.index_percent >= percent || self.quota.is_some_and(|quota| self.size > quota / 100 * percent)
     }
 
     fn is_nearly_full(&self) -> bool {

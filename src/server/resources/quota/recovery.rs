@@ -1,12 +1,12 @@
 //! Carries out the [policy](super::policy) for a shortage of space, and records each step in the journal.
 
 use bytesize::ByteSize;
-use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::QuotaConfig;
 use super::own_alarm::OwnAlarm;
-use super::policy::{Policy, Space};
+use super::policy::{EAGER_PERCENT, Policy, Space};
 use crate::journal::Event;
 use crate::raft::leadership::Link;
 use crate::raft::replica::{DiskSpace, Replica};
@@ -18,6 +18,7 @@ const RELIEVED_PERCENT: u64 = 60;
 pub(super) struct Recovery {
     replica: Replica,
     quota: Option<u64>,
+    index_limit: u64,
     /// `--auto-recover-space`.
     is_enabled: bool,
     policy: Policy,
@@ -26,11 +27,12 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
-    pub fn new(replica: Replica, quota: Option<u64>, is_enabled: bool) -> Recovery {
+    pub fn new(replica: Replica, limits: &QuotaConfig) -> Recovery {
         Recovery {
             replica,
-            quota,
-            is_enabled,
+            quota: limits.quota,
+            index_limit: limits.index_limit,
+            is_enabled: limits.auto_recover,
             policy: Policy::default(),
             is_shortage_recorded: false,
             defragmentation: JoinSet::new(),
@@ -38,8 +40,7 @@ impl Recovery {
     }
 
     /// `is_needed` means that the disk is low, and the other members cannot commit without this one.
-    pub async fn step(&mut self, alarm: &Mutex<OwnAlarm>, is_needed: bool) {
-        let mut alarm = alarm.lock().await;
+    pub async fn step(&mut self, alarm: &mut OwnAlarm, is_needed: bool) {
         // Without a quorum, nothing is known about the alarm. The next step retries.
         let is_own = alarm.is_own().await;
         // An unknown size is no evidence that the data fits.
@@ -76,6 +77,7 @@ impl Recovery {
             size: on_disk + store.unsaved_bytes() as u64,
             usage: store.usage(),
             tree_files: on_disk.saturating_sub(store.linkable_bytes()),
+            index_percent: 100 * self.replica.reader().quota_footprint() / self.index_limit.max(1),
             is_disk_low: self.replica.disk_space() != DiskSpace::Enough,
             is_needed,
         })
@@ -88,6 +90,8 @@ impl Recovery {
         } else if !std::mem::replace(&mut self.is_shortage_recorded, true) {
             let cause = if space.is_disk_low {
                 "the disk is nearly full"
+            } else if space.index_percent >= EAGER_PERCENT {
+                "the index nearly fills its memory"
             } else {
                 "the quota is nearly reached"
             };

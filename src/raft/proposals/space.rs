@@ -1,0 +1,223 @@
+//! Charges each write against the leader's quota, disk and memory, whichever member received it.
+//!
+//! Measuring sizes costs system calls, so it is done periodically. A write's estimated growth is *pending* from
+//! its admission until the first measurement that starts after it has finished.
+//!
+//! An estimate may delay or refuse its own write, but never raises NOSPACE, which stops all others. Instead,
+//! the last write may pass a limit by a little, and the measurement then shows that the limit is reached.
+
+use std::sync::{Mutex, MutexGuard};
+
+use pontoon_proto::pb::pontoon::peer::Shortage;
+use pontoon_proto::poison::IgnorePoison;
+use tokio::sync::Notify;
+
+/// The disk space for each stored byte: the applied state, the log, and the unused end of a log segment.
+const DISK_COPIES: u64 = 3;
+
+/// What a write may add, in bytes. It is zero for one that only deletes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Growth {
+    pub stored: u64,
+    pub memory: u64,
+}
+
+/// The distance to one limit, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct Room {
+    pub left: u64,
+    /// How far the last write may pass the limit.
+    pub slack: u64,
+}
+
+/// One measurement.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Space {
+    pub quota: Room,
+    pub disk: Room,
+    pub memory: Room,
+    /// The entries in the log that are not applied. They include writes whose clients have given up.
+    pub unapplied: u64,
+}
+
+/// No limit.
+impl Default for Room {
+    fn default() -> Room {
+        Room {
+            left: u64::MAX,
+            slack: 0,
+        }
+    }
+}
+
+impl Room {
+    pub fn is_exhausted(self) -> bool {
+        self.left == 0
+    }
+
+    fn shortage(self, pending: u64, write: u64) -> Option<Shortage> {
+        let most = self.left.saturating_add(self.slack);
+        if self.is_exhausted() {
+            Some(Shortage::Full)
+        } else if write > most {
+            Some(Shortage::TooLarge)
+        } else {
+            (pending >= self.left || write > most - pending).then_some(Shortage::Busy)
+        }
+    }
+}
+
+impl Space {
+    pub fn is_exhausted(&self) -> bool {
+        [self.quota, self.disk, self.memory]
+            .into_iter()
+            .any(Room::is_exhausted)
+    }
+
+    /// The policy: returns why a write cannot be admitted now, if it cannot.
+    fn shortage(&self, pending: Growth, write: Growth) -> Option<Shortage> {
+        let stored = pending.stored + self.unapplied;
+        let quota = self.quota.shortage(stored, write.stored);
+        let disk = self
+            .disk
+            .shortage(DISK_COPIES * stored, DISK_COPIES * write.stored);
+        quota
+            .max(disk)
+            .max(self.memory.shortage(pending.memory, write.memory))
+    }
+}
+
+#[derive(Default)]
+pub struct SpaceLedger {
+    state: Mutex<State>,
+    /// Keeps an older measurement from replacing a newer one.
+    measuring: Mutex<()>,
+    is_short: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    space: Space,
+    pending: Growth,
+    /// The part of `pending` that belongs to finished writes.
+    finished: Growth,
+}
+
+/// The growth of one write. Dropping it marks the write as finished.
+pub struct Charge<'a> {
+    ledger: &'a SpaceLedger,
+    growth: Growth,
+}
+
+impl SpaceLedger {
+    /// Admits a write, without waiting. One that adds nothing is always admitted.
+    pub fn charge(&self, growth: Growth) -> Result<Option<Charge<'_>>, Shortage> {
+        if growth.stored == 0 {
+            return Ok(None);
+        }
+        let mut state = self.lock();
+        if let Some(shortage) = state.space.shortage(state.pending, growth) {
+            self.is_short.notify_one();
+            return Err(shortage);
+        }
+        state.pending.stored += growth.stored;
+        state.pending.memory += growth.memory;
+        Ok(Some(Charge { ledger: self, growth }))
+    }
+
+    /// The latest measurement.
+    pub fn space(&self) -> Space {
+        self.lock().space
+    }
+
+    /// Runs a measurement, which replaces the charges of the writes that had finished before it.
+    pub fn settle(&self, measure: impl FnOnce() -> Space) -> Space {
+        let _measuring = self.measuring.lock().ignore_poison();
+        let finished = std::mem::take(&mut self.lock().finished);
+        let space = measure();
+        let mut state = self.lock();
+        state.space = space;
+        state.pending.stored -= finished.stored;
+        state.pending.memory -= finished.memory;
+        space
+    }
+
+    /// Resolves when a write was not admitted, so that a new measurement may help.
+    pub async fn wait_short(&self) {
+        self.is_short.notified().await;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().ignore_poison()
+    }
+}
+
+impl Drop for Charge<'_> {
+    fn drop(&mut self) {
+        let finished = &mut self.ledger.lock().finished;
+        finished.stored += self.growth.stored;
+        finished.memory += self.growth.memory;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn quota(left: u64) -> Space {
+        Space {
+            quota: Room { left, slack: 2 },
+            ..Space::default()
+        }
+    }
+
+    fn bytes(stored: u64) -> Growth {
+        Growth {
+            stored,
+            memory: stored,
+        }
+    }
+
+    #[test]
+    fn admitted_writes_stay_within_the_slack_of_every_limit() {
+        for (left, size) in (0..30).flat_map(|left| (1..30).map(move |size| (left, size))) {
+            let room = Room { left, slack: 2 };
+            let disk = Space {
+                disk: room,
+                ..Space::default()
+            };
+            let memory = Space {
+                memory: room,
+                ..Space::default()
+            };
+            for (space, copies) in [(quota(left), 1), (disk, DISK_COPIES), (memory, 1)] {
+                let refusal = |count| Some((count, space.shortage(bytes(count * size), bytes(size))?));
+                let (admitted, shortage) = (0..).find_map(refusal).unwrap();
+                assert!(admitted * size * copies <= left + 2);
+                assert!((admitted + 1) * size * copies > left);
+                assert_eq!(shortage == Shortage::Full, left == 0);
+                assert_eq!(shortage == Shortage::Busy, admitted > 0);
+            }
+        }
+    }
+
+    #[test]
+    fn charge_lasts_until_a_measurement_that_starts_after_the_write() {
+        let ledger = SpaceLedger::default();
+        let write = ledger.charge(bytes(7)).unwrap();
+        ledger.settle(|| {
+            drop(write);
+            quota(10)
+        });
+        assert_eq!(ledger.charge(bytes(7)).err(), Some(Shortage::Busy));
+        ledger.settle(|| quota(10));
+        assert!(ledger.charge(bytes(7)).is_ok());
+    }
+
+    #[test]
+    fn deletes_are_admitted_without_space() {
+        let ledger = SpaceLedger::default();
+        ledger.settle(|| quota(0));
+        assert!(ledger.charge(Growth::default()).is_ok());
+    }
+}
