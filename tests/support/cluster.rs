@@ -15,6 +15,7 @@ use pontoon::pb::etcdserverpb::{MemberListRequest, MemberListResponse, StatusReq
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::cgroup::Cgroup;
 use super::http;
 use super::memory::memory_dir;
 /// Timeout for a cluster to become ready or a member to restart. It is generous because machines may be busy.
@@ -22,6 +23,7 @@ pub use super::process::PATIENCE;
 use super::process::{await_exit, free_port, freeze, kill_and_reap, signal, spawn_logged, tail, wait_for};
 use super::proxy::{Link, Proxy};
 use super::rpc::{Client, channel};
+use super::volume::Volume;
 
 /// The path of the binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_pontoon");
@@ -51,6 +53,8 @@ pub struct Member {
     child: Option<Child>,
     is_paused: AtomicBool,
     proxy: Proxy,
+    volume: Option<Volume>,
+    cgroup: Option<Cgroup>,
 }
 
 impl Member {
@@ -77,6 +81,14 @@ impl Member {
 
     pub fn process_id(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
+    }
+
+    /// The resident memory that the kernel cannot reclaim, or `None` if the process has exited.
+    pub fn anonymous_bytes(&self) -> Option<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process_id()?)).ok()?;
+        let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+        let kib: u64 = field.split_whitespace().next()?.parse().ok()?;
+        Some(kib << 10)
     }
 }
 
@@ -109,7 +121,15 @@ impl Cluster {
 
     /// Chooses addresses and directories without starting any member.
     pub async fn prepare(size: usize, flags: &[&str]) -> Cluster {
-        let machine = machine().await;
+        Cluster::prepare_on(machine().await, size, flags).await
+    }
+
+    /// Like `prepare`, for a cluster under heavy load: no other cluster runs at the same time.
+    pub async fn prepare_alone(size: usize, flags: &[&str]) -> Cluster {
+        Cluster::prepare_on(MACHINE.acquire_many(SHARES).await.unwrap(), size, flags).await
+    }
+
+    async fn prepare_on(machine: SemaphorePermit<'static>, size: usize, flags: &[&str]) -> Cluster {
         let dir = memory_dir();
         let mut members = Vec::new();
         for number in 1..=size {
@@ -163,6 +183,21 @@ impl Cluster {
         self.flags = flags.iter().map(ToString::to_string).collect();
     }
 
+    /// Puts a member's data on a volume of this many MiB, before its first start. Needs root.
+    pub fn limit_disk(&mut self, member: usize, mib: u64) {
+        let member = &mut self.members[member];
+        member.volume = Some(Volume::at(&member.data_dir(), mib));
+    }
+
+    /// Limits a stopped member's memory to this many MiB. The member needs a [`Volume`], and gets an empty one
+    /// of 1 GiB if it has none. Needs root.
+    pub fn limit_memory(&mut self, member: usize, mib: u64) {
+        if self.members[member].volume.is_none() {
+            self.limit_disk(member, 1024);
+        }
+        self.members[member].cgroup = Some(Cgroup::new(mib));
+    }
+
     /// Gives a stopped member new addresses and keeps its data.
     pub async fn relocate(&mut self, member: usize) {
         let member = &mut self.members[member];
@@ -171,6 +206,8 @@ impl Cluster {
         let bootstrap_flags = std::mem::take(&mut member.bootstrap_flags);
         *member = Member {
             bootstrap_flags,
+            volume: member.volume.take(),
+            cgroup: member.cgroup.take(),
             ..relocated
         };
     }
@@ -183,7 +220,10 @@ impl Cluster {
     /// Returns the command that runs a member. The first start and restarts use the same command.
     pub fn command(&self, member: usize) -> Command {
         let member = &self.members[member];
-        let mut command = Command::new(&member.binary);
+        let mut command = match &member.cgroup {
+            Some(cgroup) => cgroup.command(&member.binary),
+            None => Command::new(&member.binary),
+        };
         command
             .arg("serve")
             .args(["--name", &member.name])
@@ -269,7 +309,11 @@ impl Cluster {
     pub fn wipe(&self, member: usize) {
         let member = &self.members[member];
         assert!(member.child.is_none(), "{} is still running", member.name);
-        std::fs::remove_dir_all(member.data_dir()).unwrap();
+        match std::fs::remove_dir_all(member.data_dir()) {
+            // The mount point of a volume remains.
+            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {}
+            removed => removed.unwrap(),
+        }
     }
 
     /// Sets the state of a member's incoming peer connections.
@@ -473,6 +517,8 @@ impl Member {
             child: None,
             is_paused: AtomicBool::new(false),
             proxy,
+            volume: None,
+            cgroup: None,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Shared test helpers: clusters of real processes, a real etcd, a sequential model, and history checkers.
 
 pub mod browser;
+pub mod cgroup;
 pub mod cluster;
 pub mod etcd;
 pub mod files;
@@ -23,6 +24,7 @@ pub mod rpc;
 pub mod small_disk;
 pub mod ties;
 pub mod tls;
+pub mod volume;
 pub mod watcher;
 pub mod workload;
 
