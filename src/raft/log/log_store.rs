@@ -233,8 +233,8 @@ impl LogStore {
             .map_err(|_| io::Error::other("the write-ahead log stopped"))?
     }
 
-    /// Reads entries for openraft, limited to the size of one read.
-    pub(super) async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+    /// Reads entries without blocking, limited to the size of one read.
+    pub async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let read = self.wal.start_read(from, to, READ_BYTES);
         if read.disk_reads() == 0 {
             return decode_all(read.finish()?);

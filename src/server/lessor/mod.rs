@@ -9,9 +9,12 @@
 //! out: clients see an election as a slow response. [`operations`] has the calls that the lease service uses.
 
 pub mod clock;
+mod expiry_batch;
 mod operations;
 pub mod primary;
+mod reply;
 mod serving_time;
+mod unapplied;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +34,7 @@ use crate::tasks::rounds;
 enum LeaseQuery {
     Renew(i64, oneshot::Sender<i64>),
     LookUp(i64, oneshot::Sender<(LeaseTtl, u64)>),
-    List(oneshot::Sender<(Vec<i64>, u64)>),
+    List(oneshot::Sender<(Arc<[i64]>, u64)>),
 }
 
 /// A lease's time to live, in seconds.
@@ -47,16 +50,19 @@ pub struct LeaseTtl {
 #[derive(Clone)]
 pub struct Lessor {
     replica: Replica,
-    queries: mpsc::Sender<LeaseQuery>,
+    renewals: mpsc::Sender<LeaseQuery>,
+    /// Lookups and lists wait for apply, so they never share a batch with renewals.
+    lookups: mpsc::Sender<LeaseQuery>,
     timeout: Duration,
     closed: Arc<watch::Sender<bool>>,
 }
 
 impl Lessor {
-    /// Starts the task that sends queries, which ends when the last clone is dropped. Each query times out
+    /// Starts the tasks that send queries, which end when the last clone is dropped. Each query times out
     /// after `timeout`.
     pub fn new(replica: Replica, primary: Arc<PrimaryLessor>, timeout: Duration) -> Self {
-        let queries = {
+        let start = || {
+            let primary = primary.clone();
             let peers = replica.peers().clone();
             let replica = replica.clone();
             rounds::start(
@@ -65,8 +71,9 @@ impl Lessor {
             )
         };
         Lessor {
+            renewals: start(),
+            lookups: start(),
             replica,
-            queries,
             timeout,
             closed: Arc::new(watch::channel(false).0),
         }
@@ -90,8 +97,12 @@ impl Lessor {
     async fn query<T>(&self, new_query: impl FnOnce(oneshot::Sender<T>) -> LeaseQuery) -> Result<T, Error> {
         let deadline = Instant::now() + self.timeout;
         let (response_tx, response) = oneshot::channel();
-        let sent = self.queries.send(new_query(response_tx)).await;
-        sent.map_err(|_| Error::Stopped)?;
+        let query = new_query(response_tx);
+        let queue = match query {
+            LeaseQuery::Renew(..) => &self.renewals,
+            LeaseQuery::LookUp(..) | LeaseQuery::List(_) => &self.lookups,
+        };
+        queue.send(query).await.map_err(|_| Error::Stopped)?;
         match self.replica.health().limit(deadline, response).await {
             Ok(response) => response.map_err(|_| Error::Stopped),
             Err(Interrupted::Unavailable) => Err(Error::NoLeader),
@@ -171,6 +182,7 @@ fn request(batch: &[LeaseQuery]) -> LeaseClockRequest {
 /// The leader's responses of each kind are in query order. If one is missing, its query fails with
 /// [`Error::Stopped`]. A cancelled query does not affect the others.
 fn send_responses(batch: Vec<LeaseQuery>, reply: LeaseClockReply) {
+    let listed: Arc<[i64]> = reply.listed.into();
     let mut renewed = reply.renewed.into_iter();
     let mut looked_up = reply.looked_up.into_iter().map(|ttl| LeaseTtl {
         granted: ttl.granted,
@@ -182,9 +194,7 @@ fn send_responses(batch: Vec<LeaseQuery>, reply: LeaseClockReply) {
             LeaseQuery::LookUp(_, response_tx) => looked_up
                 .next()
                 .map(|ttl| response_tx.send((ttl, reply.index)).is_ok()),
-            LeaseQuery::List(response_tx) => {
-                Some(response_tx.send((reply.listed.clone(), reply.index)).is_ok())
-            }
+            LeaseQuery::List(response_tx) => Some(response_tx.send((listed.clone(), reply.index)).is_ok()),
         };
     }
 }

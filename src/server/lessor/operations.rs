@@ -10,14 +10,14 @@ use pontoon_proto::pb::etcdserverpb::{
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 
-use super::primary::LEASE_EXPIRED;
+use super::reply::UNDECIDED;
 use super::{LeaseQuery, LeaseTtl};
 use crate::server::Server;
 use crate::server::auth::Credentials;
 use crate::state::auth::{Access, Auth, Principal};
 
-/// How often a renewal of an expired lease checks whether it is revoked.
-const EXPIRED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How often an undecided renewal is retried.
+const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum number of attempts to find an unused lease id. In practice the first one succeeds.
 const MAX_ID_ATTEMPTS: usize = 8;
 
@@ -83,7 +83,7 @@ impl Server {
                 .query(|response_tx| LeaseQuery::Renew(id, response_tx))
                 .await?
             {
-                LEASE_EXPIRED => tokio::time::sleep(EXPIRED_RETRY_INTERVAL).await,
+                UNDECIDED => tokio::time::sleep(RENEWAL_RETRY_INTERVAL).await,
                 ttl => return Ok(ttl),
             }
         }
@@ -106,7 +106,7 @@ impl Server {
         self.permit(credentials, Auth::permit_user).await?;
         let (ids, index) = self.lessor.query(LeaseQuery::List).await?;
         self.lessor.wait_applied(|applied| applied >= index).await?;
-        self.visible_leases(credentials, ids).await
+        self.visible_leases(credentials, ids.to_vec()).await
     }
 
     /// Filters out leases whose keys are hidden from the caller.

@@ -14,6 +14,9 @@
 //! long the request was in transit, so the follower enforces the limit: it discards a reply that arrives
 //! after *a* + *E* ([`Replica::request_lease_clock`]).
 //!
+//! **Renewals do not wait for apply,** once the clock of the term has started. A renewal that depends on an
+//! entry of its own lease ([`Unapplied`]) is retried, so that the rest of its batch is not delayed.
+//!
 //! **Its proposals include its term,** and have no effect if they enter the log in another term
 //! (`state/lease.rs`). So it does not matter how long a proposal takes, or whether this member is deposed
 //! meanwhile.
@@ -28,13 +31,17 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::command::command::Op;
-use pontoon_proto::pb::pontoon::command::{LeaseCheckpoint, LeaseRemaining};
-use pontoon_proto::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest, LeaseTimes};
+use pontoon_proto::pb::pontoon::command::{LeaseCheckpoint, LeaseExpire, LeaseRemaining};
+use pontoon_proto::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest};
 use pontoon_proto::poison::IgnorePoison;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::sync::Notify;
+use tokio::time::{Instant, MissedTickBehavior, timeout_at};
 
-use super::clock::{Clock, Renewal, Settings};
+use super::clock::{Clock, Settings};
+use super::expiry_batch;
+use super::reply::{UNDECIDED, reply};
 use super::serving_time::ServingTime;
+use super::unapplied::{LastEntries, Unapplied};
 use crate::raft::Vote;
 use crate::raft::apply::state_machine::LeaseSink;
 use crate::raft::entry::from_wire_vote;
@@ -44,13 +51,11 @@ use crate::server::proposals::encode_system_command;
 
 /// How often the clock is checked.
 const TICK: Duration = Duration::from_millis(100);
-/// The maximum number of leases revoked per tick, or 1000 per second. An outage that lets all leases of a
-/// cluster expire must not flood its log. The rest are revoked a little later.
-const MAX_EXPIRED_PER_TICK: usize = 100;
 /// The maximum number of leases checkpointed per tick, all in one command, at 20 to 30 bytes each.
 const MAX_CHECKPOINTS_PER_TICK: usize = 5000;
-/// Sent instead of a TTL: the lease has expired, and is about to be revoked.
-pub const LEASE_EXPIRED: i64 = -1;
+/// A batch waits for its undecided renewals for the election timeout divided by this, or 20 ms by default.
+/// That usually saves a retry.
+const GRACE_DIVISOR: u32 = 50;
 
 /// Holds the lease clock while this member is the leader; empty otherwise.
 #[derive(Default)]
@@ -82,6 +87,9 @@ pub struct PrimaryLessor {
     settings: Settings,
     /// Held while checkpoints are chosen and proposed, to keep them in order.
     checkpoints: tokio::sync::Mutex<()>,
+    /// Notified when a renewal may be waiting for the removal of a checkpoint.
+    undecided: Notify,
+    unapplied: tokio::sync::Mutex<Unapplied>,
 }
 
 /// Why a query can't be served here.
@@ -99,10 +107,12 @@ impl PrimaryLessor {
             shared,
             settings,
             checkpoints: tokio::sync::Mutex::default(),
+            undecided: Notify::new(),
+            unapplied: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Confirms this member's leadership, and waits until it has applied all previously acknowledged writes.
+    /// Confirms this member's leadership, and starts the clock of its term if necessary.
     /// Returns its term and the read index. `sender` is the id and the vote of a requesting follower.
     async fn confirm_leadership(&self, sender: Option<(u64, Vote)>) -> Result<(u64, u64), Refused> {
         let read = match sender {
@@ -111,16 +121,26 @@ impl PrimaryLessor {
         };
         // The read index belongs to the leader's own term.
         let read = read.map_err(|error| Refused(error.to_string()))?;
-        let mut applied = self.replica.applied();
-        let reached = applied.wait_for(|applied| *applied >= read.index).await;
-        reached.map_err(|_| Refused("this member is stopping".to_string()))?;
-        Ok((read.leader_id.term, read.index))
+        let term = read.leader_id.term;
+        if self.with_clock(term, |_, _| ()).is_err() {
+            // The clock needs the checkpoints of earlier leaders.
+            self.wait_applied(read.index).await?;
+            self.start_clock(term)?;
+        }
+        Ok((term, read.index))
     }
 
-    /// Runs `act` on the clock of this term, creating the clock if necessary.
-    fn with_clock<T>(&self, term: u64, act: impl FnOnce(&mut Clock, Instant) -> T) -> Result<T, Refused> {
+    async fn wait_applied(&self, index: u64) -> Result<(), Refused> {
+        let mut applied = self.replica.applied();
+        let reached = applied.wait_for(|applied| *applied >= index).await;
+        reached
+            .map(drop)
+            .map_err(|_| Refused("this member is stopping".to_string()))
+    }
+
+    fn start_clock(&self, term: u64) -> Result<(), Refused> {
         let mut clock = self.shared.lock();
-        if clock.as_ref().is_none_or(|(clock, _)| clock.term() != term) {
+        if clock.as_ref().is_none_or(|(clock, _)| clock.term() < term) {
             // Read under the lock, so that no change is missed. Duplicate changes are ignored.
             let leases = self.replica.reader().leases().map_err(|error| {
                 let reason = format!("cannot read the leases: {error}");
@@ -131,8 +151,15 @@ impl PrimaryLessor {
             let time = ServingTime::new(self.replica.timing().link_timeout() + TICK);
             *clock = Some((Clock::new(term, self.settings, leases, time.now()), time));
         }
-        let (clock, time) = clock.as_mut().expect("the clock was just initialized");
-        Ok(act(clock, time.now()))
+        Ok(())
+    }
+
+    /// Runs `act` on the clock of this term.
+    fn with_clock<T>(&self, term: u64, act: impl FnOnce(&mut Clock, Instant) -> T) -> Result<T, Refused> {
+        match &mut *self.shared.lock() {
+            Some((clock, time)) if clock.term() == term => Ok(act(clock, time.now())),
+            _ => Err(Refused("the leader changed".to_string())),
+        }
     }
 
     async fn try_respond(&self, request: &LeaseClockRequest) -> Result<LeaseClockReply, Refused> {
@@ -141,10 +168,11 @@ impl PrimaryLessor {
         loop {
             let began = Instant::now();
             let (term, index) = self.confirm_leadership(sender).await?;
-            self.remove_checkpoints(term, &request.renew).await?;
-            let reply = self.with_clock(term, |clock, now| reply(clock, request, now))?;
-            let in_time = began.elapsed() < self.settings.extension;
-            if let Some(reply) = reply.filter(|_| in_time) {
+            if request.list || !request.look_up.is_empty() {
+                self.wait_applied(index).await?;
+            }
+            let reply = self.reply_at(term, index, request).await?;
+            if request.renew.is_empty() || began.elapsed() < self.settings.extension {
                 let promised = reply.renewed.iter().filter(|ttl| **ttl > 0).count();
                 self.replica.metrics().leases_renewed.add(promised as u64);
                 return Ok(LeaseClockReply { index, ..reply });
@@ -152,14 +180,53 @@ impl PrimaryLessor {
         }
     }
 
-    async fn remove_checkpoints(&self, term: u64, ids: &[i64]) -> Result<(), Refused> {
-        let wrong = |clock: &mut Clock, _| clock.checkpointed(ids);
-        if self.with_clock(term, wrong)?.is_empty() {
-            return Ok(());
+    /// Returns a reply that is consistent with the log up to `index`.
+    async fn reply_at(
+        &self,
+        term: u64,
+        index: u64,
+        request: &LeaseClockRequest,
+    ) -> Result<LeaseClockReply, Refused> {
+        let entries = self.last_entries(index, &request.renew).await?;
+        let deadline = Instant::now() + self.settings.extension / GRACE_DIVISOR;
+        let mut progress = self.replica.applied();
+        loop {
+            // Apply updates the clock before this index.
+            let applied = *progress.borrow_and_update();
+            let reply = self.with_clock(term, |clock, now| reply(clock, request, &entries, applied, now))?;
+            if !reply.renewed.contains(&UNDECIDED) {
+                return Ok(reply);
+            }
+            self.undecided.notify_one();
+            let changed = timeout_at(deadline, progress.changed());
+            if Instant::now() >= deadline || !matches!(changed.await, Ok(Ok(()))) {
+                return Ok(reply);
+            }
         }
-        let _in_order = self.checkpoints.lock().await;
-        let leases = self.with_clock(term, wrong)?;
-        self.checkpoint(term, leases).await
+    }
+
+    /// The unapplied entries of each of these leases, at least up to `index`.
+    async fn last_entries(&self, index: u64, ids: &[i64]) -> Result<Vec<LastEntries>, Refused> {
+        let mut unapplied = self.unapplied.lock().await;
+        let applied = *self.replica.applied().borrow();
+        let scanned = unapplied.scan(self.replica.log(), applied, index).await;
+        scanned.map_err(|error| Refused(error.to_string()))?;
+        Ok(ids.iter().map(|id| unapplied.of(*id)).collect())
+    }
+
+    /// Removes the checkpoints that renewals are waiting for. Their retries request any that remain.
+    async fn remove_checkpoints(&self) {
+        loop {
+            self.undecided.notified().await;
+            let _in_order = self.checkpoints.lock().await;
+            let (term, leases) = match &mut *self.shared.lock() {
+                Some((clock, _)) => (clock.term(), clock.take_removals(MAX_CHECKPOINTS_PER_TICK)),
+                None => continue,
+            };
+            if let Err(Refused(why)) = self.checkpoint(term, leases).await {
+                tracing::debug!(%why, "deferred the removal of lease checkpoints");
+            }
+        }
     }
 
     async fn checkpoint(&self, term: u64, leases: Vec<LeaseRemaining>) -> Result<(), Refused> {
@@ -185,6 +252,7 @@ impl PrimaryLessor {
         // A revocation may wait for the disk, and the clock must keep running meanwhile.
         tokio::join!(
             self.keep_time(),
+            self.remove_checkpoints(),
             self.expire_due_leases(),
             self.prepare_transfers()
         );
@@ -215,11 +283,7 @@ impl PrimaryLessor {
     }
 
     async fn keep_time(&self) {
-        let mut applied = self.replica.applied();
         loop {
-            // A renewal waits for the apply loop too. An error means that the member is stopping.
-            let committed = self.replica.status().committed;
-            let _ = applied.wait_for(|applied| *applied >= committed).await;
             let state = self.replica.health().state();
             let is_serving = self.replica.is_leader() && !state.is_leader_unfit;
             if let Some(served_at) = state.contact_at.filter(|_| is_serving)
@@ -240,10 +304,12 @@ impl PrimaryLessor {
                 *self.shared.lock() = None;
                 continue;
             }
-            if self.is_due()
-                && let Err(Refused(why)) = self.expire_leases().await
-            {
-                tracing::debug!(%why, "deferred lease expiry");
+            if self.is_due() {
+                match self.expire_leases().await {
+                    Ok(expiry_batch::MAX_LEASES) => ticks.reset_immediately(),
+                    Ok(_) => {}
+                    Err(Refused(why)) => tracing::debug!(%why, "deferred lease expiry"),
+                }
             }
         }
     }
@@ -257,52 +323,36 @@ impl PrimaryLessor {
             .is_none_or(|(clock, time)| clock.term() != term || clock.is_due(time.now()))
     }
 
-    async fn expire_leases(&self) -> Result<(), Refused> {
+    /// Returns the number of leases that were revoked.
+    async fn expire_leases(&self) -> Result<usize, Refused> {
         let (term, _) = self.confirm_leadership(None).await?;
         let expired = {
             let _in_order = self.checkpoints.lock().await;
             let due = self.with_clock(term, |clock, now| {
-                clock.take_due(now, MAX_EXPIRED_PER_TICK, MAX_CHECKPOINTS_PER_TICK)
+                clock.take_due(now, expiry_batch::MAX_LEASES, MAX_CHECKPOINTS_PER_TICK)
             })?;
             self.checkpoint(term, due.checkpoints).await?;
             due.expired
         };
-        let proposals = expired.into_iter().map(|expire| async move {
-            self.propose(Op::LeaseExpire(expire)).await?;
+        let next_key = |id, from: &[u8]| self.replica.reader().next_lease_key(id, from);
+        let mut rest = &expired[..];
+        while !rest.is_empty() {
+            let length = expiry_batch::length(rest.iter().map(|expire| expire.id), next_key);
+            self.revoke(&rest[..length]).await?;
+            rest = &rest[length..];
+        }
+        Ok(expired.len())
+    }
+
+    async fn revoke(&self, expired: &[LeaseExpire]) -> Result<(), Refused> {
+        let proposals = expired.iter().map(|expire| async move {
+            self.propose(Op::LeaseExpire(*expire)).await?;
             self.replica.metrics().leases_expired.increment();
             Ok(())
         });
         // Failed revocations become due again soon.
         futures::future::join_all(proposals).await.into_iter().collect()
     }
-}
-
-/// Handles a batch. `None` if one of the leases was checkpointed since its checkpoint was removed.
-fn reply(clock: &mut Clock, request: &LeaseClockRequest, now: Instant) -> Option<LeaseClockReply> {
-    let renew = |id: &i64| match clock.renew(*id, now) {
-        Renewal::Renewed(ttl) => Some(ttl),
-        Renewal::Unknown => Some(0),
-        Renewal::Ending => Some(LEASE_EXPIRED),
-        Renewal::Checkpointed => None,
-    };
-    let renewed: Option<Vec<i64>> = request.renew.iter().map(renew).collect();
-    let look_up = |id: &i64| {
-        let times = clock.times(*id, now);
-        times.map_or_else(LeaseTimes::default, |(remaining, granted)| LeaseTimes {
-            granted,
-            remaining,
-        })
-    };
-    Some(LeaseClockReply {
-        renewed: renewed?,
-        looked_up: request.look_up.iter().map(look_up).collect(),
-        listed: if request.list {
-            clock.by_expiry()
-        } else {
-            Vec::new()
-        },
-        ..LeaseClockReply::default()
-    })
 }
 
 #[tonic::async_trait]

@@ -58,6 +58,8 @@ pub struct Clock {
     leases: HashMap<i64, TimedLease>,
     /// When to check each lease: never later than needed, perhaps earlier. One entry per lease.
     due: BTreeSet<(Instant, i64)>,
+    /// The leases whose renewal waits for the removal of their checkpoint.
+    outdated: BTreeSet<i64>,
 }
 
 struct TimedLease {
@@ -102,6 +104,7 @@ impl Clock {
             settings,
             leases: HashMap::with_capacity(leases.len()),
             due: BTreeSet::new(),
+            outdated: BTreeSet::new(),
         };
         for lease in leases {
             let remaining = if is_injected(InjectedBug::LeaseCutShort) {
@@ -177,20 +180,23 @@ impl Clock {
         if timed.revoking || timed.deadline <= now {
             return Renewal::Ending;
         }
+        timed.last_change = now;
+        // This also keeps a lease from expiring while its checkpoint is being removed.
+        timed.deadline = timed.deadline.max(now + seconds(timed.lease.ttl));
         if timed.lease.remaining.is_some() {
+            self.outdated.insert(id);
             return Renewal::Checkpointed;
         }
-        timed.last_change = now;
-        timed.deadline = timed.deadline.max(now + seconds(timed.lease.ttl));
         Renewal::Renewed(timed.lease.ttl)
     }
 
-    /// Returns a checkpoint removal for each of these leases that has a checkpoint in the log.
-    pub fn checkpointed(&self, ids: &[i64]) -> Vec<LeaseRemaining> {
-        ids.iter()
-            .filter_map(|id| self.leases.get(id))
+    /// Returns up to `max` removals of the checkpoints that renewals are waiting for.
+    pub fn take_removals(&mut self, max: usize) -> Vec<LeaseRemaining> {
+        std::iter::from_fn(|| self.outdated.pop_first())
+            .filter_map(|id| self.leases.get(&id))
             .filter(|timed| timed.lease.remaining.is_some())
             .map(|timed| timed.checkpoint(0))
+            .take(max)
             .collect()
     }
 

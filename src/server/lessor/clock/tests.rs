@@ -153,7 +153,7 @@ fn checkpoint_is_removed_before_renewal() {
     let mut checkpointed_lease = lease(1, 600);
     checkpointed_lease.remaining = Some(540);
     clock.apply(&LeaseChange::Checkpointed(checkpointed_lease), after(now, 61_000));
-    let remove = clock.checkpointed(&[1, 2]);
+    let remove = clock.take_removals(10);
     assert_eq!(
         remove
             .iter()
@@ -165,6 +165,15 @@ fn checkpoint_is_removed_before_renewal() {
     assert_eq!(clock.renew(1, after(now, 62_000)), Renewal::Renewed(600));
     assert_eq!(clock.take_due(after(now, 121_999), 10, 10), DueLeases::default());
     assert_eq!(clock.take_due(after(now, 122_000), 10, 10).checkpoints.len(), 1);
+}
+
+#[test]
+fn lease_does_not_expire_while_its_checkpoint_is_removed() {
+    let now = Instant::now();
+    let mut clock = granted(&[lease(1, 5)], now);
+    clock.checkpoint_all(after(now, 3000));
+    assert_eq!(clock.renew(1, after(now, 4000)), Renewal::Checkpointed);
+    assert_eq!(expired(&mut clock, after(now, 8999)), NONE);
 }
 
 #[test]
