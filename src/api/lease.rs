@@ -12,6 +12,9 @@ use pontoon_proto::pb::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use pontoon_transport::connection_task::spawn_inline;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::message_size_error::rewrite_limit_status;
@@ -19,8 +22,36 @@ use super::{Api, credentials, header, status};
 use crate::server::Server;
 use crate::server::auth::Credentials;
 
-/// Concurrent renewals per stream. Further requests wait in the connection.
+/// Concurrent renewals per stream. Further requests are queued.
 const MAX_CONCURRENT_RENEWALS: usize = 1024;
+/// Queued renewals per stream, at 8 bytes each. Further requests wait in the connection.
+const MAX_QUEUED_RENEWALS: usize = 1 << 20;
+
+/// Reads requests as they arrive, even while the client does not read its responses. They cannot wait in the
+/// connection, which h2 closes if it has many small unread frames.
+fn read_ahead(
+    mut requests: Streaming<LeaseKeepAliveRequest>,
+) -> impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> {
+    let (ids, queued) = mpsc::channel(MAX_QUEUED_RENEWALS);
+    let (error_tx, error) = oneshot::channel();
+    spawn_inline(async move {
+        let read = async {
+            while let Some(request) = requests.message().await?
+                && ids.send(request.id).await.is_ok()
+            {}
+            Ok::<(), Status>(())
+        };
+        tokio::select! {
+            biased;
+            () = ids.closed() => {}
+            ended = read => drop(error_tx.send(ended.err())),
+        }
+    });
+    let error = futures::stream::once(error).filter_map(|error| async { error.ok()?.map(Err) });
+    ReceiverStream::new(queued)
+        .map(|id| Ok(LeaseKeepAliveRequest { id }))
+        .chain(error)
+}
 
 /// Renews one lease. The header has the revision from before the renewal, as in etcd.
 async fn renew(
@@ -44,7 +75,7 @@ fn keep_alive_responses(
     requests: Streaming<LeaseKeepAliveRequest>,
 ) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> {
     let caller = Arc::new((server.clone(), creds));
-    let responses = requests.map(move |request| {
+    let responses = read_ahead(requests).map(move |request| {
         let caller = caller.clone();
         async move { renew(&caller.0, &caller.1, request.map_err(rewrite_limit_status)?).await }
     });

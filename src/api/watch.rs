@@ -12,12 +12,13 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures::future::BoxFuture;
+use futures::future::{AbortHandle, BoxFuture, FutureExt, abortable};
 use futures::stream;
 use http_body::{Body, Frame};
 use pontoon_proto::codec::ProtobufCodec;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::WatchRequest;
+use pontoon_transport::connection_task::spawn_inline;
 use pontoon_transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix, write_prefix_before};
 use tonic::codec::CompressionEncoding;
 use tonic::server::{Grpc, NamedService, StreamingService};
@@ -51,11 +52,12 @@ impl WatchServer {
         let end_status = Arc::new(OnceLock::new());
         let authenticator = self.server.authenticator().clone();
         let reason = end_status.clone();
-        let reader_task = tokio::spawn(async move {
+        let (reader, reader_task) = abortable(async move {
             let status = forward_requests(&authenticator, &creds, incoming, &requests).await;
             reason.get_or_init(|| status);
             requests.end();
         });
+        spawn_inline(reader.map(drop));
         WatchResponseBody {
             server: self.server.clone(),
             responses,
@@ -97,7 +99,7 @@ struct WatchResponseBody {
     unsent: VecDeque<Bytes>,
     /// The status with which the request side ended. It ends the responses too.
     end_status: Arc<OnceLock<Status>>,
-    reader_task: tokio::task::JoinHandle<()>,
+    reader_task: AbortHandle,
     /// The trailers were sent.
     is_over: bool,
 }

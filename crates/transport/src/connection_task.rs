@@ -44,6 +44,22 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for InlineE
     }
 }
 
+tokio::task_local! {
+    /// The executor of the connection that is being polled.
+    static CURRENT: InlineExecutor;
+}
+
+/// Runs the reader of a request stream in the task of the current connection, or else in a new task.
+///
+/// h2 closes a connection that has too many small unread frames. A reader in the connection's task runs
+/// between any two turns of reads, so it cannot fall behind as one in another task can.
+pub fn spawn_inline(reader: impl Future<Output = ()> + Send + 'static) {
+    match CURRENT.try_with(InlineExecutor::clone) {
+        Ok(executor) => executor.lock().push(Box::pin(reader)),
+        Err(_) => drop(tokio::spawn(reader)),
+    }
+}
+
 /// The waker shared by a connection and all its requests. They usually wake each other while the task is
 /// running, in which case the task just polls another round.
 #[derive(Default)]
@@ -184,7 +200,9 @@ impl<C: Future, S: AsyncWrite + Unpin> Future for ConnectionTask<C, S> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
         let waker = Waker::from(self.connection_waker.clone());
         let connection_cx = &mut Context::from_waker(&waker);
-        let polled = self.poll_rounds(cx.waker(), connection_cx);
+        let polled = CURRENT.sync_scope(self.new_requests.clone(), || {
+            self.poll_rounds(cx.waker(), connection_cx)
+        });
         // If data can't be written now, or the write fails, the connection is polled again.
         self.flush_handle.flush(connection_cx);
         polled

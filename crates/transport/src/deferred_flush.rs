@@ -5,7 +5,8 @@
 //! [`FlushHandle::flush`] at the end of each poll, once h2 has written everything that is ready.
 //!
 //! The wrapper also limits how much a connection writes per turn, as the task shares its thread with other
-//! connections. Writes over the limit wait until the next [`FlushHandle::flush`].
+//! connections. Writes over the limit wait until the next [`FlushHandle::flush`]. Reads have a limit too, so
+//! that requests consume their frames before h2 reaches its limit on unread ones.
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
@@ -22,6 +23,9 @@ const MAX_HELD: usize = 64 << 10;
 /// The number of bytes that a connection may write in one turn, which takes about 0.1 ms. The last write may
 /// exceed the limit.
 const TURN_BYTES: usize = 128 << 10;
+/// The number of bytes that a connection may read in one turn. That is about 4,000 lease renewals, for which
+/// h2 needs a connection window of 2 MiB. The last read may exceed the limit.
+const TURN_READ_BYTES: usize = 64 << 10;
 
 struct Inner<S> {
     stream: CoalescingWriter<S>,
@@ -29,6 +33,8 @@ struct Inner<S> {
     failed: Option<ErrorKind>,
     /// Bytes written since the last flush.
     written: usize,
+    /// Bytes read since the last flush.
+    read: usize,
     /// Whether a [`FlushHandle`] flushes the stream. False after an upgrade to another protocol.
     is_driven: bool,
     /// The writer that is waiting for the socket to drain. A socket keeps only the waker of its last write,
@@ -61,6 +67,7 @@ pub fn defer_flushes<S>(stream: S) -> (DeferredFlushStream<S>, FlushHandle<S>) {
         stream: CoalescingWriter::with_capacity(MAX_HELD, stream),
         failed: None,
         written: 0,
+        read: 0,
         is_driven: true,
         blocked_writer: None,
     }));
@@ -77,6 +84,7 @@ impl<S: AsyncWrite + Unpin> FlushHandle<S> {
         let mut inner = lock(&self.0);
         let inner = &mut *inner;
         inner.written = 0;
+        inner.read = 0;
         let cx = &mut Context::from_waker(inner.blocked_writer.as_ref().unwrap_or(cx.waker()));
         if inner.failed.is_none()
             && let Poll::Ready(Err(error)) = Pin::new(&mut inner.stream).poll_flush(cx)
@@ -136,7 +144,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for DeferredFlushStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut inner = lock(&self.0);
         inner.check()?;
-        Pin::new(&mut inner.stream).poll_read(cx, buf)
+        if inner.is_driven && inner.read >= TURN_READ_BYTES {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let before = buf.filled().len();
+        let polled = Pin::new(&mut inner.stream).poll_read(cx, buf);
+        inner.read = inner.read.saturating_add(buf.filled().len() - before);
+        polled
     }
 }
 
@@ -145,6 +160,16 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+
+    #[test]
+    async fn reads_over_the_limit_wait_for_the_next_turn() {
+        use futures::FutureExt;
+        let (mut stream, handle) = defer_flushes(tokio::io::join(tokio::io::repeat(7), tokio::io::sink()));
+        stream.read_exact(&mut vec![0; TURN_READ_BYTES]).await.unwrap();
+        assert!(stream.read_u8().now_or_never().is_none());
+        handle.flush(&mut Context::from_waker(Waker::noop()));
+        assert_eq!(stream.read_u8().await.unwrap(), 7);
+    }
 
     #[test]
     async fn data_is_written_when_the_handle_flushes() {
