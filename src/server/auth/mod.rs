@@ -42,8 +42,6 @@ use crate::traces::{Phase, phase};
 /// The number of random letters in a token, as in etcd. 16 letters from an alphabet of 52 give more than 90
 /// bits.
 const SECRET_LETTERS: usize = 16;
-/// The maximum number of concurrent password hashes. By design, each takes almost 100 ms of CPU time.
-const MAX_CONCURRENT_HASHES: usize = 2;
 /// The maximum number of login attempts. A login is retried if users change concurrently.
 const MAX_LOGIN_ATTEMPTS: usize = 5;
 /// Expired tokens are removed whenever the store has grown by this many.
@@ -183,12 +181,13 @@ impl Authenticator {
         settings: AuthSettings,
         timeout: Duration,
     ) -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         Authenticator {
             reader,
             tokens,
             jwt,
             applied,
-            hashing_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
+            hashing_permits: Arc::new(Semaphore::new(concurrent_hashes(cores))),
             settings,
             timeout,
         }
@@ -392,6 +391,12 @@ impl Authenticator {
     }
 }
 
+/// How many passwords are hashed at a time. By design, each takes almost 100 ms of CPU time, and needs no
+/// valid credentials, so a quarter of the cores is left for other work.
+fn concurrent_hashes(cores: usize) -> usize {
+    (cores * 3 / 4).max(2)
+}
+
 /// Microseconds since the Unix epoch.
 fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -417,6 +422,11 @@ mod tests {
             user: user.to_string(),
             token: token.to_string(),
         })
+    }
+
+    #[test]
+    fn password_hashing_scales_with_the_cores() {
+        assert_eq!([1, 2, 4, 16].map(concurrent_hashes), [2, 2, 3, 12]);
     }
 
     #[test]
