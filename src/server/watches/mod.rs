@@ -6,6 +6,7 @@
 //!
 //! * [`hub`] delivers events, and tracks which watchers are synced
 //! * [`registry`] holds the streams and watchers
+//! * [`sweep`] chooses which part of the history is read next
 //! * [`interval_tree`] finds the watchers of a key
 //! * [`fan_out`] groups events by watcher
 //! * [`message`] encodes an event once for all of its watchers
@@ -37,6 +38,7 @@ mod interval_tree;
 mod message;
 mod registry;
 mod send_queue;
+mod sweep;
 #[cfg(test)]
 mod tests;
 

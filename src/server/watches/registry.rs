@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::fan_out::WatchFilter;
 use super::interval_tree::{Keys, WatcherIntervalTree};
 use super::send_queue::SendQueue;
+use super::sweep::{self, Position};
 use crate::server::auth::Caller;
 use crate::state::auth::{Access, Auth, Principal};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
@@ -34,11 +35,13 @@ pub(super) struct Registry {
     pub watchers: ById<Watcher>,
     /// Finds the synced watchers of a key.
     pub synced: WatcherIntervalTree,
-    /// Unsynced watchers, longest waiting first. May include watchers that have been removed.
+    /// Unsynced watchers that are not being served. May include watchers that have been removed.
     pub unsynced: VecDeque<u64>,
     /// Synced watchers have received every event up to this revision.
     pub revision: i64,
     next_number: u64,
+    /// The number of reads of the history so far.
+    turn: u64,
     pub closed: bool,
     /// The users and roles against which all watchers were last checked.
     pub auth: Arc<Auth>,
@@ -66,6 +69,8 @@ pub(super) struct Watcher {
     /// When its next progress notification is due, if nothing else is sent.
     pub progress: Option<Instant>,
     pub is_synced: bool,
+    /// See [`Position::waiting_since`].
+    waiting_since: u64,
     /// The revision of the last event that was queued for it.
     pub last_sent: i64,
 }
@@ -105,7 +110,6 @@ pub(super) fn cancel_reason(error: Error) -> String {
 pub(super) struct UnsyncedGroup {
     pub index: WatcherIntervalTree,
     pub filters: ById<WatchFilter>,
-    /// Longest waiting first.
     pub numbers: Vec<u64>,
 }
 
@@ -127,6 +131,7 @@ impl Registry {
             unsynced: VecDeque::new(),
             revision,
             next_number: 0,
+            turn: 0,
             closed: false,
             auth,
         }
@@ -198,6 +203,7 @@ impl Registry {
             fragment: request.fragment,
             progress: None,
             is_synced: false,
+            waiting_since: self.turn,
             last_sent: 0,
         })
     }
@@ -254,6 +260,7 @@ impl Registry {
             return;
         };
         watcher.is_synced = false;
+        watcher.waiting_since = self.turn;
         self.synced.remove(&watcher.keys, number);
         self.unsynced.push_back(number);
         if let Some(stream) = self.streams.get_mut(&watcher.stream) {
@@ -267,16 +274,12 @@ impl Registry {
         let Some(watcher) = self.watchers.get_mut(&number) else {
             return;
         };
-        let was_beyond = watcher.filter.next > last;
-        watcher.filter.next = watcher.filter.next.max(last + 1);
+        if watcher.filter.next <= last {
+            watcher.filter.next = last + 1;
+            watcher.waiting_since = self.turn;
+        }
         if watcher.filter.next <= self.revision {
-            if was_beyond {
-                // This read served watchers that are further behind. Put this one first, or it would wait for
-                // all of their reads.
-                self.unsynced.push_front(number);
-            } else {
-                self.unsynced.push_back(number);
-            }
+            self.unsynced.push_back(number);
             return;
         }
         watcher.is_synced = true;
@@ -301,32 +304,43 @@ impl Registry {
         self.revision = self.revision.max(revision);
     }
 
-    /// Returns the longest waiting watcher whose queue has space, and all other watchers that the same read
-    /// can serve.
+    /// Takes the watchers that the next read may serve: those at or after its start, whose queues have space.
     pub fn next_unsynced_group(&mut self) -> Option<UnsyncedGroup> {
+        let mut ready = Vec::new();
+        self.unsynced.retain(|number| match self.watchers.get(number) {
+            Some(watcher) if watcher.queue.has_room_or_notify() => {
+                ready.push((
+                    *number,
+                    Position {
+                        next: watcher.filter.next,
+                        waiting_since: watcher.waiting_since,
+                    },
+                ));
+                false
+            }
+            watcher => watcher.is_some(),
+        });
+        let from = sweep::start(self.turn, ready.iter().map(|(_, position)| *position))?;
+        self.turn += 1;
         let mut group = UnsyncedGroup {
             index: WatcherIntervalTree::default(),
             filters: ById::default(),
             numbers: Vec::new(),
         };
-        let mut from = None;
-        let mut left = VecDeque::with_capacity(self.unsynced.len());
-        for number in self.unsynced.drain(..) {
-            let Some(watcher) = self.watchers.get(&number) else {
+        for (number, position) in ready {
+            let Some(watcher) = self.watchers.get_mut(&number).filter(|_| position.next >= from) else {
+                self.unsynced.push_back(number);
                 continue;
             };
-            let next = watcher.filter.next;
-            if from.is_some_and(|from| next < from) || !watcher.queue.has_room_or_notify() {
-                left.push_back(number);
-                continue;
+            if position.next == from {
+                // Its turn counts even if it cannot advance, as during a repair.
+                watcher.waiting_since = self.turn;
             }
-            from.get_or_insert(next);
             group.index.insert(&watcher.keys, number);
             group.filters.insert(number, watcher.filter);
             group.numbers.push(number);
         }
-        self.unsynced = left;
-        (!group.numbers.is_empty()).then_some(group)
+        Some(group)
     }
 }
 

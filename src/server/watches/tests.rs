@@ -315,6 +315,33 @@ fn nearly_synced_watcher_does_not_wait_for_lagging_one() {
 }
 
 #[test]
+fn resumed_watchers_share_one_sweep_of_the_history() {
+    let mut world = World::new();
+    for _ in 0..200 {
+        world.put("busy", &"long".repeat(25_000));
+    }
+    world.put("quiet", "1");
+    world.deliver_all();
+    world.persister.save().unwrap();
+    let reads_for = |watchers: i64| {
+        let client = world.open();
+        (0..watchers).for_each(|n| world.create(&client, watch("quiet", "", 2 + n * 111 % 199)));
+        client.take();
+        let reads = (0..)
+            .take_while(|_| world.hub.catch_up(world.now).unwrap())
+            .count();
+        assert_eq!(client.take().len() as i64, watchers);
+        reads
+    };
+    let one = reads_for(1);
+    let many = reads_for(100);
+    assert!(
+        one >= 15 && many <= 2 * one,
+        "{one} reads for one watcher, and {many} for 100"
+    );
+}
+
+#[test]
 fn a_future_watch_waits_for_its_revision() {
     let mut world = World::new();
     let client = world.open();
