@@ -43,6 +43,8 @@ unit) run --lib --skip simulation::runner:: ;;
 *)
     grep -qxF -e "$*" <(suites) || fail "there is no suite \"$*\": choose one of $(suites | xargs)"
     select_tests --test=it "^$1::"
+    # Each of these tests needs the whole machine, and would spend its time limit waiting for the others.
+    [ "$1" != overload ] || export RUST_TEST_THREADS=1
     run --test=it --exact "${tests[@]}"
     ;;
 esac

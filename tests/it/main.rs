@@ -21,5 +21,6 @@ mod docs;
 mod faults;
 mod migration;
 mod operations;
+mod overload;
 mod storage;
 mod tls;

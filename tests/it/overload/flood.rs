@@ -1,0 +1,223 @@
+//! Sends many calls at once, from one client, without regard for the member.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fmt;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::Result;
+use bytes::Bytes;
+use futures::future::{join_all, pending};
+use futures::stream::{self, BoxStream};
+use futures::{SinkExt, StreamExt};
+use http::{Request, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::OnceCell;
+use tokio::time::timeout;
+use tokio_tungstenite::tungstenite::Message;
+use tonic::Status;
+
+use super::call::{Call, Protocol};
+
+type Body = StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
+/// An HTTP/2 connection that is opened by its first call.
+type Connection = OnceCell<http2::SendRequest<Body>>;
+
+/// The number of calls with each outcome: `ok`, or an error. Unfinished calls are not counted.
+pub type Outcomes = BTreeMap<String, usize>;
+
+/// What the client does with each call.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Behavior {
+    /// Reads the whole response.
+    Read,
+    /// Cancels the call after this time.
+    Cancel(Duration),
+    /// Never sends the end of the last message.
+    HalfSend,
+    /// Never reads the body of the response.
+    Stall,
+}
+
+#[derive(Clone, PartialEq)]
+pub struct Flood {
+    /// The last byte of the source address, which identifies the client. Well-behaved clients have 1.
+    pub client: u8,
+    /// These are sent in a cycle.
+    pub calls: Vec<Call>,
+    pub total: usize,
+    pub concurrency: usize,
+    /// For HTTP/2. The other protocols have one connection per call.
+    pub connections: usize,
+    pub behavior: Behavior,
+    /// The client disconnects after this time.
+    pub limit: Duration,
+}
+
+impl Flood {
+    /// Sends a call `count` times at once, each on its own connection, and reads the responses.
+    pub fn of(count: usize, call: Call) -> Flood {
+        Flood {
+            client: 2,
+            calls: vec![call],
+            total: count,
+            concurrency: count,
+            connections: count,
+            behavior: Behavior::Read,
+            limit: Duration::from_secs(10),
+        }
+    }
+
+    /// Runs the flood against a client URL. It has its own runtime, so that it does not delay the test's other
+    /// clients, and so that all its connections are closed at the end.
+    pub async fn run(self, url: &str) -> Outcomes {
+        let address = url.trim_start_matches("http://").parse().unwrap();
+        let thread = tokio::task::spawn_blocking(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let outcomes = runtime.unwrap().block_on(self.send_all(address));
+            println!("{self}: {outcomes:?}");
+            outcomes
+        });
+        thread.await.unwrap()
+    }
+
+    async fn send_all(&self, address: SocketAddr) -> Outcomes {
+        let connections = vec![Connection::new(); self.connections];
+        let outcomes = RefCell::new(Outcomes::new());
+        let sent = Cell::new(0);
+        let patience = match self.behavior {
+            Behavior::Cancel(after) => after,
+            _ => 2 * self.limit,
+        };
+        let work = async |connection| {
+            while sent.get() < self.total {
+                let call = &self.calls[sent.replace(sent.get() + 1) % self.calls.len()];
+                let outcome = match timeout(patience, self.send(address, connection, call)).await {
+                    Ok(outcome) => outcome.unwrap_or_else(|error| format!("{error:#}")),
+                    Err(_) => "canceled".to_string(),
+                };
+                *outcomes.borrow_mut().entry(outcome).or_default() += 1;
+                tokio::task::yield_now().await;
+            }
+        };
+        let workers = connections.iter().cycle().take(self.concurrency);
+        let _ = timeout(self.limit, join_all(workers.map(&work))).await;
+        outcomes.into_inner()
+    }
+
+    async fn connect(&self, address: SocketAddr) -> Result<TcpStream> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((Ipv4Addr::new(127, 0, 0, self.client), 0).into())?;
+        let stream = socket.connect(address).await?;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+
+    async fn send(&self, address: SocketAddr, connection: &Connection, call: &Call) -> Result<String> {
+        let mut request = Request::builder().method(&call.method);
+        match call.protocol {
+            Protocol::WebSocket => return self.send_websocket(address, call).await,
+            Protocol::Http1 => {
+                let (mut sender, driver) =
+                    http1::handshake(TokioIo::new(self.connect(address).await?)).await?;
+                tokio::spawn(driver);
+                let request = request.uri(&call.path).header("host", "localhost");
+                return self
+                    .receive(sender.send_request(request.body(self.body(call))?).await?)
+                    .await;
+            }
+            Protocol::Grpc => request = request.header("content-type", "application/grpc"),
+            Protocol::Http2 => {}
+        }
+        let open = || async {
+            let stream = TokioIo::new(self.connect(address).await?);
+            let (sender, driver) = http2::handshake(TokioExecutor::new(), stream).await?;
+            tokio::spawn(driver);
+            anyhow::Ok(sender)
+        };
+        let mut sender = connection.get_or_try_init(open).await?.clone();
+        let request = request.uri(format!("http://{address}{}", call.path));
+        self.receive(sender.send_request(request.body(self.body(call))?).await?)
+            .await
+    }
+
+    fn body(&self, call: &Call) -> Body {
+        let mut messages = call.messages.clone();
+        let is_cut = self.behavior == Behavior::HalfSend;
+        if is_cut && let Some(last) = messages.last_mut() {
+            last.truncate(last.len() * 9 / 10);
+        }
+        let frames = stream::iter(messages).map(|message| Ok(Frame::data(message)));
+        StreamBody::new(if is_cut {
+            frames.chain(stream::pending()).boxed()
+        } else {
+            frames.boxed()
+        })
+    }
+
+    async fn receive(&self, response: Response<Incoming>) -> Result<String> {
+        if self.behavior == Behavior::Stall {
+            return pending().await;
+        }
+        let (mut head, mut body) = response.into_parts();
+        while let Some(frame) = body.frame().await {
+            head.headers.extend(frame?.into_trailers().unwrap_or_default());
+        }
+        Ok(match Status::from_header_map(&head.headers) {
+            Some(status) if status.code() != tonic::Code::Ok => status.message().to_string(),
+            _ if head.status.is_success() => "ok".to_string(),
+            _ => head.status.to_string(),
+        })
+    }
+
+    async fn send_websocket(&self, address: SocketAddr, call: &Call) -> Result<String> {
+        let url = format!("ws://{address}{}", call.path);
+        let (mut socket, _) = tokio_tungstenite::client_async(url, self.connect(address).await?).await?;
+        if self.behavior == Behavior::HalfSend {
+            // The head of a text frame that is longer than the message, with a mask of zeros.
+            let length = call.messages[0].len() as u64 + (1 << 16);
+            let head = [&[0x81, 0xff][..], &length.to_be_bytes(), &[0; 4]].concat();
+            socket.get_mut().write_all(&head).await?;
+            socket.get_mut().write_all(&call.messages[0]).await?;
+            return pending().await;
+        }
+        for message in &call.messages {
+            socket.send(Message::Text(message.clone().try_into()?)).await?;
+        }
+        if self.behavior == Behavior::Stall {
+            return pending().await;
+        }
+        while socket
+            .next()
+            .await
+            .transpose()?
+            .is_some_and(|message| !message.is_close())
+        {}
+        Ok("ok".to_string())
+    }
+}
+
+impl fmt::Display for Flood {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let call = &self.calls[0];
+        write!(
+            f,
+            "client {}: {:?} {} {}",
+            self.client, call.protocol, call.method, call.path
+        )?;
+        write!(f, ", {} messages, {} bytes", call.messages.len(), call.bytes())?;
+        write!(
+            f,
+            ", {} at once on {} connections, {:?}",
+            self.concurrency, self.connections, self.behavior
+        )
+    }
+}

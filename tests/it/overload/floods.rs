@@ -1,0 +1,179 @@
+//! Single floods that exceed a member's memory, quota or disk many times over.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::bystander::NO_SPACE;
+use super::call::Call;
+use super::flood::{Behavior, Flood, Outcomes};
+use super::site::{Site, delete, fill};
+use crate::support::cluster::PATIENCE;
+use crate::support::leases::{Leases, attach};
+use crate::support::process::wait_for;
+use crate::support::rpc::Request;
+use crate::support::watcher::watch;
+
+const MB: usize = 1_000_000;
+
+/// Floods the leader of a store with this many MB under `data/`, while the lease of a dead client expires.
+async fn withstand(stored_mb: usize, flood: Flood) -> Outcomes {
+    let site = Site::start(3, 1024, 2048).await;
+    let leader = site.cluster.leader().await;
+    fill(&site.cluster.client(leader), "data/", 100 * stored_mb, MB / 100).await;
+    let expiry = async {
+        let lease = Leases::new(site.url(leader)).grant(0, 3).await.unwrap().id;
+        let mut client = site.cluster.client(leader);
+        client.call(Request::Put(attach("dead", lease))).await.unwrap();
+        wait_for(PATIENCE, "the lease to expire", || async {
+            client.clone().get("dead").await.unwrap().is_none().then_some(())
+        })
+        .await;
+    };
+    let (outcomes, ()) = site
+        .withstand(futures::future::join(flood.run(site.url(leader)), expiry))
+        .await;
+    site.await_permits_returned().await;
+    outcomes
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn concurrent_lists_stay_within_memory() {
+    assert!(
+        withstand(10, Flood::of(300, Call::list("data/")))
+            .await
+            .contains_key("ok")
+    );
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn list_larger_than_memory_is_refused() {
+    let outcomes = withstand(
+        600,
+        Flood {
+            limit: PATIENCE,
+            ..Flood::of(1, Call::list("data/"))
+        },
+    )
+    .await;
+    assert!(
+        outcomes.keys().any(|error| error.contains("memory")),
+        "{outcomes:?}"
+    );
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn unread_responses_stay_within_memory() {
+    withstand(
+        50,
+        Flood {
+            behavior: Behavior::Stall,
+            ..Flood::of(20, Call::list("data/"))
+        },
+    )
+    .await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn burst_of_large_puts_stays_within_memory() {
+    assert!(
+        withstand(0, Flood::of(900, Call::put("data/0", MB)))
+            .await
+            .contains_key("ok")
+    );
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn bulk_load_on_one_connection_starves_no_other_client() {
+    let flood = Flood {
+        connections: 1,
+        total: 600,
+        ..Flood::of(200, Call::put("data/0", MB))
+    };
+    assert!(withstand(0, flood).await.contains_key("ok"));
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn half_sent_puts_stay_within_memory() {
+    withstand(
+        0,
+        Flood {
+            behavior: Behavior::HalfSend,
+            ..Flood::of(300, Call::put("data/0", 3 * MB / 2))
+        },
+    )
+    .await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn stalled_watchers_stay_within_memory() {
+    let calls: Vec<Call> = (1..50)
+        .map(|start| Call::watch(watch("data/", "data0", start)))
+        .collect();
+    let flood = Flood::of(300, calls[0].clone());
+    withstand(
+        100,
+        Flood {
+            calls,
+            behavior: Behavior::Stall,
+            ..flood
+        },
+    )
+    .await;
+}
+
+/// Sends bursts of 60 MB through all members at once, and frees the space after each one that is refused.
+async fn withstand_bursts(site: &Site) {
+    let mut client = site.cluster.client(0);
+    let mut refused = 0;
+    for _ in 0..20 {
+        let burst = |member| {
+            Flood {
+                limit: Duration::from_secs(20),
+                ..Flood::of(20, Call::put("data/0", MB))
+            }
+            .run(site.url(member))
+        };
+        let outcomes = join_all((0..site.size()).map(burst)).await;
+        for member in 0..site.size() {
+            site.cluster.await_serving(member).await;
+            let size = site.cluster.status(member).await.db_size as u64;
+            assert!(
+                size <= site.quota * 11 / 10,
+                "member {member} stores {size} bytes"
+            );
+        }
+        if outcomes.iter().any(|outcomes| outcomes.contains_key(NO_SPACE)) {
+            refused += 1;
+            let revision = delete(&mut client, "data/").await.unwrap();
+            client.compact(revision).await.unwrap();
+            let value = "v".repeat(MB);
+            wait_for(PATIENCE, "NOSPACE to clear", || async {
+                client.clone().put("data/0", &value).await.ok()
+            })
+            .await;
+        }
+    }
+    assert!(refused > 0, "the bursts never reached the limit");
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn bursts_through_all_members_stay_within_the_quota() {
+    let site = Site::start(3, 32, 1024).await;
+    site.withstand(withstand_bursts(&site)).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn bursts_through_all_members_stay_above_the_disk_floor() {
+    let site = Site::start(3, 2048, 256).await;
+    site.withstand(withstand_bursts(&site)).await;
+}

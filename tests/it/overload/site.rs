@@ -1,0 +1,187 @@
+//! A cluster with little memory and disk, and the checks that it must pass under any flood.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures::StreamExt;
+use pontoon::internals::free_bytes;
+use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon::pb::etcdserverpb::{DeleteRangeRequest, HashKvRequest};
+use rustix::process::{Resource, getrlimit, setrlimit};
+
+use super::bystander::Bystander;
+use super::call::{bulk_load, range_of};
+use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::process::wait_for;
+use crate::support::rpc::{Client, Request, channel};
+
+const MEMORY_MIB: u64 = 512;
+/// More than the connection of a scrape holds.
+const IDLE_MEMORY_BYTES: u64 = 256 << 10;
+
+/// Prepares a cluster of the selected binary that has the machine to itself.
+async fn prepare(size: usize, flags: &[&str]) -> Cluster {
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files).unwrap();
+    let mut cluster = Cluster::prepare_alone(size, flags).await;
+    for member in &mut cluster.members {
+        // A proxy in this process would delay heartbeats.
+        member.peer_url = member.listen_peer_url.clone();
+        if let Some(binary) = std::env::var_os("PONTOON_OVERLOAD_BINARY") {
+            member.binary = binary.into();
+        }
+    }
+    let all = cluster.initial_cluster();
+    (0..size).for_each(|member| cluster.set_bootstrap_flags(member, &["--initial-cluster", &all]));
+    cluster
+}
+
+/// Starts a cluster without cgroups and volumes, which needs no root.
+pub async fn unconfined(size: usize, flags: &[&str]) -> Cluster {
+    let mut cluster = prepare(size, flags).await;
+    (0..size).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
+    cluster
+}
+
+/// Writes this many numbered keys under a prefix.
+pub async fn fill(client: &Client, prefix: &str, keys: usize, value_bytes: usize) {
+    let write = |txn| async { drop(client.clone().call(Request::Txn(txn)).await.unwrap()) };
+    futures::stream::iter(bulk_load(prefix, keys, value_bytes, 0))
+        .for_each_concurrent(4, write)
+        .await;
+}
+
+/// Deletes all keys under a prefix, and returns the revision.
+pub async fn delete(client: &mut Client, prefix: &str) -> Result<i64, tonic::Status> {
+    let range = range_of(prefix);
+    let request = DeleteRangeRequest {
+        key: range.key,
+        range_end: range.range_end,
+        prev_kv: false,
+    };
+    Ok(client.call(Request::Delete(request)).await?.revision())
+}
+
+/// Members that each have a cgroup of 512 MiB and a volume.
+pub struct Site {
+    pub cluster: Cluster,
+    pub quota: u64,
+    volume: u64,
+}
+
+impl Site {
+    pub async fn start(size: usize, quota_mib: u64, volume_mib: u64) -> Site {
+        let quota = quota_mib << 20;
+        let mut cluster = prepare(size, &["--quota-backend-bytes", &quota.to_string()]).await;
+        for member in 0..size {
+            cluster.limit_disk(member, volume_mib);
+            cluster.limit_memory(member, MEMORY_MIB);
+        }
+        (0..size).for_each(|member| cluster.spawn(member));
+        cluster.await_ready().await;
+        Site {
+            cluster,
+            quota,
+            volume: volume_mib << 20,
+        }
+    }
+
+    pub fn size(&self) -> usize {
+        self.cluster.members.len()
+    }
+
+    pub fn url(&self, member: usize) -> &str {
+        &self.cluster.members[member].client_url
+    }
+
+    /// Whether a member is full enough that the writes in flight can cause NOSPACE.
+    pub async fn is_nearly_full(&self, member: usize) -> bool {
+        let free = free_bytes(&self.cluster.members[member].data_dir()).unwrap();
+        free < self.volume / 3 || self.cluster.status(member).await.db_size as u64 > self.quota / 2
+    }
+
+    /// Runs `floods`, and asserts that the members stay within their limits, that there is no election, and
+    /// that a [`Bystander`] is served throughout.
+    pub async fn withstand<T>(&self, floods: impl Future<Output = T>) -> T {
+        let term = self.cluster.status(0).await.raft_term;
+        let bystander = Bystander::connect(self).await;
+        let peak = Cell::new(0);
+        let result = tokio::select! {
+            biased;
+            never = self.monitor(&peak) => never,
+            result = bystander.work_during(floods) => result,
+        };
+        println!("anonymous memory peaked at {} MiB", peak.get() >> 20);
+        for member in 0..self.size() {
+            assert_eq!(
+                self.cluster.status(member).await.raft_term,
+                term,
+                "there was an election"
+            );
+        }
+        result
+    }
+
+    async fn monitor(&self, peak: &Cell<u64>) -> ! {
+        loop {
+            for member in &self.cluster.members {
+                let name = &member.name;
+                let used = member.anonymous_bytes().unwrap_or_else(|| panic!("{name} died"));
+                assert!(
+                    used < (MEMORY_MIB << 20) * 9 / 10,
+                    "{name} uses {} MiB",
+                    used >> 20
+                );
+                peak.set(peak.get().max(used));
+                // The reserve is an eighth of a small volume. Half of it is for deletes and compactions.
+                let free = free_bytes(&member.data_dir()).unwrap();
+                assert!(
+                    free > self.volume / 32,
+                    "{name} has {} MiB of disk left",
+                    free >> 20
+                );
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Waits until the members hold no permits for the clients that have disconnected.
+    pub async fn await_permits_returned(&self) {
+        for member in 0..self.size() {
+            for (pool, idle) in [("memory", IDLE_MEMORY_BYTES), ("reads", 0), ("writes", 0)] {
+                for (gauge, most) in [("used", idle), ("waiting", 0)] {
+                    let name = format!("pontoon_admission_{gauge}{{pool=\"{pool}\"}}");
+                    let what = format!("{name} of member {member} to be at most {most}");
+                    wait_for(PATIENCE, &what, || async {
+                        (self.cluster.metric(member, &name).await <= most).then_some(())
+                    })
+                    .await;
+                }
+            }
+        }
+    }
+
+    /// Kills and restarts all members, and compares their hashes.
+    pub async fn assert_equal_after_restart(&mut self) {
+        (0..self.size()).for_each(|member| self.cluster.kill(member));
+        (0..self.size()).for_each(|member| self.cluster.spawn(member));
+        // Leases may still expire, so the hashes count once they are of the same revision.
+        let hashes = wait_for(4 * PATIENCE, "hashes at the same revision", || async {
+            let mut hashes = Vec::new();
+            for member in 0..self.size() {
+                self.cluster.client(member).get("/ready").await.ok()?;
+                let mut client = MaintenanceClient::new(channel(self.url(member)));
+                let response = client.hash_kv(HashKvRequest::default()).await.ok()?.into_inner();
+                hashes.push((response.header?.revision, response.hash));
+            }
+            hashes
+                .iter()
+                .all(|(revision, _)| *revision == hashes[0].0)
+                .then_some(hashes)
+        })
+        .await;
+        assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+    }
+}

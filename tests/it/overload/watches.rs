@@ -1,0 +1,95 @@
+//! Watches of revisions that are large compared with a member's memory.
+
+use futures::future::join_all;
+use pontoon::pb::etcdserverpb::WatchCreateRequest;
+
+use super::call::Call;
+use super::flood::{Behavior, Flood};
+use super::site::{Site, delete, fill};
+use crate::support::stressed;
+use crate::support::watcher::{WatchStream, watch};
+
+/// Writes and deletes keys, and returns a watch of the deletion.
+async fn large_deletion(site: &Site, keys: usize, value_bytes: usize) -> WatchCreateRequest {
+    let mut client = site.cluster.client(0);
+    fill(&client, "data/", keys, value_bytes).await;
+    let revision = delete(&mut client, "data/").await.unwrap();
+    WatchCreateRequest {
+        prev_kv: true,
+        fragment: true,
+        ..watch("data/", "data0", revision)
+    }
+}
+
+/// Stalled watchers resume across a deletion, and then reading ones, which must receive all of it.
+async fn resume_across(keys: usize, value_bytes: usize) {
+    let site = Site::start(1, 1024, 2048).await;
+    let request = large_deletion(&site, keys, value_bytes).await;
+    // Distinct ranges, so that the watchers cannot share their events.
+    let distinct = |number| WatchCreateRequest {
+        range_end: format!("data0{number}").into(),
+        ..request.clone()
+    };
+    let stalled = Flood {
+        calls: (0..40).map(distinct).map(Call::watch).collect(),
+        behavior: Behavior::Stall,
+        ..Flood::of(40, Call::watch(request.clone()))
+    };
+    let read = |_| {
+        let url = site.url(0).to_string();
+        let request = request.clone();
+        tokio::spawn(async move {
+            let mut stream = WatchStream::open(&url).await.unwrap();
+            stream.create(request).await;
+            let events = stream.events(keys).await;
+            assert!(
+                events
+                    .iter()
+                    .all(|event| event.prev_kv.as_ref().unwrap().value.len() == value_bytes)
+            );
+        })
+    };
+    site.withstand(async {
+        stalled.run(site.url(0)).await;
+        join_all((0..5).map(read))
+            .await
+            .into_iter()
+            .for_each(Result::unwrap);
+    })
+    .await;
+    site.await_permits_returned().await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn watchers_resume_across_a_deletion_of_large_values() {
+    resume_across(20_000, 4000).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn watchers_resume_across_a_deletion_of_many_keys() {
+    resume_across(stressed(150_000).min(450_000) as usize, 1).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn revision_larger_than_memory_cancels_its_watch_as_compacted() {
+    let site = Site::start(1, 1024, 2048).await;
+    let request = large_deletion(&site, 520, 1_000_000).await;
+    site.withstand(async {
+        let mut stream = WatchStream::open(site.url(0)).await.unwrap();
+        stream.create(request.clone()).await;
+        let response = stream.next().await.unwrap();
+        assert!(response.canceled && response.events.is_empty());
+        assert_eq!(response.compact_revision, request.start_revision + 1);
+        stream
+            .create(WatchCreateRequest {
+                prev_kv: false,
+                ..request
+            })
+            .await;
+        assert_eq!(stream.events(520).await.len(), 520);
+    })
+    .await;
+}
