@@ -10,7 +10,7 @@ previous_release := "c1a475f"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
 # The Python scripts in bench/ that have type annotations.
-typed_bench_scripts := "{bar_charts,compare_*,failover*,hardship,isolation,kernel_counts,limits,round_trips,scaling*}.py"
+typed_bench_scripts := "{bar_charts,compare_*,failover*,hardship,isolation,kernel_counts,limits,overload*,round_trips,scaling*}.py"
 
 [private]
 list:
@@ -117,6 +117,10 @@ test-archive: (suite "unit") (suite "archive") (suite "storage")
 # Test the APIs, the settings and the web page
 [group("areas")]
 test-api: (suite "unit") (suite "api") (suite "auth") (suite "compat") (suite "operations")
+
+# Test admission control, and leases and watches under load
+[group("areas")]
+test-overload: (suite "unit") (suite "api") (suite "overload")
 
 # Test the command line and the client library
 [group("areas")]
