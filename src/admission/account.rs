@@ -145,13 +145,16 @@ impl Account {
     /// Charges memory that is allocated already. If even an overdraft cannot cover it, the connection is
     /// evicted, and the caller must free the memory.
     pub fn overdraw(&self, bytes: u64) -> Result<Permit, Error> {
-        let Some(grant) = self.pool(Resource::Memory).try_overdraw(self.owner(), bytes) else {
+        self.try_overdraw(bytes).ok_or_else(|| {
             self.evict("there is no memory for its messages");
-            return Err(Error::TooManyRequests);
-        };
+            Error::TooManyRequests
+        })
+    }
+
+    pub(super) fn try_overdraw(&self, bytes: u64) -> Option<Permit> {
         let mut permit = self.no_memory();
-        permit.add(grant);
-        Ok(permit)
+        permit.add(self.pool(Resource::Memory).try_overdraw(self.owner(), bytes)?);
+        Some(permit)
     }
 
     /// Waits for a slot on the threads for reads. The duration of a read is unknown in advance, so each one

@@ -68,6 +68,13 @@ impl Ticket {
         *self.0.response.lock().ignore_poison() = Some(permit);
     }
 
+    /// Returns the memory of the response, to add more to it.
+    pub fn take_response(&self) -> Permit {
+        self.0.prepaid.store(0, Relaxed);
+        let held = self.0.response.lock().ignore_poison().take();
+        held.unwrap_or_else(|| self.account().no_memory())
+    }
+
     /// Waits for the memory of a response whose size is known in advance.
     pub async fn reserve_response(&self, bytes: u64) -> Result<(), Error> {
         if bytes > Self::SMALL_BYTES {
@@ -80,7 +87,11 @@ impl Ticket {
     pub async fn reserve_next_part(&self, bytes: u64) -> Result<(), Error> {
         self.take_next_part();
         if bytes > Self::SMALL_BYTES + self.0.prepaid.load(Relaxed) {
-            let permit = self.response_memory(bytes).await?;
+            // The stream holds the part's source meanwhile, so waiting in turn could block all such streams.
+            let permit = match self.account().try_overdraw(bytes) {
+                Some(permit) => permit,
+                None => self.response_memory(bytes).await?,
+            };
             *self.0.next_part.lock().ignore_poison() = Some(permit);
         }
         Ok(())
