@@ -54,12 +54,12 @@ use self::runtimes::LongWork;
 pub use self::single_cluster::SingleCluster;
 pub use self::startup_status::StartupStatus;
 use self::watches::Watches;
-use crate::admission::Admission;
+use crate::admission::{Admission, Ticket};
 use crate::config::EtcdVersion;
 use crate::metrics::Metrics;
 use crate::raft::replica::Replica;
-use crate::state::Reader;
 use crate::state::auth::{Auth, Principal};
+use crate::state::{Estimate, ReadSize, Reader};
 
 /// The allowance that etcd adds to `--max-request-bytes` for gRPC overhead.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
@@ -207,7 +207,10 @@ impl Server {
     pub async fn propose_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
         self.long_work.throttle().note_other_request();
         let account = credentials.ticket.account();
-        let estimate = &self.reader().estimate(&op);
+        let estimate = &match self.reader().quick_estimate(&op) {
+            Some(estimate) => estimate,
+            None => Box::pin(self.measure_write(&credentials.ticket, op.clone())).await?,
+        };
         self.quota_guard.check_read_replica(proposals::growth(estimate))?;
         let writer = Some(Writer { account, estimate });
         if !self.reader().is_auth_enabled() {
@@ -229,6 +232,19 @@ impl Server {
             }
         }
         Err(Error::AuthOldRevision)
+    }
+
+    /// Estimates a write that copies or returns stored values, and reserves the memory for its response.
+    async fn measure_write(&self, ticket: &Ticket, op: Op) -> Result<Estimate, Error> {
+        let reader = self.reader().clone();
+        let measure = async move { reader.estimate(&op) };
+        let estimate = self
+            .long_work
+            .read(ticket.account(), ReadSize::Long, measure)
+            .await?;
+        // The values exist as structs, and then also encoded.
+        ticket.reserve_response(2 * estimate.loaded_bytes).await?;
+        Ok(estimate)
     }
 
     /// Reads the local state if the caller is authorized. If users or roles change meanwhile, permissions are

@@ -69,17 +69,43 @@ impl Reader {
     /// Estimates the cost of a command. Operations on single keys take no lock, except that copied and
     /// [loaded](Estimate::loaded_bytes) values are read, possibly from disk.
     pub fn estimate(&self, op: &Op) -> Estimate {
-        let mut estimator = Estimator {
-            reader: self,
+        Estimator::new(self, true).command(op)
+    }
+
+    /// Like [`estimate`](Self::estimate), but returns `None` instead of reading a value.
+    pub fn quick_estimate(&self, op: &Op) -> Option<Estimate> {
+        let mut estimator = Estimator::new(self, false);
+        let estimate = estimator.command(op);
+        (!estimator.needs_values).then_some(estimate)
+    }
+}
+
+struct Estimator<'a> {
+    reader: &'a Reader,
+    keys_left: usize,
+    loads: usize,
+    reads_values: bool,
+    needs_values: bool,
+}
+
+impl<'a> Estimator<'a> {
+    fn new(reader: &'a Reader, reads_values: bool) -> Self {
+        Estimator {
+            reader,
             keys_left: MAX_RANGE_KEYS,
             loads: 0,
-        };
+            reads_values,
+            needs_values: false,
+        }
+    }
+
+    fn command(&mut self, op: &Op) -> Estimate {
         match op {
-            Op::Put(request) => estimator.put(request),
-            Op::DeleteRange(request) => estimator.delete(request),
-            Op::Txn(request) => estimator.txn(request),
-            Op::LeaseRevoke(request) => estimator.revoke(request.id),
-            Op::LeaseExpire(request) => estimator.revoke(request.id),
+            Op::Put(request) => self.put(request),
+            Op::DeleteRange(request) => self.delete(request),
+            Op::Txn(request) => self.txn(request),
+            Op::LeaseRevoke(request) => self.revoke(request.id),
+            Op::LeaseExpire(request) => self.revoke(request.id),
             Op::LeaseGrant(_) => Estimate {
                 stored_bytes: quota_cost(op),
                 footprint: RECORD_BYTES as u64,
@@ -88,15 +114,7 @@ impl Reader {
             _ => Estimate::default(),
         }
     }
-}
 
-struct Estimator<'a> {
-    reader: &'a Reader,
-    keys_left: usize,
-    loads: usize,
-}
-
-impl Estimator<'_> {
     fn put(&mut self, request: &PutRequest) -> Estimate {
         let mut stored_bytes = put_cost(request);
         if request.ignore_value {
@@ -166,7 +184,11 @@ impl Estimator<'_> {
         }
     }
 
-    fn value_bytes(&self, key: &Bytes) -> u64 {
+    fn value_bytes(&mut self, key: &Bytes) -> u64 {
+        self.needs_values = true;
+        if !self.reads_values {
+            return 0;
+        }
         let current = self.reader.view().prev_kv(key, i64::MAX);
         current.ok().flatten().map_or(0, |pair| pair.value.len() as u64)
     }

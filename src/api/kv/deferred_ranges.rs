@@ -198,7 +198,7 @@ impl<'a> PendingReads<'a> {
     async fn read(self, server: &Server, ticket: &Ticket, pinned: &Arc<View>) -> Result<(), ReadError> {
         let _phase = phase(Phase::Read);
         let mut bytes = 0;
-        let mut held = ticket.account().no_memory();
+        let mut held = ticket.take_response();
         for pending in self.reads {
             let memory = ReadMemory::new(ticket, Output::Decoded);
             let read = read_range(

@@ -18,7 +18,10 @@ const SCANNED_KEY_BYTES: u64 = 8;
 
 /// The share of the window that a command of `len` bytes takes.
 pub fn cost(len: usize, estimate: &Estimate) -> u64 {
-    ENTRY_BYTES + estimate.stored_bytes.max(len as u64) + SCANNED_KEY_BYTES * estimate.keys_scanned
+    ENTRY_BYTES
+        + estimate.stored_bytes.max(len as u64)
+        + estimate.loaded_bytes
+        + SCANNED_KEY_BYTES * estimate.keys_scanned
 }
 
 /// What a command counts toward its client's turns. A large delete frees space, so it does not wait until a

@@ -74,7 +74,8 @@ impl Recovery {
         let on_disk = store.size_on_disk().ok()?;
         Some(Space {
             quota: self.quota,
-            size: on_disk + store.unsaved_bytes() as u64,
+            size: (on_disk + store.unsaved_bytes() as u64)
+                .saturating_sub(store.compacted_tombstones().stored_bytes),
             usage: store.usage(),
             tree_files: on_disk.saturating_sub(store.linkable_bytes()),
             index_percent: 100 * self.replica.reader().quota_footprint() / self.index_limit.max(1),
