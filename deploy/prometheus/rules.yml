@@ -159,6 +159,19 @@ groups:
             connection to it.
           runbook: docs/operating/troubleshooting.md#no-leader
 
+      - alert: PontoonMemoryShort
+        expr: >-
+          pontoon_memory_state_bytes{job=~"pontoon.*"} / pontoon_memory_state_limit_bytes{job=~"pontoon.*"} > 0.8
+          or sum without (pool) (rate(pontoon_admission_wait_seconds_total{job=~"pontoon.*", pool="memory"}[5m])) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is short of memory"
+          description: >-
+            Its index is close to raising the NOSPACE alarm, or requests keep waiting for memory. Give the member
+            more memory, delete keys and compact the history, or reduce the clients' concurrency.
+          runbook: docs/operating/troubleshooting.md#overload
+
       - alert: PontoonQuotaNearlyUsed
         expr: >-
           etcd_mvcc_db_total_size_in_bytes{job=~"pontoon.*"}

@@ -250,6 +250,10 @@ tests:
       - {series: 'grpc_server_handled_total{job="pontoon", instance="n1", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_code="ResourceExhausted"}', values: '0+1x120'}
       - {series: 'grpc_server_handled_total{job="pontoon", instance="n1", grpc_service="etcdserverpb.KV", grpc_method="Range", grpc_code="DataLoss"}', values: '0+1x120'}
       - {series: 'etcd_debugging_mvcc_slow_watcher_total{job="pontoon", instance="n1"}', values: '2x120'}
+      - {series: 'pontoon_memory_state_bytes{job="pontoon", instance="n1"}', values: '90x120'}
+      - {series: 'pontoon_memory_state_limit_bytes{job="pontoon", instance="n1"}', values: '100x120'}
+      - {series: 'pontoon_admission_wait_seconds_total{job="pontoon", instance="n2", pool="memory"}', values: '0+30x120'}
+      - {series: 'pontoon_admission_wait_seconds_total{job="pontoon", instance="n3", pool="reads"}', values: '0+30x120'}
       - {series: 'process_open_fds{job="pontoon", instance="n1"}', values: '900x120'}
       - {series: 'process_max_fds{job="pontoon", instance="n1"}', values: '1000x120'}
       - {series: 'process_cpu_seconds_total{job="pontoon", instance="n1"}', values: '5 6 1 2 3 1 2 1 2x112'}
@@ -265,6 +269,7 @@ tests:
           - {labels: '{alertname="PontoonApplyBehind", severity="warning"}', value: 1}
           - {labels: '{alertname="PontoonProposalsFailing", severity="warning"}', value: 1}
           - {labels: '{alertname="PontoonReadsFailing", severity="warning"}', value: 1}
+          - {labels: '{alertname="PontoonMemoryShort", severity="warning"}', value: 2}
           - {labels: '{alertname="PontoonQuotaNearlyUsed", severity="warning"}', value: 1}
           - {labels: '{alertname="PontoonAlarm", severity="critical"}', value: 1}
           - {labels: '{alertname="PontoonCertificateExpires", severity="warning"}', value: 1}
