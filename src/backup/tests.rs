@@ -40,7 +40,7 @@ fn store() -> Arc<Store> {
 }
 
 /// Adds leases, a user and a role.
-fn add_records(store: &Store) {
+fn add_records(store: &Arc<Store>) {
     let mut write = store.write();
     for id in [-5, 7, i64::MAX] {
         let lease = LeaseRecord {

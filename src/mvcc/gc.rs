@@ -429,7 +429,7 @@ mod tests {
         persister.save().unwrap();
         let in_memory = || {
             let inner = store.read();
-            inner.recent.range(Revision::default(), inner.saved).count()
+            inner.recent.copies(Revision::default(), inner.saved).count()
         };
         assert_eq!(in_memory(), 2000);
         let mut steps = 0;

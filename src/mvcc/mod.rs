@@ -210,6 +210,8 @@ pub struct Store {
     /// Replaced when a defragmentation completes.
     engine: ArcSwap<Arc<dyn Engine>>,
     options: Options,
+    /// Held by a command that has released `inner` after it changed a key.
+    unfinished_command: RwLock<()>,
     /// See [`Store::footprint`].
     footprint: AtomicU64,
     cache: Mutex<ClockCache<KeyValue>>,
@@ -241,7 +243,7 @@ struct Inner {
     /// The newest version evicted from memory. It and all earlier versions are only in the engine.
     evicted: Revision,
     unsaved_bytes: usize,
-    /// The checksums of the versions after `saved`, in order. The digest and the blocks share one computation.
+    /// The checksums of the unpacked versions after `saved`, in order. The digest and the blocks share them.
     unsaved_checksums: VecDeque<Checksums>,
     /// The writer's revision; readers see `published`.
     revision: i64,
@@ -491,7 +493,7 @@ impl Store {
     /// Returns the keys attached to a lease, in key order, and the revision at which they were read. This is
     /// the writer's revision, which may not be published yet.
     pub fn lease_keys(&self, lease: i64) -> (Vec<Bytes>, i64) {
-        let inner = self.read();
+        let inner = self.read_between_commands();
         (
             inner.lease_keys.keys(lease).map(Key::to_bytes).collect(),
             inner.revision,
@@ -500,7 +502,7 @@ impl Store {
 
     /// The first key of a lease that is not less than `from`.
     pub fn next_lease_key(&self, lease: i64, from: &[u8]) -> Option<Bytes> {
-        self.read()
+        self.read_between_commands()
             .lease_keys
             .keys_from(lease, from)
             .next()

@@ -14,6 +14,7 @@ use super::defrag::DefragCopy;
 use super::gc::GcTask;
 use super::versions::block::BlockBuilder;
 use super::versions::cache::sweep;
+use super::versions::recent_versions::Slot;
 use super::{NEVER_COMPACTED, PublishedState, Revision, Store};
 use crate::storage::{Batch, Error, Result, keys};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
@@ -41,6 +42,7 @@ struct Unsaved {
 #[derive(Default)]
 struct Packed {
     last: Option<Revision>,
+    /// The versions that were not packed already.
     count: usize,
     bytes: usize,
 }
@@ -111,16 +113,25 @@ impl Persister {
             let inner = self.store.read();
             let mut count = 0;
             let after = packed.last.unwrap_or(inner.saved);
-            for version in inner.recent.range(after, until).take(VERSIONS_PER_LOCK) {
-                builder.add_with_checksums(version, inner.unsaved_checksums[packed.count + count]);
-                packed.last = Some(version.revision);
-                packed.bytes += version.size();
+            for slot in inner.recent.slots(after, until).take(VERSIONS_PER_LOCK) {
+                match slot {
+                    Slot::One(version) => {
+                        builder.add_with_checksums(version, inner.unsaved_checksums[packed.count]);
+                        packed.count += 1;
+                    }
+                    Slot::Packed(tombstones) => {
+                        put_block(batch, &mut builder);
+                        batch.put(tombstones.first.block_key(), tombstones.block.clone());
+                    }
+                    Slot::Gap(_) => {}
+                }
+                packed.last = Some(slot.last());
+                packed.bytes += slot.size();
                 count += 1;
                 if builder.is_full() {
                     put_block(batch, &mut builder);
                 }
             }
-            packed.count += count;
             if count < VERSIONS_PER_LOCK {
                 break;
             }

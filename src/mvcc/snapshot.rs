@@ -19,6 +19,7 @@ use super::persist::{decode_store_meta, encode_store_meta, put_meta};
 use super::revision_set::RevisionSet;
 use super::versions::block::{Block, BlockBuilder};
 use super::versions::entry::Entry;
+use super::versions::recent_versions::Slot;
 use super::versions::version::Version;
 use super::{Options, PublishedState, Revision, Store, View};
 use crate::storage::{
@@ -95,7 +96,7 @@ impl Store {
         let inner = self.read();
         let published = inner.published.clone();
         let until = Revision::end_of(view.revision);
-        let unsaved = inner.recent.copies(inner.saved, until).collect();
+        let unsaved = inner.recent.slots(inner.saved, until).cloned().collect();
         let records = inner
             .records
             .iter()
@@ -139,7 +140,7 @@ pub struct SnapshotSource {
     records: Vec<Pair>,
     /// Versions up to this one are in the engine, later ones in `unsaved`.
     saved: Revision,
-    unsaved: Vec<Version>,
+    unsaved: Vec<Slot>,
     /// The engine at the time the snapshot was started. A defragmentation may replace the store's engine
     /// later.
     engine: Arc<dyn Engine>,
@@ -185,7 +186,7 @@ impl SnapshotSource {
                 },
             }
         });
-        let all = saved.chain(self.unsaved.iter().cloned().map(Entry::Intact).map(Ok));
+        let all = saved.chain(self.unsaved().map(Entry::Intact).map(Ok));
         all.filter(|version| {
             version
                 .as_ref()
@@ -242,7 +243,13 @@ impl SnapshotSource {
 
     /// Blocks of the versions that are not in the engine.
     fn tail(&self) -> impl Iterator<Item = Result<Bytes>> + '_ {
-        pack_blocks(self.unsaved.iter().cloned().map(Ok))
+        pack_blocks(self.unsaved().map(Ok))
+    }
+
+    fn unsaved(&self) -> impl Iterator<Item = Version> + '_ {
+        self.unsaved
+            .iter()
+            .flat_map(|slot| slot.versions(Revision::default()))
     }
 
     fn head(&self) -> Bytes {

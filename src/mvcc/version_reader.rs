@@ -163,8 +163,8 @@ impl Store {
 
     /// Loads a whole version without caching it, for history and for scans that read everything once.
     pub(super) fn load_version(&self, revision: Revision) -> Result<Version> {
-        if let Some(version) = self.read().recent.get(revision) {
-            return Ok(version.clone());
+        if let Some(version) = self.read().recent.copy(revision) {
+            return Ok(version);
         }
         BlockReader::new(&*self.engine()).find(revision)
     }

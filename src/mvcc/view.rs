@@ -31,12 +31,16 @@ impl Store {
     /// Returns a view that pins the published revision.
     pub fn view(self: &Arc<Self>) -> View {
         let inner = self.read();
-        // Pin while holding the lock, so that garbage collection cannot start in between.
-        *self.pins().entry(inner.published.compacted).or_default() += 1;
+        self.view_at(inner.published.revision, inner.published.compacted)
+    }
+
+    /// The caller holds the store's lock, so that garbage collection cannot start before the view is pinned.
+    pub(super) fn view_at(self: &Arc<Self>, revision: i64, compacted: i64) -> View {
+        *self.pins().entry(compacted).or_default() += 1;
         View {
             store: self.clone(),
-            revision: inner.published.revision,
-            compacted: inner.published.compacted,
+            revision,
+            compacted,
             upto: Revision::end_of(i64::MAX),
             budget: ReadBudget::default(),
             loaded_bytes: AtomicU64::new(0),

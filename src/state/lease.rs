@@ -108,15 +108,9 @@ pub fn checkpoint(
 
 /// Deletes a lease and all of its keys, in key order.
 fn delete_with_keys(write: &mut Write<'_>, lease: &Lease, changes: &mut LeaseChanges, counts: &mut OpCounts) {
-    for key in write.lease_keys(lease.id) {
+    for _ in 0..write.delete_lease_keys(lease.id) {
         counts.delete();
-        write.delete(&key);
     }
-    assert!(
-        write.next_lease_key(lease.id, &[]).is_none() || write.budget().is_exhausted(),
-        "revoked lease {:x} still has keys",
-        lease.id
-    );
     write.set_record(keys::lease(lease.id), None);
     changes.push(LeaseChange::Revoked {
         id: lease.id,

@@ -32,7 +32,7 @@ use super::lease;
 use super::outcome::{ApplyError, header};
 use super::range::{ReadError, range, revision_in_txn};
 use crate::mvcc::index::key_versions::VersionMeta;
-use crate::mvcc::{KeyRange, Versions, Write};
+use crate::mvcc::{KeyRange, Revision, Versions, Write};
 use crate::storage;
 
 pub fn put(
@@ -69,7 +69,10 @@ pub fn txn(
     counts: &mut OpCounts,
 ) -> Result<TxnResponse, ApplyError> {
     check_txn(request, max_ops)?;
-    let mut path = path(write, request, counts)?;
+    let mut path = match unlocked_path(write, request, counts) {
+        Some(path) => path,
+        None => path(write, request, counts)?,
+    };
     check_taken_ops(write, request, &path, counts)?;
     counts.end_pass();
     let mut response = execute(write, request, &mut path, has_waiter, counts)?;
@@ -135,6 +138,29 @@ fn path(source: &impl Versions, request: &TxnRequest, counts: &mut OpCounts) -> 
     Ok(path)
 }
 
+/// Evaluates compares of ranges without blocking readers. Returns `None` after an error, because only a
+/// [`Write`] can compare a damaged value.
+fn unlocked_path(write: &mut Write<'_>, request: &TxnRequest, counts: &mut OpCounts) -> Option<Path> {
+    if !compares_ranges(request) {
+        return None;
+    }
+    let mut counted = *counts;
+    let path = write
+        .read_unlocked(|view| path(view, request, &mut counted))?
+        .ok()?;
+    *counts = counted;
+    Some(path)
+}
+
+fn compares_ranges(request: &TxnRequest) -> bool {
+    let mut ops = request.success.iter().chain(&request.failure);
+    request
+        .compare
+        .iter()
+        .any(|compare| !compare.range_end.is_empty())
+        || ops.any(|op| matches!(&op.request, Some(Request::RequestTxn(nested)) if compares_ranges(nested)))
+}
+
 fn compares_succeed(
     source: &impl Versions,
     request: &TxnRequest,
@@ -152,49 +178,53 @@ fn compares_succeed(
 /// Evaluates a compare. For a range, the compare must hold for every key in it. An empty range is treated as
 /// a missing key: its numeric fields are 0, and every value compare fails.
 fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result<bool> {
-    let mut metas = Vec::new();
+    let is_value = compare.target == CompareTarget::Value as i32;
+    let number_matches = |meta: Option<&VersionMeta>| {
+        ordering_matches(
+            compare,
+            actual_number(meta, compare).cmp(&expected_number(compare)),
+        )
+    };
     let keys = KeyRange::new(&compare.key, &compare.range_end);
     let keys_left = source.keys_left();
+    let mut count = 0;
+    let mut is_match = true;
+    let mut values = Vec::new();
     source.try_find(&keys, source.revision(), &mut |_, meta| {
-        metas.push(*meta);
-        if metas.len() > keys_left {
+        count += 1;
+        if is_value {
+            values.push(meta.revision);
+        } else {
+            is_match = number_matches(Some(meta));
+        }
+        if !is_match || count > keys_left {
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
     });
-    source.spend_keys(metas.len())?;
-    let is_value = compare.target == CompareTarget::Value as i32;
-    if metas.is_empty() {
-        return Ok(!is_value
-            && ordering_matches(
-                compare,
-                actual_number(None, compare).cmp(&expected_number(compare)),
-            ));
+    source.spend_keys(count)?;
+    if count == 0 {
+        return Ok(!is_value && number_matches(None));
     }
-    for meta in &metas {
-        let ordering = if is_value {
-            value_ordering(source, meta, compare)?
-        } else {
-            actual_number(Some(meta), compare).cmp(&expected_number(compare))
-        };
-        if !ordering_matches(compare, ordering) {
+    for revision in values {
+        if !ordering_matches(compare, value_ordering(source, revision, compare)?) {
             return Ok(false);
         }
     }
-    Ok(true)
+    Ok(is_match)
 }
 
 fn value_ordering(
     source: &impl Versions,
-    meta: &VersionMeta,
+    revision: Revision,
     compare: &Compare,
 ) -> storage::Result<Ordering> {
     let expected = expected_value(compare);
     let is_equality = matches!(compare.result(), CompareResult::Equal | CompareResult::NotEqual);
-    match source.load(meta.revision) {
+    match source.load(revision) {
         // A rebuild replays compares of values that have been damaged since.
         Err(error @ storage::Error::DamagedVersion(_)) if is_equality => {
-            let is_equal = source.had_value(meta.revision, &expected).ok_or(error)?;
+            let is_equal = source.had_value(revision, &expected).ok_or(error)?;
             Ok(if is_equal { Ordering::Equal } else { Ordering::Less })
         }
         pair => Ok(pair?.value.cmp(&expected)),
@@ -382,7 +412,8 @@ fn execute_op(
                 write.revision()
             };
             let mut response = if has_waiter {
-                range(write, request, at)?
+                let unlocked = write.read_unlocked(|view| range(view, request, at));
+                unlocked.unwrap_or_else(|| range(write, request, at))?
             } else {
                 RangeResponse::default()
             };

@@ -24,7 +24,7 @@ impl Store {
     /// Returns intact versions within ascending `spans`, in order.
     pub fn copies(&self, spans: &[Span]) -> Result<Vec<Version>> {
         // Memory covers a version that is not persisted yet, or whose block is damaged here too.
-        let in_memory = |span: &Span| self.read().recent.get(*span.start()).cloned();
+        let in_memory = |span: &Span| self.read().recent.copy(*span.start());
         read(&*self.engine(), spans, in_memory)
     }
 

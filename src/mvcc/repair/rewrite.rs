@@ -123,7 +123,7 @@ impl Persister {
                     .versions
                     .remove(&revision)
                     .and_then(|it| it.copy);
-                let copy = fetched.or_else(|| inner.recent.get(revision).cloned());
+                let copy = fetched.or_else(|| inner.recent.copy(revision));
                 is_complete &= copy.is_some();
                 let block = rewrite.block.key.clone();
                 versions.insert(
@@ -245,8 +245,8 @@ impl Persister {
                 .versions
                 .get(&revision)
                 .and_then(|it| it.copy.as_ref());
-            if let Some(version) = fetched.or(inner.recent.get(revision)) {
-                return Entry::Intact(version.clone());
+            if let Some(version) = fetched.cloned().or_else(|| inner.recent.copy(revision)) {
+                return Entry::Intact(version);
             }
             drop(inner);
             if let Some(Remnant { entry, is_verified }) = remnants.remove(&revision) {

@@ -182,7 +182,7 @@ mod tests {
         format!("{number:03}").into()
     }
 
-    fn put(store: &Store, number: usize, length: usize) {
+    fn put(store: &Arc<Store>, number: usize, length: usize) {
         let mut write = store.write();
         write.put(key(number), vec![b'v'; length].into(), 0);
         write.finish();

@@ -14,6 +14,7 @@ pub mod cache;
 pub mod checksums;
 pub mod encoded_range_cache;
 pub mod entry;
+pub mod packed_tombstones;
 pub mod pair;
 pub mod recent_versions;
 pub mod stamp;

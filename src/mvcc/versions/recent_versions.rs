@@ -9,9 +9,10 @@
 //! starts     5     6        8        first_main: 4, evicted: 5
 //! versions   4.0   5.0 5.1  6.0      position of 5.1 = start of 5 + 1 - evicted
 //! ```
+//!
+//! The tombstones of a large delete share [slots](Slot), so a lookup within that revision is a binary search.
 
-use pontoon_proto::pb::mvccpb::KeyValue;
-
+use super::packed_tombstones::PackedTombstones;
 use super::version::Version;
 use crate::mvcc::revision::Revision;
 use crate::storage::ChunkedDeque;
@@ -20,28 +21,67 @@ use crate::storage::ChunkedDeque;
 /// its key and value.
 const OVERHEAD: usize = size_of::<Version>() + 100;
 
-/// A queue of versions. Removing a version from the middle leaves a gap (a version with an empty key-value
-/// pair), so that positions stay valid.
+/// A queue of versions.
 #[derive(Default)]
 pub struct RecentVersions {
-    versions: ChunkedDeque<Version>,
-    /// For each main revision, the number of versions before it, modulo 2^32.
+    slots: ChunkedDeque<Slot>,
+    /// For each main revision, the number of slots before it, modulo 2^32.
     starts: ChunkedDeque<u32>,
     /// The main revision of the first element of `starts`.
     first_main: i64,
-    /// Number of versions evicted from the queue, modulo 2^32.
+    /// Number of slots evicted from the queue, modulo 2^32.
     evicted: u32,
     bytes: usize,
 }
 
-/// Bytes that a version takes in memory.
-fn memory_size(version: &Version) -> usize {
-    OVERHEAD + version.stamp_len() + version.kv.key.len() + version.kv.value.len()
+/// An element of the queue.
+#[derive(Debug, Clone)]
+pub enum Slot {
+    One(Version),
+    Packed(PackedTombstones),
+    /// Replaces a slot that was removed from the middle, so that positions stay valid.
+    Gap(Revision),
 }
 
-/// Whether a version is a gap. Every real version has a non-zero mod revision.
-fn is_gap(version: &Version) -> bool {
-    version.kv.mod_revision == 0
+impl Slot {
+    /// The revision of the slot's last version.
+    pub fn last(&self) -> Revision {
+        match self {
+            Slot::One(version) => version.revision,
+            Slot::Packed(packed) => packed.last,
+            Slot::Gap(revision) => *revision,
+        }
+    }
+
+    /// The approximate size in the engine.
+    pub fn size(&self) -> usize {
+        match self {
+            Slot::One(version) => version.size(),
+            Slot::Packed(packed) => packed.block.len(),
+            Slot::Gap(_) => 0,
+        }
+    }
+
+    fn memory_size(&self) -> usize {
+        match self {
+            Slot::One(version) => {
+                OVERHEAD + version.stamp_len() + version.kv.key.len() + version.kv.value.len()
+            }
+            other => OVERHEAD + other.size(),
+        }
+    }
+
+    /// Copies of the versions that are not before `from`.
+    pub fn versions(&self, from: Revision) -> impl Iterator<Item = Version> {
+        let mut one = None;
+        let mut many = None;
+        match self {
+            Slot::One(version) if version.revision >= from => one = Some(version),
+            Slot::Packed(packed) => many = Some(Box::new(packed.unpack(from))),
+            _ => {}
+        }
+        std::iter::from_fn(move || one.take().cloned().or_else(|| many.as_mut()?.next()))
+    }
 }
 
 impl RecentVersions {
@@ -51,104 +91,125 @@ impl RecentVersions {
 
     /// The revision of the newest version.
     pub fn newest(&self) -> Option<Revision> {
-        self.versions.back().map(|version| version.revision)
+        self.slots.back().map(Slot::last)
     }
 
-    /// Adds the newest version.
-    pub fn push(&mut self, version: Version) {
+    /// Adds the newest slot.
+    pub fn push(&mut self, slot: Slot) {
+        let last = slot.last();
         assert!(
-            self.newest() < Some(version.revision),
+            self.newest() < Some(last),
             "versions must be added in revision order"
         );
-        let Revision { main, sub } = version.revision;
         if self.starts.is_empty() {
-            self.first_main = main;
+            self.first_main = last.main;
         }
         let next = self.first_main + self.starts.len() as i64;
-        assert!(main <= next, "main revisions are contiguous");
-        if main == next {
-            let total = self.evicted.wrapping_add(self.versions.len() as u32);
-            self.starts.push_back(total.wrapping_sub(sub));
+        assert!(last.main <= next, "main revisions are contiguous");
+        if last.main == next {
+            self.starts
+                .push_back(self.evicted.wrapping_add(self.slots.len() as u32));
         }
-        self.bytes += memory_size(&version);
-        self.versions.push_back(version);
+        self.bytes += slot.memory_size();
+        self.slots.push_back(slot);
     }
 
-    /// Removes and returns the newest version, if it belongs to main revision `main`.
-    pub fn pop_newest(&mut self, main: i64) -> Option<Version> {
-        self.versions
-            .back()
-            .filter(|newest| newest.revision.main == main)?;
-        let newest = self.versions.pop_back()?;
-        self.bytes -= memory_size(&newest);
-        if newest.revision.sub == 0 {
+    /// Removes and returns the newest slot, if it belongs to main revision `main`.
+    pub fn pop_newest(&mut self, main: i64) -> Option<Slot> {
+        self.newest().filter(|newest| newest.main == main)?;
+        let newest = self.slots.pop_back()?;
+        self.bytes -= newest.memory_size();
+        if self.newest().is_none_or(|previous| previous.main < main) {
             self.starts.pop_back();
         }
         Some(newest)
     }
 
-    /// The version at a revision, if it is in memory.
+    /// The version that a put created, if it is in memory. For a tombstone, use [`copy`](Self::copy).
     pub fn get(&self, revision: Revision) -> Option<&Version> {
-        let version = self.versions.get(self.position(revision))?;
-        (version.revision == revision && !is_gap(version)).then_some(version)
+        match self.find(revision).1? {
+            Slot::One(version) if version.revision == revision => Some(version),
+            _ => None,
+        }
     }
 
-    /// The versions after `after`, up to `until`.
-    pub fn range(&self, after: Revision, until: Revision) -> impl Iterator<Item = &Version> {
-        let beyond = Revision {
-            sub: after.sub.saturating_add(1),
-            ..after
-        };
-        self.versions
-            .iter_from(self.position(beyond))
-            .take_while(move |version| version.revision <= until)
-            .filter(|version| !is_gap(version))
+    /// A copy of the version at a revision, if it is in memory.
+    pub fn copy(&self, revision: Revision) -> Option<Version> {
+        let next = self.find(revision).1?.versions(revision).next();
+        next.filter(|version| version.revision == revision)
+    }
+
+    /// The slots that end after `after`, up to `until`.
+    pub fn slots(&self, after: Revision, until: Revision) -> impl Iterator<Item = &Slot> {
+        let later = self.slots.iter_from(self.find(after.next()).0);
+        later.take_while(move |slot| slot.last() <= until)
     }
 
     /// Copies of the versions after `after`, up to `until`.
     pub fn copies(&self, after: Revision, until: Revision) -> impl Iterator<Item = Version> {
-        self.range(after, until).cloned()
+        self.slots(after, Revision::end_of(until.main))
+            .flat_map(move |slot| slot.versions(after.next()))
+            .take_while(move |version| version.revision <= until)
     }
 
-    /// Removes the oldest version, unless it is after `until`, and returns its revision.
+    /// Removes the oldest slot, unless it ends after `until`, and returns its last revision.
     pub fn pop(&mut self, until: Revision) -> Option<Revision> {
-        self.versions.front().filter(|oldest| oldest.revision <= until)?;
-        let oldest = self.versions.pop_front()?;
+        let last = self.slots.front().map(Slot::last).filter(|last| *last <= until)?;
+        self.bytes -= self.slots.pop_front()?.memory_size();
         self.evicted = self.evicted.wrapping_add(1);
-        self.bytes -= memory_size(&oldest);
-        let is_first = |next: &Version| next.revision.main == oldest.revision.main;
-        if !self.versions.front().is_some_and(is_first) {
+        if self
+            .slots
+            .front()
+            .is_none_or(|next| next.last().main != last.main)
+        {
             self.starts.pop_front();
             self.first_main += 1;
         }
-        Some(oldest.revision)
+        Some(last)
     }
 
-    /// Removes a version at any position.
+    /// Removes the slot that ends at a revision. The tombstones of one command become garbage together, so a
+    /// packed slot is removed with its last one.
     pub fn remove(&mut self, revision: Revision) {
-        let position = self.position(revision);
-        if let Some(version) = self.versions.get_mut(position)
-            && version.revision == revision
+        let (position, _) = self.find(revision);
+        if let Some(slot) = self.slots.get_mut(position)
+            && slot.last() == revision
         {
-            self.bytes -= memory_size(version);
-            version.kv = KeyValue::default();
-            version.stamp = None;
-            self.bytes += memory_size(version);
+            self.bytes -= slot.memory_size() - OVERHEAD;
+            *slot = Slot::Gap(revision);
         }
     }
 
-    /// Returns the position of a revision, or the position where it would be.
-    fn position(&self, revision: Revision) -> usize {
+    /// Returns the position of the first slot that does not end before a revision, and that slot if it may
+    /// contain the revision.
+    #[inline]
+    fn find(&self, revision: Revision) -> (usize, Option<&Slot>) {
         let Ok(number) = usize::try_from(revision.main - self.first_main) else {
-            return 0;
+            return (0, None);
         };
+        // Negative if some slots of the first main revision have been evicted.
         let start = |number: usize| match self.starts.get(number) {
-            Some(start) => start.wrapping_sub(self.evicted) as i32,
-            None => self.versions.len() as i32,
+            Some(start) => i64::from(start.wrapping_sub(self.evicted) as i32),
+            None => self.slots.len() as i64,
         };
-        // Some versions of the first main revision may have been evicted.
-        let position = i64::from(start(number)) + i64::from(revision.sub);
-        usize::try_from(position.min(i64::from(start(number + 1)))).unwrap_or(0)
+        let position = |signed: i64| usize::try_from(signed).unwrap_or(0);
+        let unpacked = position(start(number) + i64::from(revision.sub));
+        if let Some(slot @ Slot::One(version)) = self.slots.get(unpacked)
+            && version.revision == revision
+        {
+            return (unpacked, Some(slot));
+        }
+        let mut low = position(start(number));
+        let mut high = position(start(number + 1));
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.slots.get(middle).is_some_and(|slot| slot.last() < revision) {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        (low, self.slots.get(low))
     }
 }
 
@@ -163,15 +224,7 @@ mod tests {
     }
 
     fn version(revision: Revision) -> Version {
-        Version {
-            stamp: None,
-            revision,
-            tombstone: false,
-            kv: KeyValue {
-                mod_revision: revision.main,
-                ..KeyValue::default()
-            },
-        }
+        Version::tombstone(revision, "key".into(), None)
     }
 
     /// Lookups return the same results as an ordered map, for commands with one to three changes.
@@ -185,7 +238,7 @@ mod tests {
             .flat_map(|main| (0..4).map(move |sub| revision(main, sub)))
             .collect();
         for (number, revision) in all.enumerate() {
-            recent.push(version(revision));
+            recent.push(Slot::One(version(revision)));
             model.insert(revision, version(revision));
             match number % 11 {
                 3 => {
@@ -196,16 +249,19 @@ mod tests {
                 7 => drop(recent.pop(revision)),
                 _ => {}
             }
-            model = model.split_off(&recent.versions.front().unwrap().revision);
+            model = model.split_off(&recent.slots.front().unwrap().last());
             for probe in &probes {
                 assert_eq!(recent.get(*probe), model.get(probe), "{probe:?}");
                 let until = super::tests::revision(probe.main + 9, 1);
-                let beyond = recent.range(*probe, until).map(|version| version.revision);
+                let beyond = recent.copies(*probe, until).map(|version| version.revision);
                 let expected = model.keys().copied().filter(|key| key > probe && *key <= until);
                 assert!(beyond.eq(expected), "beyond {probe:?}");
             }
-            let bytes: usize = model.values().map(memory_size).sum();
-            let gaps = recent.versions.len() - model.len();
+            let bytes: usize = model
+                .values()
+                .map(|version| Slot::One(version.clone()).memory_size())
+                .sum();
+            let gaps = recent.slots.len() - model.len();
             assert_eq!(recent.bytes(), bytes + gaps * OVERHEAD);
         }
         assert_eq!(recent.pop(revision(0, 0)), None);

@@ -1,5 +1,6 @@
 //! A version with its value.
 
+use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 
 use super::checksums::Checksums;
@@ -23,6 +24,19 @@ pub struct Version {
 }
 
 impl Version {
+    pub fn tombstone(revision: Revision, key: Bytes, stamp: Option<EncodedStamp>) -> Version {
+        Version {
+            revision,
+            tombstone: true,
+            kv: KeyValue {
+                key,
+                mod_revision: revision.main,
+                ..KeyValue::default()
+            },
+            stamp,
+        }
+    }
+
     /// The approximate encoded size in a block, in bytes.
     pub fn size(&self) -> usize {
         HEADER_LEN + 40 + self.stamp_len() + self.kv.key.len() + self.kv.value.len()

@@ -248,8 +248,8 @@ impl Applier {
         self.state.snapshot()
     }
 
-    /// Applies a batch and responds to its proposers. Entries remain in `entries` if the deadline passes, or
-    /// if the first of them must wait for the repair of a version.
+    /// Applies a batch and responds to its proposers. Entries remain in `entries` if the deadline passes, if
+    /// too much data is unpersisted, or if the first of them must wait for the repair of a version.
     ///
     /// An error means that this member must stop.
     pub fn apply(
@@ -271,6 +271,10 @@ impl Applier {
         {
             entries.pop_front();
             count += 1;
+            // Under a deadline, the budgets of the entries bound the batch.
+            if deadline.is_none() && self.is_ahead() {
+                break;
+            }
         }
         if count == 0 {
             return Ok(());
@@ -304,6 +308,11 @@ impl Applier {
     /// Whether apply must wait because too much data is unpersisted.
     pub fn is_ahead(&self) -> bool {
         self.persist_thread.unpersisted_bytes() > MAX_UNPERSISTED_BYTES
+    }
+
+    /// Whether the next entry waits for the repair of a version.
+    pub fn is_blocked(&self) -> bool {
+        self.blocked_since.is_some()
     }
 
     /// Blocks until the unpersisted data is within the limit.

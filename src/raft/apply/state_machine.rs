@@ -180,13 +180,16 @@ async fn run(
         match task {
             Task::Query(query) => query(&mut lock(applier)),
             Task::Apply(mut batch, arrived_at) => loop {
+                lock(applier).wait_until_persisted();
                 if let Err(error) = lock(applier).apply(arrived_at, &mut batch, None) {
                     return report(failure, &error);
                 }
                 if batch.is_empty() {
-                    break lock(applier).wait_until_persisted();
+                    break;
                 }
-                tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+                if lock(applier).is_blocked() {
+                    tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+                }
             },
         }
         unfinished.fetch_sub(1, Ordering::AcqRel);

@@ -1,6 +1,7 @@
 //! Tests of the cost of a command: its work under a budget, and the memory that it retains.
 
 use pontoon_proto::pb::etcdserverpb::Compare;
+use pontoon_proto::pb::etcdserverpb::compare::CompareResult;
 
 use super::*;
 use crate::state::has_deferred_prev_kvs;
@@ -51,6 +52,7 @@ fn delete_until(range_end: &'static str) -> DeleteRangeRequest {
 #[test]
 fn command_cost_depends_on_the_stored_data() {
     let compare = Compare {
+        result: CompareResult::Greater.into(),
         key: "k".into(),
         range_end: "l".into(),
         ..Compare::default()

@@ -1,12 +1,16 @@
 //! The write path: applies the changes of one command, all at one main revision.
 
+mod delete;
+mod lock;
+
 use std::collections::BTreeMap;
-use std::ops::{ControlFlow, Range};
-use std::sync::RwLockWriteGuard;
+use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 
+use self::lock::WriteLock;
 use super::digest::Terms;
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::Key;
@@ -14,20 +18,22 @@ use super::version_reader::Caching;
 use super::versions::cache::compact_copy;
 use super::versions::checksums::Checksums;
 use super::versions::pair::KeyValueRef;
+use super::versions::recent_versions::Slot;
 use super::versions::version::Version;
-use super::{EncodedStamp, Inner, KeyRange, KeyVisitor, Revision, Store, Versions, WriteBudget};
+use super::view::KEYS_PER_LOCK;
+use super::{EncodedStamp, Inner, KeyRange, KeyVisitor, Revision, Store, Versions, View, WriteBudget};
 use crate::storage::{Error, Result};
 
 impl Store {
     /// Begins the changes of one command. The command sees its own changes, but readers see nothing until
     /// [`Store::publish`].
-    pub fn write(&self) -> Write<'_> {
+    pub fn write(self: &Arc<Self>) -> Write<'_> {
         self.write_within(WriteBudget::unlimited())
     }
 
     /// Like `write`, with a limit on the command's work.
-    pub fn write_within(&self, budget: WriteBudget) -> Write<'_> {
-        let inner = self.lock();
+    pub fn write_within(self: &Arc<Self>, budget: WriteBudget) -> Write<'_> {
+        let inner = WriteLock::new(self);
         let main = inner.revision + 1;
         Write {
             store: self,
@@ -43,8 +49,8 @@ impl Store {
 }
 
 pub struct Write<'a> {
-    store: &'a Store,
-    inner: RwLockWriteGuard<'a, Inner>,
+    store: &'a Arc<Store>,
+    inner: WriteLock<'a>,
     terms_before: Terms,
     main: i64,
     sub: u32,
@@ -106,50 +112,30 @@ impl Write<'_> {
             kv: pair,
             stamp: self.stamp.clone(),
         };
-        self.add(checksums, version, before.map_or(0, |meta| meta.lease));
-    }
-
-    /// Deletes the existing keys of a range, in order, and returns how many were deleted.
-    pub fn delete_range(&mut self, range: &KeyRange) -> i64 {
-        let Some(bounds) = range.bounds() else { return 0 };
-        let main = self.main;
-        let mut deleted = Vec::new();
-        self.inner.index.update_range(bounds, |key, versions| {
-            let found = versions.at(main).map(|before| (key.to_bytes(), before));
-            if !self.budget.spend(found.as_ref().map_or(0, |(key, _)| key.len())) {
-                return ControlFlow::Break(());
-            }
-            let Some((key, before)) = found else {
-                return ControlFlow::Continue(());
-            };
-            let revision = Revision { main, sub: self.sub };
-            self.sub += 1;
-            versions.push(VersionMeta::tombstone(revision));
-            deleted.push((revision, key, before));
-            ControlFlow::Continue(())
-        });
-        let count = deleted.len() as i64;
-        self.inner.live_keys -= deleted.len();
-        for (revision, key, before) in deleted {
-            self.inner.terms.replace_version(Some(&before), None);
-            let version = Version {
-                revision,
-                tombstone: true,
-                stamp: self.stamp.clone(),
-                kv: KeyValue {
-                    key,
-                    mod_revision: main,
-                    ..KeyValue::default()
-                },
-            };
-            self.add(version.checksums(), version, before.lease);
+        let lease_before = before.map_or(0, |meta| meta.lease);
+        if lease != lease_before {
+            self.inner
+                .lease_keys
+                .reattach(&Key::from(&given.key[..]), lease_before, lease);
         }
-        count
+        self.inner.add_version(checksums, version);
     }
 
-    /// Deletes a key, if it exists.
-    pub fn delete(&mut self, key: &Bytes) {
-        self.delete_range(&KeyRange::new(key, &Bytes::new()));
+    /// Runs a long read on a view that includes this command's changes, so that it does not block other readers.
+    /// Returns `None` if the budget is limited, because a view does not charge it.
+    pub fn read_unlocked<T>(&mut self, read: impl FnOnce(&View) -> T) -> Option<T> {
+        if self.budget.is_limited() {
+            return None;
+        }
+        let view = self.store.view_at(self.revision(), self.compacted());
+        Some(self.inner.unlocked(self.has_changes(), || read(&view)))
+    }
+
+    /// A short command under a budget keeps the lock, because its thread must not wait.
+    fn yield_to_readers(&mut self) {
+        if !self.budget.is_limited() || self.change_count() > KEYS_PER_LOCK {
+            self.inner.unlocked(self.has_changes(), std::thread::yield_now);
+        }
     }
 
     fn next(&mut self) -> Revision {
@@ -159,19 +145,6 @@ impl Write<'_> {
         };
         self.sub += 1;
         revision
-    }
-
-    /// Adds a version whose metadata is already in the index. `lease` is the key's previous lease.
-    fn add(&mut self, checksums: Checksums, version: Version, lease: i64) {
-        let inner = &mut *self.inner;
-        if lease != version.kv.lease {
-            let key = Key::from(&version.kv.key[..]);
-            inner.lease_keys.reattach(&key, lease, version.kv.lease);
-        }
-        inner.bytes += (version.kv.key.len() + version.kv.value.len()) as u64;
-        inner.unsaved_bytes += version.size();
-        inner.unsaved_checksums.push_back(checksums);
-        inner.recent.push(version);
     }
 
     /// Makes this member collect everything that is compacted, even if that is not worthwhile.
@@ -201,14 +174,6 @@ impl Write<'_> {
     /// The number of puts and deletes so far.
     pub fn change_count(&self) -> usize {
         self.sub as usize
-    }
-
-    /// The keys currently attached to a lease, in key order.
-    pub fn lease_keys(&self, lease: i64) -> Vec<Bytes> {
-        let keys = self.inner.lease_keys.keys(lease);
-        keys.take_while(|key| self.budget.spend(key.len()))
-            .map(Key::to_bytes)
-            .collect()
     }
 
     /// The first key of a lease that is not less than `from`.
@@ -259,14 +224,27 @@ impl Write<'_> {
         });
     }
 
-    /// Ends the command and undoes all of its changes. No reader has seen them, because the store was locked
-    /// throughout.
+    /// Ends the command and undoes all of its changes. No reader has seen them.
     pub fn roll_back(mut self) {
+        let mut removed = 0;
+        while let Some(slot) = self.inner.recent.pop_newest(self.main) {
+            self.inner.unsaved_bytes -= slot.size();
+            if let Slot::One(_) = slot {
+                self.inner.unsaved_checksums.pop_back();
+            }
+            // The keys of a slot are distinct, so their order does not matter.
+            for version in slot.versions(Revision::default()) {
+                self.inner.remove_newest(&version);
+                removed += 1;
+            }
+            // Readers would see changed records.
+            if removed >= KEYS_PER_LOCK && self.undo.is_empty() {
+                removed = 0;
+                self.yield_to_readers();
+            }
+        }
         let inner = &mut *self.inner;
         inner.terms = self.terms_before;
-        while let Some(version) = inner.recent.pop_newest(self.main) {
-            inner.remove_newest(&version);
-        }
         while let Some(undo) = self.undo.pop() {
             match undo {
                 Undo::Compacted(revision) => inner.compacted = revision,
@@ -313,6 +291,14 @@ pub(super) fn set_entry<T>(map: &mut BTreeMap<Bytes, T>, key: Bytes, value: Opti
 }
 
 impl Inner {
+    /// Adds a version whose metadata is already in the index.
+    fn add_version(&mut self, checksums: Checksums, version: Version) {
+        self.bytes += (version.kv.key.len() + version.kv.value.len()) as u64;
+        self.unsaved_bytes += version.size();
+        self.unsaved_checksums.push_back(checksums);
+        self.recent.push(Slot::One(version));
+    }
+
     /// Removes a key's newest version from the index and from everything that is derived from the index.
     fn remove_newest(&mut self, version: &Version) {
         let KeyValue {
@@ -334,8 +320,6 @@ impl Inner {
             .reattach(&Key::from(&key[..]), *lease, lease_before);
         self.live_keys = self.live_keys + usize::from(before.is_some()) - usize::from(!version.tombstone);
         self.bytes -= (key.len() + value.len()) as u64;
-        self.unsaved_bytes -= version.size();
-        self.unsaved_checksums.pop_back();
     }
 }
 

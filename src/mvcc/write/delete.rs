@@ -1,0 +1,218 @@
+//! Deletes ranges, and the keys of leases.
+//!
+//! One command can delete millions of keys, so it works in slices. Each slice is marked in the index while the
+//! store is locked, and then [packed](PackedTombstones) while readers can use the store.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::Write;
+use crate::mvcc::index::key_versions::VersionMeta;
+use crate::mvcc::index::split_key::Key;
+use crate::mvcc::versions::packed_tombstones::PackedTombstones;
+use crate::mvcc::versions::recent_versions::Slot;
+use crate::mvcc::{KeyRange, Revision, Version};
+
+/// The keys that one slice visits. Small in tests, so that there are many slices.
+const SLICE_KEYS: usize = if cfg!(test) { 5 } else { 1000 };
+/// A slice of long keys ends at this size.
+const SLICE_BYTES: usize = 1 << 20;
+/// A command with fewer changes packs nothing, so that it shares a block with other commands.
+const MIN_PACKING_CHANGES: u32 = if cfg!(test) { 3 } else { 256 };
+
+/// Keys that have a tombstone in the index, but no version yet.
+#[derive(Default)]
+struct Slice {
+    deleted: Vec<(Revision, Bytes)>,
+    key_bytes: usize,
+    visited: usize,
+}
+
+impl Slice {
+    fn is_full(&self) -> bool {
+        self.visited >= SLICE_KEYS || self.key_bytes >= SLICE_BYTES
+    }
+}
+
+impl Write<'_> {
+    /// Deletes the existing keys of a range, in order, and returns how many were deleted.
+    pub fn delete_range(&mut self, range: &KeyRange) -> i64 {
+        let first = self.sub;
+        let mut rest = None;
+        loop {
+            let mut slice = Slice::default();
+            rest = self.mark_deleted(rest.as_ref().unwrap_or(range), &mut slice);
+            self.add_tombstones(slice);
+            if rest.is_none() {
+                return i64::from(self.sub - first);
+            }
+        }
+    }
+
+    #[cfg(test)]
+    pub fn delete(&mut self, key: &Bytes) {
+        self.delete_range(&KeyRange::new(key, &Bytes::new()));
+    }
+
+    /// Deletes the keys of a lease, in order, and returns how many were deleted.
+    pub fn delete_lease_keys(&mut self, lease: i64) -> u32 {
+        let first = self.sub;
+        let mut slice = Slice::default();
+        while let Some(key) = self.next_lease_key(lease, &[]) {
+            let before = self.sub;
+            self.mark_deleted(&KeyRange::new(&key, &Bytes::new()), &mut slice);
+            assert!(
+                self.sub > before || self.budget.is_exhausted(),
+                "a key of lease {lease:x} does not exist"
+            );
+            if slice.is_full() {
+                self.add_tombstones(std::mem::take(&mut slice));
+            }
+        }
+        self.add_tombstones(slice);
+        self.sub - first
+    }
+
+    /// Adds tombstones to the index. Returns the rest of the range if the slice is full.
+    fn mark_deleted(&mut self, range: &KeyRange, slice: &mut Slice) -> Option<KeyRange> {
+        let inner = &mut *self.inner;
+        let main = self.main;
+        let mut rest = None;
+        inner.index.update_range(range.bounds()?, |key, versions| {
+            let before = versions.at(main);
+            if !self.budget.spend(before.map_or(0, |_| key.size())) {
+                return ControlFlow::Break(());
+            }
+            if let Some(before) = before {
+                let key = key.to_bytes();
+                let revision = Revision { main, sub: self.sub };
+                self.sub += 1;
+                versions.push(VersionMeta::tombstone(revision));
+                inner.live_keys -= 1;
+                inner.terms.replace_version(Some(&before), None);
+                if before.lease != 0 {
+                    inner.lease_keys.reattach(&Key::from(&key[..]), before.lease, 0);
+                }
+                slice.key_bytes += key.len();
+                slice.deleted.push((revision, key));
+            }
+            slice.visited += 1;
+            if !slice.is_full() {
+                return ControlFlow::Continue(());
+            }
+            rest = Some(range.rest_after(key));
+            ControlFlow::Break(())
+        });
+        rest
+    }
+
+    fn add_tombstones(&mut self, slice: Slice) {
+        let is_large = slice.deleted.len() > 1 && self.sub >= MIN_PACKING_CHANGES;
+        let has_more = slice.is_full();
+        let stamp = &self.stamp;
+        let deleted = slice.deleted.into_iter();
+        let tombstones = deleted.map(|(revision, key)| Version::tombstone(revision, key, stamp.clone()));
+        if !is_large {
+            tombstones.for_each(|version| self.inner.add_version(version.checksums(), version));
+            if has_more {
+                self.yield_to_readers();
+            }
+            return;
+        }
+        self.inner.bytes += slice.key_bytes as u64;
+        for packed in self.inner.unlocked(true, || PackedTombstones::pack(tombstones)) {
+            self.inner.unsaved_bytes += packed.block.len();
+            self.inner.recent.push(Slot::Packed(packed));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::mvcc::{Options, Store, Versions};
+    use crate::storage::MemoryEngine;
+
+    const LEASE: i64 = 7;
+
+    fn all() -> KeyRange {
+        KeyRange::new(&"k".into(), &"l".into())
+    }
+
+    fn filled(engine: Arc<MemoryEngine>) -> Arc<Store> {
+        let (store, _) = Store::open(engine, Options::default()).unwrap();
+        let mut write = store.write();
+        (0..23).for_each(|number| write.put(format!("k{number:02}").into(), "v".into(), LEASE));
+        write.finish();
+        store.publish("mark".into());
+        store
+    }
+
+    #[test]
+    fn packed_tombstones_read_the_same_from_memory_a_snapshot_and_the_engine() {
+        let engine = Arc::new(MemoryEngine::default());
+        let store = filled(engine.clone());
+        let mut write = store.write();
+        write.put("a".into(), "first".into(), 0);
+        assert_eq!(write.delete_range(&all()), 23);
+        write.put("z".into(), "last".into(), 0);
+        assert_eq!(write.get(&"z".into()).unwrap().unwrap().value, "last");
+        let main = write.finish();
+        store.publish("mark".into());
+
+        let read = |store: &Arc<Store>| store.view().versions_from(main, usize::MAX).unwrap().0;
+        let versions = read(&store);
+        assert!(versions.iter().map(|version| version.revision.sub).eq(0..25));
+        for (at, version) in versions.iter().enumerate() {
+            assert_eq!(&store.load_version(version.revision).unwrap(), version);
+            let later = Vec::from_iter(
+                store
+                    .read()
+                    .recent
+                    .copies(version.revision, Revision::end_of(main)),
+            );
+            assert_eq!(later, versions[at + 1..]);
+        }
+        let snapshot = store.snapshot();
+        let records = snapshot.records().map(|record| Ok(record.unwrap()));
+        let restored = Store::restore(Arc::new(MemoryEngine::default()), Options::default(), records);
+        assert_eq!(read(&restored.unwrap().0), versions);
+        store.persister().save().unwrap();
+        assert_eq!(store.unsaved_bytes(), 0);
+        assert_eq!(
+            read(&Store::open(engine, Options::default()).unwrap().0),
+            versions
+        );
+    }
+
+    #[test]
+    fn readers_see_nothing_of_an_unfinished_delete_or_its_rollback() {
+        let store = filled(Arc::default());
+        let totals = || {
+            (
+                store.digest(),
+                store.logical_bytes(),
+                store.unsaved_bytes(),
+                store.footprint(),
+            )
+        };
+        let before = totals();
+        std::thread::scope(|scope| {
+            let mut write = store.write();
+            assert_eq!(write.delete_lease_keys(LEASE), 23);
+            let attached = scope.spawn(|| store.lease_keys(LEASE).0.len());
+            let count = |view: &crate::mvcc::View| view.count(&all(), view.revision());
+            assert_eq!(
+                write.read_unlocked(|own| (count(own), count(&store.view()))),
+                Some((0, 23))
+            );
+            write.roll_back();
+            assert_eq!(attached.join().unwrap(), 23);
+        });
+        store.publish("mark".into());
+        assert_eq!(totals(), before);
+    }
+}
