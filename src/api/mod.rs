@@ -188,7 +188,7 @@ fn split_path(path: &str) -> (&str, &str) {
 
 /// Converts an error to a gRPC status with etcd's code and text.
 pub fn status(error: Error) -> Status {
-    Status::new(Code::from(error.code() as i32), error.text())
+    Status::new(Code::from(error.code() as i32), error.to_string())
 }
 
 static TOKEN: HeaderName = HeaderName::from_static("token");

@@ -174,6 +174,9 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         // state.
         Err(failure) => (Err(failure), replica.any_damage()),
     };
+    if replica.needs_reload() && !signals.is_set() {
+        return Err(repair::Reload.into());
+    }
     let Some(damage) = damage else { return ended };
     if damage.kind == DamageKind::State {
         data_dir.invalidate_state();

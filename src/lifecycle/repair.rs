@@ -88,13 +88,23 @@ impl Restart {
     }
 }
 
-/// If a run ended with a [`Restart`], replaces this process by a new run of the same command. Otherwise, or
-/// if that fails, returns the error.
+/// The error that ends a run when the member must release its memory to load a snapshot.
+#[derive(Debug, thiserror::Error)]
+#[error("start this member again to load the snapshot that it received")]
+pub struct Reload;
+
+/// If a run ended with a [`Restart`] or a [`Reload`], replaces this process by a new run of the same command.
+/// Otherwise, or if that fails, returns the error.
 pub fn restart_if_requested(error: anyhow::Error) -> anyhow::Error {
-    let Some(Ok(restart)) = error.downcast_ref::<Restart>().map(serde_json::to_string) else {
+    let restart = if error.is::<Reload>() {
+        tracing::warn!("restarting to load a snapshot");
+        String::new()
+    } else if let Some(Ok(restart)) = error.downcast_ref::<Restart>().map(serde_json::to_string) {
+        tracing::warn!("restarting to repair damaged data");
+        restart
+    } else {
         return error;
     };
-    tracing::warn!("restarting to repair damaged data");
     // The file is gone if the binary was upgraded while it ran.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(program.as_deref().unwrap_or(Path::new("/proc/self/exe")));

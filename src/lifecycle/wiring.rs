@@ -133,6 +133,7 @@ fn replica_options(
             ..environment.wal.clone()
         },
         store: environment.store.clone(),
+        memory_pool: environment.memory.pool(),
         purge_limits: environment.purge_limits,
         fs: Arc::new(InstrumentedFs::new(
             environment.fs.clone(),

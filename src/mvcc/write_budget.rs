@@ -40,6 +40,10 @@ impl WriteBudget {
         self.0.get() == Remaining::Exhausted
     }
 
+    pub(super) fn exhaust(&self) {
+        self.0.set(Remaining::Exhausted);
+    }
+
     pub(super) fn is_limited(&self) -> bool {
         self.0.get() != Remaining::Unlimited
     }

@@ -20,6 +20,7 @@
 //! | [`peer_service`] | the server side |
 //! | [`leadership`] | elections, leader placement and availability, as a state machine without I/O |
 //! | [`health`] | shares that machine, and publishes its state |
+//! | [`capacity`] | the memory of all members, which limits the effect of an entry |
 //! | [`read_index`] | linearizable reads |
 //! | [`membership`] | membership changes, one at a time |
 //! | [`replica`] | opens and runs all of this: the handle that the server uses |
@@ -33,6 +34,7 @@
 
 pub mod apply;
 pub mod bootstrap_from_backup;
+pub mod capacity;
 pub mod entry;
 pub mod fatal_error;
 pub mod force_new_cluster;

@@ -16,6 +16,7 @@
 //! | 3 | public keys of users ([`USER_KEYS_LEVEL`]) |
 //! | 4 | stamps on versions ([`HISTORY_LEVEL`]); `RequireFeatureLevel`; read replicas ([`READ_REPLICA_LEVEL`]) |
 //! | 5 | an auth revision for each user ([`USER_REVISION_LEVEL`]); dates for recovery ([`RECOVERY_LEVEL`]) |
+//! | 6 | a limit on the effect of a command ([`EFFECT_LEVEL`]) |
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
@@ -25,7 +26,7 @@ use crate::mvcc::{SnapshotSource, Store, Write};
 use crate::storage::{self, keys};
 
 /// The level of this build.
-pub const FEATURE_LEVEL: u32 = 5;
+pub const FEATURE_LEVEL: u32 = 6;
 /// The level of a cluster that has never set one.
 pub const FIRST_LEVEL: u32 = 1;
 
@@ -39,6 +40,8 @@ pub const READ_REPLICA_LEVEL: u32 = 4;
 pub const USER_REVISION_LEVEL: u32 = 5;
 /// The first level that records when users and roles changed, and where the leader's clock went backwards.
 pub const RECOVERY_LEVEL: u32 = 5;
+/// The first level at which apply refuses a command that exceeds the `max_effect` in its header.
+pub const EFFECT_LEVEL: u32 = 6;
 
 /// The command that raises the cluster's level.
 pub fn raise_command(level: u32) -> Op {

@@ -5,7 +5,7 @@
 //! this member has persisted or collected garbage. All members therefore reach the same result. (etcd rejects
 //! some transactions only on the member that received them, and members then diverge: etcd-io/etcd#18667.)
 //!
-//! There are two kinds of failure. An [`Error`](pontoon_proto::error::Error) is the command's response and
+//! There are two kinds of failure. An [`Error`] is the command's response and
 //! is the same on every member. A [`storage::Error`] is local, and never changes the result of a command.
 //!
 //! A [`Reader`] sees changes once they are published, together with the log position that they belong to
@@ -61,6 +61,7 @@ use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use pontoon_proto::error::{EffectLimit, Error};
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
 
@@ -75,7 +76,7 @@ pub use self::counts::OpCounts;
 pub use self::damage::range_value_compares;
 pub use self::estimate::Estimate;
 pub use self::feature_level::{
-    FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, USER_KEYS_LEVEL, USER_REVISION_LEVEL,
+    EFFECT_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, USER_KEYS_LEVEL, USER_REVISION_LEVEL,
 };
 pub use self::follow::ChangeCursor;
 use self::outcome::ApplyError;
@@ -180,10 +181,27 @@ impl State {
         if self.feature_level >= HISTORY_LEVEL {
             write.set_stamp(self.stamper.stamp(command));
         }
+        let max_effect = self.max_effect(command);
+        write.limit_effect(max_effect);
         let mut leases = LeaseChanges::new();
         let mut counts = OpCounts::default();
         let outputs = (&mut leases, &mut counts);
         let result = apply_op(&mut write, &mut self.auth, position, command, has_waiter, outputs);
+        if let Some(keys) = write.exceeded_effect() {
+            let revision = write.roll_back();
+            return Ok(Some(ApplyOutcome {
+                // The limit follows the free memory, so a batch that barely fits now may not fit next time.
+                response: Err(Error::EffectTooLarge(EffectLimit::new(
+                    max_effect,
+                    keys.div_ceil(2),
+                ))),
+                change_count: 0,
+                revision,
+                tokens: None,
+                leases: LeaseChanges::new(),
+                counts: OpCounts::default(),
+            }));
+        }
         let header = command.header.as_ref();
         let time_ms = header
             .filter(|_| self.feature_level >= HISTORY_LEVEL)
@@ -232,6 +250,15 @@ impl State {
             leases,
             counts,
         }))
+    }
+
+    /// The limit in a command's header, if it applies. An expiry has no client that could retry in batches.
+    fn max_effect(&self, command: &Command) -> u64 {
+        let applies = self.feature_level >= EFFECT_LEVEL && !matches!(command.op, Some(Op::LeaseExpire(_)));
+        match &command.header {
+            Some(header) if applies && header.max_effect > 0 => header.max_effect,
+            _ => u64::MAX,
+        }
     }
 
     /// The feature level after the last applied command.

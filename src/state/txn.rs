@@ -455,6 +455,9 @@ fn do_put(
     } else {
         request.lease
     };
+    if request.ignore_value {
+        write.charge_copy(&value);
+    }
     write.put(request.key.clone(), value, lease);
     Ok(PutResponse {
         header: header(write.revision()),

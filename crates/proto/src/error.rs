@@ -29,29 +29,71 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
+/// The numbers that follow the text of [`Error::EffectTooLarge`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct EffectLimit {
+    mib: u32,
+    batch_keys: u32,
+}
+
+impl EffectLimit {
+    const NONE: EffectLimit = EffectLimit {
+        mib: 0,
+        batch_keys: 0,
+    };
+
+    /// A limit of `bytes`, within which a request can change `batch_keys` keys.
+    pub fn new(bytes: u64, batch_keys: u32) -> EffectLimit {
+        let mib = u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
+        EffectLimit { mib, batch_keys }
+    }
+
+    fn parse(text: &str) -> EffectLimit {
+        let mut numbers = text.split(' ').filter_map(|word| word.parse().ok());
+        EffectLimit {
+            mib: numbers.next().unwrap_or(0),
+            batch_keys: numbers.next().unwrap_or(0),
+        }
+    }
+}
+
+impl fmt::Display for EffectLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the smallest --memory-limit leaves {} MiB for one request; ",
+            self.mib
+        )?;
+        match self.batch_keys {
+            0 => write!(f, "compact the history, or raise the limit"),
+            keys => write!(f, "retry in batches of {keys} keys"),
+        }
+    }
+}
+
 macro_rules! errors {
-    ($( $(#[doc = $doc:literal])* $name:ident = $code:ident $text:literal, )*) => {
+    ($( $(#[doc = $doc:literal])* $name:ident $(($detail:ident))? = $code:ident $text:literal, )*) => {
         /// An API error. The module documentation explains how it reaches the client.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Error { $( $(#[doc = $doc])* $name, )* }
+        pub enum Error { $( $(#[doc = $doc])* $name $(($detail))?, )* }
 
         impl Error {
-            pub const ALL: &'static [Error] = &[$(Error::$name),*];
+            pub const ALL: &'static [Error] = &[$(Error::$name $(($detail::NONE))?),*];
 
             /// The gRPC code that etcd uses.
-            pub fn code(self) -> Code { match self { $(Error::$name => Code::$code,)* } }
+            pub fn code(self) -> Code { match self { $(Error::$name { .. } => Code::$code,)* } }
 
             /// The variant's name.
-            pub fn name(self) -> &'static str { match self { $(Error::$name => stringify!($name),)* } }
+            pub fn name(self) -> &'static str { match self { $(Error::$name { .. } => stringify!($name),)* } }
 
             /// A short explanation of the error, taken from its doc comment.
             pub fn meaning(self) -> String {
-                let doc = match self { $(Error::$name => concat!($($doc),*),)* };
+                let doc = match self { $(Error::$name { .. } => concat!($($doc),*),)* };
                 doc.trim().replace('`', "")
             }
 
             /// The exact error text, which is etcd's if etcd has this error.
-            pub fn text(self) -> &'static str { match self { $(Error::$name => $text,)* } }
+            pub fn text(self) -> &'static str { match self { $(Error::$name { .. } => $text,)* } }
         }
     };
 }
@@ -155,6 +197,9 @@ errors! {
     MemberNotLearner = FailedPrecondition "etcdserver: can only promote a learner member",
     /// A read replica never becomes a voter.
     MemberIsReadReplica = FailedPrecondition "pontoon: a read replica cannot be promoted",
+    /// The request would delete more keys, or copy more values with `ignore_value`, than every member has memory
+    /// for. It was not executed. The rest of the message gives a batch size that fits.
+    EffectTooLarge(EffectLimit) = ResourceExhausted "pontoon: the request changes too much data at once",
     /// The NOSPACE alarm is active, so writes that add data are rejected.
     NoSpace = ResourceExhausted "etcdserver: mvcc: database space exceeded",
 
@@ -213,6 +258,9 @@ errors! {
 impl Error {
     /// The error with this text. Errors are sent between members as text.
     pub fn parse(text: &str) -> Option<Error> {
+        if let Some(limit) = text.strip_prefix(Error::EffectTooLarge(EffectLimit::NONE).text()) {
+            return Some(Error::EffectTooLarge(EffectLimit::parse(limit)));
+        }
         Error::ALL.iter().copied().find(|error| error.text() == text)
     }
 
@@ -233,7 +281,10 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.text())
+        match self {
+            Error::EffectTooLarge(limit) => write!(f, "{}: {limit}", self.text()),
+            _ => f.write_str(self.text()),
+        }
     }
 }
 
@@ -242,6 +293,14 @@ impl std::error::Error for Error {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn effect_limit_survives_as_text() {
+        for keys in [0, 70_000] {
+            let error = Error::EffectTooLarge(EffectLimit::new(20 << 20, keys));
+            assert_eq!(Error::parse(&error.to_string()), Some(error));
+        }
+    }
 
     #[test]
     fn errors_are_parsed_from_their_text() {

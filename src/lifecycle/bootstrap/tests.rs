@@ -98,6 +98,7 @@ async fn member_without_cluster(
         feature_level_sink: Arc::new(|_| Ok(())),
         token_sink: Arc::new(|_| {}),
         metrics: Arc::default(),
+        memory_pool: u64::MAX,
         resources: Arc::new(Default::default),
     };
     let replica = Replica::open(options).await.unwrap();

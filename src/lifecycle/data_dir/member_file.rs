@@ -12,14 +12,16 @@ use serde::{Deserialize, Serialize};
 use super::durable_fs::{cannot_write, ignore_missing, replace_file};
 use super::takeover_record::Takeover;
 use crate::raft::identity::random_id;
-use crate::state::{HISTORY_LEVEL, USER_REVISION_LEVEL};
+use crate::state::{EFFECT_LEVEL, HISTORY_LEVEL, USER_REVISION_LEVEL};
 
 /// The format of a new directory. It stays at this format while the member can still be downgraded.
 const FIRST_FORMAT: u32 = 1;
 /// The format whose versions may have stamps.
 const FORMAT_WITH_STAMPS: u32 = 2;
-/// The newest format, which adds the auth revisions of users. A member rejects anything newer.
-const FORMAT: u32 = 3;
+/// The format that adds the auth revisions of users.
+const FORMAT_WITH_USER_REVISIONS: u32 = 3;
+/// The newest format, whose log must be applied with effect limits. A member rejects anything newer.
+const FORMAT: u32 = 4;
 
 pub(super) const COPY: &str = "member.copy";
 /// Begins the first line, which has the CRC-32C of all further lines.
@@ -150,7 +152,8 @@ impl MemberFile {
         let needed = match feature_level {
             ..HISTORY_LEVEL => FIRST_FORMAT,
             HISTORY_LEVEL..USER_REVISION_LEVEL => FORMAT_WITH_STAMPS,
-            USER_REVISION_LEVEL.. => FORMAT,
+            USER_REVISION_LEVEL..EFFECT_LEVEL => FORMAT_WITH_USER_REVISIONS,
+            EFFECT_LEVEL.. => FORMAT,
         };
         if self.format >= needed {
             return Ok(());

@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::Write;
+use super::effect::TombstoneEffect;
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::index::split_key::Key;
 use crate::mvcc::versions::packed_tombstones::PackedTombstones;
@@ -39,10 +40,16 @@ impl Write<'_> {
     /// Deletes the existing keys of a range, in order, and returns how many were deleted.
     pub fn delete_range(&mut self, range: &KeyRange) -> i64 {
         let first = self.sub;
+        let effect = TombstoneEffect::OfRange {
+            stamp_bytes: self.stamp_bytes(),
+        };
+        if range.single_key().is_none() {
+            self.check_effect(range, effect);
+        }
         let mut rest = None;
         loop {
             let mut slice = Slice::default();
-            rest = self.mark_deleted(rest.as_ref().unwrap_or(range), &mut slice);
+            rest = self.mark_deleted(rest.as_ref().unwrap_or(range), effect, &mut slice);
             self.add_tombstones(slice);
             if rest.is_none() {
                 return i64::from(self.sub - first);
@@ -59,9 +66,12 @@ impl Write<'_> {
     pub fn delete_lease_keys(&mut self, lease: i64) -> u32 {
         let first = self.sub;
         let mut slice = Slice::default();
+        let effect = TombstoneEffect::OfLease {
+            stamp_bytes: self.stamp_bytes(),
+        };
         while let Some(key) = self.next_lease_key(lease, &[]) {
             let before = self.sub;
-            self.mark_deleted(&KeyRange::new(&key, &Bytes::new()), &mut slice);
+            self.mark_deleted(&KeyRange::new(&key, &Bytes::new()), effect, &mut slice);
             assert!(
                 self.sub > before || self.budget.is_exhausted(),
                 "a key of lease {lease:x} does not exist"
@@ -74,8 +84,17 @@ impl Write<'_> {
         self.sub - first
     }
 
+    fn stamp_bytes(&self) -> usize {
+        self.stamp.as_ref().map_or(0, |stamp| stamp.as_bytes().len())
+    }
+
     /// Adds tombstones to the index. Returns the rest of the range if the slice is full.
-    fn mark_deleted(&mut self, range: &KeyRange, slice: &mut Slice) -> Option<KeyRange> {
+    fn mark_deleted(
+        &mut self,
+        range: &KeyRange,
+        effect: TombstoneEffect,
+        slice: &mut Slice,
+    ) -> Option<KeyRange> {
         let inner = &mut *self.inner;
         let main = self.main;
         let mut rest = None;
@@ -85,6 +104,9 @@ impl Write<'_> {
                 return ControlFlow::Break(());
             }
             if let Some(before) = before {
+                if !self.effect.spend(effect.of_key(key.size()), &self.budget) {
+                    return ControlFlow::Break(());
+                }
                 let key = key.to_bytes();
                 let revision = Revision { main, sub: self.sub };
                 self.sub += 1;

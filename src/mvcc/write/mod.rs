@@ -1,6 +1,7 @@
 //! The write path: applies the changes of one command, all at one main revision.
 
 mod delete;
+mod effect;
 mod lock;
 
 use std::collections::BTreeMap;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 
+use self::effect::Effect;
 use self::lock::WriteLock;
 use super::digest::Terms;
 use super::index::key_versions::VersionMeta;
@@ -42,6 +44,7 @@ impl Store {
             main,
             sub: 0,
             budget,
+            effect: Effect::UNLIMITED,
             stamp: None,
             undo: Vec::new(),
         }
@@ -55,6 +58,7 @@ pub struct Write<'a> {
     main: i64,
     sub: u32,
     budget: WriteBudget,
+    effect: Effect,
     stamp: Option<EncodedStamp>,
     /// The undo log for all changes other than versions, oldest first.
     undo: Vec<Undo>,
@@ -224,8 +228,8 @@ impl Write<'_> {
         });
     }
 
-    /// Ends the command and undoes all of its changes. No reader has seen them.
-    pub fn roll_back(mut self) {
+    /// Ends the command and undoes all of its changes. No reader has seen them. Returns the store's revision.
+    pub fn roll_back(mut self) -> i64 {
         let mut removed = 0;
         while let Some(slot) = self.inner.recent.pop_newest(self.main) {
             self.inner.unsaved_bytes -= slot.size();
@@ -258,6 +262,7 @@ impl Write<'_> {
                 }
             }
         }
+        inner.revision
     }
 
     /// Ends the command, and returns the store's revision.

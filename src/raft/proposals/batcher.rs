@@ -32,8 +32,8 @@ use crate::tasks::batch::gather;
 const QUEUE_CAPACITY: usize = 65_536;
 /// Maximum commands per batch.
 const BATCH_MAX: usize = 4096;
-/// The longest result of [`encode_time`].
-const MAX_TIME_LEN: usize = 16;
+/// The longest result of [`encode_suffix`].
+const MAX_SUFFIX_LEN: usize = 24;
 
 type Responder = ProgressResponder<Types, ClientWriteResult<Types>>;
 
@@ -54,7 +54,7 @@ struct Proposal {
     leader: Option<LeaderId>,
     /// The stream on which a follower forwarded the command.
     stream: Option<ForwardStreamId>,
-    /// Has spare capacity for the time.
+    /// Has spare capacity for the suffix.
     command: Vec<u8>,
     responder: Responder,
 }
@@ -72,10 +72,10 @@ impl ProposalBatcher {
     ///
     /// The task runs on openraft's runtime, where forwarded commands also arrive, so that these do not cross
     /// threads on their way to the log.
-    pub fn start(raft: Raft, consensus: &Handle) -> Self {
+    pub fn start(raft: Raft, consensus: &Handle, max_effect: impl Fn() -> u64 + Send + 'static) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_CAPACITY);
         let pause = Arc::new(Semaphore::new(1));
-        consensus.spawn(run_batches(raft, proposals, pause.clone()));
+        consensus.spawn(run_batches(raft, proposals, pause.clone(), max_effect));
         ProposalBatcher { queue, pause }
     }
 
@@ -94,7 +94,7 @@ impl ProposalBatcher {
     ) -> WriteResultReceiver {
         let (responder, result) = ProgressResponder::complete_only();
         // The caller's thread makes the copy, so that large commands do not delay consensus.
-        let mut copy = Vec::with_capacity(command.len() + MAX_TIME_LEN);
+        let mut copy = Vec::with_capacity(command.len() + MAX_SUFFIX_LEN);
         copy.extend_from_slice(&command);
         let proposal = Proposal {
             leader,
@@ -136,11 +136,16 @@ impl ProposalBatcher {
     }
 }
 
-async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Request>, pause: Arc<Semaphore>) {
+async fn run_batches(
+    raft: Raft,
+    mut queue: mpsc::Receiver<Request>,
+    pause: Arc<Semaphore>,
+    max_effect: impl Fn() -> u64,
+) {
     let mut requests = Vec::new();
     let mut fences = Fences::default();
     while gather(&mut queue, &mut requests, BATCH_MAX).await {
-        let time = encode_time(SystemTime::now());
+        let suffix = encode_suffix(SystemTime::now(), max_effect());
         let is_paused = pause.available_permits() == 0;
         for request in requests.drain(..) {
             match request {
@@ -151,7 +156,7 @@ async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Request>, pause: Arc<
                     proposal.responder.on_complete(Err(refused));
                 }
                 Request::Propose(mut proposal) => {
-                    proposal.command.extend_from_slice(&time);
+                    proposal.command.extend_from_slice(&suffix);
                     let mut write = raft
                         .write(CommandBytes(proposal.command.into()))
                         .responder(proposal.responder);
@@ -187,12 +192,13 @@ async fn last_entry_as(raft: &Raft, leader: LeaderId) -> Option<LogId> {
     last.await.ok()?
 }
 
-/// Encodes the time as a suffix for an encoded command. Protobuf merges it into the command's header. Every
+/// Encodes the leader's fields as a suffix for an encoded command. Protobuf merges it into the header. Every
 /// command passes here on the leader, so all times within a term come from one clock.
-fn encode_time(now: SystemTime) -> Vec<u8> {
+fn encode_suffix(now: SystemTime, max_effect: u64) -> Vec<u8> {
     let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let header = Header {
         time_ms: i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX),
+        max_effect,
         ..Header::default()
     };
     let suffix = Command {

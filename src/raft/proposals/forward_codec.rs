@@ -62,7 +62,7 @@ impl ForwardResult {
 fn reply_to_wire(reply: Reply) -> Bytes {
     let response = match reply.0 {
         Ok(response) => response,
-        Err(error) => reply::Response::Error(error.text().to_string()),
+        Err(error) => reply::Response::Error(error.to_string()),
     };
     command::Reply {
         response: Some(response),

@@ -45,7 +45,7 @@ pub(in crate::raft) mod votes;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU8;
+use std::sync::atomic::{AtomicBool, AtomicU8};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -88,6 +88,7 @@ use super::snapshot::SnapshotStore;
 use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
 use crate::journal::status::member::Resources;
 use crate::metrics::Metrics;
+use crate::raft::capacity::Capacity;
 use crate::state::{self, DefragResult, Reader, SnapshotSource};
 use crate::storage::fs::Fs;
 use crate::storage::wal::{Wal, WalError, WalOptions};
@@ -112,6 +113,8 @@ pub struct Options {
     pub wal: WalOptions,
     /// Sizes of the store's caches.
     pub store: state::Options,
+    /// The memory for the state, entries and requests.
+    pub memory_pool: u64,
     /// How much of the log is retained after a snapshot.
     pub purge_limits: purge::Limits,
     /// The file system for the log and the snapshots.
@@ -227,6 +230,7 @@ struct Inner {
     forwarded_proposals: Arc<ForwardedProposals>,
     batcher: ProposalBatcher,
     space: SpaceLedger,
+    capacity: Arc<Capacity>,
     read_indexes: ReadIndexBatcher,
     defragmenter: Defragmenter,
     failure: FatalErrorSignal,
@@ -240,6 +244,8 @@ struct Inner {
     reclaim: Notify,
     /// Held while a received snapshot is loaded and installed.
     installing: tokio::sync::Mutex<()>,
+    /// See [`Replica::needs_reload`].
+    needs_reload: AtomicBool,
     /// The same moment as this crate's instant and as openraft's.
     started_at: (Instant, InstantOf<Types>),
     leader_priority: i32,
@@ -317,7 +323,9 @@ impl Replica {
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
         let raft =
             raft.map_err(|error| OpenError::Raft(reader.store().damage().unwrap_or(error.to_string())))?;
-        let batcher = ProposalBatcher::start(raft.clone(), &options.consensus);
+        let capacity = Arc::new(Capacity::new(reader.clone(), options.memory_pool));
+        let limits = capacity.clone();
+        let batcher = ProposalBatcher::start(raft.clone(), &options.consensus, move || limits.max_effect());
         let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.patience());
         tokio::spawn(watch_core(raft.clone(), failure.clone()));
         let inner = Inner {
@@ -336,6 +344,7 @@ impl Replica {
             change_feed,
             forwarded_proposals,
             batcher,
+            capacity,
             read_indexes,
             defragmenter,
             failure,
@@ -347,6 +356,7 @@ impl Replica {
             headroom: disk_space::Headroom::default(),
             disk_budget: options.engines.budget,
             reclaim: Notify::new(),
+            needs_reload: AtomicBool::new(false),
             installing: tokio::sync::Mutex::default(),
             started_at: (Instant::now(), InstantOf::<Types>::now()),
             leader_priority: options.leader_priority,

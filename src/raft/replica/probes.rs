@@ -29,6 +29,7 @@ use crate::raft::network::ChannelKind;
 pub(super) async fn run(replica: Replica, peer: u64) {
     let health = replica.health();
     let node = replica.node(peer).unwrap_or_default();
+    let _report = CapacityReport(&replica, peer);
     let mut pause = Duration::ZERO;
     loop {
         let url = replica.peers().url(peer, &node);
@@ -69,6 +70,15 @@ pub(super) async fn run(replica: Replica, peer: u64) {
     }
 }
 
+/// Discards a peer's reported memory when its probes stop.
+struct CapacityReport<'a>(&'a Replica, u64);
+
+impl Drop for CapacityReport<'_> {
+    fn drop(&mut self) {
+        self.0.inner.capacity.forget(self.1);
+    }
+}
+
 /// Sends probes and records the replies. Returns why the stream ended.
 async fn stream_probes(replica: &Replica, peer: u64, node: &Node, replied: &watch::Sender<bool>) -> Status {
     let opened = Instant::now();
@@ -89,6 +99,7 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node, replied: &watc
         let mut replies = client.probe(probes).await?.into_inner();
         while let Some(reply) = replies.message().await? {
             replica.record_probed_position(peer, &reply)?;
+            replica.inner.capacity.record(peer, &reply);
             let sent = Duration::from_micros(reply.sent_micros);
             let round_trip = opened.elapsed().saturating_sub(sent);
             let run = reply.position.map(|position| position.run);
@@ -200,6 +211,8 @@ impl InboundProbes {
             position: Some(self.replica.rollback().position()),
             sent_micros: probe.sent_micros,
             recovered: Some(self.replica.rollback().recovered()),
+            memory_pool: self.replica.inner.capacity.pool(),
+            footprint: self.replica.reader().footprint(),
         }
     }
 }

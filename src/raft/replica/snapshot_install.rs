@@ -5,16 +5,22 @@
 //!
 //! Once the snapshot has arrived, the task continues even if the connection ends. The leader's next attempt
 //! waits for it, instead of filling the disk and the memory with another copy of the state.
+//!
+//! If the memory cannot hold both states, the member stores the snapshot and restarts from it. To Raft, that is a
+//! crash in the middle of an install.
+
+use std::sync::atomic::Ordering;
 
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::Replica;
-use crate::raft::Vote;
 use crate::raft::entry::from_wire_log_id;
 use crate::raft::network::wire_vote;
 use crate::raft::peer_service::stopping;
+use crate::raft::{Snapshot, Vote};
+use crate::tasks::threads;
 
 impl Replica {
     /// Returns this member's vote once the snapshot is installed, or is not needed.
@@ -53,9 +59,40 @@ impl Replica {
         );
         let received = received?;
         let _installing = self.inner.installing.lock().await;
+        if self.inner.capacity.must_release_state(leader.leader_id.node_id) {
+            return self.install_by_restart(leader, received).await;
+        }
         let loader = self.snapshot_loader();
         let loaded = loader.load_ahead(received, self.snapshots().clone(), self.reader().clone());
         let installed = self.raft().install_full_snapshot(leader, loaded.await?).await;
         Ok(installed.map_err(stopping)?.vote)
+    }
+
+    async fn install_by_restart(&self, leader: Vote, received: Snapshot) -> Result<Vote, Status> {
+        // The log must not get ahead of the vote. A heartbeat from the sender updates the vote.
+        if self.vote()? != Some(leader) {
+            return Err(Status::unavailable(
+                "it does not follow the sender of the snapshot",
+            ));
+        }
+        let Snapshot { meta, snapshot } = received;
+        if meta
+            .last_log_id
+            .is_none_or(|last| last.index <= *self.applied().borrow())
+        {
+            return Ok(leader);
+        }
+        let snapshots = self.snapshots().clone();
+        let stored = threads::spawn_blocking(move || snapshots.mark_installed(&snapshot, &meta));
+        stored.await.map_err(stopping)??;
+        self.inner.needs_reload.store(true, Ordering::Release);
+        let reason = "--memory-limit is too low to load a snapshot alongside the current state";
+        self.failure().report(reason.to_string());
+        Err(Status::unavailable("it is restarting to load the snapshot"))
+    }
+
+    /// Whether this member has stopped in order to restart from a snapshot that it received.
+    pub fn needs_reload(&self) -> bool {
+        self.inner.needs_reload.load(Ordering::Acquire)
     }
 }

@@ -24,13 +24,15 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::names::value_file_name;
 use crate::raft::SnapshotMeta;
 use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
-use crate::state::{HISTORY_LEVEL, StoredRecord, USER_REVISION_LEVEL};
+use crate::state::{EFFECT_LEVEL, HISTORY_LEVEL, StoredRecord, USER_REVISION_LEVEL};
 use crate::storage::fs::{File, Fs, in_file, is_damage, write_paced};
 use crate::storage::{DamagedBlock, ValuePointer};
 
 const MAGIC: &[u8; 8] = b"PONTOON\x02";
-/// The newest format. It differs from format 3 only in that it has the auth revisions of users.
-const FORMAT: u32 = 4;
+/// The newest format. Its content is that of format 4, but the log after it must be applied with effect limits.
+const FORMAT: u32 = 5;
+/// Differs from format 3 only in that it has the auth revisions of users.
+const FORMAT_WITH_USER_REVISIONS: u32 = 4;
 /// Differs from format 2 only in that its versions may have stamps.
 const FORMAT_WITH_STAMPS: u32 = 3;
 /// The format that is written until all members can read stamps.
@@ -60,6 +62,8 @@ impl Format {
             FORMAT_WITHOUT_STAMPS
         } else if feature_level < USER_REVISION_LEVEL {
             FORMAT_WITH_STAMPS
+        } else if feature_level < EFFECT_LEVEL {
+            FORMAT_WITH_USER_REVISIONS
         } else {
             FORMAT
         })

@@ -135,7 +135,7 @@ impl Cluster {
             self.timing.election / 2,
         );
         Member {
-            proposals: ProposalBatcher::start(raft.clone(), &tokio::runtime::Handle::current()),
+            proposals: ProposalBatcher::start(raft.clone(), &tokio::runtime::Handle::current(), || 0),
             raft,
             reader,
             forwarded_proposals,

@@ -56,6 +56,7 @@ async fn single_member(dir: &Path) -> Replica {
         feature_level_sink: Arc::new(|_| Ok(())),
         token_sink: Arc::new(|_| {}),
         metrics: Arc::default(),
+        memory_pool: u64::MAX,
         resources: Arc::new(Default::default),
     };
     let replica = Replica::open(options).await.unwrap();

@@ -4,6 +4,7 @@
 mod budget;
 mod commands;
 mod determinism;
+mod effect;
 mod reads;
 mod scripts;
 
@@ -77,7 +78,7 @@ impl Member {
         self.state.publish(Bytes::from(index.to_string()));
         let response = outcome
             .response
-            .unwrap_or_else(|error| Response::Error(error.text().to_string()));
+            .unwrap_or_else(|error| Response::Error(error.to_string()));
         let mut response = Reply {
             response: Some(response),
         }

@@ -10,6 +10,8 @@
 //! `data-dir-2-killed.tar.gz` has format 2, with stamps in its state, its snapshot and its log.
 //! `data-dir-3-killed.tar.gz` has format 3, with the auth revisions of users in its state, its snapshot and
 //! its log.
+//! `data-dir-4-killed.tar.gz` has format 4. It has 20 large values and a snapshot. Its log ends with a
+//! transaction that exceeded its effect limit by copying those values, and a put.
 //! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.3.0.
 
 use std::path::{Path, PathBuf};
@@ -257,6 +259,17 @@ async fn format_3_data_directory_opens_with_its_users() {
     }
 }
 
+/// The member that replays the log has enough memory for the transaction.
+#[test]
+async fn format_4_data_directory_replays_its_refused_transaction() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    unpack("data-dir-4-killed.tar.gz", &cluster.members[0].data_dir());
+    std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
+    cluster.restart(0).await;
+    assert_eq!(cluster.client(0).get("last").await.unwrap().unwrap(), "v");
+    assert_eq!(cluster.figure(0, "revision").await, Some(22));
+}
+
 /// Returns sled's database files under a directory.
 fn sled_files(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap();
@@ -319,8 +332,8 @@ pub fn previous_release() -> String {
         .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-ignored`")
 }
 
-/// This release accepts the directories and snapshots of the previous one. The previous release has the same
-/// feature level, so it opens this release's directory, and restores its backup.
+/// This release accepts the directories and snapshots of the previous one. The previous release has a lower
+/// feature level, so it refuses this release's directory, but restores its backup.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn previous_release_and_this_one_exchange_their_data() {
@@ -343,8 +356,9 @@ async fn previous_release_and_this_one_exchange_their_data() {
     succeeds(&["snapshot", "save", backup, "--endpoints", &url]);
     cluster.kill(0);
     cluster.members[0].binary = previous.clone().into();
-    cluster.restart(0).await;
-    assert_eq!(summaries(&all_changes(channel(&url), 0).await), expected);
+    cluster.spawn(0);
+    assert!(!cluster.ends(0).await.success());
+    assert!(cluster.members[0].log().contains("has format 4"));
     cluster.kill(0);
 
     cluster.wipe(0);
@@ -368,6 +382,7 @@ async fn previous_release_and_this_one_exchange_their_data() {
 async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     let previous = previous_release();
     let seed = from_env("PONTOON_SEED", 1);
+    let level = current_feature_level().await;
     let mut cluster = Cluster::prepare(3, &["--snapshot-count", "300"]).await;
     for member in 0..3 {
         cluster.members[member].binary = previous.clone().into();
@@ -402,6 +417,7 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
             }
         }
     }
+    await_feature_level(&cluster, level).await;
     let history = async |member: usize| all_changes(channel(&endpoints[member]), 0).await;
     let recorder = workload.finish().await;
     cluster.await_ready().await;

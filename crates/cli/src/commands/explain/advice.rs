@@ -207,9 +207,15 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "Remove the member, move its data directory aside, and start it with --join but without \
              --read-replica.",
         ),
+        Error::EffectTooLarge(_) => (
+            "One request deletes a very large range, or copies large values with ignore_value. Every member \
+             must hold all of its changes in memory.",
+            "Split the request into batches of the size in the message, and compact between them. Or raise \
+             the memory limit of the smallest member.",
+        ),
         Error::NoSpace => (
-            "The keys and their history have reached --quota-backend-bytes, the disk is nearly full, or an \
-             operator has raised the NOSPACE alarm.",
+            "The keys and their history have reached --quota-backend-bytes or their share of --memory-limit, \
+             the disk is nearly full, or an operator has raised the NOSPACE alarm.",
             "Delete keys and run pontoon compaction REVISION, or enlarge the quota or the disk. A running \
              member clears its own alarm once it is below 90% of the quota. For any other alarm, or with \
              --auto-recover-space=false, run pontoon defrag --cluster and pontoon alarm disarm. Then set \

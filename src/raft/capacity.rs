@@ -1,0 +1,139 @@
+//! The memory of all members, which limits the effect of an entry.
+//!
+//! Every member must be able to apply and replay a committed entry. Members report their memory pools in their
+//! replies to probes, and the leader writes what the smallest pool can take into each command. It assumes its own
+//! footprint for all members, because a lagging member has that state by the time that it applies the command.
+//!
+//! A report stays valid while its member is down, but does not survive a restart of the receiver.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use pontoon_proto::pb::pontoon::peer::ProbeReply;
+use pontoon_proto::poison::IgnorePoison;
+
+use crate::state::{GcPace, Reader};
+
+/// A member's fixed buffers cover an entry with this effect.
+const MIN_EFFECT: u64 = 4 << 20;
+/// Refuses every delete. A limit of 0 would mean no limit.
+const NO_EFFECT: u64 = 1;
+/// The number of deleted keys that may await a compaction after the pool is exhausted.
+const MAX_OVERDRAWN_KEYS: u64 = 100_000;
+
+pub struct Capacity {
+    reader: Reader,
+    pool: u64,
+    peers: Mutex<BTreeMap<u64, Report>>,
+    smallest_pool: AtomicU64,
+}
+
+struct Report {
+    pool: u64,
+    footprint: u64,
+}
+
+impl Capacity {
+    /// `pool` is the memory that this member has for its state, entries and requests.
+    pub fn new(reader: Reader, pool: u64) -> Capacity {
+        Capacity {
+            reader,
+            pool,
+            peers: Mutex::default(),
+            smallest_pool: pool.into(),
+        }
+    }
+
+    pub fn pool(&self) -> u64 {
+        self.pool
+    }
+
+    /// The limit for commands that are appended now.
+    pub fn max_effect(&self) -> u64 {
+        let pool = self.smallest_pool.load(Ordering::Relaxed);
+        max_effect(pool.saturating_sub(self.reader.footprint()), || {
+            self.reader.store().reclaimable_keys()
+        })
+    }
+
+    pub fn record(&self, peer: u64, reply: &ProbeReply) {
+        let pool = reply.memory_pool;
+        if pool == 0 {
+            return;
+        }
+        self.update(|peers| {
+            peers.insert(
+                peer,
+                Report {
+                    pool,
+                    footprint: reply.footprint,
+                },
+            )
+        });
+        // A member with more memory than its peer would defer the collection that allows deletes again.
+        if self.max_effect() == NO_EFFECT {
+            self.reader.request_gc(GcPace::Quick);
+        }
+    }
+
+    /// Discards the report of a removed member.
+    pub fn forget(&self, peer: u64) {
+        self.update(|peers| peers.remove(&peer));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<u64, Report>) -> Option<Report>) {
+        let mut peers = self.peers.lock().ignore_poison();
+        change(&mut peers);
+        let smallest = peers.values().map(|report| report.pool).fold(self.pool, u64::min);
+        self.smallest_pool.store(smallest, Ordering::Relaxed);
+    }
+
+    /// Whether this member must release its state before it loads a snapshot from `sender`.
+    pub fn must_release_state(&self, sender: u64) -> bool {
+        let reported = self
+            .peers
+            .lock()
+            .ignore_poison()
+            .get(&sender)
+            .map(|report| report.footprint);
+        must_release_state(self.pool, self.reader.footprint(), reported.unwrap_or(0))
+    }
+}
+
+/// The largest effect that fits into `room`, the part of a pool that the state leaves. Requests are granted up
+/// to half of it, so the largest entry may take a part of the memory limit's margin.
+///
+/// Deletes grow the state, so without room they must eventually wait for a compaction.
+fn max_effect(room: u64, reclaimable_keys: impl FnOnce() -> u64) -> u64 {
+    if room == 0 && reclaimable_keys() > MAX_OVERDRAWN_KEYS {
+        return NO_EFFECT;
+    }
+    MIN_EFFECT.max(room / 5 * 3)
+}
+
+/// The snapshot is older than the sender's state, so it may also be as large as the receiver's. Releasing a
+/// small state would not help.
+fn must_release_state(pool: u64, own: u64, senders: u64) -> bool {
+    own > pool / 8 && own.saturating_add(own.max(senders)) > pool
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_member_can_delete_between_compactions() {
+        assert_eq!(max_effect(100 << 20, || u64::MAX), 60 << 20);
+        assert_eq!(max_effect(0, || MAX_OVERDRAWN_KEYS), MIN_EFFECT);
+        assert_eq!(max_effect(0, || MAX_OVERDRAWN_KEYS + 1), NO_EFFECT);
+    }
+
+    #[test]
+    fn state_is_released_only_if_that_makes_room_for_the_snapshot() {
+        assert!(!must_release_state(100, 40, 60));
+        assert!(must_release_state(100, 40, 70));
+        assert!(must_release_state(100, 60, 0));
+        assert!(!must_release_state(100, 1, 200));
+    }
+}
