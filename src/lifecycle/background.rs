@@ -12,7 +12,7 @@ use super::wiring;
 use crate::config::Config;
 use crate::server::Server;
 use crate::server::maintenance::corruption::{Check, Checker, DIGEST_INTERVAL};
-use crate::server::maintenance::{compactor, feature_level};
+use crate::server::maintenance::{compactor, feature_level, orphaned_alarms};
 
 /// Delay between attempts to publish this member's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
@@ -53,6 +53,9 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
             tokio::spawn(volume::record_cluster(pod.clone(), cluster)),
             tokio::spawn(volume::delete_old_data(server.clone(), config.data_dir.clone())),
         ]);
+    }
+    if config.auto_recover_space {
+        tasks.push(tokio::spawn(orphaned_alarms::clear(server.clone())));
     }
     if config.scrub_bytes_per_second > 0 {
         tasks.push(tokio::spawn(

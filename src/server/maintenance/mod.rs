@@ -6,3 +6,4 @@ pub mod compactor;
 pub mod corruption;
 pub mod damaged_versions;
 pub mod feature_level;
+pub mod orphaned_alarms;
