@@ -11,17 +11,23 @@
 //!
 //! Every member takes samples, so a new leader does not have to start over. Only the leader compacts, by
 //! proposing the same command that a client would.
+//!
+//! Samples are lost at a restart, so the stamps of the revisions stand in for them during the first period. After
+//! that, samples are safer: they do not depend on the system clock, and cover revisions without stamps.
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::CompactionRequest;
+use pontoon_proto::pb::pontoon::client::revision_at_response::Outcome;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use tokio::time::Instant;
 
 use crate::config::Retention;
 use crate::server::Server;
+use crate::state::Reader;
+use crate::tasks::threads;
 
 /// The maximum interval between compactions, even if the retention period is longer.
 const MAX_COMPACTION_INTERVAL: Duration = Duration::from_secs(3600);
@@ -32,8 +38,8 @@ const SAMPLES_PER_PERIOD: u32 = 10;
 #[derive(Debug)]
 pub struct Schedule {
     retention: Retention,
-    /// The time of the last compaction, or of the start of the schedule.
-    last: Duration,
+    /// The time of the last compaction.
+    last: Option<Duration>,
     /// The revision of the last compaction.
     compacted: i64,
     /// In periodic mode, the (time, revision) samples of the last period.
@@ -41,11 +47,11 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Starts a schedule at `now`, which is measured from an arbitrary fixed instant.
-    pub fn new(retention: Retention, now: Duration) -> Schedule {
+    /// Starts a schedule whose times are measured from now.
+    pub fn new(retention: Retention) -> Schedule {
         Schedule {
             retention,
-            last: now,
+            last: None,
             compacted: 0,
             samples: VecDeque::new(),
         }
@@ -77,8 +83,21 @@ impl Schedule {
             self.samples.pop_front();
         }
         let (at, to) = *self.samples.front()?;
-        let is_due = at <= horizon && now - self.last >= period.min(MAX_COMPACTION_INTERVAL);
-        (is_due && self.is_new(to)).then_some(to)
+        (at <= horizon && self.is_due(now, period) && self.is_new(to)).then_some(to)
+    }
+
+    /// Returns the period if a compaction is due, but no sample is that old yet.
+    pub fn unsampled_period(&self, now: Duration) -> Option<Duration> {
+        let Retention::Period(period) = self.retention else {
+            return None;
+        };
+        let is_unsampled = self.samples.front().is_none_or(|(at, _)| now - *at < period);
+        (is_unsampled && self.is_due(now, period)).then_some(period)
+    }
+
+    fn is_due(&self, now: Duration, period: Duration) -> bool {
+        self.last
+            .is_none_or(|last| now - last >= period.min(MAX_COMPACTION_INTERVAL))
     }
 
     /// Revisions start at 1, and nothing is compacted twice.
@@ -88,7 +107,7 @@ impl Schedule {
 
     /// Records that the store was compacted to `revision`.
     pub fn record_compaction(&mut self, now: Duration, revision: i64) {
-        self.last = now;
+        self.last = Some(now);
         self.compacted = revision;
     }
 }
@@ -96,15 +115,21 @@ impl Schedule {
 /// Compacts on schedule while this member is the leader. Runs until it is aborted.
 pub async fn run(server: Server, retention: Retention) {
     let began = Instant::now();
-    let mut schedule = Schedule::new(retention, Duration::ZERO);
+    let mut schedule = Schedule::new(retention);
     loop {
         tokio::time::sleep(schedule.interval()).await;
-        let Some(revision) = schedule.tick(began.elapsed(), server.reader().revision()) else {
-            continue;
-        };
+        let now = began.elapsed();
+        let mut due = schedule.tick(now, server.reader().revision());
         if !server.replica().is_leader() {
             continue;
         }
+        if let Some(period) = schedule.unsampled_period(now) {
+            let reader = server.reader().clone();
+            due = threads::spawn_blocking(move || revision_of_age(&reader, period))
+                .await
+                .unwrap_or_default();
+        }
+        let Some(revision) = due else { continue };
         let request = CompactionRequest {
             revision,
             physical: false,
@@ -122,6 +147,17 @@ pub async fn run(server: Server, retention: Retention) {
     }
 }
 
+/// The newest revision whose stamp is at least `age` old, unless it is compacted already.
+fn revision_of_age(reader: &Reader, age: Duration) -> Option<i64> {
+    let time = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .ok()?
+        .checked_sub(age)?;
+    let found = reader.revision_at(time.as_millis().try_into().ok()?).ok()?;
+    (found.outcome() == Outcome::Found && found.revision > reader.compacted().max(1))
+        .then_some(found.revision)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,7 +166,7 @@ mod tests {
 
     /// Returns the time and revision of each compaction, if the revision grows by one per second.
     fn compactions(retention: Retention, seconds: u64) -> Vec<(u64, i64)> {
-        let mut schedule = Schedule::new(retention, Duration::ZERO);
+        let mut schedule = Schedule::new(retention);
         let mut now = Duration::ZERO;
         let mut found = Vec::new();
         while now.as_secs() < seconds {
@@ -152,6 +188,17 @@ mod tests {
             compactions(period, 35 * MINUTE),
             [(11 * MINUTE, 60), (21 * MINUTE, 11 * 60), (31 * MINUTE, 21 * 60)]
         );
+    }
+
+    #[test]
+    fn stamps_are_used_hourly_until_a_sample_is_old_enough() {
+        let minutes = |count| Duration::from_secs(count * MINUTE);
+        let mut schedule = Schedule::new(Retention::Period(minutes(600)));
+        assert_eq!(schedule.tick(minutes(6), 50), None);
+        assert_eq!(schedule.unsampled_period(minutes(6)), Some(minutes(600)));
+        schedule.record_compaction(minutes(6), 7);
+        let uses_stamps = [12, 66, 606].map(|now| schedule.unsampled_period(minutes(now)).is_some());
+        assert_eq!(uses_stamps, [false, true, false]);
     }
 
     #[test]
@@ -180,7 +227,7 @@ mod tests {
 
     #[test]
     fn failed_compaction_is_retried_and_idle_store_is_skipped() {
-        let mut schedule = Schedule::new(Retention::Period(Duration::from_secs(10)), Duration::ZERO);
+        let mut schedule = Schedule::new(Retention::Period(Duration::from_secs(10)));
         let mut tick = |second: u64| schedule.tick(Duration::from_secs(second), 7);
         assert_eq!((1..=10).filter_map(&mut tick).count(), 0);
         // Not recorded as done, so it is due again.
