@@ -34,8 +34,8 @@ use rustix::fs::Mode;
 use self::local_data::Files;
 use crate::config::{self, Values};
 use crate::lifecycle::environment::Environment;
-use crate::server::resources::memory;
 use crate::server::resources::memory_plan::MemoryPlan;
+use crate::server::resources::{memory, memory_warning};
 use crate::tasks::progress::Reporter;
 use crate::traces::Tracer;
 
@@ -235,6 +235,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
         tracing::warn!("{warning}");
     }
     let memory_limit = config.memory_limit.unwrap_or_else(memory::available);
+    memory_warning::start(memory_limit).context("cannot start a thread")?;
     let mut environment = Environment::of_process(MemoryPlan::new(memory_limit, config.cache_bytes))?;
     if let Some(fs) = faulty_fs {
         environment.fs = fs;

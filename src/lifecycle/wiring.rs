@@ -172,6 +172,7 @@ fn resource_report(
         free_disk: space.free_bytes().ok(),
         memory: memory::resident(),
         memory_limit: Some(plan.limit()).filter(|limit| *limit < memory::UNLIMITED),
+        index_limit: Some(plan.index_limit()),
         certificate_expires: presented.iter().map(|(_, tls)| tls.not_after()).min(),
     })
 }

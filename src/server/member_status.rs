@@ -101,6 +101,7 @@ impl ReportStatus for Replica {
                 .map(|at| at.elapsed().as_secs()),
             old_restore: reader.restore_warning(counters.journal.now() as i64),
             archives: counters.archives.all(),
+            footprint: reader.footprint(),
             resources: self.resources(),
         }
     }

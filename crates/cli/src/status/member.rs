@@ -40,6 +40,8 @@ pub struct MemberStatus {
     pub keys: usize,
     /// Bytes of the applied state.
     pub bytes: u64,
+    /// The memory that keys, versions and leases take.
+    pub footprint: u64,
     /// Client requests served since startup.
     pub requests: u64,
     /// The match index of each member; only a leader has it.
@@ -143,9 +145,12 @@ pub struct Resources {
     /// Resident bytes of the process, without mapped files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<u64>,
-    /// The memory limit of its cgroup.
+    /// `--memory-limit`, or its default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_limit: Option<u64>,
+    /// The footprint above which the member raises NOSPACE. 0.3.0 has no such limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub index_limit: Option<u64>,
     /// The earliest expiry of its certificates, in seconds since the Unix epoch.
     pub certificate_expires: Option<i64>,
 }

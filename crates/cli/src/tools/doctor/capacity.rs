@@ -14,6 +14,8 @@ const LOG_FLOOR: u64 = 32 << 20;
 const REBUILD_BUFFERS: u64 = 128 << 20;
 /// The most memory that receiving the missed entries adds to that.
 const MAX_CATCH_UP_BUFFERS: u64 = 128 << 20;
+/// The share of its limit above which the index is reported.
+const INDEX_WARN_PERCENT: u64 = 80;
 
 pub fn check(cluster: &ClusterView) -> Vec<Finding> {
     let members = cluster.state.as_ref().map_or(&[][..], |state| &state.members);
@@ -21,7 +23,7 @@ pub fn check(cluster: &ClusterView) -> Vec<Finding> {
     for member in members {
         let Some(status) = member.running() else { continue };
         let snapshot = snapshot(status).filter(|_| members.len() > 1);
-        for mut finding in [restart(status), snapshot, cleared_alarm(status)]
+        for mut finding in [memory(status), snapshot, cleared_alarm(status)]
             .into_iter()
             .flatten()
         {
@@ -32,6 +34,21 @@ pub fn check(cluster: &ClusterView) -> Vec<Finding> {
     findings
 }
 
+fn memory(status: &MemberStatus) -> Option<Finding> {
+    let Some(limit) = status.resources.index_limit else {
+        return restart(status);
+    };
+    (status.footprint > limit / 100 * INDEX_WARN_PERCENT).then(|| {
+        let found = format!(
+            "keys, versions and leases take {} of memory, and NOSPACE is raised above {}",
+            ByteSize(status.footprint),
+            ByteSize(limit)
+        );
+        Finding::warn("memory", found, "compact, delete keys, or raise the memory limit")
+    })
+}
+
+/// For a member of 0.3.0, which does not limit its index.
 fn restart(status: &MemberStatus) -> Option<Finding> {
     let used = ByteSize(status.resources.memory?);
     let limit = ByteSize(status.resources.memory_limit?);
@@ -71,6 +88,16 @@ mod tests {
     use super::*;
 
     const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn index_is_reported_before_it_reaches_its_limit() {
+        let mut status = MemberStatus::default();
+        status.resources.index_limit = Some(10 * GIB);
+        for (footprint, warns) in [(7 * GIB, false), (9 * GIB, true), (20 * GIB, true)] {
+            status.footprint = footprint;
+            assert_eq!(memory(&status).is_some(), warns, "{footprint}");
+        }
+    }
 
     #[test]
     fn restart_needs_half_as_much_memory_again() {
