@@ -5,7 +5,7 @@ mod backlog;
 pub mod catch_up;
 mod clone;
 mod discovery;
-mod isolation;
+pub mod isolation;
 mod learner;
 mod membership;
 mod read_replica;

@@ -1,0 +1,239 @@
+//! The state and each entry fit into `--memory-limit`. The tests in [`cgroup`] also enforce the limit.
+
+mod cgroup;
+
+use std::ops::Range;
+
+use pontoon::pb::etcdserverpb::kv_client::KvClient;
+use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon::pb::etcdserverpb::request_op::Request;
+use pontoon::pb::etcdserverpb::{DeleteRangeRequest, HashKvRequest, PutRequest, RangeRequest, TxnRequest};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::cluster::isolation::memory_mib;
+use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::leases::Leases;
+use crate::support::process::wait_for;
+use crate::support::rpc::{channel, everything, op, put_request};
+
+const SMALL: &str = "--memory-limit=64MiB";
+pub const LARGE_TXNS: &str = "--max-txn-ops=2000";
+
+/// A numbered series of keys. The index stores a common prefix once, but a suffix for each key.
+#[derive(Clone, Copy, Default)]
+pub struct Keys {
+    prefix_bytes: usize,
+    suffix_bytes: usize,
+    value_bytes: usize,
+    lease: i64,
+}
+
+impl Keys {
+    fn key(self, number: usize) -> Vec<u8> {
+        format!(
+            "data/{}{number:019}{}",
+            "p".repeat(self.prefix_bytes),
+            "s".repeat(self.suffix_bytes)
+        )
+        .into()
+    }
+
+    /// Puts the keys in large transactions.
+    pub async fn put(self, client: &mut KvClient<Channel>, numbers: Range<usize>) -> Result<(), Status> {
+        let value = vec![b'v'; self.value_bytes];
+        let batch = ((1 << 20) / (self.key(0).len() + value.len())).min(2000);
+        for first in numbers.clone().step_by(batch) {
+            let puts = (first..numbers.end.min(first + batch)).map(|number| PutRequest {
+                lease: self.lease,
+                ..put_request(&self.key(number), &value)
+            });
+            client.txn(txn(puts)).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn delete(self, client: &mut KvClient<Channel>, numbers: Range<usize>) -> Result<i64, Status> {
+        let request = DeleteRangeRequest {
+            key: self.key(numbers.start).into(),
+            range_end: self.key(numbers.end).into(),
+            prev_kv: false,
+        };
+        Ok(client.delete_range(request).await?.into_inner().deleted)
+    }
+}
+
+fn txn(puts: impl Iterator<Item = PutRequest>) -> TxnRequest {
+    TxnRequest {
+        success: puts.map(|put| op(Request::RequestPut(put))).collect(),
+        ..TxnRequest::default()
+    }
+}
+
+pub fn kv(cluster: &Cluster, member: usize) -> KvClient<Channel> {
+    KvClient::new(channel(&cluster.members[member].client_url))
+}
+
+/// The number of keys, once the member has applied all committed entries.
+async fn count(cluster: &Cluster, member: usize) -> i64 {
+    wait_for(4 * PATIENCE, "a linearizable read", || async {
+        let request = RangeRequest {
+            count_only: true,
+            ..everything()
+        };
+        Some(kv(cluster, member).range(request).await.ok()?.into_inner().count)
+    })
+    .await
+}
+
+/// The batch size that a refusal recommends.
+fn batch_size(refusal: &Status) -> Option<usize> {
+    let (_, advice) = refusal.message().split_once("retry in batches of ")?;
+    advice.strip_suffix(" keys")?.parse().ok()
+}
+
+async fn await_effect_limits(cluster: &Cluster) {
+    wait_for(PATIENCE, "feature level 6", || async {
+        (cluster.metric(0, "pontoon_feature_level").await >= 6).then_some(())
+    })
+    .await;
+}
+
+async fn assert_equal_hashes(cluster: &Cluster) {
+    let mut hashes = Vec::new();
+    for (number, member) in cluster.members.iter().enumerate() {
+        count(cluster, number).await;
+        let hash = MaintenanceClient::new(channel(&member.client_url))
+            .hash_kv(HashKvRequest::default())
+            .await;
+        hashes.push(hash.unwrap().into_inner().hash);
+    }
+    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+}
+
+/// Kills all members and starts them again. The first one must replay its log.
+async fn crash_all(cluster: &mut Cluster) {
+    let members = 0..cluster.members.len();
+    members.clone().for_each(|member| cluster.kill(member));
+    std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
+    members.for_each(|member| cluster.spawn(member));
+}
+
+#[test(multi_thread)]
+async fn delete_is_limited_by_the_smallest_member_until_it_is_removed() {
+    let mut cluster = Cluster::start(3).await;
+    await_effect_limits(&cluster).await;
+    let small = cluster.follower().await;
+    cluster.kill(small);
+    cluster.set_flags(&[SMALL]);
+    cluster.restart(small).await;
+    let leader = cluster.leader().await;
+    let keys = Keys {
+        prefix_bytes: 100_000,
+        ..Keys::default()
+    };
+    keys.put(&mut kv(&cluster, leader), 0..300).await.unwrap();
+
+    let mut batch = 0;
+    for member in 0..3 {
+        let refusal = keys.delete(&mut kv(&cluster, member), 0..300).await.unwrap_err();
+        assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
+        assert!(refusal.message().contains("--memory-limit leaves 1"), "{refusal}");
+        assert_eq!(count(&cluster, member).await, 300);
+        batch = batch_size(&refusal).unwrap();
+    }
+    assert_eq!(
+        keys.delete(&mut kv(&cluster, leader), 0..batch).await.unwrap(),
+        batch as i64
+    );
+
+    let other = (small + 1) % 3;
+    let id = format!("{:x}", cluster.status(small).await.header.unwrap().member_id);
+    cluster.kill(small);
+    let delete_rest = async || keys.delete(&mut kv(&cluster, other), 0..300).await.ok();
+    assert_eq!(delete_rest().await, None, "the member may return");
+    wait_for(PATIENCE, "the removal", || async {
+        cluster.try_pontoon(other, &["member", "remove", &id]).await.ok()
+    })
+    .await;
+    wait_for(PATIENCE, "the limit to rise", delete_rest).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn oversized_store_starts_with_warnings_and_allows_deletes() {
+    let mut cluster = Cluster::start(1).await;
+    let keys = Keys {
+        suffix_bytes: 100_000,
+        ..Keys::default()
+    };
+    keys.put(&mut kv(&cluster, 0), 0..600).await.unwrap();
+    cluster.kill(0);
+    cluster.set_flags(&[SMALL]);
+    cluster.restart(0).await;
+    cluster.await_logged(0, "memory is nearly exhausted").await;
+    let doctor = std::process::Command::new(&cluster.members[0].binary)
+        .args(["doctor", "--endpoints", &cluster.members[0].client_url])
+        .output();
+    let report = String::from_utf8(doctor.unwrap().stdout).unwrap();
+    assert!(report.contains("keys, versions and leases take"), "{report}");
+    assert_eq!(keys.delete(&mut kv(&cluster, 0), 0..20).await.unwrap(), 20);
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn member_restarts_to_load_a_snapshot_that_does_not_fit_alongside_its_state() {
+    let mut cluster = Cluster::start_with(3, &[SMALL, "--snapshot-count=20"]).await;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    let keys = Keys {
+        suffix_bytes: 100_000,
+        ..Keys::default()
+    };
+    keys.put(&mut kv(&cluster, leader), 0..160).await.unwrap();
+    assert_eq!(count(&cluster, follower).await, 160);
+    cluster.terminate(follower).await;
+    let missed = cluster.figure(leader, "last").await.unwrap() + 10;
+    while cluster.figure(leader, "first").await.unwrap() < missed {
+        cluster
+            .client(leader)
+            .put("filler", &"v".repeat(1 << 20))
+            .await
+            .unwrap();
+    }
+    cluster.spawn(follower);
+    cluster
+        .await_logged(follower, "restarting to load a snapshot")
+        .await;
+    cluster.client(leader).put("last", "v").await.unwrap();
+    assert_equal_hashes(&cluster).await;
+    assert!(!cluster.members[follower].log().contains("damaged"));
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn delete_and_revocation_take_at_most_200_bytes_per_key() {
+    const KEYS: usize = 500_000;
+    for lease in [0, 7] {
+        let cluster = Cluster::start_with(1, &[LARGE_TXNS, "--cache-bytes=8MiB"]).await;
+        let mut leases = Leases::new(&cluster.members[0].client_url);
+        leases.grant(7, 3600).await.unwrap();
+        let keys = Keys {
+            lease,
+            ..Keys::default()
+        };
+        keys.put(&mut kv(&cluster, 0), 0..KEYS).await.unwrap();
+        let before = memory_mib(&cluster, 0, "VmRSS");
+        // A request that times out is still applied.
+        match lease {
+            0 => drop(keys.delete(&mut kv(&cluster, 0), 0..KEYS).await),
+            _ => drop(leases.revoke(lease).await),
+        }
+        assert_eq!(count(&cluster, 0).await, 0);
+        // A defragmentation persists the tombstones first.
+        cluster.pontoon(0, &["defrag", "--command-timeout=120s"]).await;
+        let per_key = ((memory_mib(&cluster, 0, "VmHWM") - before) << 20) / KEYS as u64;
+        println!("lease {lease}: {per_key} bytes per key, above {before} MiB");
+        assert!(per_key <= 200);
+    }
+}
