@@ -71,7 +71,7 @@ async fn restart_and_replace_a_member(cluster: &mut Cluster) {
     crash_all(cluster).await;
     count(cluster, 0).await;
     cluster.kill(2);
-    cluster.wipe(2);
+    std::fs::remove_dir_all(cluster.members[2].data_dir().join("member")).unwrap();
     cluster.spawn(2);
     count(cluster, 2).await;
 }
