@@ -31,7 +31,7 @@ use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 
 /// A larger message is sent in pieces of about this size. One revision can have gigabytes of events, and
 /// copying them at once would block the worker.
-const PIECE_BYTES: usize = 1 << 20;
+const PIECE_BYTES: usize = 64 << 10;
 
 /// The Watch service.
 #[derive(Clone)]
@@ -48,7 +48,7 @@ impl WatchServer {
     }
 
     fn watch(&self, creds: Credentials, incoming: Streaming<WatchRequest>) -> WatchResponseBody {
-        let (requests, responses) = self.server.watches().open();
+        let (requests, responses) = self.server.watches().open(creds.ticket.clone());
         let end_status = Arc::new(OnceLock::new());
         let authenticator = self.server.authenticator().clone();
         let reason = end_status.clone();
@@ -159,11 +159,18 @@ impl WatchResponseBody {
 
     /// The next piece of a large message.
     fn next_piece(&mut self) -> Bytes {
-        let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+        // Only the length of a piece is charged, so the last one must not have spare capacity.
+        let rest = self.unsent.iter().try_fold(0, |sum, event| {
+            Some(sum + event.len()).filter(|sum| *sum < PIECE_BYTES)
+        });
+        let mut piece = BytesMut::with_capacity(rest.unwrap_or(PIECE_BYTES));
         while piece.len() < PIECE_BYTES
-            && let Some(event) = self.unsent.pop_front()
+            && let Some(event) = self.unsent.front_mut()
         {
-            piece.put_slice(&event);
+            piece.put_slice(&event.split_to(event.len().min(PIECE_BYTES - piece.len())));
+            if event.is_empty() {
+                self.unsent.pop_front();
+            }
         }
         if self.unsent.is_empty() {
             self.unsent = VecDeque::new();

@@ -59,21 +59,27 @@ impl View {
         })
     }
 
-    /// Like [`changes`](Self::changes), but does not fail at damaged versions. Their events are returned
-    /// separately, without values.
-    pub fn readable_changes(&self, from: i64, enough: usize) -> Result<(Changes, Vec<Event>)> {
-        let (entries, last) = self.entries_from(from, enough)?;
-        let mut events = Vec::with_capacity(entries.len());
-        let mut damaged = Vec::new();
-        for entry in entries {
-            match entry {
-                Entry::Intact(version) => events.push(event(version.tombstone, version.kv)),
-                Entry::Damaged(Placeholder { key, meta, .. }) => {
-                    damaged.push(event(meta.is_tombstone(), meta.without_value(&key)));
+    /// Iterates over the events starting at main revision `from`, without holding a whole revision in memory.
+    /// Each comes with whether its version is damaged, in which case it has no value.
+    pub fn events_from(&self, from: i64) -> impl Iterator<Item = Result<(Event, bool)>> {
+        let mut after = Revision::end_of(from.max(1) - 1);
+        let mut entries = Vec::new().into_iter();
+        std::iter::from_fn(move || {
+            if entries.len() == 0 {
+                match self.versions_after(after, KEYS_PER_LOCK) {
+                    Ok(more) => entries = more?.into_iter(),
+                    Err(error) => return Some(Err(error)),
                 }
             }
-        }
-        Ok((Changes { events, last }, damaged))
+            let entry = entries.next()?;
+            after = entry.revision();
+            Some(Ok(match entry {
+                Entry::Intact(version) => (event(version.tombstone, version.kv), false),
+                Entry::Damaged(Placeholder { key, meta, .. }) => {
+                    (event(meta.is_tombstone(), meta.without_value(&key)), true)
+                }
+            }))
+        })
     }
 
     /// Like [`changes`](Self::changes), but returns whole versions, and the last main revision covered.
@@ -317,6 +323,8 @@ mod tests {
                 expected(changes.last),
                 "from {from}, enough {enough}"
             );
+            let streamed = view.events_from(from).map(|event| event.unwrap().0);
+            assert_eq!(streamed.collect::<Vec<_>>(), expected(view.revision()));
             let is_all = changes.last == view.revision();
             assert!(is_all || changes.last >= from, "at least one revision");
             for event in &changes.events {

@@ -390,8 +390,8 @@ impl QueueClient {
 
     /// Watches with the caller's permissions. The watch is cancelled if they are revoked.
     async fn watch<const N: usize>(&self, wanted: [WatchCreateRequest; N]) -> Result<WatchEvents, Status> {
-        let (requests, responses) = self.api.server.watches().open();
         let creds = credentials(&self.request(()));
+        let (requests, responses) = self.api.server.watches().open(creds.ticket.clone());
         for request in wanted {
             let caller = self.api.server.authenticator().identify(&creds).await;
             requests.create(caller, &request).await.map_err(status)?;

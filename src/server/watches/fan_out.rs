@@ -4,8 +4,12 @@
 //! [`FanOut`] alternates between two steps. `select` finds the watchers of a bounded number of events, and is
 //! fast enough to run under the hub's lock. `encode` may read previous key-value pairs from disk, and needs
 //! no watcher data.
+//!
+//! **Its memory is bounded,** although the number of events times the number of watchers is not. It ends at
+//! the next revision once it has enough. If a single revision is too large, it [defers](Deferred) the
+//! watchers that need the most, and completes the revision for the others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::event::EventType;
@@ -23,6 +27,13 @@ const BATCH_BYTES: usize = 512 << 10;
 /// One call of [`FanOut::select`] ends after this many events or matches.
 const MAX_SELECTED: usize = 1024;
 
+/// A fan-out does not start another revision beyond this size.
+const ENOUGH_BYTES: usize = 4 << 20;
+/// A fan-out defers watchers beyond this size.
+const MAX_BYTES: usize = 12 << 20;
+/// The memory for delivering one event to one watcher, excluding the shared event.
+const DELIVERY_BYTES: usize = 128;
+
 /// Selects which events on its keys a watcher receives.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WatchFilter {
@@ -37,7 +48,7 @@ pub struct WatchFilter {
 }
 
 impl WatchFilter {
-    fn wants(&self, event: &Event, revision: i64) -> bool {
+    pub fn wants(&self, event: &Event, revision: i64) -> bool {
         let filtered = match event.r#type() {
             EventType::Put => self.no_put,
             EventType::Delete => self.no_delete,
@@ -55,7 +66,7 @@ pub struct EventBatch {
     pub last: i64,
     /// Each event is a complete protobuf field.
     pub events: Events,
-    bytes: usize,
+    pub bytes: usize,
 }
 
 /// A watcher's batches. There is usually only one.
@@ -99,58 +110,63 @@ struct Match {
     prev_kv: bool,
 }
 
+/// A watcher that gets no events from a fan-out, as they did not fit.
+#[derive(Debug, Clone, Copy)]
+pub struct Deferred {
+    /// The revision of its first event.
+    pub first: i64,
+    /// The revision that did not fit, if it is large for this watcher alone.
+    pub large: Option<i64>,
+}
+
 /// Packs events for all matching watchers.
-pub struct FanOut<'a> {
-    events: &'a [Event],
-    /// The events before this position are selected.
-    selected: usize,
+#[derive(Default)]
+pub struct FanOut {
     /// Selected, but not encoded yet.
     matches: Vec<Match>,
     deliveries: Vec<Delivery>,
+    /// The revision of the last encoded event.
+    revision: i64,
+    event_bytes: usize,
+    /// The permit of each watcher includes one delivery.
+    prepaid_deliveries: usize,
     /// The watchers that need a damaged version. Their batches are incomplete, and must not be sent.
     pub blocked: BTreeSet<u64>,
+    /// The caller takes these after each `encode`, and must not select them again.
+    pub deferred: BTreeMap<u64, Deferred>,
 }
 
-impl<'a> FanOut<'a> {
-    pub fn new(events: &'a [Event]) -> FanOut<'a> {
+impl FanOut {
+    pub fn new(watchers: usize) -> FanOut {
         FanOut {
-            events,
-            selected: 0,
-            matches: Vec::new(),
-            deliveries: Vec::new(),
-            blocked: BTreeSet::new(),
+            prepaid_deliveries: watchers,
+            ..FanOut::default()
         }
     }
 
-    /// Whether `select` has seen all events.
-    pub fn is_done(&self) -> bool {
-        self.selected == self.events.len()
-    }
-
-    /// Finds the watchers of the next events.
+    /// Finds the watchers of the first events, and returns the number of those events.
     pub fn select<'f>(
         &mut self,
+        events: &[Event],
         index: &WatcherIntervalTree,
         filter: &dyn Fn(u64) -> Option<&'f WatchFilter>,
-    ) {
-        let end = self.events.len().min(self.selected + MAX_SELECTED);
-        while self.selected < end && self.matches.len() < MAX_SELECTED {
-            let position = self.selected;
-            let event = &self.events[self.selected];
-            self.selected += 1;
+    ) -> usize {
+        for (position, event) in events.iter().enumerate() {
+            if position.max(self.matches.len()) >= MAX_SELECTED {
+                return position;
+            }
             let Some(kv) = &event.kv else { continue };
-            // A newly created key has no previous value, even if it was deleted in the same revision.
-            let is_creation = kv.create_revision == kv.mod_revision;
             index.watchers_of(&kv.key, &mut |watcher| {
                 if let Some(filter) = filter(watcher).filter(|it| it.wants(event, kv.mod_revision)) {
                     self.matches.push(Match {
                         watcher,
                         event: position,
-                        prev_kv: filter.prev_kv && !is_creation,
+                        prev_kv: filter.prev_kv && has_previous(kv),
                     });
                 }
             });
         }
+        events.len()
     }
 
     /// Blocks the watchers of an event whose version is damaged.
@@ -168,17 +184,27 @@ impl<'a> FanOut<'a> {
         });
     }
 
-    /// Encodes the selected events. `previous` reads the key-value pair that an event replaced.
+    /// Encodes the selected events. `previous` reads the key-value pair that an event replaced. If the
+    /// fan-out is full, returns the revision before which it ends.
     pub fn encode(
         &mut self,
+        events: &[Event],
         mut previous: impl FnMut(&KeyValue) -> storage::Result<Option<KeyValue>>,
-    ) -> storage::Result<()> {
-        self.deliveries.reserve(self.matches.len());
-        for matches in self.matches.chunk_by(|one, next| one.event == next.event) {
-            let event = &self.events[matches[0].event];
+    ) -> storage::Result<Option<i64>> {
+        let selected = std::mem::take(&mut self.matches);
+        self.deliveries.reserve(selected.len());
+        for matches in selected.chunk_by(|one, next| one.event == next.event) {
+            let event = &events[matches[0].event];
             let Some(kv) = &event.kv else { continue };
+            if kv.mod_revision != self.revision && self.size() > ENOUGH_BYTES {
+                return Ok(Some(kv.mod_revision));
+            }
+            self.revision = kv.mod_revision;
             let encoded = EncodedEvent::new(event);
-            for found in matches {
+            for found in matches
+                .iter()
+                .filter(|found| !self.deferred.contains_key(&found.watcher))
+            {
                 let event = if found.prev_kv {
                     match encoded.with_previous(|| previous(kv)) {
                         Err(error) if error.is_repairable() => {
@@ -196,15 +222,51 @@ impl<'a> FanOut<'a> {
                     event,
                 });
             }
+            self.event_bytes += encoded.size();
+            while self.size() > MAX_BYTES {
+                self.defer_heaviest();
+            }
         }
+        self.matches = selected;
         self.matches.clear();
-        Ok(())
+        Ok(None)
+    }
+
+    fn size(&self) -> usize {
+        self.event_bytes + self.deliveries.len().saturating_sub(self.prepaid_deliveries) * DELIVERY_BYTES
+    }
+
+    /// Defers the watchers for which the revision is large, or else the heavier half.
+    fn defer_heaviest(&mut self) {
+        let mut totals = BTreeMap::new();
+        for delivery in &self.deliveries {
+            let (bytes, _) = totals.entry(delivery.watcher).or_insert((0, delivery.revision));
+            *bytes += DELIVERY_BYTES + delivery.event.len();
+        }
+        let mut totals = Vec::from_iter(totals);
+        totals.sort_by_key(|(_, (bytes, _))| *bytes);
+        let light = totals.partition_point(|(_, (bytes, _))| *bytes <= ENOUGH_BYTES);
+        let kept = if light < totals.len() { light } else { light / 2 };
+        for (watcher, (bytes, first)) in totals.drain(kept..) {
+            let large = (bytes > ENOUGH_BYTES).then_some(self.revision);
+            self.deferred.insert(watcher, Deferred { first, large });
+        }
+        self.deliveries
+            .retain(|delivery| !self.deferred.contains_key(&delivery.watcher));
+        let events = self.deliveries.iter().map(|delivery| &delivery.event);
+        let distinct: BTreeMap<_, _> = events.map(|event| (event.as_ptr(), event.len())).collect();
+        self.event_bytes = distinct.values().sum();
     }
 
     /// The batches of all encoded events.
     pub fn finish(self) -> BatchesByWatcher {
         group_by_watcher(self.deliveries)
     }
+}
+
+/// A newly created key has no previous value, even if it was deleted in the same revision.
+pub fn has_previous(kv: &KeyValue) -> bool {
+    kv.create_revision != kv.mod_revision
 }
 
 /// Groups by watcher, each group in the order of events. The input is mostly sorted already.

@@ -39,6 +39,13 @@ impl Keys {
         }
     }
 
+    pub fn contains(&self, key: &Bytes) -> bool {
+        match self {
+            Keys::One(one) => one == key,
+            Keys::Span(start, end) => start <= key && end.as_ref().is_none_or(|end| key < end),
+        }
+    }
+
     /// Converts back to a request's key and range end.
     pub fn as_range(&self) -> (&Bytes, Bytes) {
         match self {

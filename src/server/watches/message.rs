@@ -15,15 +15,18 @@ use smallvec::SmallVec;
 const HEADER: u32 = 1;
 const WATCH_ID: u32 = 2;
 const FRAGMENT: u32 = 7;
-const EVENTS: u32 = 11;
+pub const EVENTS: u32 = 11;
 /// The approximate memory use of a message, excluding its events.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
+/// The approximate memory use of an event, excluding its encoding.
+const EVENT_OVERHEAD_BYTES: usize = 64;
 /// The longest varint field on the wire, with its key.
 const MAX_VARINT_FIELD_LEN: usize = 11;
 /// The maximum size of an encoded header: a key, a length and four varints.
 const MAX_HEADER_LEN: usize = 2 + 4 * MAX_VARINT_FIELD_LEN;
 
-/// Encoded events, each a complete protobuf field. The common case of one event needs no allocation.
+/// Encoded events, each a complete protobuf field, or several for a large revision. The common case of one
+/// event needs no allocation.
 pub type Events = SmallVec<[Bytes; 1]>;
 
 /// A response on a watch stream. It is kept small, as one thread creates thousands of them for other threads
@@ -73,14 +76,19 @@ impl Message {
         }
     }
 
-    /// The number of events.
+    /// The number of events. Those that share a buffer count as one.
     pub fn count(&self) -> usize {
         self.encoded_events().len()
     }
 
     /// The approximate memory use. Shared events count in full.
     pub fn size(&self) -> usize {
-        MESSAGE_OVERHEAD_BYTES + self.events_len()
+        Message::size_of(self.count(), self.events_len())
+    }
+
+    /// The size of a message with this many events, of this total length.
+    pub fn size_of(events: usize, length: usize) -> usize {
+        MESSAGE_OVERHEAD_BYTES + events * EVENT_OVERHEAD_BYTES + length
     }
 
     fn encoded_events(&self) -> &[Bytes] {
@@ -203,6 +211,11 @@ impl<'a> EncodedEvent<'a> {
             plain: OnceCell::new(),
             with_previous: OnceCell::new(),
         }
+    }
+
+    /// The memory of the encodings so far.
+    pub fn size(&self) -> usize {
+        self.plain.get().map_or(0, Bytes::len) + self.with_previous.get().map_or(0, Bytes::len)
     }
 
     /// The encoded event without the previous key-value pair.

@@ -2,7 +2,10 @@
 //!
 //! Apply publishes each change to a feed that never blocks it. One thread takes changes from the feed and
 //! delivers them to the watchers that are up to date (*synced*). Another reads historical changes from the
-//! store for the watchers that are behind (*unsynced*).
+//! store for the watchers that are behind (*unsynced*), and a third one reads very large revisions.
+//!
+//! Watchers and queued events are charged to the client's [account](crate::admission). A watcher that gets no
+//! memory for its events stays unsynced.
 //!
 //! * [`hub`] delivers events, and tracks which watchers are synced
 //! * [`registry`] holds the streams and watchers
@@ -11,11 +14,12 @@
 //! * [`fan_out`] groups events by watcher
 //! * [`message`] encodes an event once for all of its watchers
 //! * [`send_queue`] is the bounded queue to a client
+//! * [`reservation`] waits for memory
 //!
 //! **Usage.** A stream has two halves. Requests and responses are etcd's, with the events already encoded:
 //!
 //! ```ignore
-//! let (requests, mut responses) = server.watches().open();
+//! let (requests, mut responses) = server.watches().open(ticket);
 //! requests.create(Ok(caller), &WatchCreateRequest { key, start_revision, ..Default::default() }).await?;
 //! loop {
 //!     let response = responses.next().await?.into_response(); // or encode it into a larger response
@@ -37,6 +41,7 @@ pub mod hub;
 mod interval_tree;
 mod message;
 mod registry;
+mod reservation;
 mod send_queue;
 mod sweep;
 #[cfg(test)]
@@ -53,10 +58,12 @@ pub use message::{EncodedHeader, Message};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use self::hub::{Hub, Options, Owner};
 use self::send_queue::{Messages, SendQueue};
+use crate::admission::{Permit, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::apply::change_feed::ChangeFeed;
 use crate::raft::replica::FatalErrorSignal;
@@ -73,6 +80,9 @@ const SHORTEST_TICK: Duration = Duration::from_millis(10);
 const MAX_BATCH_BYTES: usize = 64 << 10;
 /// The maximum interval between checks.
 const LONGEST_TICK: Duration = Duration::from_secs(1);
+/// The memory of a watcher, excluding its keys and its user name: its entries in the registry, and its share
+/// of a fan-out.
+const WATCHER_BYTES: usize = 768;
 
 /// All watch streams of a member. Cheap to clone.
 #[derive(Clone)]
@@ -87,7 +97,7 @@ struct Running {
 }
 
 impl Watches {
-    /// Starts the two delivery threads. They exit when the last clone is dropped.
+    /// Starts the delivery threads. They exit when the last clone is dropped.
     pub fn start(
         reader: Reader,
         feed: ChangeFeed,
@@ -112,7 +122,14 @@ impl Watches {
                 "watch-live",
                 deliver_live(hub.clone(), feed.clone(), tick).boxed(),
             ),
-            thread("watch-past", deliver_past(hub.clone()).boxed()),
+            thread(
+                "watch-past",
+                deliver_past(hub.clone(), Hub::catch_up, |hub| &hub.catch_up_signal).boxed(),
+            ),
+            thread(
+                "watch-large",
+                deliver_past(hub.clone(), Hub::read_large, |hub| &hub.large_signal).boxed(),
+            ),
         ];
         Watches {
             running: Arc::new(Running { hub, feed, threads }),
@@ -125,8 +142,8 @@ impl Watches {
     }
 
     /// Opens a stream, which may have any number of watchers.
-    pub fn open(&self) -> (Requests, Responses) {
-        let (stream, queue) = self.running.hub.open();
+    pub fn open(&self, ticket: Ticket) -> (Requests, Responses) {
+        let (stream, queue) = self.running.hub.open(ticket);
         let requests = Requests {
             hub: self.running.hub.clone(),
             stream,
@@ -173,12 +190,16 @@ async fn deliver_live(hub: Arc<Hub>, feed: ChangeFeed, tick: Duration) -> storag
 /// Delay between reads while a watcher waits for the repair of a version.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Delivers historical events to unsynced watchers.
-async fn deliver_past(hub: Arc<Hub>) -> storage::Result<()> {
+/// Delivers historical events to unsynced watchers, one `read` at a time.
+async fn deliver_past(
+    hub: Arc<Hub>,
+    read: fn(&Hub, Instant) -> storage::Result<bool>,
+    signal: fn(&Hub) -> &Notify,
+) -> storage::Result<()> {
     loop {
-        match hub.catch_up(Instant::now()) {
+        match read(&hub, Instant::now()) {
             Ok(true) => tokio::task::yield_now().await,
-            Ok(false) => hub.catch_up_signal.notified().await,
+            Ok(false) => signal(&hub).notified().await,
             Err(error) if error.is_repairable() => tokio::time::sleep(REPAIR_POLL_INTERVAL).await,
             Err(error) => return Err(error),
         }
@@ -212,10 +233,22 @@ impl Requests {
         caller: Result<Caller, Error>,
         request: &WatchCreateRequest,
     ) -> Result<(), Error> {
-        let owner = caller.as_ref().map(Owner::from).map_err(|error| *error);
         self.queue.wait_for_room().await?;
-        self.hub.create(self.stream, owner, request, Instant::now());
+        let admitted = self.admit(caller, request).await;
+        self.hub.create(self.stream, admitted, request, Instant::now());
         Ok(())
+    }
+
+    async fn admit(
+        &self,
+        caller: Result<Caller, Error>,
+        request: &WatchCreateRequest,
+    ) -> Result<(Owner, Permit), Error> {
+        let caller = caller?;
+        let bytes =
+            WATCHER_BYTES + request.key.len() + request.range_end.len() + caller.principal().user.len();
+        let memory = self.queue.ticket().account().memory(bytes as u64, 0).await?;
+        Ok((Owner::from(&caller), memory))
     }
 
     /// Removes a watcher. One response with `canceled` is sent, and no events of the watcher follow it. An

@@ -9,16 +9,15 @@ use pontoon_proto::pb::etcdserverpb::WatchCreateRequest;
 use pontoon_proto::pb::etcdserverpb::watch_create_request::FilterType;
 use tokio::time::Instant;
 
-use super::fan_out::WatchFilter;
+use super::fan_out::{Deferred, WatchFilter};
 use super::interval_tree::{Keys, WatcherIntervalTree};
+use super::reservation::Reservation;
 use super::send_queue::SendQueue;
 use super::sweep::{self, Position};
+use crate::admission::Permit;
 use crate::server::auth::Caller;
 use crate::state::auth::{Access, Auth, Principal};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
-
-/// The maximum number of watchers on one member. Further watchers are rejected.
-const MAX_WATCHERS: usize = 1 << 20;
 
 /// etcd's error text for an empty range.
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -37,6 +36,8 @@ pub(super) struct Registry {
     pub synced: WatcherIntervalTree,
     /// Unsynced watchers that are not being served. May include watchers that have been removed.
     pub unsynced: VecDeque<u64>,
+    /// The same for those that need a large revision, which each entry names.
+    pub large: VecDeque<(u64, i64)>,
     /// Synced watchers have received every event up to this revision.
     pub revision: i64,
     next_number: u64,
@@ -73,6 +74,23 @@ pub(super) struct Watcher {
     waiting_since: u64,
     /// The revision of the last event that was queued for it.
     pub last_sent: i64,
+    /// The memory for its next events, if it had to wait for that.
+    pub reservation: Option<Box<Reservation>>,
+    /// The memory of the watcher itself.
+    _memory: Permit,
+}
+
+impl Watcher {
+    /// Whether it can receive historical events. If not, the catch-up thread is notified when it can.
+    pub fn is_ready(&mut self) -> bool {
+        self.queue.has_room_or_notify() && self.reservation.as_mut().is_none_or(|memory| memory.is_granted())
+    }
+
+    /// Makes it wait for the memory of its events up to `revision`.
+    pub fn reserve(&mut self, revision: i64, bytes: usize, fragment_bytes: usize) {
+        let message_bytes = if self.fragment { fragment_bytes } else { bytes };
+        self.reservation = Some(Box::new(self.queue.reserve(revision, bytes, message_bytes)));
+    }
 }
 
 /// The user who owns a watcher. Empty if authentication is disabled.
@@ -110,7 +128,7 @@ pub(super) fn cancel_reason(error: Error) -> String {
 pub(super) struct UnsyncedGroup {
     pub index: WatcherIntervalTree,
     pub filters: ById<WatchFilter>,
-    pub numbers: Vec<u64>,
+    pub keys: BTreeMap<u64, Keys>,
 }
 
 impl UnsyncedGroup {
@@ -129,6 +147,7 @@ impl Registry {
             watchers: ById::default(),
             synced: WatcherIntervalTree::default(),
             unsynced: VecDeque::new(),
+            large: VecDeque::new(),
             revision,
             next_number: 0,
             turn: 0,
@@ -157,6 +176,7 @@ impl Registry {
             && self.watchers.is_empty()
             && self.synced.is_empty()
             && self.unsynced.is_empty()
+            && self.large.is_empty()
     }
 
     /// Allocates a number for a stream or watcher. Numbers are never reused.
@@ -169,18 +189,16 @@ impl Registry {
     pub fn validate(
         &mut self,
         number: u64,
-        owner: Result<Owner, Error>,
+        admitted: Result<(Owner, Permit), Error>,
         request: &WatchCreateRequest,
     ) -> Result<Watcher, String> {
-        let owner = owner.map_err(cancel_reason)?;
+        let (owner, memory) = admitted.map_err(cancel_reason)?;
         let keys = Keys::new(&request.key, &request.range_end).ok_or(EMPTY_RANGE)?;
         owner.may_watch(&keys, &self.auth).map_err(cancel_reason)?;
         if request.start_revision < 0 {
             return Err(Error::Compacted.text().to_string());
         }
-        let stream = self.streams.get_mut(&number);
-        let stream = stream.filter(|_| self.watchers.len() < MAX_WATCHERS);
-        let stream = stream.ok_or(Error::TooManyRequests.text())?;
+        let stream = self.streams.get_mut(&number).ok_or(Error::WatchCanceled.text())?;
         let id = match request.watch_id {
             0 => stream.free_id(),
             taken if stream.watchers.contains_key(&taken) => return Err(DUPLICATE_ID.to_string()),
@@ -205,6 +223,8 @@ impl Registry {
             is_synced: false,
             waiting_since: self.turn,
             last_sent: 0,
+            reservation: None,
+            _memory: memory,
         })
     }
 
@@ -268,6 +288,20 @@ impl Registry {
         }
     }
 
+    /// Queues a watcher that a fan-out has deferred.
+    pub fn defer(&mut self, number: u64, deferred: Deferred) {
+        let Some(watcher) = self.watchers.get_mut(&number) else {
+            return;
+        };
+        watcher.filter.next = deferred.first;
+        watcher.reservation = None;
+        match deferred.large {
+            _ if watcher.is_synced => self.mark_unsynced(number),
+            Some(revision) => self.large.push_back((number, revision)),
+            None => self.unsynced.push_back(number),
+        }
+    }
+
     /// Records that an unsynced watcher has received every event up to `last`. It becomes synced if it has
     /// caught up.
     pub fn advance(&mut self, number: u64, last: i64) {
@@ -276,6 +310,7 @@ impl Registry {
         };
         if watcher.filter.next <= last {
             watcher.filter.next = last + 1;
+            watcher.reservation = None;
             watcher.waiting_since = self.turn;
         }
         if watcher.filter.next <= self.revision {
@@ -304,28 +339,29 @@ impl Registry {
         self.revision = self.revision.max(revision);
     }
 
-    /// Takes the watchers that the next read may serve: those at or after its start, whose queues have space.
+    /// Takes the watchers that the next read may serve: the ready ones at or after its start.
     pub fn next_unsynced_group(&mut self) -> Option<UnsyncedGroup> {
         let mut ready = Vec::new();
-        self.unsynced.retain(|number| match self.watchers.get(number) {
-            Some(watcher) if watcher.queue.has_room_or_notify() => {
-                ready.push((
-                    *number,
-                    Position {
-                        next: watcher.filter.next,
-                        waiting_since: watcher.waiting_since,
-                    },
-                ));
-                false
+        self.unsynced.retain(|number| {
+            let Some(watcher) = self.watchers.get_mut(number) else {
+                return false;
+            };
+            let is_ready = watcher.is_ready();
+            if is_ready {
+                let position = Position {
+                    next: watcher.filter.next,
+                    waiting_since: watcher.waiting_since,
+                };
+                ready.push((*number, position));
             }
-            watcher => watcher.is_some(),
+            !is_ready
         });
         let from = sweep::start(self.turn, ready.iter().map(|(_, position)| *position))?;
         self.turn += 1;
         let mut group = UnsyncedGroup {
             index: WatcherIntervalTree::default(),
             filters: ById::default(),
-            numbers: Vec::new(),
+            keys: BTreeMap::new(),
         };
         for (number, position) in ready {
             let Some(watcher) = self.watchers.get_mut(&number).filter(|_| position.next >= from) else {
@@ -338,7 +374,7 @@ impl Registry {
             }
             group.index.insert(&watcher.keys, number);
             group.filters.insert(number, watcher.filter);
-            group.numbers.push(number);
+            group.keys.insert(number, watcher.keys.clone());
         }
         Some(group)
     }

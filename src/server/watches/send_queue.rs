@@ -3,7 +3,7 @@
 //! A full queue neither drops messages nor blocks. Watchers whose events don't fit become unsynced, and
 //! continue from the store once there is space. The memory cost of a slow client is therefore at most the
 //! limit, plus the messages that it took last, plus one more message, as the events of one revision are never
-//! split.
+//! split. All of that is charged to the client's account, and a queue that gets no memory is full too.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,15 +15,26 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use super::message::Message;
+use super::reservation::Reservation;
+use crate::admission::{Permit, Ticket};
 
 /// The base limit of a client's queue, in bytes.
 const LIMIT: usize = 1 << 20;
 /// The additional limit for each of the client's watchers, as one event may match all of them.
 const LIMIT_PER_WATCHER: usize = 1 << 10;
 
+/// The memory that a queue of this size needs in addition to its ticket. It is rounded up, so that most
+/// messages do not lock the pool.
+fn charge(bytes: usize) -> u64 {
+    (bytes as u64)
+        .saturating_sub(Ticket::SMALL_BYTES)
+        .next_multiple_of(4096)
+}
+
 /// The queue of one stream.
 pub struct SendQueue {
     inner: Mutex<Inner>,
+    ticket: Ticket,
     /// Notified when there is space again.
     room: Notify,
     /// Notified when there is space again for unsynced watchers.
@@ -34,6 +45,11 @@ struct Inner {
     queue: Queue,
     bytes: usize,
     limit: usize,
+    /// The size of the messages that were taken last. They are in use until the next ones are requested.
+    taken: usize,
+    memory: Permit,
+    /// The pool refused more memory, so the queue must drain first.
+    is_short: bool,
     /// Why the stream has ended.
     end: Option<Error>,
     /// An unsynced watcher is waiting for space.
@@ -45,7 +61,22 @@ struct Inner {
 impl Inner {
     /// The low watermark. Unsynced watchers continue once the queue has drained below it.
     fn low(&self) -> usize {
-        self.limit / 2
+        if self.is_short { 1 } else { self.limit / 2 }
+    }
+
+    /// Acquires the memory for the messages and for `more` bytes, unless that would mean waiting.
+    fn cover(&mut self, more: usize) -> bool {
+        let is_covered = self.memory.try_grow_to(charge(self.bytes + self.taken + more));
+        self.is_short |= !is_covered && self.bytes > 0;
+        is_covered
+    }
+
+    fn release_unused(&mut self) {
+        self.memory.shrink_to(charge(self.bytes + self.taken));
+    }
+
+    fn has_room(&mut self) -> bool {
+        self.bytes == 0 || (self.bytes < self.limit && self.cover(0))
     }
 
     /// Adds a message, unless the stream has ended.
@@ -95,22 +126,31 @@ impl Queue {
     }
 }
 
-/// The queue is full, and nothing was added.
+/// Why nothing was added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Full;
+pub enum Refusal {
+    /// The client must read first.
+    Full,
+    /// The queue is empty, but the pool does not have this many bytes.
+    NoMemory(usize),
+}
 
 impl SendQueue {
     /// An empty queue.
-    pub fn new(catch_up_signal: Arc<Notify>) -> SendQueue {
+    pub fn new(ticket: Ticket, catch_up_signal: Arc<Notify>) -> SendQueue {
         SendQueue {
             inner: Mutex::new(Inner {
                 queue: Queue::default(),
                 bytes: 0,
                 limit: LIMIT,
+                taken: 0,
+                memory: ticket.account().no_memory(),
+                is_short: false,
                 end: None,
                 has_unsynced: false,
                 receiver: None,
             }),
+            ticket,
             room: Notify::new(),
             catch_up_signal,
         }
@@ -118,6 +158,25 @@ impl SendQueue {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().ignore_poison()
+    }
+
+    /// The ticket of the stream's request.
+    pub fn ticket(&self) -> &Ticket {
+        &self.ticket
+    }
+
+    /// Requests memory for the events up to `revision`, in messages of at most `message_bytes`.
+    pub fn reserve(&self, revision: i64, bytes: usize, message_bytes: usize) -> Reservation {
+        // The queue's own contents may use up the part that the ticket covers.
+        let charged = charge(bytes + Ticket::SMALL_BYTES as usize);
+        let peak = charged + bytes.min(message_bytes) as u64 * self.ticket.extra_copies();
+        Reservation::new(
+            self.ticket.account().clone(),
+            revision,
+            charged,
+            peak,
+            self.catch_up_signal.clone(),
+        )
     }
 
     /// Sets the limit according to the number of watchers.
@@ -128,8 +187,7 @@ impl SendQueue {
     /// Whether one more message fits. Control messages skip this check, as the request that causes one has
     /// already waited for space.
     pub fn has_room(&self) -> bool {
-        let inner = self.lock();
-        inner.bytes < inner.limit
+        self.lock().has_room()
     }
 
     /// Whether there is space for historical events. If not, the catch-up thread is notified when there is.
@@ -157,10 +215,26 @@ impl SendQueue {
 
     /// Adds a group of messages atomically, if there is space for at least one. The caller must wake the
     /// returned task after adding all its messages, so that they are sent together.
-    pub fn offer(&self, messages: impl IntoIterator<Item = Message>) -> Result<Option<Waker>, Full> {
+    pub fn offer(
+        &self,
+        messages: impl IntoIterator<Item = Message> + AsRef<[Message]>,
+        reserved: Option<Permit>,
+    ) -> Result<Option<Waker>, Refusal> {
         let mut inner = self.lock();
-        if inner.bytes >= inner.limit {
-            return Err(Full);
+        // Events with a reservation were read when there was space, and are too costly to read again.
+        match reserved {
+            Some(permit) => inner.memory.merge(permit),
+            None if inner.bytes >= inner.limit => return Err(Refusal::Full),
+            None => {}
+        }
+        let size = messages.as_ref().iter().map(Message::size).sum();
+        if !inner.cover(size) {
+            inner.release_unused();
+            return Err(if inner.is_short {
+                Refusal::Full
+            } else {
+                Refusal::NoMemory(size)
+            });
         }
         messages.into_iter().for_each(|message| inner.add(message));
         Ok(inner.receiver.take())
@@ -181,6 +255,8 @@ impl SendQueue {
     /// every later call. Only one task may call this.
     pub fn poll_take(&self, cx: &Context<'_>, bytes: usize) -> Poll<Result<Messages, Error>> {
         let mut inner = self.lock();
+        inner.taken = 0;
+        inner.release_unused();
         if inner.queue.is_empty() {
             if let Some(reason) = inner.end {
                 return Poll::Ready(Err(reason));
@@ -188,7 +264,7 @@ impl SendQueue {
             inner.receiver = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let was_full = inner.bytes >= inner.limit;
+        let was_full = inner.is_short || inner.bytes >= inner.limit;
         let mut taken = Messages::new();
         let mut size = 0;
         while size < bytes
@@ -198,6 +274,8 @@ impl SendQueue {
             taken.push(message);
         }
         inner.bytes -= size;
+        inner.taken = size;
+        inner.is_short &= inner.bytes > 0;
         let has_unsynced = inner.bytes < inner.low() && std::mem::take(&mut inner.has_unsynced);
         let room = was_full && inner.bytes < inner.limit;
         drop(inner);
@@ -218,11 +296,11 @@ impl SendQueue {
             // Registered before the check, so that no notification is missed.
             room.as_mut().enable();
             {
-                let inner = self.lock();
+                let mut inner = self.lock();
                 if let Some(reason) = inner.end {
                     return Err(reason);
                 }
-                if inner.bytes < inner.limit {
+                if inner.has_room() {
                     return Ok(());
                 }
             }
@@ -247,7 +325,7 @@ mod tests {
 
     #[test]
     fn messages_are_taken_in_order() {
-        let queue = SendQueue::new(Arc::default());
+        let queue = SendQueue::new(Ticket::default(), Arc::default());
         (1..=6).for_each(|revision| queue.push(message(revision)));
         assert_eq!(take(&queue, 1), Poll::Ready(vec![1]));
         queue.push(message(7));
@@ -259,7 +337,7 @@ mod tests {
 
     #[test]
     fn a_drained_backlog_frees_its_memory() {
-        let queue = SendQueue::new(Arc::default());
+        let queue = SendQueue::new(Ticket::default(), Arc::default());
         (1..=1000).for_each(|revision| queue.push(message(revision)));
         while take(&queue, 1).is_ready() {}
         assert_eq!(queue.lock().queue.behind.capacity(), 0);
@@ -267,15 +345,15 @@ mod tests {
 
     #[test]
     fn the_waiting_task_is_woken_for_the_first_message() {
-        let queue = SendQueue::new(Arc::default());
+        let queue = SendQueue::new(Ticket::default(), Arc::default());
         assert!(take(&queue, 1).is_pending());
-        let wakes = (1..=3).map(|revision| queue.offer([message(revision)]).unwrap().is_some());
+        let wakes = (1..=3).map(|revision| queue.offer([message(revision)], None).unwrap().is_some());
         assert_eq!(wakes.collect::<Vec<_>>(), [true, false, false]);
     }
 
     #[test]
     fn messages_after_end_of_stream_are_dropped() {
-        let queue = SendQueue::new(Arc::default());
+        let queue = SendQueue::new(Ticket::default(), Arc::default());
         queue.push(message(1));
         queue.end(Error::Stopped);
         queue.push(message(2));

@@ -1,5 +1,6 @@
 //! Tests that drive the hub step by step, without threads.
 
+mod memory;
 mod random;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 
 use super::hub::{Hub, Options, Owner};
 use super::send_queue::{Messages, SendQueue};
+use crate::admission::{Account, Admission, Ticket};
 use crate::raft::apply::change_feed::{ChangeFeed, FeedItem};
 use crate::server::auth::Caller;
 use crate::state::{self, Changes, EntryPosition, Persister, State, View};
@@ -36,6 +38,7 @@ struct World {
     engine: Arc<dyn Engine>,
     persister: Persister,
     hub: Hub,
+    admission: Arc<Admission>,
     undispatched: VecDeque<(Changes, View)>,
     /// All events so far, with their previous key-value pairs.
     past: Vec<Event>,
@@ -65,6 +68,7 @@ impl World {
             engine,
             undispatched: VecDeque::new(),
             past: Vec::new(),
+            admission: Arc::default(),
             now: Instant::now(),
         }
     }
@@ -142,18 +146,23 @@ impl World {
         while !self.undispatched.is_empty() {
             self.dispatch();
         }
-        while self.hub.catch_up(self.now).unwrap() {}
+        while self.hub.catch_up(self.now).unwrap() || self.hub.read_large(self.now).unwrap() {}
     }
 
     fn open(&self) -> Client {
-        let (stream, queue) = self.hub.open();
+        let (stream, queue) = self
+            .hub
+            .open(Ticket::new(Account::open(&self.admission, "client")));
         Client { stream, queue }
     }
 
     fn create(&self, client: &Client, request: WatchCreateRequest) {
         self.hub.create(
             client.stream,
-            Ok(Owner::from(&Caller::default())),
+            Ok((
+                Owner::from(&Caller::default()),
+                client.queue.ticket().account().no_memory(),
+            )),
             &request,
             self.now,
         );

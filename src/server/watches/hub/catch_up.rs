@@ -1,24 +1,22 @@
 //! Reads historical events from the store, so that unsynced watchers can catch up.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::MutexGuard;
 use std::time::Duration;
 
-use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::WatchResponse;
 use tokio::time::Instant;
 
-use super::live::Enqueued;
-use super::{Hub, cancel_reason, canceled};
+use super::live::{Enqueued, mod_revision};
+use super::{Hub, cancel_as_compacted, cancel_as_damaged};
 use crate::mvcc::Versions;
-use crate::server::watches::fan_out::{BatchesByWatcher, FanOut};
-use crate::server::watches::message::Message;
+use crate::server::watches::fan_out::{BatchesByWatcher, Deferred, FanOut};
 use crate::server::watches::registry::{Registry, UnsyncedGroup};
-use crate::state::Changes;
 use crate::storage;
 
 /// The amount of history that is read from the store at once, in bytes.
 const CATCH_UP_READ_BYTES: usize = 1 << 20;
+/// What an event counts toward that, excluding its key and value.
+const EVENT_BYTES: usize = 100;
 /// Live delivery is paused during the read for a watcher that is at most this many revisions behind.
 /// Otherwise the watcher might never catch up with a busy writer.
 const MAX_PAUSED_REVISIONS: i64 = 1000;
@@ -45,6 +43,7 @@ struct CatchUpRead {
     batches: BatchesByWatcher,
     /// The watchers that need a damaged version. They are cancelled unless a repair is in progress.
     blocked: BTreeSet<u64>,
+    deferred: BTreeMap<u64, Deferred>,
     is_repairing: bool,
     /// The last revision that was read.
     last: i64,
@@ -57,7 +56,10 @@ impl Hub {
     /// [repairable](storage::Error::is_repairable) error, some watchers are waiting for the repair.
     pub fn catch_up(&self, now: Instant) -> storage::Result<bool> {
         let mut registry = self.lock();
-        let Some(group) = registry.next_unsynced_group() else {
+        if !registry.large.is_empty() {
+            self.large_signal.notify_one();
+        }
+        let Some(mut group) = registry.next_unsynced_group() else {
             return Ok(false);
         };
         let is_near = registry.revision - group.first() <= MAX_PAUSED_REVISIONS;
@@ -66,15 +68,15 @@ impl Hub {
             delivery: is_near.then(|| self.lock_delivery()),
             until: Instant::now() + MAX_PAUSE,
         };
-        let read = self.read(&group, &mut pause);
-        let read = read.inspect_err(|_| self.lock().unsynced.extend(&group.numbers))?;
+        let read = self.read(&mut group, &mut pause);
+        let read = read.inspect_err(|_| self.lock().unsynced.extend(group.keys.keys()))?;
         let waiting = (read.is_repairing && !read.blocked.is_empty()).then_some(read.last);
         let _delivery = pause.delivery.unwrap_or_else(|| self.lock_delivery());
         self.deliver_past(&mut self.lock(), group, read, now);
         waiting.map_or(Ok(true), |revision| Err(storage::Error::DamagedVersion(revision)))
     }
 
-    fn read(&self, group: &UnsyncedGroup, pause: &mut LivePause<'_>) -> storage::Result<CatchUpRead> {
+    fn read(&self, group: &mut UnsyncedGroup, pause: &mut LivePause<'_>) -> storage::Result<CatchUpRead> {
         // A repair may begin or end during the read.
         let was_repairing = self.reader.store().is_repairing();
         let view = self.reader.view();
@@ -84,35 +86,53 @@ impl Hub {
             return Ok(CatchUpRead {
                 batches: BatchesByWatcher::default(),
                 blocked: BTreeSet::new(),
+                deferred: BTreeMap::new(),
                 is_repairing: was_repairing,
                 last: 0,
                 compacted,
             });
         };
-        let (Changes { events, last }, damaged) = view.readable_changes(from, CATCH_UP_READ_BYTES)?;
         let filter = |number| {
             group
                 .filters
                 .get(&number)
                 .filter(|filter| filter.next >= compacted)
         };
-        let mut fan_out = FanOut::new(&events);
-        for event in &damaged {
-            fan_out.block_watchers_of(event, &group.index, &filter);
-        }
-        while !fan_out.is_done() {
+        let mut fan_out = FanOut::new(group.keys.len());
+        let mut deferred = BTreeMap::new();
+        let mut bytes = 0;
+        let mut revision = from;
+        let mut end = None;
+        let mut events = view.events_from(from);
+        while end.is_none()
+            && deferred.len() < group.keys.len()
+            && let Some((event, is_damaged)) = events.next().transpose()?
+        {
             pause.end_if_due();
-            fan_out.select(&group.index, &filter);
-            fan_out.encode(|kv| {
-                pause.end_if_due();
-                view.prev_kv(&kv.key, kv.mod_revision)
-            })?;
+            let before = std::mem::replace(&mut revision, mod_revision(&event));
+            if revision != before && bytes >= CATCH_UP_READ_BYTES {
+                end = Some(revision);
+                break;
+            }
+            bytes += EVENT_BYTES + event.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
+            if is_damaged {
+                fan_out.block_watchers_of(&event, &group.index, &filter);
+                continue;
+            }
+            let event = std::slice::from_ref(&event);
+            fan_out.select(event, &group.index, &filter);
+            end = fan_out.encode(event, |kv| view.prev_kv(&kv.key, kv.mod_revision))?;
+            while let Some((number, watcher)) = fan_out.deferred.pop_first() {
+                group.index.remove(&group.keys[&number], number);
+                deferred.insert(number, watcher);
+            }
         }
         Ok(CatchUpRead {
             blocked: std::mem::take(&mut fan_out.blocked),
             is_repairing: was_repairing || self.reader.store().is_repairing(),
             batches: fan_out.finish(),
-            last,
+            deferred,
+            last: end.map_or(view.revision(), |end| end - 1),
             compacted,
         })
     }
@@ -126,33 +146,25 @@ impl Hub {
     ) {
         self.recheck_permissions(registry);
         let mut enqueued = Enqueued::default();
-        for number in group.numbers {
+        for number in group.keys.into_keys() {
             // The watcher may have been cancelled in the meantime.
             let Some(watcher) = registry.watchers.get_mut(&number) else {
                 continue;
             };
-            let stream = watcher.stream;
-            let id = watcher.id;
             if read.blocked.contains(&number) {
                 if read.is_repairing {
                     registry.unsynced.push_back(number);
-                } else if let Some(queue) = registry.remove(stream, id) {
-                    let response = WatchResponse {
-                        cancel_reason: cancel_reason(Error::VersionDamaged),
-                        ..canceled(id)
-                    };
-                    queue.push(Message::control(0, response));
+                } else {
+                    cancel_as_damaged(registry, number);
                 }
                 continue;
             }
             if watcher.filter.next < read.compacted {
-                if let Some(queue) = registry.remove(stream, id) {
-                    let response = WatchResponse {
-                        compact_revision: read.compacted.max(1),
-                        ..canceled(id)
-                    };
-                    queue.push(Message::control(0, response));
-                }
+                cancel_as_compacted(registry, number, read.compacted.max(1));
+                continue;
+            }
+            if let Some(deferred) = read.deferred.get(&number) {
+                registry.defer(number, *deferred);
                 continue;
             }
             let batches = read.batches.take(number);

@@ -10,6 +10,7 @@ use crate::raft::apply::change_feed::FeedItem;
 use crate::server::watches::fan_out::{EventBatch, EventBatches, FanOut};
 use crate::server::watches::message::{Message, fragments};
 use crate::server::watches::registry::{Registry, Watcher};
+use crate::server::watches::send_queue::Refusal;
 use crate::state::{Changes, View};
 use crate::storage;
 
@@ -21,11 +22,11 @@ impl Hub {
         self.recheck_permissions(&mut registry);
         match item {
             FeedItem::Changes(changes, view) => {
-                let delivered = registry.revision;
+                let mut delivered = registry.revision;
                 drop(registry);
                 // Earlier revisions were read from the store.
-                if changes.last > delivered {
-                    self.deliver_changes(&changes, delivered, &view, now)?;
+                while changes.last > delivered {
+                    delivered = self.deliver_changes(&changes, delivered, &view, now)?;
                 }
             }
             FeedItem::Gap(revision) => {
@@ -36,42 +37,53 @@ impl Hub {
         Ok(())
     }
 
-    /// Delivers the events after revision `delivered`. A watcher that is created concurrently cannot miss
-    /// any: they are already in the store, so it either starts after them or is unsynced.
+    /// Delivers as many revisions after `delivered` as one fan-out holds, and returns the last one. A watcher
+    /// that is created concurrently cannot miss any: they are already in the store, so it either starts after
+    /// them or is unsynced.
     fn deliver_changes(
         &self,
         changes: &Changes,
         delivered: i64,
         view: &View,
         now: Instant,
-    ) -> storage::Result<()> {
+    ) -> storage::Result<i64> {
         let known = changes
             .events
             .partition_point(|event| mod_revision(event) <= delivered);
-        let mut fan_out = FanOut::new(&changes.events[known..]);
-        while !fan_out.is_done() {
+        let mut events = &changes.events[known..];
+        let mut fan_out = FanOut::new(self.lock().watchers.len());
+        let mut end = None;
+        while !events.is_empty() && end.is_none() && fan_out.blocked.is_empty() {
             let registry = self.lock();
             let filter = |number| registry.watchers.get(&number).map(|watcher| &watcher.filter);
-            fan_out.select(&registry.synced, &filter);
+            let selected = fan_out.select(events, &registry.synced, &filter);
             drop(registry);
-            fan_out.encode(|kv| view.prev_kv(&kv.key, kv.mod_revision))?;
+            end = fan_out.encode(events, |kv| view.prev_kv(&kv.key, kv.mod_revision))?;
+            events = &events[selected..];
+            while fan_out.blocked.is_empty()
+                && let Some((number, deferred)) = fan_out.deferred.pop_first()
+            {
+                self.lock().defer(number, deferred);
+                self.catch_up_signal.notify_one();
+            }
         }
         if !fan_out.blocked.is_empty() {
             // Catch-up can wait for a repair, which live delivery must not.
             self.lock().skip_to(changes.last);
             self.catch_up_signal.notify_one();
-            return Ok(());
+            return Ok(changes.last);
         }
+        let last = end.map_or(changes.last, |end| end - 1);
         let batches = fan_out.finish();
         let mut enqueued = Enqueued::default();
         let mut registry = self.lock();
         for (number, batches) in batches {
-            self.enqueue(&mut registry, number, batches, changes.last, now, &mut enqueued);
+            self.enqueue(&mut registry, number, batches, last, now, &mut enqueued);
         }
-        registry.revision = changes.last;
+        registry.revision = last;
         drop(registry);
         self.wake_streams(enqueued);
-        Ok(())
+        Ok(last)
     }
 
     /// Queues a watcher's events, and returns whether all of them fit. If not, the watcher becomes unsynced,
@@ -125,7 +137,7 @@ impl Hub {
 pub(super) struct Enqueued {
     /// The streams that are waiting for messages. Each is woken once for all its messages.
     receivers: Vec<Waker>,
-    events: u64,
+    pub events: u64,
 }
 
 impl Enqueued {
@@ -134,7 +146,7 @@ impl Enqueued {
     }
 }
 
-fn mod_revision(event: &Event) -> i64 {
+pub(super) fn mod_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
@@ -155,13 +167,19 @@ impl Watcher {
         );
         let events = batch.events.len() as u64;
         let last = batch.last;
+        let reserved = self.reservation.take().and_then(|memory| memory.into_permit());
         let offered = if self.fragment {
-            self.queue
-                .offer(fragments(revision, self.id, batch.events, fragment_bytes))
+            self.queue.offer(
+                fragments(revision, self.id, batch.events, fragment_bytes),
+                reserved,
+            )
         } else {
             self.queue
-                .offer([Message::events(revision, self.id, batch.events)])
+                .offer([Message::events(revision, self.id, batch.events)], reserved)
         };
+        if let Err(Refusal::NoMemory(bytes)) = offered {
+            self.reserve(last, bytes, fragment_bytes);
+        }
         let Ok(receiver) = offered else { return false };
         self.last_sent = last;
         enqueued.receivers.extend(receiver);

@@ -3,7 +3,8 @@
 //! A watcher is either *synced* or *unsynced*. Synced watchers receive each event as apply publishes it
 //! ([`live`]). Unsynced watchers need historical events, because they started at a past revision, their
 //! client was too slow, or the feed skipped revisions. They are served from the store, one slice at a time,
-//! until they reach the current revision ([`catch_up`]).
+//! until they reach the current revision ([`catch_up`]). A revision with very many events has its own path
+//! ([`large`]).
 //!
 //! ```text
 //!                   next = 3                revision = 7 (synced watchers have received everything up to here)
@@ -21,13 +22,14 @@
 //!   unsynced, starting at that revision.
 //!
 //! Client requests take the hub's lock on the runtime's workers, so events are never read or encoded under
-//! it. A second lock, which only the two delivery threads take, prevents watchers from switching between
+//! it. A second lock, which only the delivery threads take, prevents watchers from switching between
 //! synced and unsynced in the middle of a delivery.
 //!
 //! Whenever users or roles change, permissions are rechecked before anything more is delivered. A client
 //! therefore never receives data that was written after its read permission was revoked.
 
 mod catch_up;
+mod large;
 mod live;
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -44,6 +46,7 @@ use super::message::Message;
 pub use super::registry::Owner;
 use super::registry::{Registry, Watcher, cancel_reason};
 use super::send_queue::SendQueue;
+use crate::admission::{Permit, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::apply::change_feed::ChangeFeed;
 use crate::state::Reader;
@@ -69,6 +72,8 @@ pub struct Hub {
     options: Options,
     /// Wakes the thread that serves unsynced watchers.
     pub(super) catch_up_signal: Arc<Notify>,
+    /// Wakes the thread that reads large revisions. The catch-up thread passes its own wake-ups on.
+    pub(super) large_signal: Notify,
     /// The runtime of the streams' tasks, or `None` outside tokio.
     runtime: Option<Handle>,
 }
@@ -97,6 +102,7 @@ impl Hub {
             metrics,
             options,
             catch_up_signal: Arc::default(),
+            large_signal: Notify::new(),
             runtime: Handle::try_current().ok(),
         }
     }
@@ -110,9 +116,9 @@ impl Hub {
     }
 
     /// Opens a stream. Returns its number, and the queue of its messages.
-    pub fn open(&self) -> (u64, Arc<SendQueue>) {
+    pub fn open(&self, ticket: Ticket) -> (u64, Arc<SendQueue>) {
         let mut registry = self.lock();
-        let queue = Arc::new(SendQueue::new(self.catch_up_signal.clone()));
+        let queue = Arc::new(SendQueue::new(ticket, self.catch_up_signal.clone()));
         if registry.closed {
             queue.end(Error::Stopped);
         }
@@ -125,7 +131,7 @@ impl Hub {
         Counts {
             streams: registry.streams.len(),
             watchers: registry.watchers.len(),
-            unsynced: registry.unsynced.len(),
+            unsynced: registry.unsynced.len() + registry.large.len(),
             pending: registry
                 .streams
                 .values()
@@ -161,11 +167,12 @@ impl Hub {
         }
     }
 
-    /// Creates a watcher, or sends the reason for rejecting it. If `owner` is an error, that is the reason.
+    /// Creates a watcher, or sends the reason for rejecting it. `admitted` has its owner and its memory, or
+    /// such a reason.
     pub fn create(
         &self,
         stream: u64,
-        owner: Result<Owner, Error>,
+        admitted: Result<(Owner, Permit), Error>,
         request: &WatchCreateRequest,
         now: Instant,
     ) {
@@ -182,7 +189,7 @@ impl Hub {
         let Some(queue) = registry.streams.get(&stream).map(|stream| stream.queue.clone()) else {
             return;
         };
-        match registry.validate(stream, owner, request) {
+        match registry.validate(stream, admitted, request) {
             Ok(mut watcher) => {
                 response.watch_id = watcher.id;
                 queue.push(Message::control(revision, response));
@@ -264,12 +271,21 @@ impl Hub {
         registry.auth = auth;
     }
 
-    /// Sends progress notifications to idle watchers that requested them.
+    /// Sends progress notifications to idle watchers that requested them, and cancels the watchers that wait
+    /// for more memory than there is.
     pub fn tick(&self, now: Instant) {
         let mut registry = self.lock();
         self.recheck_permissions(&mut registry);
         let registry = &mut *registry;
-        for watcher in registry.watchers.values_mut() {
+        let mut too_large = Vec::new();
+        for (number, watcher) in &mut registry.watchers {
+            if let Some(memory) = watcher
+                .reservation
+                .as_ref()
+                .filter(|memory| memory.exceeds_pool())
+            {
+                too_large.push((*number, memory.revision));
+            }
             let is_due = watcher.progress.is_some_and(|due| due <= now);
             // An earlier revision would move a watcher that is waiting for a future revision backwards.
             let is_current = watcher.is_synced && watcher.filter.next <= registry.revision + 1;
@@ -282,6 +298,9 @@ impl Hub {
                 watcher.progress = Some(self.next_progress(now));
             }
         }
+        for (number, revision) in too_large {
+            large::cancel_as_too_large(registry, number, revision);
+        }
     }
 
     /// The time of the next progress notification. It has up to 10% jitter, so that watchers created together
@@ -291,6 +310,29 @@ impl Hub {
             .options
             .progress_interval
             .mul_f64(1.0 + rand::random_range(0.0..0.1))
+    }
+}
+
+fn cancel_as_compacted(registry: &mut Registry, number: u64, compact_revision: i64) {
+    cancel_with(registry, number, |id| WatchResponse {
+        compact_revision,
+        ..canceled(id)
+    });
+}
+
+fn cancel_as_damaged(registry: &mut Registry, number: u64) {
+    cancel_with(registry, number, |id| WatchResponse {
+        cancel_reason: cancel_reason(Error::VersionDamaged),
+        ..canceled(id)
+    });
+}
+
+/// Removes a watcher, and sends the response for its id.
+fn cancel_with(registry: &mut Registry, number: u64, response: impl FnOnce(i64) -> WatchResponse) {
+    if let Some(&Watcher { stream, id, .. }) = registry.watchers.get(&number)
+        && let Some(queue) = registry.remove(stream, id)
+    {
+        queue.push(Message::control(0, response(id)));
     }
 }
 
