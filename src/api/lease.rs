@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::lease_server::Lease as Service;
 use pontoon_proto::pb::etcdserverpb::{
@@ -21,9 +21,8 @@ use super::message_size_error::rewrite_limit_status;
 use super::{Api, credentials, header, status};
 use crate::server::Server;
 use crate::server::auth::Credentials;
+use crate::server::lessor::renewal_backlog::{MAX_CONCURRENT_RENEWALS, RenewalBacklog};
 
-/// Concurrent renewals per stream. Further requests are queued.
-const MAX_CONCURRENT_RENEWALS: usize = 1024;
 /// Queued renewals per stream, at 8 bytes each. Further requests wait in the connection.
 const MAX_QUEUED_RENEWALS: usize = 1 << 20;
 
@@ -31,14 +30,18 @@ const MAX_QUEUED_RENEWALS: usize = 1 << 20;
 /// connection, which h2 closes if it has many small unread frames.
 fn read_ahead(
     mut requests: Streaming<LeaseKeepAliveRequest>,
+    backlog: Arc<RenewalBacklog>,
 ) -> impl Stream<Item = Result<LeaseKeepAliveRequest, Status>> {
     let (ids, queued) = mpsc::channel(MAX_QUEUED_RENEWALS);
     let (error_tx, error) = oneshot::channel();
     spawn_inline(async move {
         let read = async {
-            while let Some(request) = requests.message().await?
-                && ids.send(request.id).await.is_ok()
-            {}
+            while let Some(request) = requests.message().await? {
+                backlog.add().await;
+                if ids.send(request.id).await.is_err() {
+                    break;
+                }
+            }
             Ok::<(), Status>(())
         };
         tokio::select! {
@@ -74,12 +77,14 @@ fn keep_alive_responses(
     creds: Credentials,
     requests: Streaming<LeaseKeepAliveRequest>,
 ) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> {
+    let backlog = Arc::new(RenewalBacklog::new(creds.ticket.account()));
     let caller = Arc::new((server.clone(), creds));
-    let responses = read_ahead(requests).map(move |request| {
+    let responses = read_ahead(requests, backlog.clone()).map(move |request| {
         let caller = caller.clone();
         async move { renew(&caller.0, &caller.1, request.map_err(rewrite_limit_status)?).await }
     });
-    let responses = Box::pin(responses.buffered(MAX_CONCURRENT_RENEWALS));
+    let responses = responses.buffered(MAX_CONCURRENT_RENEWALS);
+    let responses = Box::pin(responses.inspect_ok(move |_| backlog.remove()));
     let stopping = Box::pin(async move { server.wait_stopping().await });
     futures::stream::unfold(Some((stopping, responses)), |open| async {
         let (mut stopping, mut responses) = open?;

@@ -12,6 +12,7 @@ pub mod clock;
 mod expiry_batch;
 mod operations;
 pub mod primary;
+pub mod renewal_backlog;
 mod reply;
 mod serving_time;
 mod unapplied;

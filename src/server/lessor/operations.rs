@@ -12,14 +12,19 @@ use pontoon_proto::pb::pontoon::command::reply::Response;
 
 use super::reply::UNDECIDED;
 use super::{LeaseQuery, LeaseTtl};
+use crate::admission::Ticket;
 use crate::server::Server;
 use crate::server::auth::Credentials;
 use crate::state::auth::{Access, Auth, Principal};
+use crate::state::{ReadSize, Reader};
 
 /// How often an undecided renewal is retried.
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum number of attempts to find an unused lease id. In practice the first one succeeds.
 const MAX_ID_ATTEMPTS: usize = 8;
+/// The memory of a lease in a list, and of a key in a lookup excluding its bytes, while they are encoded.
+const LISTED_LEASE_BYTES: u64 = 32;
+const LISTED_KEY_BYTES: u64 = 48;
 
 impl Server {
     /// Grants a lease of `ttl` seconds, or of the minimum TTL if that is longer. If `id` is 0, the id is
@@ -106,6 +111,10 @@ impl Server {
         self.permit(credentials, Auth::permit_user).await?;
         let (ids, index) = self.lessor.query(LeaseQuery::List).await?;
         self.lessor.wait_applied(|applied| applied >= index).await?;
+        credentials
+            .ticket
+            .reserve_response(ids.len() as u64 * LISTED_LEASE_BYTES)
+            .await?;
         self.visible_leases(credentials, ids.to_vec()).await
     }
 
@@ -115,6 +124,7 @@ impl Server {
             return Ok(ids);
         }
         let server = self.clone();
+        let account = credentials.ticket.account();
         let credentials = credentials.clone();
         let visible = async move {
             let caller = server.authenticator.identify(&credentials).await?;
@@ -127,13 +137,13 @@ impl Server {
             Ok(ids.into_iter().filter(is_visible).collect())
         };
         // There may be many leases, each with many keys.
-        self.long_work.run(visible).await?
+        self.long_work.read(account, ReadSize::Long, visible).await?
     }
 
     /// The keys attached to a lease, in order. They are visible to reads on this member by the time this
     /// returns.
     pub async fn lease_keys(&self, credentials: &Credentials, id: i64) -> Result<Vec<Bytes>, Error> {
-        let (keys, revision) = self.reader().lease_keys(id);
+        let (keys, revision) = self.read_lease_keys(credentials, id).await?;
         self.permit(credentials, |auth, principal| {
             let readable = |key| auth.permit_keys(principal, Access::Read, key, &Bytes::new());
             keys.iter().try_for_each(readable)
@@ -142,6 +152,34 @@ impl Server {
         let reached = |_| self.reader().revision() >= revision;
         self.lessor.wait_applied(reached).await?;
         Ok(keys)
+    }
+
+    /// Reserves the memory for a lease's keys, and then reads them. A lease with many keys is a long read.
+    async fn read_lease_keys(&self, credentials: &Credentials, id: i64) -> Result<(Vec<Bytes>, i64), Error> {
+        let ticket = &credentials.ticket;
+        let reader = self.reader().clone();
+        if listed_key_bytes(&reader, id, Ticket::SMALL_BYTES).is_some() {
+            return Ok(reader.lease_keys(id));
+        }
+        let bytes = {
+            let reader = reader.clone();
+            let max = ticket.account().max_memory();
+            self.long_work
+                .read(ticket.account(), ReadSize::Long, async move {
+                    listed_key_bytes(&reader, id, max)
+                })
+                .await?
+        };
+        ticket
+            .reserve_response(bytes.ok_or(Error::ResponseExceedsMemory)?)
+            .await?;
+        self.long_work
+            .read(
+                ticket.account(),
+                ReadSize::Long,
+                async move { reader.lease_keys(id) },
+            )
+            .await
     }
 
     /// Whether the member is shutting down, so that clients should use other members.
@@ -161,6 +199,15 @@ impl Server {
     ) -> Result<(), Error> {
         self.read_as(credentials, permit, |_| Ok(())).await
     }
+}
+
+/// The memory for listing a lease's keys, unless it exceeds `max`.
+fn listed_key_bytes(reader: &Reader, id: i64, max: u64) -> Option<u64> {
+    let after = |key: &Bytes| reader.next_lease_key(id, &[&key[..], &[0]].concat());
+    let mut keys = std::iter::successors(reader.next_lease_key(id, &[]), after);
+    keys.try_fold(0, |sum, key| {
+        Some(sum + LISTED_KEY_BYTES + 2 * key.len() as u64).filter(|sum| *sum <= max)
+    })
 }
 
 /// Only a leader of a newer version could send a different kind of reply. The request's outcome is then

@@ -334,10 +334,10 @@ impl PrimaryLessor {
             self.checkpoint(term, due.checkpoints).await?;
             due.expired
         };
-        let next_key = |id, from: &[u8]| self.replica.reader().next_lease_key(id, from);
+        let count_keys = |id, max| self.replica.reader().store().count_lease_keys(id, max);
         let mut rest = &expired[..];
         while !rest.is_empty() {
-            let length = expiry_batch::length(rest.iter().map(|expire| expire.id), next_key);
+            let length = expiry_batch::length(rest.iter().map(|expire| expire.id), count_keys);
             self.revoke(&rest[..length]).await?;
             rest = &rest[length..];
         }
