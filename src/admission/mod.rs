@@ -47,16 +47,19 @@ pub enum Resource {
     BulkReads,
     /// Threads for checksums of the whole store.
     Hashes,
+    /// Slots for hashing passwords.
+    Passwords,
     /// The write window: the work of the writes that are proposed and not applied yet.
     Writes,
 }
 
 impl Resource {
-    pub const ALL: [Resource; 5] = [
+    pub const ALL: [Resource; 6] = [
         Self::Memory,
         Self::Reads,
         Self::BulkReads,
         Self::Hashes,
+        Self::Passwords,
         Self::Writes,
     ];
 
@@ -67,6 +70,7 @@ impl Resource {
             Self::Reads => "reads",
             Self::BulkReads => "bulk_reads",
             Self::Hashes => "hashes",
+            Self::Passwords => "passwords",
             Self::Writes => "writes",
         }
     }
@@ -77,7 +81,7 @@ impl Resource {
             Self::Memory => {
                 "reduce the client's concurrency, or give this member more memory (--memory-limit)"
             }
-            Self::Reads | Self::BulkReads | Self::Hashes => {
+            Self::Reads | Self::BulkReads | Self::Hashes | Self::Passwords => {
                 "reduce the client's concurrency, or give this member more cores"
             }
             Self::Writes => "reduce the client's concurrency, and check for slow disks with pontoon doctor",

@@ -71,6 +71,7 @@ impl Components {
         let rules = membership_rules(config, timeout);
         tokio::spawn(MembershipManager::new(replica.clone(), barrier.clone(), rules).run(queue));
         inputs.admission.pool(Resource::Writes).set_capacity(WINDOW_BYTES);
+        Authenticator::limit_hashing(&inputs.admission);
         let proposer = Proposer::new(replica.clone(), proposal_limits(config, timeout), metrics.clone());
         let quota_guard = QuotaGuard::new(replica.clone(), proposer.clone(), barrier.clone(), inputs.quota);
         let server = Server {

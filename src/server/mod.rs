@@ -291,9 +291,20 @@ impl Server {
     }
 
     /// Verifies a password or a signed login, and returns a token.
-    pub async fn authenticate(&self, name: &str, password: &str) -> Result<String, Error> {
+    pub async fn authenticate(
+        &self,
+        credentials: &Credentials,
+        name: &str,
+        password: &str,
+    ) -> Result<String, Error> {
         self.authenticator
-            .authenticate(&self.proposer, self.cluster_id(), name, password)
+            .authenticate(
+                credentials.ticket.account(),
+                &self.proposer,
+                self.cluster_id(),
+                name,
+                password,
+            )
             .await
     }
 

@@ -52,13 +52,13 @@ impl Api {
 
     /// Returns the hash that is written to the log instead of the password. A hash sent by the client is
     /// ignored, as in etcd. An empty password has no hash, so it cannot be used to authenticate.
-    async fn hash_password(&self, password: String) -> Result<String, Status> {
+    async fn hash_password(&self, credentials: &Credentials, password: String) -> Result<String, Status> {
         if password.is_empty() {
             return Ok(String::new());
         }
         self.server
             .authenticator()
-            .hash_password(password)
+            .hash_password(credentials.ticket.account(), password)
             .await
             .map_err(status)
     }
@@ -116,8 +116,13 @@ impl Service for Api {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
+        let credentials = credentials(&request);
         let AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.server.authenticate(&name, &password).await.map_err(status)?;
+        let token = self
+            .server
+            .authenticate(&credentials, &name, &password)
+            .await
+            .map_err(status)?;
         Ok(Response::new(AuthenticateResponse {
             header: self.header(),
             token,
@@ -136,7 +141,7 @@ impl Service for Api {
         user.hashed_password = if has_none {
             String::new()
         } else {
-            self.hash_password(password).await?
+            self.hash_password(&credentials, password).await?
         };
         let header = self.change_auth(&credentials, Change::UserAdd(user)).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
@@ -185,7 +190,7 @@ impl Service for Api {
         let credentials = credentials(&request);
         let mut user = request.into_inner();
         let password = std::mem::take(&mut user.password);
-        user.hashed_password = self.hash_password(password).await?;
+        user.hashed_password = self.hash_password(&credentials, password).await?;
         let header = self
             .change_auth(&credentials, Change::UserChangePassword(user))
             .await?;

@@ -28,12 +28,12 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Authenticate, KeyLogin};
 use pontoon_proto::poison::IgnorePoison;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::jwt::{Claims, Jwt};
 use super::proposals::Proposer;
-use crate::admission::Ticket;
+use crate::admission::{Account, Admission, Resource, Ticket};
 use crate::state::auth::{Auth, LoginCredentials, Principal};
 use crate::state::{Reader, TokenChange};
 use crate::tasks::threads;
@@ -165,7 +165,6 @@ pub struct Authenticator {
     /// Set if signed tokens are configured.
     jwt: Option<Arc<Jwt>>,
     applied: watch::Receiver<u64>,
-    hashing_permits: Arc<Semaphore>,
     settings: AuthSettings,
     /// How long to wait for the entry that granted a token.
     timeout: Duration,
@@ -181,16 +180,22 @@ impl Authenticator {
         settings: AuthSettings,
         timeout: Duration,
     ) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         Authenticator {
             reader,
             tokens,
             jwt,
             applied,
-            hashing_permits: Arc::new(Semaphore::new(concurrent_hashes(cores))),
             settings,
             timeout,
         }
+    }
+
+    /// Sets the number of concurrent password hashes for this machine.
+    pub fn limit_hashing(admission: &Admission) {
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        admission
+            .pool(Resource::Passwords)
+            .set_capacity(concurrent_hashes(cores) as u64);
     }
 
     /// Resolves credentials to a user.
@@ -280,6 +285,7 @@ impl Authenticator {
     /// Issues a token for a user name and a password. The password may be a [`LoginProof`] for this cluster.
     pub async fn authenticate(
         &self,
+        account: &Account,
         proposer: &Proposer,
         cluster_id: u64,
         name: &str,
@@ -297,7 +303,7 @@ impl Authenticator {
                     let _phase = phase(Phase::Auth);
                     Some(key_login::verify(&auth, cluster_id, name, proof, now())?)
                 }
-                None => self.check_password(&auth, name, password).await?,
+                None => self.check_password(account, &auth, name, password).await?,
             };
             // A proof may be used only once in the whole cluster, which only the log can enforce.
             if let (Some(jwt), None) = (&self.jwt, &key) {
@@ -339,13 +345,14 @@ impl Authenticator {
     /// Fails unless `password` is the user's password. Returns `None`, as a password login uses no key.
     async fn check_password(
         &self,
+        account: &Account,
         auth: &Auth,
         name: &str,
         password: &str,
     ) -> Result<Option<KeyLogin>, Error> {
         let hash = auth.password_hash(name);
         let hash = hash.map(|hash| String::from_utf8_lossy(hash).into_owned());
-        if self.verify_password(password.to_string(), hash).await? {
+        if self.verify_password(account, password.to_string(), hash).await? {
             Ok(None)
         } else {
             Err(Error::AuthFailed)
@@ -353,9 +360,14 @@ impl Authenticator {
     }
 
     /// An unknown user takes as long as a wrong password, so that timing does not reveal which users exist.
-    async fn verify_password(&self, password: String, hash: Option<String>) -> Result<bool, Error> {
+    async fn verify_password(
+        &self,
+        account: &Account,
+        password: String,
+        hash: Option<String>,
+    ) -> Result<bool, Error> {
         let bcrypt_cost = self.settings.bcrypt_cost;
-        self.run_blocking(move || match hash {
+        self.run_blocking(account, move || match hash {
             Some(hash) => bcrypt::verify(password, &hash).unwrap_or(false),
             None => {
                 // Hash only to spend the same time.
@@ -367,22 +379,24 @@ impl Authenticator {
     }
 
     /// Hashes a password before it is written to the log.
-    pub async fn hash_password(&self, password: String) -> Result<String, Error> {
+    pub async fn hash_password(&self, account: &Account, password: String) -> Result<String, Error> {
         let bcrypt_cost = self.settings.bcrypt_cost;
         let hashed = self
-            .run_blocking(move || bcrypt::non_truncating_hash(password, bcrypt_cost))
+            .run_blocking(account, move || {
+                bcrypt::non_truncating_hash(password, bcrypt_cost)
+            })
             .await?;
         hashed.map_err(|_| Error::PasswordTooLong)
     }
 
-    /// Runs CPU-bound work on a blocking thread, with limited concurrency.
+    /// Runs CPU-bound work on a blocking thread, when it is the client's turn.
     async fn run_blocking<T: Send + 'static>(
         &self,
+        account: &Account,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let _phase = phase(Phase::Auth);
-        let permit = self.hashing_permits.clone().acquire_owned().await;
-        let permit = permit.map_err(|_| Error::Stopped)?;
+        let permit = account.acquire(Resource::Passwords, 1, 1).await?;
         let worked = threads::spawn_blocking(move || {
             let _permit = permit;
             work()

@@ -10,6 +10,7 @@ use pontoon_proto::pb::pontoon::command::AuthChange;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::command::Op;
 
+use crate::admission::Account;
 use crate::config::read_password;
 use crate::server::Server;
 use crate::state::auth::ROOT;
@@ -43,7 +44,10 @@ impl RootPassword {
             _ if auth.enabled() => return Ok(()),
             Err(_) => Change::UserAdd(AuthUserAddRequest {
                 name: ROOT.to_string(),
-                hashed_password: server.authenticator().hash_password(self.0.clone()).await?,
+                hashed_password: server
+                    .authenticator()
+                    .hash_password(&Account::unlimited(), self.0.clone())
+                    .await?,
                 ..Default::default()
             }),
             Ok(roles) if !roles.iter().any(|role| role == ROOT) => {

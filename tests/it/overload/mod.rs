@@ -9,5 +9,6 @@ mod flood;
 mod floods;
 mod generator;
 mod leases;
+mod passwords;
 mod site;
 mod watches;
