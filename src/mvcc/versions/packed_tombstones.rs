@@ -10,6 +10,9 @@ use super::entry::Entry;
 use super::version::Version;
 use crate::mvcc::Revision;
 
+/// Larger than other blocks, because sled holds several kilobytes for each key of a batch until the batch ends.
+/// A block of short keys stays within the allocator's size class of 32 KiB.
+const BLOCK_BYTES: usize = 31 << 10;
 const WELL_FORMED: &str = "the block was encoded by this process";
 
 /// Consecutive tombstones of one command.
@@ -30,7 +33,7 @@ impl PackedTombstones {
             let last = tombstone.revision;
             let first = builder.first().unwrap_or(last);
             builder.add(&tombstone);
-            if builder.is_full() || tombstones.peek().is_none() {
+            if builder.encoded_len() >= BLOCK_BYTES || tombstones.peek().is_none() {
                 let block = builder.take();
                 packed.push(PackedTombstones { first, last, block });
             }
