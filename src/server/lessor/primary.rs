@@ -350,8 +350,10 @@ impl PrimaryLessor {
             self.replica.metrics().leases_expired.increment();
             Ok(())
         });
+        // With Tokio's budget, this task would propose only 128 in each round of all the clients' tasks.
+        let outcomes = tokio::task::unconstrained(futures::future::join_all(proposals)).await;
         // Failed revocations become due again soon.
-        futures::future::join_all(proposals).await.into_iter().collect()
+        outcomes.into_iter().collect()
     }
 }
 
