@@ -126,12 +126,20 @@ pub(super) fn cancel_reason(error: Error) -> String {
 
 /// Unsynced watchers that one read of the store may serve.
 pub(super) struct UnsyncedGroup {
-    pub index: WatcherIntervalTree,
     pub filters: ById<WatchFilter>,
     pub keys: BTreeMap<u64, Keys>,
 }
 
 impl UnsyncedGroup {
+    /// Builds the index of the watchers, which takes too long to do under the hub's lock.
+    pub fn index(&self) -> WatcherIntervalTree {
+        let mut index = WatcherIntervalTree::default();
+        for (number, keys) in &self.keys {
+            index.insert(keys, *number);
+        }
+        index
+    }
+
     /// The earliest revision that any of the watchers still needs.
     pub fn first(&self) -> i64 {
         let next_revisions = self.filters.values().map(|filter| filter.next);
@@ -359,7 +367,6 @@ impl Registry {
         let from = sweep::start(self.turn, ready.iter().map(|(_, position)| *position))?;
         self.turn += 1;
         let mut group = UnsyncedGroup {
-            index: WatcherIntervalTree::default(),
             filters: ById::default(),
             keys: BTreeMap::new(),
         };
@@ -372,7 +379,6 @@ impl Registry {
                 // Its turn counts even if it cannot advance, as during a repair.
                 watcher.waiting_since = self.turn;
             }
-            group.index.insert(&watcher.keys, number);
             group.filters.insert(number, watcher.filter);
             group.keys.insert(number, watcher.keys.clone());
         }

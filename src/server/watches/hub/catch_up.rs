@@ -59,7 +59,7 @@ impl Hub {
         if !registry.large.is_empty() {
             self.large_signal.notify_one();
         }
-        let Some(mut group) = registry.next_unsynced_group() else {
+        let Some(group) = registry.next_unsynced_group() else {
             return Ok(false);
         };
         let is_near = registry.revision - group.first() <= MAX_PAUSED_REVISIONS;
@@ -68,7 +68,7 @@ impl Hub {
             delivery: is_near.then(|| self.lock_delivery()),
             until: Instant::now() + MAX_PAUSE,
         };
-        let read = self.read(&mut group, &mut pause);
+        let read = self.read(&group, &mut pause);
         let read = read.inspect_err(|_| self.lock().unsynced.extend(group.keys.keys()))?;
         let waiting = (read.is_repairing && !read.blocked.is_empty()).then_some(read.last);
         let _delivery = pause.delivery.unwrap_or_else(|| self.lock_delivery());
@@ -76,7 +76,7 @@ impl Hub {
         waiting.map_or(Ok(true), |revision| Err(storage::Error::DamagedVersion(revision)))
     }
 
-    fn read(&self, group: &mut UnsyncedGroup, pause: &mut LivePause<'_>) -> storage::Result<CatchUpRead> {
+    fn read(&self, group: &UnsyncedGroup, pause: &mut LivePause<'_>) -> storage::Result<CatchUpRead> {
         // A repair may begin or end during the read.
         let was_repairing = self.reader.store().is_repairing();
         let view = self.reader.view();
@@ -98,6 +98,7 @@ impl Hub {
                 .get(&number)
                 .filter(|filter| filter.next >= compacted)
         };
+        let mut index = group.index();
         let mut fan_out = FanOut::new(group.keys.len());
         let mut deferred = BTreeMap::new();
         let mut bytes = 0;
@@ -116,14 +117,14 @@ impl Hub {
             }
             bytes += EVENT_BYTES + event.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
             if is_damaged {
-                fan_out.block_watchers_of(&event, &group.index, &filter);
+                fan_out.block_watchers_of(&event, &index, &filter);
                 continue;
             }
             let event = std::slice::from_ref(&event);
-            fan_out.select(event, &group.index, &filter);
+            fan_out.select(event, &index, &filter);
             end = fan_out.encode(event, |kv| view.prev_kv(&kv.key, kv.mod_revision))?;
             while let Some((number, watcher)) = fan_out.deferred.pop_first() {
-                group.index.remove(&group.keys[&number], number);
+                index.remove(&group.keys[&number], number);
                 deferred.insert(number, watcher);
             }
         }
