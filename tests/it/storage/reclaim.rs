@@ -6,7 +6,7 @@ use pontoon::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon::pb::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest};
 
-use super::memory::{Keys, LARGE_TXNS, kv};
+use super::memory::{Keys, LARGE_TXNS, count, kv};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::rpc::{channel, everything};
@@ -75,7 +75,9 @@ async fn nospace_clears_after_tiny_values_are_deleted_and_compacted() {
     assert!(refusal.message().contains("space exceeded"), "{refusal}");
     // A refused transaction may leave room for smaller ones.
     while keys.put(&mut kv(&cluster, 0), 0..10).await.is_ok() {}
-    keys.delete(&mut kv(&cluster, 0), 0..1_000_000).await.unwrap();
+    // A request that times out is still applied.
+    let _ = keys.delete(&mut kv(&cluster, 0), 0..1_000_000).await;
+    assert_eq!(count(&cluster, 0).await, 0);
     compact(&cluster, 0).await;
     await_writes(&cluster, 0).await;
     keys.put(&mut kv(&cluster, 0), 0..50_000).await.unwrap();

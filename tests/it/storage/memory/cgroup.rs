@@ -14,11 +14,11 @@ async fn start(limits: [u64; 3]) -> Cluster {
     let flags = [
         LARGE_TXNS,
         "--election-timeout=5000",
-        "--quota-backend-bytes=512MiB",
+        "--quota-backend-bytes=320MiB",
     ];
-    let mut cluster = Cluster::prepare(3, &flags).await;
+    let mut cluster = Cluster::prepare_alone(3, &flags).await;
     for (member, mib) in limits.into_iter().enumerate() {
-        cluster.limit_disk(member, 2560);
+        cluster.limit_disk(member, 1280);
         cluster.limit_memory(member, mib);
         cluster.spawn(member);
     }
@@ -57,13 +57,22 @@ async fn fill(cluster: &Cluster, write: impl AsyncFn(Range<usize>) -> Result<(),
         if let Err(refusal) = write(count - 1000..count).await {
             assert!(refusal.message().contains("space exceeded"), "{refusal}");
             assert!(
-                cluster.status(0).await.db_size < 450 << 20,
+                cluster.status(0).await.db_size < 280 << 20,
                 "the quota is not the cause"
             );
             println!("refused at {count}");
             return count;
         }
     }
+}
+
+/// Fills two thirds of the index with long keys, which is much faster than with small items.
+async fn add_ballast(cluster: &Cluster) {
+    let ballast = Keys {
+        suffix_bytes: 10_000,
+        ..Keys::default()
+    };
+    ballast.put(&mut kv(cluster, 0), 0..11_000).await.unwrap();
 }
 
 async fn restart_and_replace_a_member(cluster: &mut Cluster) {
@@ -159,7 +168,7 @@ async fn transactions_that_copy_50_mb_are_whole_or_refused() {
 async fn memory_full_of_keys_recovers() {
     let mut cluster = start([LIMIT_MIB; 3]).await;
     let keys = Keys {
-        suffix_bytes: 200,
+        suffix_bytes: 1000,
         ..Keys::default()
     };
     let total = fill(&cluster, async |numbers| {
@@ -186,6 +195,7 @@ async fn memory_full_of_keys_recovers() {
 #[ignore = "needs root"]
 async fn memory_full_of_versions_recovers() {
     let mut cluster = start([LIMIT_MIB; 3]).await;
+    add_ballast(&cluster).await;
     fill(&cluster, async |_| {
         Keys::default().put(&mut kv(&cluster, 0), 0..1000).await
     })
@@ -198,12 +208,7 @@ async fn memory_full_of_versions_recovers() {
 #[ignore = "needs root"]
 async fn memory_full_of_leases_recovers() {
     let mut cluster = start([LIMIT_MIB; 3]).await;
-    // Keys take two thirds of the memory, because each lease needs a request of its own.
-    let ballast = Keys {
-        suffix_bytes: 10_000,
-        ..Keys::default()
-    };
-    ballast.put(&mut kv(&cluster, 0), 0..11_000).await.unwrap();
+    add_ballast(&cluster).await;
     let leases = Leases::new(&cluster.members[cluster.leader().await].client_url);
     let grant = async |number: usize| leases.clone().grant(number as i64 + 1, 3600).await.map(drop);
     let total = fill(&cluster, async |numbers| {

@@ -75,7 +75,7 @@ pub fn kv(cluster: &Cluster, member: usize) -> KvClient<Channel> {
 }
 
 /// The number of keys, once the member has applied all committed entries.
-async fn count(cluster: &Cluster, member: usize) -> i64 {
+pub async fn count(cluster: &Cluster, member: usize) -> i64 {
     wait_for(4 * PATIENCE, "a linearizable read", || async {
         let request = RangeRequest {
             count_only: true,
