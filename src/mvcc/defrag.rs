@@ -25,6 +25,8 @@ use crate::storage::{Batch, Engine, Result, keys};
 
 /// Bytes copied per slice. Small in tests, so that even a small state takes many slices.
 const SLICE_BYTES: usize = if cfg!(test) { 500 } else { 1 << 20 };
+/// Bounds the memory of a slice of small records.
+const SLICE_KEYS: usize = (4 << 20) / Batch::CHANGE_OVERHEAD;
 
 /// A copy in progress.
 pub(super) struct DefragCopy {
@@ -65,7 +67,7 @@ impl DefragCopy {
         let mut batch = Batch::default();
         let mut bytes = 0;
         let mut last = None;
-        for pair in engine.scan(self.rest()) {
+        for pair in engine.scan(self.rest()).take(SLICE_KEYS) {
             let (key, value) = pair?;
             bytes += key.len() + value.len();
             last = Some(key.clone());

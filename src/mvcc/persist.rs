@@ -14,7 +14,7 @@ use super::defrag::DefragCopy;
 use super::gc::GcTask;
 use super::versions::block::BlockBuilder;
 use super::versions::cache::sweep;
-use super::versions::recent_versions::Slot;
+use super::versions::recent_versions::{self, Slot};
 use super::{NEVER_COMPACTED, PublishedState, Revision, Store};
 use crate::storage::{Batch, Error, Result, keys};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
@@ -85,9 +85,13 @@ impl Persister {
         self.store.engine().commit(batch)
     }
 
-    /// Bytes of versions that are only in memory.
-    pub fn unsaved_bytes(&self) -> usize {
-        self.store.unsaved_bytes()
+    /// The memory that is needed until the next save ends. Small versions and records take far more than their
+    /// size in the engine.
+    pub fn unsaved_memory(&self) -> usize {
+        let inner = self.store.read();
+        inner.unsaved_bytes
+            + inner.unsaved_checksums.len() * recent_versions::OVERHEAD
+            + inner.unsaved_records.len() * Batch::CHANGE_OVERHEAD
     }
 
     fn take_unsaved(&self) -> Option<Unsaved> {

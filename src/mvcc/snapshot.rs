@@ -361,7 +361,7 @@ impl SnapshotLoader {
             .first()
             .ok_or_else(|| corrupt("a snapshot record is empty"))?;
         let body = record.slice(1..);
-        self.bytes += body.len();
+        self.bytes += body.len().max(Batch::CHANGE_OVERHEAD);
         match kind {
             HEAD => self.published = Some(parse_head(body)?),
             RECORD => {

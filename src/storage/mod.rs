@@ -216,6 +216,10 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// The memory that committing one change takes, however small it is: sled copies the changed node, and keeps
+    /// all copies until the batch ends.
+    pub const CHANGE_OVERHEAD: usize = 4 << 10;
+
     pub fn put(&mut self, key: Bytes, value: Bytes) {
         self.changes.push((key, Some(value)));
     }

@@ -19,7 +19,7 @@ use crate::storage::ChunkedDeque;
 
 /// Memory overhead of a version: its slot in the queue, and the approximate overhead of the buffer that holds
 /// its key and value.
-const OVERHEAD: usize = size_of::<Version>() + 100;
+pub const OVERHEAD: usize = size_of::<Version>() + 100;
 
 /// A queue of versions.
 #[derive(Default)]

@@ -61,9 +61,9 @@ impl PersistThread {
         }
     }
 
-    /// Applied bytes that have not been written to the engine.
+    /// The memory for applied changes that have not been written to the engine.
     pub fn unpersisted_bytes(&self) -> usize {
-        self.persister.unsaved_bytes()
+        self.persister.unsaved_memory()
     }
 
     /// Blocks while more than `limit` applied bytes are unpersisted.

@@ -129,6 +129,15 @@ fn estimate_counts_tombstones_copies_and_scans() {
 }
 
 #[test]
+fn unsaved_leases_count_toward_the_limit_on_apply() {
+    let mut member = Member::blank();
+    applied(&mut member, (1..=300).map(grant).collect());
+    assert!(member.persister.unsaved_memory() > 1 << 20);
+    member.persister.save().unwrap();
+    assert_eq!(member.persister.unsaved_memory(), 0);
+}
+
+#[test]
 fn engine_read_exhausts_a_limited_budget() {
     let mut member = filled();
     let replace = |key: &'static str| {
