@@ -18,7 +18,7 @@ const MB: usize = 1_000_000;
 
 /// Floods the leader of a store with this many MB under `data/`, while the lease of a dead client expires.
 async fn withstand(stored_mb: usize, flood: Flood) -> Outcomes {
-    let site = Site::start(3, 1024, 2048).await;
+    let site = Site::start(3, 1024, 1280).await;
     let leader = site.cluster.leader().await;
     fill(&site.cluster.client(leader), "data/", 100 * stored_mb, MB / 100).await;
     let expiry = async {

@@ -1,11 +1,11 @@
-//! Watches of revisions that are large compared with a member's memory.
+//! Watches and revisions that are large compared with a member's memory.
 
 use futures::future::join_all;
 use pontoon::pb::etcdserverpb::WatchCreateRequest;
 
 use super::call::Call;
 use super::flood::{Behavior, Flood};
-use super::site::{Site, delete, fill};
+use super::site::{Site, delete, fill, unconfined};
 use crate::support::stressed;
 use crate::support::watcher::{WatchStream, watch};
 
@@ -92,4 +92,23 @@ async fn revision_larger_than_memory_cancels_its_watch_as_compacted() {
         assert_eq!(stream.events(520).await.len(), 520);
     })
     .await;
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn watchers_are_refused_while_they_fill_the_pool() {
+    let cluster = unconfined(1, &["--memory-limit=256MiB"]).await;
+    let mut stream = WatchStream::open(&cluster.members[0].client_url).await.unwrap();
+    let request = watch(&"k".repeat(1 << 20), "", 0);
+    let refused = loop {
+        let response = stream.create(request.clone()).await;
+        assert!(response.watch_id < 256, "the keys exceed the memory limit");
+        if response.canceled {
+            break response;
+        }
+    };
+    assert!(refused.cancel_reason.ends_with("etcdserver: too many requests"));
+    stream.cancel(0).await;
+    assert!(stream.next().await.unwrap().canceled);
+    assert!(!stream.create(request).await.canceled);
 }
