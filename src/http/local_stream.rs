@@ -5,7 +5,7 @@
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method};
 use http_body::Frame;
@@ -34,6 +34,8 @@ pub(super) async fn call(
     let (metadata, extensions, messages) = request.into_parts();
     let ticket: Ticket = extensions.get().cloned().unwrap_or_default();
     ticket.set_extra_copies(CONVERSION_COPIES);
+    // The requests may all be in memory, and the service would then handle thousands without yielding.
+    let messages = messages.then(|message| tokio::task::yield_now().map(|()| message));
     let mut request = http::Request::new(Body::new(StreamBody::new(messages.map(frame))));
     *request.method_mut() = Method::POST;
     *request.uri_mut() = method.into();

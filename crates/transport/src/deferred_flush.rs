@@ -23,8 +23,9 @@ const MAX_HELD: usize = 64 << 10;
 /// The number of bytes that a connection may write in one turn, which takes about 0.1 ms. The last write may
 /// exceed the limit.
 const TURN_BYTES: usize = 128 << 10;
-/// The number of bytes that a connection may read in one turn. That is about 4,000 lease renewals, for which
-/// h2 needs a connection window of 2 MiB. The last read may exceed the limit.
+/// The number of bytes that a connection may read in one turn. That is about 4,000 lease renewals, and the
+/// reader of a new stream can miss one turn, so h2 needs a connection window of more than 4 MiB. The last
+/// read may exceed the limit.
 const TURN_READ_BYTES: usize = 64 << 10;
 
 struct Inner<S> {
@@ -95,9 +96,10 @@ impl<S: AsyncWrite + Unpin> FlushHandle<S> {
         }
     }
 
-    /// Whether the connection has reached its write limit and should yield to other connections.
+    /// Whether the connection has reached its read or write limit and should yield to other connections.
     pub fn is_turn_over(&self) -> bool {
-        lock(&self.0).written >= TURN_BYTES
+        let inner = lock(&self.0);
+        inner.written >= TURN_BYTES || inner.read >= TURN_READ_BYTES
     }
 }
 
@@ -167,6 +169,7 @@ mod tests {
         let (mut stream, handle) = defer_flushes(tokio::io::join(tokio::io::repeat(7), tokio::io::sink()));
         stream.read_exact(&mut vec![0; TURN_READ_BYTES]).await.unwrap();
         assert!(stream.read_u8().now_or_never().is_none());
+        assert!(handle.is_turn_over());
         handle.flush(&mut Context::from_waker(Waker::noop()));
         assert_eq!(stream.read_u8().await.unwrap(), 7);
     }
