@@ -19,6 +19,9 @@ use crate::server::auth::Caller;
 use crate::state::auth::{Access, Auth, Principal};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
+/// The most watchers that one read serves. Their events are queued under the hub's lock.
+const MAX_GROUP: usize = 16_384;
+
 /// etcd's error text for an empty range.
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 /// etcd's error text for a watch id that is in use.
@@ -366,6 +369,12 @@ impl Registry {
         });
         let from = sweep::start(self.turn, ready.iter().map(|(_, position)| *position))?;
         self.turn += 1;
+        if ready.len() > MAX_GROUP {
+            ready
+                .select_nth_unstable_by_key(MAX_GROUP, |(_, at)| (at.next < from, at.next, at.waiting_since));
+            self.unsynced
+                .extend(ready.drain(MAX_GROUP..).map(|(number, _)| number));
+        }
         let mut group = UnsyncedGroup {
             filters: ById::default(),
             keys: BTreeMap::new(),

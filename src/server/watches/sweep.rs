@@ -3,7 +3,7 @@
 //! A read serves every watcher whose position lies in its slice. Reads from the oldest position therefore
 //! form one sweep, which collects the other watchers as it passes them. The sweep alone would delay a watcher
 //! that is nearly synced, and would start over for each new watcher of old revisions. So it gets only every
-//! second turn, and any number of watchers together cost at most two scans of the history.
+//! second turn, and as many watchers as one read can serve cost at most two scans of the history.
 
 /// An unsynced watcher that can receive events.
 #[derive(Debug, Clone, Copy)]

@@ -351,6 +351,20 @@ fn resumed_watchers_share_one_sweep_of_the_history() {
 }
 
 #[test]
+fn watchers_beyond_one_group_are_served_by_the_next_read() {
+    let mut world = World::new();
+    world.put("a", "1");
+    let client = world.open();
+    (0..17_000).for_each(|_| world.create(&client, watch("a", "", 2)));
+    client.take();
+    for events in [16_384, 17_000] {
+        assert!(world.hub.catch_up(world.now).unwrap());
+        assert_eq!(world.hub.counts().pending, events);
+        assert_eq!(world.hub.counts().unsynced, 17_000 - events);
+    }
+}
+
+#[test]
 fn a_future_watch_waits_for_its_revision() {
     let mut world = World::new();
     let client = world.open();
