@@ -37,6 +37,7 @@ async fn maintain(site: &Site) -> ! {
             }
             // The revision may be compacted already.
             let _ = client.compact(revision(site).await).await;
+            site.disarm().await;
         }
         tokio::time::sleep(Duration::from_secs(3)).await;
     }

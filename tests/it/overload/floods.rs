@@ -156,6 +156,7 @@ async fn withstand_bursts(site: &Site) {
             client.compact(revision).await.unwrap();
             let value = "v".repeat(MB);
             wait_for(PATIENCE, "NOSPACE to clear", || async {
+                site.disarm().await;
                 client.clone().put("data/0", &value).await.ok()
             })
             .await;
@@ -175,5 +176,6 @@ async fn bursts_through_all_members_stay_within_the_quota() {
 #[ignore = "needs root"]
 async fn bursts_through_all_members_stay_above_the_disk_floor() {
     let site = Site::start(3, 2048, 256).await;
-    site.withstand(withstand_bursts(&site)).await;
+    // A leader whose disk is nearly full transfers its leadership.
+    site.survive(withstand_bursts(&site)).await;
 }

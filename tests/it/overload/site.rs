@@ -102,10 +102,29 @@ impl Site {
         free < self.volume / 3 || self.cluster.status(member).await.db_size as u64 > self.quota / 2
     }
 
-    /// Runs `floods`, and asserts that the members stay within their limits, that there is no election, and
-    /// that a [`Bystander`] is served throughout.
+    /// Clears NOSPACE after space was freed. The members would wait longer each time before they did.
+    pub async fn disarm(&self) {
+        self.cluster
+            .pontoon(0, &["alarm", "disarm", "--command-timeout=20s"])
+            .await;
+    }
+
+    /// Like [`survive`](Self::survive), and also asserts that there is no election.
     pub async fn withstand<T>(&self, floods: impl Future<Output = T>) -> T {
         let term = self.cluster.status(0).await.raft_term;
+        let result = self.survive(floods).await;
+        for member in 0..self.size() {
+            assert_eq!(
+                self.cluster.status(member).await.raft_term,
+                term,
+                "there was an election"
+            );
+        }
+        result
+    }
+
+    /// Runs `floods`, and asserts that the members stay within their limits and serve a [`Bystander`].
+    pub async fn survive<T>(&self, floods: impl Future<Output = T>) -> T {
         let bystander = Bystander::connect(self).await;
         let peak = Cell::new(0);
         let result = tokio::select! {
@@ -114,13 +133,6 @@ impl Site {
             result = bystander.work_during(floods) => result,
         };
         println!("anonymous memory peaked at {} MiB", peak.get() >> 20);
-        for member in 0..self.size() {
-            assert_eq!(
-                self.cluster.status(member).await.raft_term,
-                term,
-                "there was an election"
-            );
-        }
         result
     }
 
