@@ -17,7 +17,7 @@ impl Cgroup {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap();
         let (parent, limit, swap) = match own.lines().find_map(|line| line.split_once(":memory:/")) {
             Some((_, own)) => (v1_parent(own), "memory.limit_in_bytes", "memory.swappiness"),
-            // In v2, a cgroup that contains processes cannot have children with limits, unless it is the root.
+            // In v2, a cgroup with processes cannot have children with limits, unless it is the root.
             None => ("/sys/fs/cgroup".into(), "memory.max", "memory.swap.max"),
         };
         let number = NEXT.fetch_add(1, Ordering::Relaxed);

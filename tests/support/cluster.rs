@@ -189,7 +189,7 @@ impl Cluster {
         member.volume = Some(Volume::at(&member.data_dir(), mib));
     }
 
-    /// Limits a stopped member's memory to this many MiB. The member needs a [`Volume`], and gets an empty one
+    /// Limits a stopped member's memory to this many MiB. It needs a [`Volume`], and gets an empty one
     /// of 1 GiB if it has none. Needs root.
     pub fn limit_memory(&mut self, member: usize, mib: u64) {
         if self.members[member].volume.is_none() {

@@ -76,7 +76,7 @@ impl Flood {
         }
     }
 
-    /// Runs the flood against a client URL. It has its own runtime, so that it does not delay the test's other
+    /// Floods a client URL. The flood has its own runtime, so that it does not delay the test's other
     /// clients, and so that all its connections are closed at the end.
     pub async fn run(self, url: &str) -> Outcomes {
         let address = url.trim_start_matches("http://").parse().unwrap();
