@@ -238,7 +238,7 @@ fn configurable_limits_are_documented_with_their_defaults() {
 }
 
 /// Limits that are not configurable: the table row, the source file and the constant.
-const CONSTANTS: [(&str, &str, &str); 18] = [
+const CONSTANTS: [(&str, &str, &str); 21] = [
     (
         "Size of a response",
         "state/range/read_size.rs",
@@ -248,11 +248,10 @@ const CONSTANTS: [(&str, &str, &str); 18] = [
     ("Transactions inside", "server/proposals/mod.rs", "MAX_TXN_DEPTH"),
     ("Time to live", "state/lease.rs", "MAX_TTL"),
     ("Stall timeout", "api/kv/range_stream.rs", "MAX_STALL"),
-    (
-        "Watches of a member",
-        "server/watches/registry.rs",
-        "MAX_WATCHERS",
-    ),
+("Writes that a member", "server/proposals/window.rs", "WINDOW_BYTES"),
+("Time that a client may stall", "admission/eviction.rs", "MIN_PROGRESS_BYTES"),
+("Requests that are canceled", "lifecycle/listen/protocol.rs", "MAX_CANCELED_UNACCEPTED"),
+("Streams that the member", "lifecycle/listen/protocol.rs", "MAX_STREAM_ERRORS"),
     ("Events that wait", "server/watches/send_queue.rs", "LIMIT"),
     (
         "Backups of a member",
@@ -270,18 +269,17 @@ const CONSTANTS: [(&str, &str, &str); 18] = [
         "MAX_METRICS_CONNECTIONS",
     ),
     ("Web pages", "server/cluster_monitor.rs", "MAX_SUBSCRIBERS"),
-    ("Metadata", "lifecycle/listen/mod.rs", "MAX_HTTP2_HEAD_BYTES"),
+    ("Metadata", "lifecycle/listen/protocol.rs", "MAX_HTTP2_HEAD_BYTES"),
     (
         "Head of an HTTP/1.1",
-        "lifecycle/listen/mod.rs",
-        "MAX_HTTP1_HEAD_BYTES",
+        "lifecycle/listen/protocol.rs", "MAX_HTTP1_HEAD_BYTES",
     ),
     (
-        "Time to send an HTTP/1.1",
+        "Time until the head",
         "lifecycle/listen/mod.rs",
         "IDLE_TIMEOUT",
     ),
-    ("Time to send an HTTP/1.1", "http/response.rs", "BODY_TIMEOUT"),
+    ("Time to send the body", "http/response.rs", "BODY_TIMEOUT"),
     ("Time that a request waits", "http/startup.rs", "MAX_WAIT"),
     ("Public keys", "state/auth/login.rs", "MAX_KEYS"),
     ("Name of a user", "storage/keys.rs", "MAX_NAME_BYTES"),
@@ -331,7 +329,7 @@ fn number_forms(number: u64) -> Vec<String> {
 
 #[test]
 fn documented_fixed_limits_match_the_code() {
-    let rows = table(LIMITS, "| what |");
+    let rows = [table(LIMITS, "| what |"), table(LIMITS, "| what | limit | etcd")].concat();
     for (what, file, name) in CONSTANTS {
         let row = rows.iter().find(|row| row[0].starts_with(what));
         let row = row.unwrap_or_else(|| panic!("{LIMITS} has no row {what:?}"));
