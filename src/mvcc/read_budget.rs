@@ -32,6 +32,9 @@ pub struct ReadBudget {
 pub trait MemoryMeter: Send + Sync {
     /// Adds bytes of the response, and bytes that only the read itself needs.
     fn try_add(&self, response: usize, scratch: usize) -> bool;
+
+    /// Records the likely size of the whole response, after a denial.
+    fn expect(&self, response: usize);
 }
 
 /// Calls `read` with consecutive slices of `items`, each at most `max_len` long. `read` returns the number of

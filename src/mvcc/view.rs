@@ -176,14 +176,14 @@ impl Versions for View {
                     unspent += pair::max_encoded_len(pair);
                     // A slice is far too large if its values are much larger than the earlier ones.
                     if unspent > SLICE_BYTES && spent.is_ok() {
-                        spent = self.spend_memory(std::mem::take(&mut unspent), 0);
+                        spent = self.spend_pairs(std::mem::take(&mut unspent), pair::max_encoded_len(pair));
                     }
                     if spent.is_ok() {
                         visit(pair);
                     }
                 })?;
             spent?;
-            self.spend_memory(unspent, 0)?;
+            self.spend_pairs(unspent, bytes / slice.len())?;
             self.end_slice(bytes);
             Ok(bytes)
         })
@@ -222,6 +222,15 @@ impl View {
             Some(max) if self.loaded_bytes.load(Ordering::Relaxed) > max => Err(Error::OverBudget),
             _ => Ok(()),
         }
+    }
+
+    /// Charges the memory of key-value pairs that have about `typical` bytes each.
+    pub(super) fn spend_pairs(&self, bytes: usize, typical: usize) -> Result<()> {
+        let spent = self.spend_memory(bytes, 0);
+        if let (Err(_), Some(meter)) = (&spent, &self.budget.memory) {
+            meter.expect(typical.saturating_mul(self.collected_keys.load(Ordering::Relaxed)));
+        }
+        spent
     }
 
     /// Charges a slice to the budget, and pauses a bulk read. The caller must not hold a lock.

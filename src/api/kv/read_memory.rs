@@ -1,8 +1,8 @@
 //! The memory of a read, whose size is unknown until it has run.
 //!
 //! A read grows its permit as it loads values. It never waits for memory while it holds some, because all
-//! readers could then wait for each other. Instead it fails, waits for twice as much, and starts again. The
-//! failed attempts cost no more than the last one.
+//! readers could then wait for each other. Instead it fails, waits for twice as much or for its likely size,
+//! and starts again. The failed attempts cost no more than the last one.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -29,6 +29,7 @@ pub struct ReadMemory {
     /// How many copies of the response exist at the peak.
     copies: u64,
     needed: AtomicU64,
+    expected: AtomicU64,
     is_denied: AtomicBool,
     /// `None` while the ticket covers the read.
     permit: Mutex<Option<Permit>>,
@@ -45,6 +46,7 @@ impl ReadMemory {
                 Output::Decoded => 1 + ticket.extra_copies().max(1),
             },
             needed: AtomicU64::new(0),
+            expected: AtomicU64::new(0),
             is_denied: AtomicBool::new(false),
             permit: Mutex::new(None),
         })
@@ -59,8 +61,11 @@ impl ReadMemory {
         if !is_denied {
             return size.next().ok_or(Error::ResponseTooLarge);
         }
-        let amount = next_amount(needed, self.account.max_memory()).ok_or(Error::ResponseExceedsMemory)?;
-        let permit = self.account.memory(amount, 0).await?;
+        let max = self.account.max_memory();
+        let amount = next_amount(needed, max).ok_or(Error::ResponseExceedsMemory)?;
+        // A few large values can make the expectation far too high, so it must remain easy to grant.
+        let likely = (needed + self.expected.load(Relaxed)).min(max / 4);
+        let permit = self.account.memory(amount.max(likely), 0).await?;
         *self.permit.lock().ignore_poison() = Some(permit);
         Ok(size)
     }
@@ -90,6 +95,10 @@ impl MemoryMeter for ReadMemory {
         let more = response as u64 * self.copies + scratch as u64;
         let needed = self.needed.fetch_add(more, Relaxed) + more;
         needed <= Ticket::SMALL_BYTES || self.try_grow(needed)
+    }
+
+    fn expect(&self, response: usize) {
+        self.expected.store(response as u64 * self.copies, Relaxed);
     }
 }
 

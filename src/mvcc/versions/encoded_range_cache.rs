@@ -87,8 +87,8 @@ impl View {
             {
                 self.encode_uncached(revisions, encoded..at, total, out)?;
                 self.check_budget()?;
-                self.spend_memory(cached.len(), 0)?;
                 let typical = cached.len() / segment.len() + pair::OVERHEAD;
+                self.spend_pairs(cached.len(), typical)?;
                 reserve(out, cached.len(), typical * (revisions.len() - at));
                 out.put_slice(&cached);
                 self.end_slice(cached.len());
