@@ -19,8 +19,8 @@
 //! response has CORS headers, as a member's web page also sends requests to the other members ([`access`]).
 //! While the member is starting, [`startup`] handles requests.
 //!
-//! Every request except a health check waits for its memory ([`request_body`]), and holds it until the response
-//! is sent ([`response_body`]).
+//! Every request acquires its memory first ([`request_body`]), and holds it until the response is sent
+//! ([`response_body`]).
 
 mod access;
 mod cluster_view;
@@ -61,6 +61,7 @@ use crate::admission::Ticket;
 use crate::api;
 use crate::config::HttpOptions;
 use crate::server::Server;
+use crate::state::ReadSize;
 
 /// The service of a client port or of a metrics port. Cheap to clone.
 #[derive(Clone)]
@@ -198,14 +199,14 @@ impl Http {
 
     async fn route(&self, mut request: Request<RequestBody>) -> Response<Body> {
         let path = request.uri().path().to_string();
-        if let Some(response) = self.health_response(&path, &request).await {
-            return response;
-        }
         if let Err(refused) = request.body_mut().admit().await {
             return match gateway_path(&path) {
                 Some(_) => gateway::error_response(&refused),
                 None => text_response(StatusCode::TOO_MANY_REQUESTS, format!("{}\n", refused.message())),
             };
+        }
+        if let Some(response) = self.health_response(&path, &request).await {
+            return response;
         }
         if let Some(response) = self.ui_response(&path, &request).await {
             return response;
@@ -242,6 +243,21 @@ impl Http {
         }
     }
 
+    /// Rendering takes milliseconds, so a flood of scrapes must not run among the small requests.
+    async fn metrics(&self, request: &Request<RequestBody>) -> Response<Body> {
+        let ticket: Ticket = request.extensions().get().cloned().unwrap_or_default();
+        let server = self.server.clone();
+        let options = self.options.clone();
+        let compress = accepts_gzip(request);
+        let render = async move { metrics::respond(&server, &options, compress) };
+        let page = self
+            .server
+            .long_work()
+            .read(ticket.account(), ReadSize::Long, render)
+            .await;
+        page.unwrap_or_else(|error| text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")))
+    }
+
     /// The response for a health, version or metrics path.
     async fn health_response(&self, path: &str, request: &Request<RequestBody>) -> Option<Response<Body>> {
         let server = &self.server;
@@ -251,7 +267,7 @@ impl Http {
             return Some(method_not_allowed());
         }
         match path {
-            "/metrics" => Some(metrics::respond(server, &self.options, accepts_gzip(request))),
+            "/metrics" => Some(self.metrics(request).await),
             "/version" => Some(health::version(server.etcd_version())),
             "/debug/vars" => Some(debug_vars::respond(server)),
             _ if is_ours => Some(health::respond(server, path, &query).await),

@@ -248,10 +248,26 @@ const CONSTANTS: [(&str, &str, &str); 21] = [
     ("Transactions inside", "server/proposals/mod.rs", "MAX_TXN_DEPTH"),
     ("Time to live", "state/lease.rs", "MAX_TTL"),
     ("Stall timeout", "api/kv/range_stream.rs", "MAX_STALL"),
-("Writes that a member", "server/proposals/window.rs", "WINDOW_BYTES"),
-("Time that a client may stall", "admission/eviction.rs", "MIN_PROGRESS_BYTES"),
-("Requests that are canceled", "lifecycle/listen/protocol.rs", "MAX_CANCELED_UNACCEPTED"),
-("Streams that the member", "lifecycle/listen/protocol.rs", "MAX_STREAM_ERRORS"),
+    (
+        "Writes that a member",
+        "server/proposals/window.rs",
+        "WINDOW_BYTES",
+    ),
+    (
+        "Time that a client may stall",
+        "admission/eviction.rs",
+        "MIN_PROGRESS_BYTES",
+    ),
+    (
+        "Requests that are canceled",
+        "lifecycle/listen/protocol.rs",
+        "MAX_CANCELED_UNACCEPTED",
+    ),
+    (
+        "Streams that the member",
+        "lifecycle/listen/protocol.rs",
+        "MAX_STREAM_ERRORS",
+    ),
     ("Events that wait", "server/watches/send_queue.rs", "LIMIT"),
     (
         "Backups of a member",
@@ -272,13 +288,10 @@ const CONSTANTS: [(&str, &str, &str); 21] = [
     ("Metadata", "lifecycle/listen/protocol.rs", "MAX_HTTP2_HEAD_BYTES"),
     (
         "Head of an HTTP/1.1",
-        "lifecycle/listen/protocol.rs", "MAX_HTTP1_HEAD_BYTES",
+        "lifecycle/listen/protocol.rs",
+        "MAX_HTTP1_HEAD_BYTES",
     ),
-    (
-        "Time until the head",
-        "lifecycle/listen/mod.rs",
-        "IDLE_TIMEOUT",
-    ),
+    ("Time until the head", "lifecycle/listen/mod.rs", "IDLE_TIMEOUT"),
     ("Time to send the body", "http/response.rs", "BODY_TIMEOUT"),
     ("Time that a request waits", "http/startup.rs", "MAX_WAIT"),
     ("Public keys", "state/auth/login.rs", "MAX_KEYS"),

@@ -162,7 +162,13 @@ impl Site {
     /// Waits until the members hold no permits for the clients that have disconnected.
     pub async fn await_permits_returned(&self) {
         for member in 0..self.size() {
-            for (pool, idle) in [("memory", IDLE_MEMORY_BYTES), ("reads", 0), ("writes", 0)] {
+            // The scrape itself holds a read slot.
+            for (pool, idle) in [
+                ("memory", IDLE_MEMORY_BYTES),
+                ("reads", 1),
+                ("bulk_reads", 0),
+                ("writes", 0),
+            ] {
                 for (gauge, most) in [("used", idle), ("waiting", 0)] {
                     let name = format!("pontoon_admission_{gauge}{{pool=\"{pool}\"}}");
                     let what = format!("{name} of member {member} to be at most {most}");
