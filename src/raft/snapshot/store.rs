@@ -38,6 +38,8 @@ pub struct SnapshotStore {
     adopt_lock: Mutex<()>,
     /// Makes the names of temporary files unique.
     next_temp: AtomicU64,
+    /// See [`SnapshotStore::leave_free`].
+    promised: AtomicU64,
     /// The name prefixes of snapshots that link value files and are neither current nor abandoned yet.
     reserved: Arc<Mutex<BTreeSet<String>>>,
 }
@@ -132,6 +134,7 @@ impl SnapshotStore {
             has_hard_links: OnceLock::new(),
             current: Mutex::new(current),
             adopt_lock: Mutex::default(),
+            promised: AtomicU64::new(0),
             next_temp: AtomicU64::default(),
             reserved: Arc::default(),
         }
@@ -262,6 +265,11 @@ impl SnapshotStore {
         Ok(())
     }
 
+    /// Records the disk space that accepted entries still need. A snapshot can be skipped, but they cannot.
+    pub fn leave_free(&self, bytes: u64) {
+        self.promised.store(bytes, Ordering::Relaxed);
+    }
+
     /// Whether the disk has space for a snapshot and for the log to keep growing. The snapshot takes
     /// `exclusive` bytes if value files can be hard-linked, and `total` bytes otherwise. Returns true if the
     /// free space is unknown.
@@ -269,6 +277,7 @@ impl SnapshotStore {
         let Ok(free) = self.fs.free_bytes(&self.dir) else {
             return true;
         };
+        let free = free.saturating_sub(self.promised.load(Ordering::Relaxed));
         let has = |bytes: u64| free >= bytes.saturating_add(self.budget.segment_bytes);
         has(total) || (has(exclusive) && self.has_hard_links())
     }
@@ -520,6 +529,8 @@ mod tests {
             "with hard links only the exclusive bytes count"
         );
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+        store.leave_free(u64::MAX);
+        assert!(!store.has_space(0, 0));
         let nowhere = SnapshotStore::open(Arc::new(SimFs::default()), Path::new("/s")).unwrap();
         assert!(nowhere.has_space(u64::MAX, u64::MAX));
     }

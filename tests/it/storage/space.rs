@@ -138,7 +138,10 @@ async fn follower_keeps_space_for_its_unapplied_entries() {
     let (disks, mut cluster) = start_on_volumes_with(4, "128m", &["--election-timeout=50000"]).await;
     let leader = cluster.leader().await;
     let [follower, paused @ ..] = [1, 2, 3].map(|offset| (leader + offset) % 4);
-    std::fs::write(disks[follower].path().join("filler"), vec![0; 98 << 20]).unwrap();
+    // The space must run out before the leader's write window is full.
+    let filler = disks[follower].path().join("filler");
+    let excess = free_bytes(disks[follower].path()).unwrap() as usize - (12 << 20);
+    std::fs::write(&filler, vec![0; excess]).unwrap();
     let leader_id = cluster.status(leader).await.leader;
     let received_bytes = format!("etcd_network_peer_received_bytes_total{{From=\"{leader_id:x}\"}}");
     let received_values = async || cluster.metric(follower, &received_bytes).await / VALUE_BYTES;
@@ -175,10 +178,13 @@ async fn follower_keeps_space_for_its_unapplied_entries() {
         "{accepted} values were accepted, and {room} can be applied"
     );
 
-    // Known issue: no space is reserved for snapshots, so applying the backlog can still fill the disk.
-    disks[follower].grow("256m");
     paused.into_iter().for_each(|member| cluster.resume(member));
     puts.join_all().await;
+    wait_for(PATIENCE, "the follower to apply the accepted entries", || async {
+        (cluster.status(follower).await.raft_applied_index >= last + accepted).then_some(())
+    })
+    .await;
+    std::fs::remove_file(filler).unwrap();
     wait_for(PATIENCE, "the follower to apply the refused entry", || async {
         (cluster.status(follower).await.raft_applied_index > last + accepted).then_some(())
     })

@@ -282,6 +282,7 @@ impl QuotaGuard {
         }
         let unsaved = inner.replica.reader().unsaved_bytes();
         let free = inner.limits.free_bytes().ok()?;
+        inner.replica.snapshots().leave_free(accepted + unsaved);
         let half = inner.limits.reserve / 2;
         let floor = half.min(inner.replica.disk_budget().log_floor());
         // The member accepts entries that add data down to this much free space.
