@@ -54,7 +54,7 @@ use self::runtimes::LongWork;
 pub use self::single_cluster::SingleCluster;
 pub use self::startup_status::StartupStatus;
 use self::watches::Watches;
-use crate::admission::{Admission, Ticket};
+use crate::admission::{Account, Admission, Ticket};
 use crate::config::EtcdVersion;
 use crate::metrics::Metrics;
 use crate::raft::replica::Replica;
@@ -209,8 +209,12 @@ impl Server {
         let account = credentials.ticket.account();
         let estimate = &match self.reader().quick_estimate(&op) {
             Some(estimate) => estimate,
-            None => Box::pin(self.measure_write(&credentials.ticket, op.clone())).await?,
+            None => Box::pin(self.measure_write(account, op.clone())).await?,
         };
+        if estimate.loaded_bytes > Ticket::SMALL_BYTES {
+            // The values exist as structs, and then also encoded.
+            Box::pin(credentials.ticket.reserve_response(2 * estimate.loaded_bytes)).await?;
+        }
         self.quota_guard.check_read_replica(proposals::growth(estimate))?;
         let writer = Some(Writer { account, estimate });
         if !self.reader().is_auth_enabled() {
@@ -234,17 +238,11 @@ impl Server {
         Err(Error::AuthOldRevision)
     }
 
-    /// Estimates a write that copies or returns stored values, and reserves the memory for its response.
-    async fn measure_write(&self, ticket: &Ticket, op: Op) -> Result<Estimate, Error> {
+    /// Estimates a write that copies or returns many stored values.
+    async fn measure_write(&self, account: &Account, op: Op) -> Result<Estimate, Error> {
         let reader = self.reader().clone();
         let measure = async move { reader.estimate(&op) };
-        let estimate = self
-            .long_work
-            .read(ticket.account(), ReadSize::Long, measure)
-            .await?;
-        // The values exist as structs, and then also encoded.
-        ticket.reserve_response(2 * estimate.loaded_bytes).await?;
-        Ok(estimate)
+        self.long_work.read(account, ReadSize::Long, measure).await
     }
 
     /// Reads the local state if the caller is authorized. If users or roles change meanwhile, permissions are

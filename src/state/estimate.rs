@@ -4,22 +4,31 @@
 //! `ignore_value` copies the stored value. An estimate uses the current state, which may change before the
 //! command is applied. It counts the leaves of the index instead of visiting keys, and does not evaluate compares.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::compare::CompareTarget;
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use pontoon_proto::pb::pontoon::command::AuthChange;
+use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::Reader;
 use super::check::{put_cost, quota_cost};
-use crate::mvcc::{ATTACHMENT_BYTES, KeyRange, RECORD_BYTES};
+use crate::mvcc::{ATTACHMENT_BYTES, KeyRange, RECORD_BYTES, Versions};
+use crate::storage::keys;
 
 /// Counting stops after this many keys in the ranges of one command, which takes a few milliseconds.
 const MAX_RANGE_KEYS: usize = 2_000_000;
 /// The keys of a lease are counted one by one.
 const MAX_LEASE_KEYS: usize = 100_000;
-/// The size of a value is known only by reading it, which would slow down ordinary transactions.
-const UNMEASURED_LOADS: usize = 4;
+/// The size of a value is known only by reading it. A quick estimate reads as many as a small get would.
+const QUICK_LOADS: usize = 4;
+/// A transaction that reads its own puts is charged for them only above this size.
+const SMALL_VALUE_BYTES: usize = 1 << 10;
+/// A user or role exists as a record and in decoded form, both before and after its change.
+const AUTH_COPIES: usize = 4;
 /// A stored tombstone with a typical stamp, and the part of its key that the request does not show.
 const TOMBSTONE_BYTES: u64 = 80;
 /// The average footprint of a version, without its key.
@@ -36,7 +45,7 @@ pub struct Estimate {
     pub footprint: u64,
     /// The keys that the command visits, including deleted keys that are still in the index.
     pub keys_scanned: u64,
-    /// The values of single keys that apply loads for compares and for the response, except the first few.
+    /// The values of single keys that apply loads for compares and for the response.
     pub loaded_bytes: u64,
 }
 
@@ -69,14 +78,14 @@ impl Reader {
     /// Estimates the cost of a command. Operations on single keys take no lock, except that copied and
     /// [loaded](Estimate::loaded_bytes) values are read, possibly from disk.
     pub fn estimate(&self, op: &Op) -> Estimate {
-        Estimator::new(self, true).command(op)
+        Estimator::new(self, usize::MAX).command(op)
     }
 
-    /// Like [`estimate`](Self::estimate), but returns `None` instead of reading a value.
+    /// Like [`estimate`](Self::estimate), but returns `None` instead of reading many values.
     pub fn quick_estimate(&self, op: &Op) -> Option<Estimate> {
-        let mut estimator = Estimator::new(self, false);
+        let mut estimator = Estimator::new(self, QUICK_LOADS);
         let estimate = estimator.command(op);
-        (!estimator.needs_values).then_some(estimate)
+        (estimator.loads <= QUICK_LOADS).then_some(estimate)
     }
 }
 
@@ -84,18 +93,19 @@ struct Estimator<'a> {
     reader: &'a Reader,
     keys_left: usize,
     loads: usize,
-    reads_values: bool,
-    needs_values: bool,
+    max_loads: usize,
+    /// The sizes of the large values that the command puts.
+    own_values: BTreeMap<Bytes, usize>,
 }
 
 impl<'a> Estimator<'a> {
-    fn new(reader: &'a Reader, reads_values: bool) -> Self {
+    fn new(reader: &'a Reader, max_loads: usize) -> Self {
         Estimator {
             reader,
             keys_left: MAX_RANGE_KEYS,
             loads: 0,
-            reads_values,
-            needs_values: false,
+            max_loads,
+            own_values: BTreeMap::new(),
         }
     }
 
@@ -111,6 +121,7 @@ impl<'a> Estimator<'a> {
                 footprint: RECORD_BYTES as u64,
                 ..Estimate::default()
             },
+            Op::Auth(AuthChange { change: Some(change) }) => self.auth(change),
             _ => Estimate::default(),
         }
     }
@@ -118,7 +129,7 @@ impl<'a> Estimator<'a> {
     fn put(&mut self, request: &PutRequest) -> Estimate {
         let mut stored_bytes = put_cost(request);
         if request.ignore_value {
-            stored_bytes += self.value_bytes(&request.key);
+            stored_bytes += self.value_bytes(&request.key, 0);
         }
         let attachment = match request.lease {
             0 => 0,
@@ -161,12 +172,22 @@ impl<'a> Estimator<'a> {
     fn branch(&mut self, ops: &[RequestOp]) -> Estimate {
         let requests = ops.iter().filter_map(|op| op.request.as_ref());
         let estimates = requests.map(|request| match request {
-            Request::RequestPut(put) => self.put(put),
+            Request::RequestPut(put) => {
+                let estimate = self.put(put);
+                if put.value.len() > SMALL_VALUE_BYTES {
+                    self.own_values.insert(put.key.clone(), put.value.len());
+                }
+                estimate
+            }
             Request::RequestDeleteRange(delete) => self.delete(delete),
             Request::RequestTxn(nested) => self.txn(nested),
             Request::RequestRange(range) => Estimate {
                 keys_scanned: self.count(&range.key, &range.range_end),
-                loaded_bytes: self.load_if(range.range_end.is_empty(), &range.key),
+                loaded_bytes: if range.range_end.is_empty() && !range.count_only {
+                    self.value_bytes(&range.key, range.revision)
+                } else {
+                    0
+                },
                 ..Estimate::default()
             },
         });
@@ -176,21 +197,44 @@ impl<'a> Estimator<'a> {
     }
 
     fn load_if(&mut self, is_loaded: bool, key: &Bytes) -> u64 {
-        self.loads += usize::from(is_loaded);
-        if is_loaded && self.loads > UNMEASURED_LOADS {
-            self.value_bytes(key)
-        } else {
-            0
-        }
+        if is_loaded { self.value_bytes(key, 0) } else { 0 }
     }
 
-    fn value_bytes(&mut self, key: &Bytes) -> u64 {
-        self.needs_values = true;
-        if !self.reads_values {
+    /// The size of a key's value at a revision, or at the latest one for 0.
+    fn value_bytes(&mut self, key: &Bytes, revision: i64) -> u64 {
+        self.loads += 1;
+        if self.loads > self.max_loads {
             return 0;
         }
-        let current = self.reader.view().prev_kv(key, i64::MAX);
-        current.ok().flatten().map_or(0, |pair| pair.value.len() as u64)
+        let view = self.reader.view();
+        // Apply rejects a compacted revision.
+        let before = if revision > 0 && revision >= view.compacted() {
+            revision.saturating_add(1)
+        } else {
+            i64::MAX
+        };
+        let stored = view
+            .prev_kv(key, before)
+            .ok()
+            .flatten()
+            .map(|pair| pair.value.len());
+        stored.max(self.own_values.get(key).copied()).unwrap_or(0) as u64
+    }
+
+    /// Users and roles are exempt from the quota, as in etcd, but take memory.
+    fn auth(&self, change: &Change) -> Estimate {
+        let rewritten = match change {
+            Change::UserAdd(_) | Change::RoleAdd(_) | Change::UserAddKey(_) => None,
+            Change::UserGrantRole(grant) => Some(keys::user(&grant.user)),
+            Change::RoleGrantPermission(grant) => Some(keys::role(&grant.name)),
+            _ => return Estimate::default(),
+        };
+        let record = rewritten.and_then(|key| self.reader.store().record(&key));
+        let bytes = change.encoded_len() + record.map_or(0, |record| record.len());
+        Estimate {
+            footprint: (RECORD_BYTES + AUTH_COPIES * bytes) as u64,
+            ..Estimate::default()
+        }
     }
 
     fn count(&mut self, key: &Bytes, range_end: &Bytes) -> u64 {

@@ -76,14 +76,16 @@ impl Space {
 
     /// The policy: returns why a write cannot be admitted now, if it cannot.
     fn shortage(&self, pending: Growth, write: Growth) -> Option<Shortage> {
+        let memory = self.memory.shortage(pending.memory, write.memory);
+        if write.stored == 0 {
+            return memory;
+        }
         let stored = pending.stored + self.unapplied;
         let quota = self.quota.shortage(stored, write.stored);
         let disk = self
             .disk
             .shortage(DISK_COPIES * stored, DISK_COPIES * write.stored);
-        quota
-            .max(disk)
-            .max(self.memory.shortage(pending.memory, write.memory))
+        quota.max(disk).max(memory)
     }
 }
 
@@ -112,7 +114,7 @@ pub struct Charge<'a> {
 impl SpaceLedger {
     /// Admits a write, without waiting. One that adds nothing is always admitted.
     pub fn charge(&self, growth: Growth) -> Result<Option<Charge<'_>>, Shortage> {
-        if growth.stored == 0 {
+        if growth == Growth::default() {
             return Ok(None);
         }
         let mut state = self.lock();

@@ -125,7 +125,8 @@ fn estimate_counts_tombstones_copies_and_scans() {
         success: vec![get[0].clone(); 14],
         ..TxnRequest::default()
     });
-    assert_eq!(reader.estimate(&gets).loaded_bytes, 10 * 50_000);
+    assert_eq!(reader.estimate(&gets).loaded_bytes, 14 * 50_000);
+    assert_eq!(reader.quick_estimate(&gets), None);
 }
 
 #[test]

@@ -1,9 +1,13 @@
 //! Requests wait for memory, or are refused. `overload` checks the members' actual memory under floods.
 
 use futures::future::join_all;
+use pontoon::pb::authpb::Permission;
+use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest};
+use pontoon::pb::etcdserverpb::{
+    AuthRoleAddRequest, AuthRoleGrantPermissionRequest, DeleteRangeRequest, RangeRequest, TxnRequest,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
@@ -12,7 +16,7 @@ use tonic::{Code, Status};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::{self, Http};
 use crate::support::process::wait_for;
-use crate::support::rpc::{channel, everything, op};
+use crate::support::rpc::{channel, everything, op, put_request};
 
 const MIB: usize = 1 << 20;
 const USED: &str = r#"pontoon_admission_used{pool="memory"}"#;
@@ -133,6 +137,63 @@ async fn half_sent_requests_are_evicted_when_their_memory_is_needed() {
     await_used(&cluster, |used| used > 20 * MIB).await;
     assert_eq!(list(&cluster, 0).await.unwrap(), 10);
     assert!(cluster.metric(0, EVICTIONS).await > 0);
+}
+
+/// A transaction that puts a value under `written`, and then gets `key` several times.
+fn put_and_get(bytes: usize, key: &'static str, revision: i64, times: usize) -> TxnRequest {
+    let get = RangeRequest {
+        key: key.into(),
+        revision,
+        ..RangeRequest::default()
+    };
+    let mut success = vec![op(Op::RequestPut(put_request(b"written", &vec![0; bytes])))];
+    success.resize(1 + times, op(Op::RequestRange(get)));
+    TxnRequest {
+        success,
+        ..TxnRequest::default()
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn write_reserves_the_values_that_it_returns() {
+    let cluster = small_member(2).await;
+    cluster.client(0).put("k0", "small").await.unwrap();
+    for txn in [put_and_get(MIB, "written", 0, 50), put_and_get(1, "k0", 2, 50)] {
+        let refused = kv(&cluster).txn(txn).await.map(drop).unwrap_err();
+        assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+    }
+    assert_eq!(cluster.client(0).get("written").await.unwrap(), None);
+
+    let client = kv(&cluster);
+    let write = |_| async { client.clone().txn(put_and_get(1, "k1", 0, 1)).await.map(drop) };
+    join_all((0..100).map(write))
+        .await
+        .into_iter()
+        .for_each(Result::unwrap);
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn roles_cannot_outgrow_the_memory() {
+    let cluster = small_member(0).await;
+    let mut auth = AuthClient::new(channel(&cluster.members[0].client_url));
+    for name in (0..30).map(|number| number.to_string()) {
+        auth.role_add(AuthRoleAddRequest { name: name.clone() })
+            .await
+            .unwrap();
+        let perm = Some(Permission {
+            key: vec![b'k'; MIB].into(),
+            ..Permission::default()
+        });
+        if let Err(refused) = auth
+            .role_grant_permission(AuthRoleGrantPermissionRequest { name, perm })
+            .await
+        {
+            return assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
+        }
+    }
+    panic!("no role was refused");
 }
 
 /// An HTTP/2 frame (RFC 9113, section 4.1).
