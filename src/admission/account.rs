@@ -22,6 +22,7 @@ use super::{Admission, Permit, Pool, Resource};
 const MAX_NAME_CHARS: usize = 64;
 /// How long a request waits for memory. A stalled holder is evicted in half of this time.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
+const OVERDRAFT_RETRY: Duration = Duration::from_millis(50);
 /// The most that a connection's waiting requests may park. This is half of its HTTP/2 window, so that they
 /// never block its other streams.
 const MAX_PARKED_BYTES: u64 = 4 << 20;
@@ -142,6 +143,25 @@ impl Account {
         permit.ok().flatten().ok_or_else(|| self.refuse(Resource::Memory))
     }
 
+    /// Like [`memory`](Self::memory), for work that must finish before it can release what it holds. It goes
+    /// first, and may overdraw, because the pool could be full of such work.
+    pub(super) async fn memory_to_finish(&self, bytes: u64) -> Result<Permit, Error> {
+        let overdraft = async {
+            loop {
+                match self.try_overdraw(bytes) {
+                    Some(permit) => break permit,
+                    None => tokio::time::sleep(OVERDRAFT_RETRY).await,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            permit = overdraft => Ok(permit),
+            permit = self.acquire(Resource::Memory, bytes, 0) => permit,
+            () = tokio::time::sleep(MAX_MEMORY_WAIT) => Err(self.refuse(Resource::Memory)),
+        }
+    }
+
     /// Charges memory that is allocated already. If even an overdraft cannot cover it, the connection is
     /// evicted, and the caller must free the memory.
     pub fn overdraw(&self, bytes: u64) -> Result<Permit, Error> {
@@ -151,7 +171,7 @@ impl Account {
         })
     }
 
-    pub(super) fn try_overdraw(&self, bytes: u64) -> Option<Permit> {
+    fn try_overdraw(&self, bytes: u64) -> Option<Permit> {
         let mut permit = self.no_memory();
         permit.add(self.pool(Resource::Memory).try_overdraw(self.owner(), bytes)?);
         Some(permit)

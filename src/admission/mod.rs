@@ -6,8 +6,9 @@
 //! last byte of its response is sent. A connection that holds memory and does not make progress is closed
 //! when another one needs that memory ([`eviction`]).
 //!
-//! Two rules prevent deadlocks. A request acquires memory first, and then a thread or the write window. And
-//! a read that needs more memory does not wait for it: it releases what it has, and starts again.
+//! Three rules prevent deadlocks. A request acquires memory first, and then a thread or the write window. A
+//! read that needs more memory does not wait for it: it releases what it has, and starts again. Work that
+//! cannot start again goes first, and may overdraw the pool a little.
 //!
 //! Raft, apply and the member's own tasks have no account, so they never wait here.
 

@@ -9,6 +9,9 @@ use pontoon_proto::poison::IgnorePoison;
 
 use super::{Account, Permit, Transfer};
 
+/// Requests of this size can fill the pool before any of them has reserved its response.
+const LARGE_REQUEST_BYTES: u64 = 32 << 10;
+
 /// Holds a request's memory until the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Ticket(Arc<Inner>);
@@ -78,7 +81,12 @@ impl Ticket {
     /// Waits for the memory of a response whose size is known in advance.
     pub async fn reserve_response(&self, bytes: u64) -> Result<(), Error> {
         if bytes > Self::SMALL_BYTES {
-            self.hold_response(self.response_memory(bytes * (1 + self.extra_copies())).await?);
+            let bytes = self.check_fits(bytes * (1 + self.extra_copies()))?;
+            self.hold_response(if self.request_bytes() > LARGE_REQUEST_BYTES {
+                self.account().memory_to_finish(bytes).await?
+            } else {
+                self.account().memory(bytes, 0).await?
+            });
         }
         Ok(())
     }
@@ -87,21 +95,22 @@ impl Ticket {
     pub async fn reserve_next_part(&self, bytes: u64) -> Result<(), Error> {
         self.take_next_part();
         if bytes > Self::SMALL_BYTES + self.0.prepaid.load(Relaxed) {
-            // The stream holds the part's source meanwhile, so waiting in turn could block all such streams.
-            let permit = match self.account().try_overdraw(bytes) {
-                Some(permit) => permit,
-                None => self.response_memory(bytes).await?,
-            };
+            // The stream holds the part's source meanwhile.
+            let permit = Box::pin(self.account().memory_to_finish(self.check_fits(bytes)?)).await?;
             *self.0.next_part.lock().ignore_poison() = Some(permit);
         }
         Ok(())
     }
 
-    async fn response_memory(&self, bytes: u64) -> Result<Permit, Error> {
+    fn check_fits(&self, bytes: u64) -> Result<u64, Error> {
         if bytes > self.account().max_memory() {
             return Err(Error::ResponseExceedsMemory);
         }
-        self.account().memory(bytes, 0).await
+        Ok(bytes)
+    }
+
+    fn request_bytes(&self) -> u64 {
+        self.0.request.lock().ignore_poison().amount()
     }
 
     fn take_next_part(&self) -> Option<Permit> {

@@ -196,6 +196,23 @@ async fn roles_cannot_outgrow_the_memory() {
     panic!("no role was refused");
 }
 
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn http_watchers_all_get_an_event_that_does_not_fit_for_all_at_once() {
+    let cluster = small_member(0).await;
+    let mut watchers = Vec::new();
+    for _ in 0..100 {
+        let mut watcher = Http::connect(&cluster.members[0].client_url).await;
+        watcher.ask("GET", "/kv/k?watch", &[], b"").await;
+        watcher.head().await.unwrap();
+        watchers.push(watcher);
+    }
+    cluster.client(0).put("k", &"v".repeat(MIB / 3)).await.unwrap();
+    for line in join_all(watchers.iter_mut().map(Http::chunk)).await {
+        assert!(line.unwrap().len() > MIB / 3);
+    }
+}
+
 /// An HTTP/2 frame (RFC 9113, section 4.1).
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
