@@ -224,9 +224,15 @@ impl Account {
         .await;
     }
 
+    /// Closes the connection. Returns whether it was still open.
+    pub fn close(&self) -> bool {
+        let was_open = !self.0.is_evicted.swap(true, Relaxed);
+        self.0.connection.wake();
+        was_open
+    }
+
     pub(super) fn evict(&self, reason: &str) {
-        if !self.0.is_evicted.swap(true, Relaxed) {
-            self.0.connection.wake();
+        if self.close() {
             self.0.admission.evictions.increment();
             tracing::warn!(
                 client = self.name(),
@@ -238,13 +244,14 @@ impl Account {
         }
     }
 
-    /// `None` unless the connection is waiting for its client.
-    pub(super) fn sample(&self) -> Option<Sample> {
-        (self.0.transfers.load(Relaxed) > 0).then(|| Sample {
+    pub(super) fn sample(&self) -> Sample {
+        Sample {
             id: self.0.id,
+            client: self.owner().client,
             held: self.held_memory(),
+            is_transferring: self.0.transfers.load(Relaxed) > 0,
             moved: self.0.moved.load(Relaxed),
-        })
+        }
     }
 
     pub(super) fn pool(&self, resource: Resource) -> &Pool {

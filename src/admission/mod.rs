@@ -30,12 +30,14 @@ use pontoon_proto::poison::IgnorePoison;
 
 use self::account::WeakAccount;
 pub use self::account::{Account, Transfer};
-use self::eviction::Stalls;
+use self::eviction::{Stalls, excess_holders};
 pub use self::pool::{Permit, Pool, PoolStats};
 pub use self::ticket::{Ticket, Unsent};
 
 /// How often the memory pool is resized, and stalled connections are looked for.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(250);
+/// A request starves if it waits for longer than it takes to evict stalled connections.
+const STARVATION: Duration = Duration::from_secs(6);
 
 /// Something that clients compete for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,9 +128,12 @@ impl Admission {
             } else {
                 BTreeMap::new()
             };
-            let samples = accounts.values().filter_map(Account::sample);
-            for id in stalls.victims(samples, shortage) {
+            let samples: Vec<_> = accounts.values().map(Account::sample).collect();
+            for id in stalls.victims(&samples, shortage) {
                 accounts[&id].evict("it holds memory that other requests need, and transfers too slowly");
+            }
+            for id in excess_holders(&samples, &pool.waiting_for(STARVATION), capacity) {
+                accounts[&id].evict("its client holds most of the memory, and another client needs some");
             }
             drop(accounts);
             tokio::time::sleep(MONITOR_INTERVAL).await;

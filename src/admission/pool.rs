@@ -22,11 +22,18 @@ pub struct Pool(Mutex<State>);
 struct State {
     queue: FairQueue,
     /// By the number of their place. A refusal drops the sender.
-    waiters: BTreeMap<u64, oneshot::Sender<Grant>>,
+    waiters: BTreeMap<u64, Waiting>,
     /// The largest demand that was denied without waiting, since [`Pool::take_shortage`].
     denied: u64,
     totals: PoolStats,
     warned_at: Option<Instant>,
+}
+
+struct Waiting {
+    sender: oneshot::Sender<Grant>,
+    client: u64,
+    cost: u64,
+    since: Instant,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -80,6 +87,17 @@ impl Pool {
         std::mem::take(&mut state.denied).max(state.queue.shortage())
     }
 
+    /// The client and cost of each demand that has waited this long.
+    pub(super) fn waiting_for(&self, time: Duration) -> Vec<(u64, u64)> {
+        let now = Instant::now();
+        let state = self.lock();
+        let old = state
+            .waiters
+            .values()
+            .take_while(|waiter| now >= waiter.since + time);
+        old.map(|waiter| (waiter.client, waiter.cost)).collect()
+    }
+
     pub(super) fn try_acquire(&self, owner: Owner, demand: Demand) -> Option<Grant> {
         let mut state = self.lock();
         let grant = state.queue.try_acquire(owner, demand);
@@ -97,10 +115,19 @@ impl Pool {
     /// Waits in the queue. Returns `None` if the demand is dropped from it.
     pub(super) async fn wait(&self, owner: Owner, demand: Demand) -> Option<Grant> {
         let (sender, grant) = oneshot::channel();
+        let since = Instant::now();
         let place = {
             let mut state = self.lock();
             let place = state.queue.enqueue(owner, demand);
-            state.waiters.insert(place.number, sender);
+            state.waiters.insert(
+                place.number,
+                Waiting {
+                    sender,
+                    client: owner.client,
+                    cost: demand.cost,
+                    since,
+                },
+            );
             state.wake();
             place
         };
@@ -108,7 +135,7 @@ impl Pool {
             pool: self,
             place,
             grant,
-            since: Instant::now(),
+            since,
         };
         (&mut waiter.grant).await.ok()
     }
@@ -143,7 +170,7 @@ impl State {
         {
             if let Some((waiter, grant)) = self.waiters.remove(&place.number).zip(grant) {
                 // A waiter leaves the queue before it drops its receiver.
-                let _ = waiter.send(grant);
+                let _ = waiter.sender.send(grant);
             }
         }
     }

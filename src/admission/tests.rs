@@ -189,7 +189,7 @@ async fn canceled_waiter_returns_its_grant() {
 }
 
 #[test(start_paused)]
-async fn only_a_stalled_holder_is_evicted_for_a_waiter() {
+async fn only_a_stalled_holder_is_evicted_for_an_equally_large_waiter() {
     let (admission, first, second) = two_clients();
     tokio::spawn(admission.clone().monitor(|| 9000));
     let held = first.memory(6000, 0).await.unwrap();
@@ -201,6 +201,18 @@ async fn only_a_stalled_holder_is_evicted_for_a_waiter() {
         first.until_evicted(std::future::pending()).await;
     });
     assert!(second.memory(6000, 0).await.is_ok());
+}
+
+#[test(start_paused)]
+async fn idle_holder_of_the_whole_pool_is_evicted_for_another_client() {
+    let (admission, first, second) = two_clients();
+    tokio::spawn(admission.monitor(|| 9000));
+    let watches = first.memory(7000, 0).await.unwrap();
+    tokio::spawn(async move {
+        first.until_evicted(std::future::pending()).await;
+        drop(watches);
+    });
+    assert!(second.memory(1000, 0).await.is_ok());
 }
 
 #[test]
