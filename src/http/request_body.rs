@@ -89,6 +89,14 @@ impl RequestBody {
         std::future::poll_fn(|cx| self.poll_admitted(cx)).await.map(drop)
     }
 
+    /// Closes an HTTP/1 connection after its body has failed. hyper no longer reads such a connection, so a
+    /// response stream would outlive its client.
+    pub(super) fn abandon(&self) {
+        if self.is_http1 {
+            self.ticket.account().close();
+        }
+    }
+
     /// Returns `data` if there is memory for a message of `size` bytes. Otherwise, a wait begins.
     #[inline]
     fn cover(&mut self, size: u64, data: Option<Bytes>) -> Option<Bytes> {

@@ -276,19 +276,24 @@ async fn requests(
     body: RequestBody,
     limit: usize,
 ) -> Result<Requests, Status> {
-    let state = Some((JsonObjectSplitter::default(), body));
+    let state = Some((JsonObjectSplitter::default(), body, true));
     let mut messages = stream::unfold(state, move |state| {
         let long_work = long_work.clone();
         let of = of.clone();
         async move {
-            let (mut objects, mut body) = state?;
+            let (mut objects, mut body, is_first) = state?;
             match next_object(&mut objects, &mut body, limit).await {
                 Ok(None) => None,
                 Ok(Some(object)) => Some((
                     parse_request(&long_work, &of, object).await,
-                    Some((objects, body)),
+                    Some((objects, body, false)),
                 )),
-                Err(status) => Some((Err(status), None)),
+                Err(status) => {
+                    if !is_first {
+                        body.abandon();
+                    }
+                    Some((Err(status), None))
+                }
             }
         }
     })

@@ -28,6 +28,8 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_LEN: usize = 9;
 /// The largest payload that a client may send in a frame: HTTP/2's default.
 const MAX_FRAME_LEN: usize = 16 << 10;
+/// hyper doubles its buffer whenever a read fills it, and an idle connection keeps that buffer.
+const MAX_HTTP1_READ: usize = (8 << 10) - 1;
 /// The type of the frame that begins a request.
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
@@ -53,6 +55,7 @@ const INVALID_PREFIXES: [(&[u8], &[u8], usize); 4] = [
 pub struct AuthorityRewriter<S> {
     inner: S,
     phase: Phase,
+    is_http1: bool,
     /// Bytes received but not checked yet: at most one frame, plus the bytes that arrived with its end.
     unread: BytesMut,
     /// Checked, and ready for the reader.
@@ -77,6 +80,7 @@ impl<S> AuthorityRewriter<S> {
         AuthorityRewriter {
             inner,
             phase: Phase::Preface,
+            is_http1: false,
             unread: BytesMut::new(),
             ready: BytesMut::new(),
         }
@@ -112,6 +116,7 @@ impl<S> AuthorityRewriter<S> {
         let seen = self.unread.len().min(PREFACE.len());
         if self.unread[..seen] != PREFACE[..seen] {
             // HTTP/1, or not HTTP at all.
+            self.is_http1 = true;
             self.phase = Phase::Passthrough;
             return true;
         }
@@ -266,6 +271,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
                 let taken = this.ready.len().min(buf.remaining());
                 buf.put_slice(&this.ready[..taken]);
                 this.ready.advance(taken);
+                return Poll::Ready(Ok(()));
+            }
+            if this.is_http1 {
+                let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(MAX_HTTP1_READ)));
+                ready!(Pin::new(&mut this.inner).poll_read(cx, &mut part))?;
+                let count = part.filled().len();
+                buf.advance(count);
                 return Poll::Ready(Ok(()));
             }
             if this.phase == Phase::Passthrough {

@@ -56,7 +56,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between TCP keepalive probes. The kernel drops the connection after nine unanswered probes.
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The memory of a connection's buffers and task, and what TLS adds to it.
-const CONNECTION_BYTES: u64 = 24 << 10;
+const CONNECTION_BYTES: u64 = 32 << 10;
 const TLS_BYTES: u64 = 16 << 10;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;

@@ -213,6 +213,22 @@ async fn http_watchers_all_get_an_event_that_does_not_fit_for_all_at_once() {
     }
 }
 
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn watch_ends_when_its_client_disconnects_in_the_middle_of_the_body() {
+    let cluster = small_member(0).await;
+    let mut client = Http::connect(&cluster.members[0].client_url).await;
+    client
+        .send("POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2000000\r\n\r\n")
+        .await;
+    client.send(r#"{"create_request":{"key":"YQ=="}}"#).await;
+    client.head().await.unwrap();
+    client.chunk().await.unwrap();
+    await_used(&cluster, |used| used > MIB).await;
+    drop(client);
+    await_used(&cluster, |used| used < MIB).await;
+}
+
 /// An HTTP/2 frame (RFC 9113, section 4.1).
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
