@@ -189,6 +189,23 @@ impl Versions for View {
         })
     }
 
+    /// One pair is not charged as memory: a compare drops it before it loads the next.
+    fn load(&self, revision: Revision) -> Result<KeyValue> {
+        self.check_budget()?;
+        let caching = if self.is_bulk() {
+            Caching::Bypass
+        } else {
+            Caching::Fill
+        };
+        let mut found = KeyValue::default();
+        self.store
+            .load_each(|| self.store.read(), &[revision], caching, &mut |pair| {
+                found = pair.clone()
+            })?;
+        self.end_slice(pair::max_encoded_len(&found));
+        Ok(found)
+    }
+
     fn spend_memory(&self, response: usize, scratch: usize) -> Result<()> {
         match &self.budget.memory {
             Some(meter) if !meter.try_add(response, scratch) => Err(Error::OverBudget),

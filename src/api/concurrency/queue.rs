@@ -143,6 +143,7 @@ impl QueueClient {
         loop {
             let status = match self.txn(request.clone()).await {
                 Err(status) if status.code() == Code::Unavailable => status,
+                Err(status) if status.message() == Error::ResponseDropped.text() => status,
                 outcome => return outcome,
             };
             if status.message() != Error::NoLeader.text() {

@@ -73,14 +73,6 @@ impl ReadResult for RangeResponse {}
 
 impl ReadResult for TxnResponse {}
 
-impl ReadResult for () {
-    const OUTPUT: Output = Output::Discarded;
-
-    fn encoded_bytes(&self) -> Option<usize> {
-        Some(0)
-    }
-}
-
 impl ReadResult for (i64, EncodedRange) {
     const OUTPUT: Output = Output::Encoded;
 
@@ -232,7 +224,7 @@ impl Api {
             request,
             permit: |auth, creds, request| auth.permit_txn(creds, request, &|_, _| None),
             // Apply counts the compare.
-            run: |reader, request| (reader.read_txn(request).0.map(drop), OpCounts::default()),
+            run: |reader, request| (reader.read_txn(request).0, OpCounts::default()),
         };
         match self.read(size, read).await {
             Err(status)

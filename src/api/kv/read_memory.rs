@@ -17,8 +17,6 @@ use crate::state::{MemoryMeter, ReadSize};
 /// What a read produces.
 #[derive(Clone, Copy)]
 pub enum Output {
-    /// Nothing that contains values.
-    Discarded,
     Encoded,
     /// Structs, which are encoded later.
     Decoded,
@@ -29,6 +27,8 @@ pub struct ReadMemory {
     /// How many copies of the response exist at the peak.
     copies: u64,
     needed: AtomicU64,
+    /// The part of `needed` that the read frees when it ends.
+    scratch: AtomicU64,
     expected: AtomicU64,
     is_denied: AtomicBool,
     /// `None` while the ticket covers the read.
@@ -40,12 +40,12 @@ impl ReadMemory {
         Arc::new(ReadMemory {
             account: ticket.account().clone(),
             copies: match output {
-                Output::Discarded => 0,
                 Output::Encoded => 1 + ticket.extra_copies(),
                 // The structs are freed before the first extra copy is made.
                 Output::Decoded => 1 + ticket.extra_copies().max(1),
             },
             needed: AtomicU64::new(0),
+            scratch: AtomicU64::new(0),
             expected: AtomicU64::new(0),
             is_denied: AtomicBool::new(false),
             permit: Mutex::new(None),
@@ -55,6 +55,7 @@ impl ReadMemory {
     /// Prepares another attempt after one in the class `size` has exceeded its budget. Returns its class.
     pub async fn prepare_retry(&self, size: ReadSize) -> Result<ReadSize, Error> {
         let needed = self.needed.swap(0, Relaxed);
+        self.scratch.store(0, Relaxed);
         let is_denied = self.is_denied.swap(false, Relaxed);
         // The next class has a queue of its own, in which the memory would be idle.
         self.permit.lock().ignore_poison().take();
@@ -70,11 +71,11 @@ impl ReadMemory {
         Ok(size)
     }
 
-    /// Returns the permit for the result. `encoded_bytes` is its size, if the read has freed everything else.
+    /// Returns the permit for the result. `encoded_bytes` is its exact size, if that is known.
     pub fn finish(&self, encoded_bytes: impl FnOnce() -> Option<usize>) -> Option<Permit> {
         let mut permit = self.permit.lock().ignore_poison().take()?;
         let exact = encoded_bytes().map(|bytes| bytes as u64 * self.copies);
-        permit.shrink_to(exact.unwrap_or(self.needed.load(Relaxed)));
+        permit.shrink_to(exact.unwrap_or(self.needed.load(Relaxed) - self.scratch.load(Relaxed)));
         Some(permit)
     }
 
@@ -92,6 +93,7 @@ impl ReadMemory {
 
 impl MemoryMeter for ReadMemory {
     fn try_add(&self, response: usize, scratch: usize) -> bool {
+        self.scratch.fetch_add(scratch as u64, Relaxed);
         let more = response as u64 * self.copies + scratch as u64;
         let needed = self.needed.fetch_add(more, Relaxed) + more;
         needed <= Ticket::SMALL_BYTES || self.try_grow(needed)

@@ -223,7 +223,7 @@ fn collect<T>(
             // Growing and sorting the list each take half as much again.
             scratch += size_of::<T>() * 3 / 2;
             if request.keys_only {
-                key_bytes += name.len() + pair::OVERHEAD / 4;
+                key_bytes += name.len() + pair::OVERHEAD / 2;
                 scratch += name.len();
             }
             if scratch > SLICE_BYTES {
