@@ -62,7 +62,9 @@ impl Room {
         } else if write > most {
             Some(Shortage::TooLarge)
         } else {
-            (pending >= self.left || write > most - pending).then_some(Shortage::Busy)
+            // Retries have no order, so a small write would lose to a flood if it needed the same room.
+            let is_small = write < self.slack / 64;
+            (pending + write > most || (pending >= self.left && !is_small)).then_some(Shortage::Busy)
         }
     }
 }
@@ -214,6 +216,17 @@ mod tests {
         assert_eq!(ledger.charge(bytes(7)).err(), Some(Shortage::Busy));
         ledger.settle(|| quota(10));
         assert!(ledger.charge(bytes(7)).is_ok());
+    }
+
+    #[test]
+    fn small_write_passes_while_large_ones_wait() {
+        let room = Room {
+            left: 100,
+            slack: 1000,
+        };
+        assert_eq!(room.shortage(300, 300), Some(Shortage::Busy));
+        assert_eq!(room.shortage(300, 10), None);
+        assert_eq!(room.shortage(1100, 10), Some(Shortage::Busy));
     }
 
     #[test]
