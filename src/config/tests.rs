@@ -88,7 +88,7 @@ fn errors_name_the_flag_its_value_and_the_allowed_values() {
             "needs --peer-cert-file and --peer-key-file, or --peer-auto-tls",
         ),
         (&["--initial-cluster-state", "old"], "new or existing"),
-        (&["--max-in-flight", "0"], "expected an integer, 1 or more"),
+        (&["--max-in-flight", "many"], "expected an integer, 0 or more"),
         (
             &["--heartbeat-interval", "soon"],
             "expected milliseconds, or a duration such as 500ms",
