@@ -10,6 +10,7 @@ mod faulty_disk;
 mod go_flags;
 mod local_data;
 mod logging;
+mod memory_warning;
 mod partial_file;
 mod recover;
 mod reference;
@@ -34,8 +35,8 @@ use rustix::fs::Mode;
 use self::local_data::Files;
 use crate::config::{self, Values};
 use crate::lifecycle::environment::Environment;
+use crate::server::resources::memory;
 use crate::server::resources::memory_plan::MemoryPlan;
-use crate::server::resources::{memory, memory_warning};
 use crate::tasks::progress::Reporter;
 use crate::traces::Tracer;
 

@@ -7,5 +7,4 @@ pub mod fd_limit;
 pub mod instrumented_fs;
 pub mod memory;
 pub mod memory_plan;
-pub mod memory_warning;
 pub mod quota;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 
-use super::memory;
+use crate::server::resources::memory;
 
 /// The error is logged above this share of the limit, and again after the use has fallen below the second.
 const WARN_PERCENT: u64 = 90;
