@@ -135,13 +135,21 @@ async fn concurrent_backups_do_not_fill_the_volume() {
 #[ignore = "needs root"]
 async fn follower_keeps_space_for_its_unapplied_entries() {
     const VALUE_BYTES: u64 = 512 << 10;
-    let (disks, mut cluster) = start_on_volumes_with(4, "128m", &["--election-timeout=50000"]).await;
+    let (disks, mut cluster) = start_on_volumes_with(
+        4,
+        "128m",
+        &["--election-timeout=50000", "--disk-reserve-bytes=4MiB"],
+    )
+    .await;
     let leader = cluster.leader().await;
     let [follower, paused @ ..] = [1, 2, 3].map(|offset| (leader + offset) % 4);
     // The space must run out before the leader's write window is full.
     let filler = disks[follower].path().join("filler");
-    let excess = free_bytes(disks[follower].path()).unwrap() as usize - (12 << 20);
+    let excess = free_bytes(disks[follower].path()).unwrap() as usize - (7 << 20);
     std::fs::write(&filler, vec![0; excess]).unwrap();
+    // A member measures its disk when it starts.
+    cluster.terminate(follower).await;
+    cluster.restart(follower).await;
     let leader_id = cluster.status(leader).await.leader;
     let received_bytes = format!("etcd_network_peer_received_bytes_total{{From=\"{leader_id:x}\"}}");
     let received_values = async || cluster.metric(follower, &received_bytes).await / VALUE_BYTES;
