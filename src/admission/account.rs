@@ -231,7 +231,8 @@ impl Account {
         was_open
     }
 
-    pub(super) fn evict(&self, reason: &str) {
+    /// Closes the connection to free its memory, and logs the reason.
+    pub fn evict(&self, reason: &str) {
         if self.close() {
             self.0.admission.evictions.increment();
             tracing::warn!(

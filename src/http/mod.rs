@@ -33,6 +33,7 @@ mod local_stream;
 mod metrics;
 mod page;
 mod query;
+mod read_ahead;
 mod request_body;
 mod response;
 mod response_body;

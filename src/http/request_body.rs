@@ -15,6 +15,7 @@ use pontoon_proto::error::Error;
 use pontoon_transport::grpc_frame::PREFIX_LEN;
 use tonic::Status;
 
+use super::read_ahead::{ReadAhead, is_request_stream};
 use crate::admission::{Ticket, Transfer};
 use crate::api::status;
 
@@ -34,7 +35,7 @@ pub(super) struct Messages {
 }
 
 pub struct RequestBody {
-    body: Incoming,
+    body: Source,
     ticket: Ticket,
     messages: Messages,
     is_http1: bool,
@@ -47,6 +48,11 @@ pub struct RequestBody {
     transfer: Option<Transfer>,
     wait: Option<Box<Wait>>,
     is_refused: bool,
+}
+
+enum Source {
+    Direct(Incoming),
+    Stream(ReadAhead),
 }
 
 struct Wait {
@@ -68,8 +74,13 @@ impl RequestBody {
             .path_and_query()
             .map_or(0, |path| path.as_str().len());
         let is_http1 = request.version() < Version::HTTP_2;
+        let is_stream = !is_http1 && is_request_stream(request.uri().path());
         request.map(|body| RequestBody {
-            body,
+            body: if is_stream {
+                Source::Stream(ReadAhead::start(body, ticket.account().clone()))
+            } else {
+                Source::Direct(body)
+            },
             ticket,
             messages,
             is_http1,
@@ -84,7 +95,7 @@ impl RequestBody {
 
     /// Acquires the memory of a plain HTTP request, including a body of known length.
     pub(super) async fn admit(&mut self) -> Result<(), Status> {
-        self.scanner.left = self.body.size_hint().lower();
+        self.scanner.left = self.size_hint().lower();
         self.cover(self.scanner.left, None);
         std::future::poll_fn(|cx| self.poll_admitted(cx)).await.map(drop)
     }
@@ -138,7 +149,10 @@ impl RequestBody {
 
     #[inline]
     fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        let polled = match &mut self.body {
+            Source::Direct(body) => Pin::new(body).poll_frame(cx),
+            Source::Stream(buffer) => buffer.poll_frame(cx),
+        };
         match (&polled, &self.transfer) {
             (Poll::Pending, None) if self.scanner.left > 0 => {
                 self.transfer = Some(self.ticket.account().start_transfer());
@@ -196,11 +210,17 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.head_bytes == 0 && self.wait.is_none() && !self.is_refused && self.body.is_end_stream()
+        self.head_bytes == 0
+            && self.wait.is_none()
+            && !self.is_refused
+            && matches!(&self.body, Source::Direct(body) if body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        match &self.body {
+            Source::Direct(body) => body.size_hint(),
+            Source::Stream(_) => SizeHint::default(),
+        }
     }
 }
 
