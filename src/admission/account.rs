@@ -3,16 +3,17 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::hash::BuildHasher;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, Weak};
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
 use pontoon_proto::error::Error;
 use pontoon_proto::poison::IgnorePoison;
+use tokio::time::Instant;
 
 use super::eviction::Sample;
 use super::fair_queue::{Demand, Grant, Owner};
@@ -22,6 +23,7 @@ use super::{Admission, Permit, Pool, Resource};
 const MAX_NAME_CHARS: usize = 64;
 /// How long a request waits for memory. A stalled holder is evicted in half of this time.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
+const LONG_POLL: Duration = Duration::from_millis(1);
 const OVERDRAFT_RETRY: Duration = Duration::from_millis(50);
 /// The most that a connection's waiting requests may park. This is half of its HTTP/2 window, so that they
 /// never block its other streams.
@@ -212,16 +214,34 @@ impl Account {
     }
 
     /// Runs the connection, and drops it if it is evicted.
-    pub async fn until_evicted(&self, connection: impl Future<Output = ()>) {
+    ///
+    /// The runtime polls connections in order, so hundreds of busy ones would delay each step of another
+    /// client's request by seconds. After a long poll, a connection therefore waits for its client's turn.
+    pub async fn run_connection(&self, connection: impl Future<Output = ()>) {
         let mut connection = pin!(connection);
-        poll_fn(|cx| {
-            self.0.connection.register(cx.waker());
-            if self.0.is_evicted.load(Relaxed) {
-                return Poll::Ready(());
-            }
-            connection.as_mut().poll(cx)
-        })
-        .await;
+        while let Some(took) = poll_fn(|cx| self.poll_connection(connection.as_mut(), cx)).await {
+            let _turn = self
+                .acquire(Resource::BusyConnections, 1, took.as_micros() as u64)
+                .await;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Resolves to the duration of a long poll, or to `None` at the end of the connection.
+    fn poll_connection(
+        &self,
+        connection: Pin<&mut impl Future>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Duration>> {
+        self.0.connection.register(cx.waker());
+        let began = Instant::now();
+        if self.0.is_evicted.load(Relaxed) || connection.poll(cx).is_ready() {
+            return Poll::Ready(None);
+        }
+        match began.elapsed() {
+            took if took >= LONG_POLL => Poll::Ready(Some(took)),
+            _ => Poll::Pending,
+        }
     }
 
     /// Closes the connection. Returns whether it was still open.

@@ -48,6 +48,8 @@ pub enum Resource {
     Reads,
     /// Slots on the threads for bulk reads.
     BulkReads,
+    /// Turns of the connections that keep a thread busy.
+    BusyConnections,
     /// Threads for checksums of the whole store.
     Hashes,
     /// Slots for hashing passwords.
@@ -57,10 +59,11 @@ pub enum Resource {
 }
 
 impl Resource {
-    pub const ALL: [Resource; 6] = [
+    pub const ALL: [Resource; 7] = [
         Self::Memory,
         Self::Reads,
         Self::BulkReads,
+        Self::BusyConnections,
         Self::Hashes,
         Self::Passwords,
         Self::Writes,
@@ -72,6 +75,7 @@ impl Resource {
             Self::Memory => "memory",
             Self::Reads => "reads",
             Self::BulkReads => "bulk_reads",
+            Self::BusyConnections => "busy_connections",
             Self::Hashes => "hashes",
             Self::Passwords => "passwords",
             Self::Writes => "writes",
@@ -84,7 +88,7 @@ impl Resource {
             Self::Memory => {
                 "reduce the client's concurrency, or give this member more memory (--memory-limit)"
             }
-            Self::Reads | Self::BulkReads | Self::Hashes | Self::Passwords => {
+            Self::Reads | Self::BulkReads | Self::BusyConnections | Self::Hashes | Self::Passwords => {
                 "reduce the client's concurrency, or give this member more cores"
             }
             Self::Writes => "reduce the client's concurrency, and check for slow disks with pontoon doctor",

@@ -198,7 +198,7 @@ async fn only_a_stalled_holder_is_evicted_for_an_equally_large_waiter() {
 
     tokio::spawn(async move {
         let _response = (held, first.start_transfer());
-        first.until_evicted(std::future::pending()).await;
+        first.run_connection(std::future::pending()).await;
     });
     assert!(second.memory(6000, 0).await.is_ok());
 }
@@ -209,7 +209,7 @@ async fn idle_holder_of_the_whole_pool_is_evicted_for_another_client() {
     tokio::spawn(admission.monitor(|| 9000));
     let watches = first.memory(7000, 0).await.unwrap();
     tokio::spawn(async move {
-        first.until_evicted(std::future::pending()).await;
+        first.run_connection(std::future::pending()).await;
         drop(watches);
     });
     assert!(second.memory(1000, 0).await.is_ok());

@@ -32,6 +32,8 @@ use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 /// A larger message is sent in pieces of about this size. One revision can have gigabytes of events, and
 /// copying them at once would block the worker.
 const PIECE_BYTES: usize = 64 << 10;
+/// A stream with a burst of requests yields to other connections after this many.
+const REQUESTS_PER_TURN: usize = 16;
 
 /// The Watch service.
 #[derive(Clone)]
@@ -77,9 +79,14 @@ async fn forward_requests(
     mut incoming: Streaming<WatchRequest>,
     requests: &Requests,
 ) -> Status {
+    let mut requests_in_turn = 0;
     loop {
         match incoming.message().await {
             Ok(Some(request)) => {
+                requests_in_turn = (requests_in_turn + 1) % REQUESTS_PER_TURN;
+                if requests_in_turn == 0 {
+                    tokio::task::yield_now().await;
+                }
                 if let Err(error) = requests.send(authenticator.identify(creds).await, request).await {
                     return status(error);
                 }

@@ -349,7 +349,7 @@ async fn admit_connection<B>(
         service,
         stopping,
     ));
-    account.until_evicted(serving).await;
+    account.run_connection(serving).await;
 }
 
 /// Serves a connection until it closes.

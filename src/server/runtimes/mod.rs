@@ -137,6 +137,9 @@ impl LongWork {
             .pool(Resource::BulkReads)
             .set_capacity(bulk_threads as u64);
         admission.pool(Resource::Hashes).set_capacity(bulk_threads as u64);
+        admission
+            .pool(Resource::BusyConnections)
+            .set_capacity(cores as u64);
         Ok(LongWork {
             long: Arc::new(OwnedRuntime::start("long work", cores)?),
             bulk: Arc::new(OwnedRuntime::start("bulk reads", bulk_threads)?),
