@@ -25,7 +25,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::header;
@@ -47,7 +47,7 @@ use tokio_util::either::Either;
 use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
 use self::warnings::Warnings;
-use crate::admission::{Account, Admission, Ticket};
+use crate::admission::{Account, Admission, Permit, Ticket};
 use crate::config::Connections;
 
 /// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
@@ -58,6 +58,8 @@ const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The memory of a connection's buffers and task, and what TLS adds to it.
 const CONNECTION_BYTES: u64 = 32 << 10;
 const TLS_BYTES: u64 = 16 << 10;
+/// What an HTTP/1 connection keeps in addition, once it has received more than a small body.
+const HTTP1_BODY_BYTES: u64 = 48 << 10;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
 /// The delay after a failed accept, which usually means that the process is out of file descriptors.
@@ -94,6 +96,8 @@ struct WithConnection<S> {
     encrypted: Option<Encrypted>,
     name: Option<CommonName>,
     account: Account,
+    /// See [`HTTP1_BODY_BYTES`].
+    body_buffers: Arc<OnceLock<Option<Permit>>>,
     after_upgrade: AfterUpgrade,
 }
 
@@ -112,6 +116,16 @@ impl<S: Service<http::Request<Incoming>>> Service<http::Request<Incoming>> for W
         request.extensions_mut().insert(Ticket::new(self.account.clone()));
         if request.version() < http::Version::HTTP_2 && request.headers().contains_key(header::UPGRADE) {
             request.extensions_mut().insert(self.after_upgrade.clone());
+        }
+        let is_large = |body: &Incoming| {
+            body.size_hint()
+                .exact()
+                .is_none_or(|len| len > Ticket::BASE_BYTES)
+        };
+        if request.version() < http::Version::HTTP_2 && is_large(request.body()) {
+            // A failed overdraft closes the connection.
+            self.body_buffers
+                .get_or_init(|| self.account.overdraw(HTTP1_BODY_BYTES).ok());
         }
         self.inner.call(request)
     }
@@ -365,6 +379,7 @@ async fn serve_connection<B>(
     let after_upgrade = AfterUpgrade::default();
     let service = WithConnection {
         after_upgrade: after_upgrade.clone(),
+        body_buffers: Arc::default(),
         inner: service,
         encrypted: matches!(stream, Either::Right(_)).then_some(Encrypted),
         name,
