@@ -147,7 +147,7 @@ impl Account {
 
     /// Like [`memory`](Self::memory), for work that must finish before it can release what it holds. It goes
     /// first, and may overdraw, because the pool could be full of such work.
-    pub(super) async fn memory_to_finish(&self, bytes: u64) -> Result<Permit, Error> {
+    pub async fn memory_to_finish(&self, bytes: u64) -> Result<Permit, Error> {
         let overdraft = async {
             loop {
                 match self.try_overdraw(bytes) {

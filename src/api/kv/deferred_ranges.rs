@@ -200,7 +200,7 @@ impl<'a> PendingReads<'a> {
         let mut bytes = 0;
         let mut held = ticket.take_response();
         for pending in self.reads {
-            let memory = ReadMemory::new(ticket, Output::Decoded);
+            let memory = ReadMemory::new(ticket, Output::AfterWrite);
             let read = read_range(
                 server,
                 ticket.account(),

@@ -20,10 +20,13 @@ pub enum Output {
     Encoded,
     /// Structs, which are encoded later.
     Decoded,
+    /// Likewise, for a write that is applied already, and so cannot be refused.
+    AfterWrite,
 }
 
 pub struct ReadMemory {
     account: Account,
+    output: Output,
     /// How many copies of the response exist at the peak.
     copies: u64,
     needed: AtomicU64,
@@ -39,10 +42,11 @@ impl ReadMemory {
     pub fn new(ticket: &Ticket, output: Output) -> Arc<ReadMemory> {
         Arc::new(ReadMemory {
             account: ticket.account().clone(),
+            output,
             copies: match output {
                 Output::Encoded => 1 + ticket.extra_copies(),
                 // The structs are freed before the first extra copy is made.
-                Output::Decoded => 1 + ticket.extra_copies().max(1),
+                Output::Decoded | Output::AfterWrite => 1 + ticket.extra_copies().max(1),
             },
             needed: AtomicU64::new(0),
             scratch: AtomicU64::new(0),
@@ -66,7 +70,10 @@ impl ReadMemory {
         let amount = next_amount(needed, max).ok_or(Error::ResponseExceedsMemory)?;
         // A few large values can make the expectation far too high, so it must remain easy to grant.
         let likely = (needed + self.expected.load(Relaxed)).min(max / 4);
-        let permit = self.account.memory(amount.max(likely), 0).await?;
+        let permit = match self.output {
+            Output::AfterWrite => self.account.memory_to_finish(amount.max(likely)).await?,
+            Output::Encoded | Output::Decoded => self.account.memory(amount.max(likely), 0).await?,
+        };
         *self.permit.lock().ignore_poison() = Some(permit);
         Ok(size)
     }
