@@ -23,15 +23,15 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The HTTP/2 connection preface (RFC 9113 §3.4).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The size of a frame header (length, type, flags and stream id), in bytes.
-const FRAME_HEADER_LEN: usize = 9;
+pub(super) const FRAME_HEADER_LEN: usize = 9;
 /// The largest payload that a client may send in a frame: HTTP/2's default.
 const MAX_FRAME_LEN: usize = 16 << 10;
 /// hyper doubles its buffer whenever a read fills it, and an idle connection keeps that buffer.
 const MAX_HTTP1_READ: usize = (8 << 10) - 1;
 /// The type of the frame that begins a request.
-const HEADERS: u8 = 1;
+pub(super) const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 /// Index of `:authority` in HPACK's static table.

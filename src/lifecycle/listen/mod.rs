@@ -17,6 +17,7 @@ mod authority;
 pub mod bind;
 pub mod certificates;
 pub mod grpc_only;
+mod header_meter;
 mod protocol;
 mod socket;
 mod warnings;
@@ -46,6 +47,7 @@ use tokio_util::either::Either;
 
 use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
+use self::header_meter::HeaderMeter;
 use self::warnings::Warnings;
 use crate::admission::{Account, Admission, Permit, Ticket};
 use crate::config::Connections;
@@ -383,13 +385,13 @@ async fn serve_connection<B>(
         inner: service,
         encrypted: matches!(stream, Either::Right(_)).then_some(Encrypted),
         name,
-        account,
+        account: account.clone(),
     };
     let executor = InlineExecutor::default();
     let builder = protocol::builder(limits, executor.clone());
     let (stream, flusher) = defer_flushes(stream);
-    let connection =
-        builder.serve_connection_with_upgrades(TokioIo::new(AuthorityRewriter::new(stream)), service);
+    let stream = AuthorityRewriter::new(HeaderMeter::new(stream, account));
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut task = ConnectionTask::new(connection, executor, flusher);
     let outcome = tokio::select! {
         outcome = &mut task => outcome,

@@ -229,6 +229,25 @@ async fn watch_ends_when_its_client_disconnects_in_the_middle_of_the_body() {
     await_used(&cluster, |used| used < MIB).await;
 }
 
+const HEADERS: u8 = 1;
+const RESET: u8 = 3;
+const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
+const CONTINUATION: u8 = 9;
+
+/// Opens an HTTP/2 connection, and sends these frames together with its preface.
+async fn send_frames(cluster: &Cluster, frames: &[u8]) -> TcpStream {
+    let address = cluster.members[0].client_url.trim_start_matches("http://");
+    let mut socket = TcpStream::connect(address).await.unwrap();
+    let sent = [
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+        &frame(SETTINGS, 0, 0, &[])[..],
+        frames,
+    ];
+    socket.write_all(&sent.concat()).await.unwrap();
+    socket
+}
+
 /// An HTTP/2 frame (RFC 9113, section 4.1).
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
@@ -238,27 +257,17 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 #[test(multi_thread)]
 #[ignore = "gate"]
 async fn canceled_requests_do_not_close_their_connection() {
-    const HEADERS: u8 = 1;
-    const RESET: u8 = 3;
-    const SETTINGS: u8 = 4;
-    const GOAWAY: u8 = 7;
     const LAST: u32 = 2001;
     let cluster = Cluster::start(1).await;
     // A complete `GET /`, in HPACK.
     let get = |stream| frame(HEADERS, 5, stream, b"\x82\x86\x84\x01\x09localhost");
-    let mut sent = [
-        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-        &frame(SETTINGS, 0, 0, &[])[..],
-    ]
-    .concat();
+    let mut sent = Vec::new();
     for stream in (1..LAST).step_by(2) {
         sent.extend(get(stream));
         sent.extend(frame(RESET, 0, stream, &[0, 0, 0, 8]));
     }
     sent.extend(get(LAST));
-    let address = cluster.members[0].client_url.trim_start_matches("http://");
-    let mut socket = TcpStream::connect(address).await.unwrap();
-    socket.write_all(&sent).await.unwrap();
+    let mut socket = send_frames(&cluster, &sent).await;
     loop {
         let length_and_kind = socket.read_u32().await.unwrap();
         let mut rest = vec![0; 5 + (length_and_kind >> 8) as usize];
@@ -268,4 +277,20 @@ async fn canceled_requests_do_not_close_their_connection() {
             return;
         }
     }
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn unfinished_metadata_is_charged_and_evicted() {
+    let cluster = small_member(10).await;
+    // In HPACK, a field `x` with a value of 16,383 bytes.
+    let field = [&b"\x00\x01x\x7f\x80\x7f"[..], &[b'v'; 16_383]].concat();
+    let mut frames = frame(HEADERS, 0, 1, b"\x82\x86\x84");
+    for part in field.repeat(50).chunks(16_384) {
+        frames.extend(frame(CONTINUATION, 0, 1, part));
+    }
+    let _stalled = join_all((0..7).map(|_| send_frames(&cluster, &frames))).await;
+    await_used(&cluster, |used| used > 20 * MIB).await;
+    assert_eq!(list(&cluster, 0).await.unwrap(), 10);
+    assert!(cluster.metric(0, EVICTIONS).await > 0);
 }

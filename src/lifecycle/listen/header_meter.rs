@@ -1,0 +1,182 @@
+//! Charges a connection for HTTP/2 header blocks that span several frames.
+//!
+//! h2 buffers such a block until its last frame, so the request has no ticket yet. A client that stops in the
+//! middle holds that memory like any other stalled sender, and can be evicted for it.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::authority::{FRAME_HEADER_LEN, HEADERS, PREFACE};
+use crate::admission::{Account, Permit, Transfer};
+
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 0x4;
+/// The memory for each byte of a block: a buffer that grows by doubling, and the decoded fields.
+const EXPANSION: u64 = 4;
+
+pub(super) struct HeaderMeter<S> {
+    inner: S,
+    account: Account,
+    scanner: Scanner,
+    block: Option<(Permit, Transfer)>,
+}
+
+impl<S> HeaderMeter<S> {
+    /// Wraps `inner`, from which nothing may have been read yet.
+    pub fn new(inner: S, account: Account) -> Self {
+        HeaderMeter {
+            inner,
+            account,
+            scanner: Scanner::default(),
+            block: None,
+        }
+    }
+
+    fn charge(&mut self, received: &[u8]) -> io::Result<()> {
+        let needed = self.scanner.scan(received) * EXPANSION;
+        if needed == 0 {
+            self.block = None;
+            return Ok(());
+        }
+        let account = &self.account;
+        let (permit, transfer) = self
+            .block
+            .get_or_insert_with(|| (account.no_memory(), account.start_transfer()));
+        transfer.advance(received.len());
+        permit.shrink_to(needed);
+        permit.merge(
+            account
+                .overdraw(needed - permit.amount())
+                .map_err(io::Error::other)?,
+        );
+        Ok(())
+    }
+}
+
+/// Follows the frames of a connection (RFC 9113 §4.1).
+#[derive(Default)]
+struct Scanner {
+    /// How much of the preface has matched.
+    preface_len: usize,
+    is_http1: bool,
+    /// The start of a frame header that was split between two reads.
+    header: Vec<u8>,
+    /// The rest of the current frame's payload.
+    left: usize,
+    /// The payloads of the current block's frames, except for its last one.
+    block_bytes: u64,
+    /// Whether another frame of the block must follow the current one.
+    is_continued: bool,
+}
+
+impl Scanner {
+    /// Returns the size of the block that is unfinished after `data`, or 0 if there is none.
+    fn scan(&mut self, mut data: &[u8]) -> u64 {
+        if self.preface_len < PREFACE.len() {
+            let rest = &PREFACE[self.preface_len..];
+            let count = rest.len().min(data.len());
+            self.is_http1 |= rest[..count] != data[..count];
+            self.preface_len += count;
+            data = &data[count..];
+        }
+        if self.is_http1 {
+            return 0;
+        }
+        while let Some(rest) = data.get(self.left..) {
+            data = rest;
+            self.left = 0;
+            if !self.is_continued {
+                self.block_bytes = 0;
+            }
+            let Some([high, middle, low, kind, flags, ..]) = self.next_header(&mut data) else {
+                return self.block_bytes;
+            };
+            self.left = u32::from_be_bytes([0, high, middle, low]) as usize;
+            self.is_continued = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
+            if self.is_continued {
+                self.block_bytes += self.left as u64;
+            }
+        }
+        self.left -= data.len();
+        self.block_bytes
+    }
+
+    fn next_header(&mut self, data: &mut &[u8]) -> Option<[u8; FRAME_HEADER_LEN]> {
+        let (part, rest) = data.split_at(data.len().min(FRAME_HEADER_LEN - self.header.len()));
+        *data = rest;
+        if let Ok(whole) = part.try_into() {
+            return Some(whole);
+        }
+        self.header.extend_from_slice(part);
+        let whole = *self.header.first_chunk()?;
+        self.header.clear();
+        Some(whole)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for HeaderMeter<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
+        Poll::Ready(self.charge(&buf.filled()[before..]))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderMeter<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn frame(kind: u8, flags: u8, length: u8) -> Vec<u8> {
+        [
+            vec![0, 0, length, kind, flags, 0, 0, 0, 1],
+            vec![HEADERS; length.into()],
+        ]
+        .concat()
+    }
+
+    #[test]
+    fn block_counts_until_its_last_byte_however_it_is_split() {
+        let frames = [
+            PREFACE.to_vec(),
+            frame(HEADERS, END_HEADERS, 50),
+            frame(0, 0, 0),
+            frame(HEADERS, 0, 20),
+            frame(CONTINUATION, 0, 30),
+            frame(CONTINUATION, END_HEADERS, 5),
+        ]
+        .concat();
+        let (most, last) = frames.split_at(frames.len() - 1);
+        for size in 1..=most.len() {
+            let mut scanner = Scanner::default();
+            assert_eq!(most.chunks(size).fold(0, |_, read| scanner.scan(read)), 50);
+            assert_eq!(scanner.scan(last), 0);
+        }
+    }
+
+    #[test]
+    fn http1_is_not_scanned() {
+        let request = [vec![b'P'; PREFACE.len()], frame(HEADERS, 0, 20)].concat();
+        assert_eq!(Scanner::default().scan(&request), 0);
+    }
+}
