@@ -12,16 +12,20 @@ use bytes::{Buf, Bytes};
 use futures::StreamExt;
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
+use pontoon_proto::error::Error;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::protobuf_json::{decode, from_json, to_json};
+use crate::admission::Account;
 use crate::api;
 use crate::server::runtimes::LongWork;
 
 /// Messages up to this size are converted inline, in the connection's task.
 const SHORT: usize = 16 << 10;
+/// The memory of a parsed JSON value, whose text can be as short as `{}`.
+const PARSED_VALUE_BYTES: u64 = 256;
 /// The target size of a piece of JSON, in bytes. The last element may exceed it.
 const PIECE_BYTES: usize = 64 << 10;
 
@@ -71,15 +75,24 @@ pub async fn result_line(
 /// Parses the request in `text`. A large request is parsed off the connection's task.
 pub async fn parse_request(
     long_work: &LongWork,
+    account: &Account,
     of: &MessageDescriptor,
     text: Bytes,
 ) -> Result<DynamicMessage, Status> {
     if text.len() <= SHORT {
         return from_json(of, &text);
     }
+    let values = text.iter().filter(|byte| matches!(byte, b',' | b':')).count() as u64;
+    let needed = (values * PARSED_VALUE_BYTES).saturating_sub(text.len() as u64);
+    if needed > account.max_memory() {
+        return Err(api::status(Error::RequestTooLarge));
+    }
+    let memory = account.memory_to_finish(needed).await.map_err(api::status)?;
     let of = of.clone();
-    let request = long_work.run(async move { from_json(&of, &text) }).await;
-    request.map_err(api::status)?
+    let parsed = long_work
+        .run(async move { (from_json(&of, &text), memory) })
+        .await;
+    parsed.map_err(api::status)?.0
 }
 
 /// The parts of a message that remain to be converted.

@@ -46,7 +46,7 @@ use super::grpc::Grpc;
 use super::local_stream::{self, Responses};
 use super::request_body::RequestBody;
 use super::response::{read_body, status_code, text_response};
-use crate::admission::Ticket;
+use crate::admission::{Account, Ticket};
 use crate::server::runtimes::LongWork;
 
 /// How long a client may take to send the first object of a request stream.
@@ -105,9 +105,11 @@ impl Gateway {
     }
 
     async fn call(&self, route: &Route, head: &Parts, body: RequestBody) -> Result<Response<Body>, Status> {
+        let account = account(head);
         let requests: Requests = if route.is_client_streaming {
             requests(
                 self.long_work.clone(),
+                account,
                 route.request_type.clone(),
                 body,
                 self.json_limit(),
@@ -117,6 +119,7 @@ impl Gateway {
             let body = read_body(body, self.json_limit()).await?;
             Box::pin(stream::iter([parse_request(
                 &self.long_work,
+                &account,
                 &route.request_type,
                 body,
             )
@@ -247,6 +250,11 @@ pub fn grpc_request<T>(head: &Parts, message: T) -> tonic::Request<T> {
     request
 }
 
+fn account(head: &Parts) -> Account {
+    let ticket = head.extensions.get::<Ticket>();
+    ticket.map_or_else(Account::unlimited, |ticket| ticket.account().clone())
+}
+
 /// The gRPC metadata from HTTP headers: the token, the timeout, the trace context, and headers with the
 /// prefix `grpc-metadata-`.
 fn metadata(headers: &HeaderMap) -> MetadataMap {
@@ -272,6 +280,7 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
 /// determine the HTTP status. A later message that can't be parsed ends the stream.
 async fn requests(
     long_work: LongWork,
+    account: Account,
     of: MessageDescriptor,
     body: RequestBody,
     limit: usize,
@@ -279,13 +288,14 @@ async fn requests(
     let state = Some((JsonObjectSplitter::default(), body, true));
     let mut messages = stream::unfold(state, move |state| {
         let long_work = long_work.clone();
+        let account = account.clone();
         let of = of.clone();
         async move {
             let (mut objects, mut body, is_first) = state?;
             match next_object(&mut objects, &mut body, limit).await {
                 Ok(None) => None,
                 Ok(Some(object)) => Some((
-                    parse_request(&long_work, &of, object).await,
+                    parse_request(&long_work, &account, &of, object).await,
                     Some((objects, body, false)),
                 )),
                 Err(status) => {

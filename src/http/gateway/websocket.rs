@@ -28,8 +28,8 @@ use tonic::body::Body;
 
 use super::json_pieces::parse_request;
 use super::metered_socket::MeteredSocket;
-use super::{Gateway, Route, error_response, stream_error};
-use crate::admission::Ticket;
+use super::{Gateway, Route, account, error_response, stream_error};
+use crate::admission::{Account, Ticket};
 use crate::http::local_stream::CONVERSION_COPIES;
 use crate::http::request_body::RequestBody;
 use crate::http::response::text_response;
@@ -120,7 +120,7 @@ where
     let (requests, received) = mpsc::channel(MAX_WAITING);
     let refusal = tokio::select! {
         // The client closed the socket or sent an invalid request.
-        refusal = receive(gateway, route, &mut messages, requests) => refusal,
+        refusal = receive(gateway, route, account(head), &mut messages, requests) => refusal,
         sent = send(gateway, route, head, received, &mut responses) => return sent,
     };
     if let Err(status) = refusal {
@@ -133,6 +133,7 @@ where
 async fn receive(
     gateway: &Gateway,
     route: &Route,
+    account: Account,
     messages: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
     requests: mpsc::Sender<DynamicMessage>,
 ) -> Result<(), Status> {
@@ -140,7 +141,13 @@ async fn receive(
         if !(message.is_text() || message.is_binary()) {
             continue;
         }
-        let request = parse_request(&gateway.long_work, &route.request_type, message.into_data()).await?;
+        let request = parse_request(
+            &gateway.long_work,
+            &account,
+            &route.request_type,
+            message.into_data(),
+        )
+        .await?;
         if requests.send(request).await.is_err() {
             // A unary call has received its request, so further messages are not read.
             std::future::pending::<()>().await;

@@ -294,3 +294,16 @@ async fn unfinished_metadata_is_charged_and_evicted() {
     assert_eq!(list(&cluster, 0).await.unwrap(), 10);
     assert!(cluster.metric(0, EVICTIONS).await > 0);
 }
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn json_with_too_many_values_is_refused_before_it_is_parsed() {
+    let cluster = small_member(0).await;
+    let txn = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(500_000));
+    let refused = http::post(&cluster.members[0].client_url, "/v3/kv/txn", &txn).await;
+    assert!(
+        refused.text().contains("request is too large"),
+        "{}",
+        refused.text()
+    );
+}
