@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// Five seconds of samples.
-const STALL_SAMPLES: u128 = 5000 / super::MONITOR_INTERVAL.as_millis();
+const STALL_SAMPLES: u128 = 5000 / super::monitor::INTERVAL.as_millis();
 const MIN_PROGRESS_BYTES: u64 = 64 << 10;
 
 /// The state of a connection.

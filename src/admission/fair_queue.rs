@@ -100,6 +100,11 @@ impl WaitingClient {
     }
 }
 
+/// The part of a capacity that a lone client can rely on.
+pub fn shared_part(capacity: u64) -> u64 {
+    capacity - capacity / 8
+}
+
 impl FairQueue {
     pub fn new(capacity: u64) -> FairQueue {
         FairQueue {
@@ -117,9 +122,8 @@ impl FairQueue {
         self.capacity = capacity;
     }
 
-    /// The most that a lone client can rely on.
     pub fn shared_capacity(&self) -> u64 {
-        self.capacity - self.capacity / 8
+        shared_part(self.capacity)
     }
 
     pub fn used(&self) -> u64 {

@@ -9,7 +9,7 @@ use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::fair_queue::{Demand, FairQueue, Grant, Owner, Place};
+use super::fair_queue::{Demand, FairQueue, Grant, Owner, Place, shared_part};
 use super::{Account, Resource};
 
 /// The capacity of a new pool. Sums of such amounts do not overflow.
@@ -25,6 +25,8 @@ struct State {
     waiters: BTreeMap<u64, Waiting>,
     /// The largest demand that was denied without waiting, since [`Pool::take_shortage`].
     denied: u64,
+    /// How much the capacity would grow for a demand that needs it.
+    credit: u64,
     totals: PoolStats,
     warned_at: Option<Instant>,
 }
@@ -53,6 +55,7 @@ impl Default for Pool {
             queue: FairQueue::new(UNLIMITED),
             waiters: BTreeMap::new(),
             denied: 0,
+            credit: 0,
             totals: PoolStats::default(),
             warned_at: None,
         }))
@@ -61,14 +64,20 @@ impl Default for Pool {
 
 impl Pool {
     pub fn set_capacity(&self, capacity: u64) {
+        self.set_capacity_and_credit(capacity, 0);
+    }
+
+    pub(super) fn set_capacity_and_credit(&self, capacity: u64, credit: u64) {
         let mut state = self.lock();
         state.queue.set_capacity(capacity.min(UNLIMITED));
+        state.credit = credit;
         state.wake();
     }
 
-    /// The largest permit that is worth waiting for. Connections always hold a little of the shared part.
+    /// The largest permit that is worth waiting for.
     pub fn max_permit(&self) -> u64 {
-        self.lock().queue.shared_capacity() / 16 * 15
+        let state = self.lock();
+        max_permit(state.queue.capacity() + state.credit)
     }
 
     pub fn stats(&self) -> PoolStats {
@@ -160,6 +169,11 @@ impl Pool {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().ignore_poison()
     }
+}
+
+/// The largest permit from a pool of this capacity. Connections always hold a little of the shared part.
+pub(super) fn max_permit(capacity: u64) -> u64 {
+    shared_part(capacity) / 16 * 15
 }
 
 impl State {

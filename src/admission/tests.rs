@@ -168,10 +168,26 @@ fn busy_clients_get_equal_shares_whatever_their_sizes_and_connections() {
     }
 }
 
+struct FixedMemory;
+
+impl super::MemorySource for FixedMemory {
+    fn bytes(&self) -> u64 {
+        9000
+    }
+
+    fn loan_bytes(&self) -> u64 {
+        0
+    }
+
+    fn set_caches_suspended(&self, is_suspended: bool) {
+        assert!(!is_suspended);
+    }
+}
+
 /// Two clients of a pool of 8,000 bytes.
 fn two_clients() -> (Arc<Admission>, Account, Account) {
     let admission = Arc::<Admission>::default();
-    admission.set_memory(9000);
+    admission.pool(Resource::Memory).set_capacity(8000);
     let [first, second] = ["first", "second"].map(|name| Account::open(&admission, name));
     (admission, first, second)
 }
@@ -191,7 +207,7 @@ async fn canceled_waiter_returns_its_grant() {
 #[test(start_paused)]
 async fn only_a_stalled_holder_is_evicted_for_an_equally_large_waiter() {
     let (admission, first, second) = two_clients();
-    tokio::spawn(admission.clone().monitor(|| 9000));
+    tokio::spawn(admission.clone().monitor(FixedMemory));
     let held = first.memory(6000, 0).await.unwrap();
     assert_eq!(second.memory(6000, 0).await.unwrap_err(), Error::TooManyRequests);
     assert_eq!(admission.evictions.get(), 0);
@@ -206,7 +222,7 @@ async fn only_a_stalled_holder_is_evicted_for_an_equally_large_waiter() {
 #[test(start_paused)]
 async fn idle_holder_of_the_whole_pool_is_evicted_for_another_client() {
     let (admission, first, second) = two_clients();
-    tokio::spawn(admission.monitor(|| 9000));
+    tokio::spawn(admission.monitor(FixedMemory));
     let watches = first.memory(7000, 0).await.unwrap();
     tokio::spawn(async move {
         first.run_connection(std::future::pending()).await;

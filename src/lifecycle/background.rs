@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 use super::bootstrap::BootstrapConfig;
 use super::kubernetes::{scale_down, volume};
 use super::wiring;
+use crate::admission::MemorySource;
 use crate::config::Config;
 use crate::server::Server;
 use crate::server::maintenance::corruption::{Check, Checker, DIGEST_INTERVAL};
@@ -28,7 +29,7 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
         tokio::spawn(publish(server.clone(), own)),
         tokio::spawn(server.quota_guard().clone().measure()),
         tokio::spawn(server.quota_guard().clone().watch()),
-        tokio::spawn(monitor_clients(server.clone())),
+        tokio::spawn(server.admission().clone().monitor(server.clone())),
         tokio::spawn(count_leader_changes(server.clone())),
         tokio::spawn(feature_level::raise(server.clone(), bootstrap.peer_info.clone())),
     ];
@@ -85,10 +86,19 @@ pub async fn publish(server: Server, own: SetMember) {
     }
 }
 
-/// Gives clients the memory that the state does not use.
-async fn monitor_clients(server: Server) {
-    let memory = || server.memory_plan().request_bytes(server.reader().footprint());
-    server.admission().clone().monitor(memory).await;
+/// Clients get the memory that the state does not use.
+impl MemorySource for Server {
+    fn bytes(&self) -> u64 {
+        self.memory_plan().request_bytes(self.reader().footprint())
+    }
+
+    fn loan_bytes(&self) -> u64 {
+        self.memory_plan().loan_bytes()
+    }
+
+    fn set_caches_suspended(&self, is_suspended: bool) {
+        self.reader().store().set_caches_suspended(is_suspended);
+    }
 }
 
 /// Counts the leader changes that this member observes, excluding the first leader.

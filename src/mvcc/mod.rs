@@ -37,6 +37,7 @@
 //! The scripts in `testscripts/` show these semantics by example.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod caches;
 mod changes;
 mod defrag;
 mod digest;
@@ -72,6 +73,7 @@ use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::poison::IgnorePoison;
 
+pub use self::caches::{CacheUsage, Options};
 pub use self::changes::Changes;
 pub use self::defrag::DefragResult;
 pub use self::digest::DIGEST_VERSION;
@@ -171,39 +173,6 @@ pub trait Versions {
     }
 }
 
-/// Sizes of the caches.
-#[derive(Debug, Clone)]
-pub struct Options {
-    /// Bytes of versions to keep in memory after they are persisted, because the newest versions are read
-    /// most often.
-    pub recent_bytes: usize,
-    /// Bytes of older versions to cache after they are read from the engine.
-    pub cache_bytes: usize,
-    /// Bytes of encoded ranges to cache.
-    pub encoded_range_bytes: usize,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Options {
-            recent_bytes: 64 << 20,
-            cache_bytes: 32 << 20,
-            encoded_range_bytes: 32 << 20,
-        }
-    }
-}
-
-/// The current size of each cache in bytes. [`Options`] sets the limits.
-#[derive(Debug, Clone, Copy)]
-pub struct CacheUsage {
-    /// The newest versions, including those that are not persisted yet.
-    pub recent: usize,
-    /// Older versions that were read from the engine.
-    pub pairs: usize,
-    /// Encoded segments of long ranges.
-    pub ranges: usize,
-}
-
 /// All versions of all keys, and the unversioned records.
 pub struct Store {
     inner: RwLock<Inner>,
@@ -216,6 +185,8 @@ pub struct Store {
     footprint: AtomicU64,
     cache: Mutex<ClockCache<KeyValue>>,
     encoded_ranges: Mutex<ClockCache<EncodedSegment>>,
+    /// See [`Store::set_caches_suspended`].
+    are_caches_suspended: AtomicBool,
     /// The compacted revisions that views have pinned, each with its reference count.
     pins: Mutex<BTreeMap<i64, usize>>,
     /// The requested pace of garbage collection.
@@ -441,19 +412,6 @@ impl Store {
     /// Bytes of versions that are only in memory.
     pub fn unsaved_bytes(&self) -> usize {
         self.read().unsaved_bytes
-    }
-
-    /// Returns the current size of each cache.
-    pub fn cache_usage(&self) -> CacheUsage {
-        // Take one lock at a time.
-        let recent = self.read().recent.bytes();
-        let pairs = self.cache().bytes();
-        let ranges = self.encoded_ranges().bytes();
-        CacheUsage {
-            recent,
-            pairs,
-            ranges,
-        }
     }
 
     /// The engine's size on disk, in bytes.

@@ -20,7 +20,7 @@ use crate::storage::{Batch, Error, Result, keys};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Versions packed or evicted per lock acquisition.
-const VERSIONS_PER_LOCK: usize = 200;
+pub(super) const VERSIONS_PER_LOCK: usize = 200;
 
 /// Persists a store and collects its garbage, on one background thread.
 pub struct Persister {
@@ -152,25 +152,9 @@ impl Persister {
             inner.unsaved_bytes = inner.unsaved_bytes.saturating_sub(packed.bytes);
             inner.unsaved_checksums = inner.unsaved_checksums.split_off(packed.count);
         }
-        while self.evict_some() {}
+        self.store.evict_recent();
         sweep(&self.store.cache, packed.count);
         sweep(&self.store.encoded_ranges, packed.count);
-    }
-
-    /// Evicts some persisted versions. Returns `true` if there may be more to evict.
-    fn evict_some(&self) -> bool {
-        let mut inner = self.store.lock();
-        let inner = &mut *inner;
-        for _ in 0..VERSIONS_PER_LOCK {
-            if inner.recent.bytes() <= self.store.options.recent_bytes {
-                return false;
-            }
-            match inner.recent.pop(inner.saved) {
-                Some(oldest) => inner.evicted = oldest,
-                None => return false,
-            }
-        }
-        true
     }
 }
 

@@ -95,6 +95,11 @@ impl<T> ClockCache<T> {
         }
     }
 
+    /// Starts again with a new capacity, and returns the old contents.
+    pub fn reset(&mut self, capacity: usize) -> Self {
+        std::mem::replace(self, ClockCache::new(capacity, self.typical))
+    }
+
     /// Total size of all items.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -185,7 +190,8 @@ pub fn sweep<T>(cache: &Mutex<ClockCache<T>>, slots: usize) {
     while remaining > 0 {
         let mut cache = lock();
         let count = remaining.min(SLOTS_PER_LOCK);
-        (0..count).for_each(|_| cache.advance_hand(None));
+        // The cache may have been reset meanwhile.
+        (0..count.min(cache.slots.len())).for_each(|_| cache.advance_hand(None));
         remaining -= count;
     }
 }

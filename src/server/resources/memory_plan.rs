@@ -9,6 +9,7 @@
 //! The margin is for the allocator and the page cache. The buffers are the process itself, the log's backlog,
 //! unpersisted versions, the change feed, and snapshots that are being written. The pool has no fixed shares:
 //! memory that the state's [footprint](crate::state::Reader::footprint) does not take is available to requests.
+//! A response that needs even more borrows the memory of the caches.
 
 const MIB: u64 = 1 << 20;
 
@@ -29,6 +30,7 @@ pub struct MemoryPlan {
     limit: u64,
     caches: u64,
     pool: u64,
+    loan: u64,
 }
 
 impl MemoryPlan {
@@ -39,7 +41,14 @@ impl MemoryPlan {
         let rest = (limit - limit / 10 - buffers).saturating_sub(caches);
         // Caches allocate only as they fill, so oversized ones must not leave a small store without memory.
         let pool = rest.max(limit / 4);
-        MemoryPlan { limit, caches, pool }
+        // The caches of the log and of sled cannot be emptied, and a size that the operator has set is kept.
+        let loan = if cache_bytes.is_none() { caches / 8 * 7 } else { 0 };
+        MemoryPlan {
+            limit,
+            caches,
+            pool,
+            loan,
+        }
     }
 
     pub fn limit(&self) -> u64 {
@@ -49,6 +58,11 @@ impl MemoryPlan {
     /// The size of all caches together.
     pub fn cache_bytes(&self) -> u64 {
         self.caches
+    }
+
+    /// The memory that requests gain while the store's caches are suspended.
+    pub fn loan_bytes(&self) -> u64 {
+        self.loan
     }
 
     /// The memory that the state, the next entry and requests share.

@@ -1,0 +1,92 @@
+//! The sizes of the store's caches.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::Store;
+use super::persist::VERSIONS_PER_LOCK;
+
+/// Sizes of the caches.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// Bytes of versions to keep in memory after they are persisted, because the newest versions are read
+    /// most often.
+    pub recent_bytes: usize,
+    /// Bytes of older versions to cache after they are read from the engine.
+    pub cache_bytes: usize,
+    /// Bytes of encoded ranges to cache.
+    pub encoded_range_bytes: usize,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Options {
+            recent_bytes: 64 << 20,
+            cache_bytes: 32 << 20,
+            encoded_range_bytes: 32 << 20,
+        }
+    }
+}
+
+/// The current size of each cache in bytes. [`Options`] sets the limits.
+#[derive(Debug, Clone, Copy)]
+pub struct CacheUsage {
+    /// The newest versions, including those that are not persisted yet.
+    pub recent: usize,
+    /// Older versions that were read from the engine.
+    pub pairs: usize,
+    /// Encoded segments of long ranges.
+    pub ranges: usize,
+}
+
+impl Store {
+    /// Returns the current size of each cache.
+    pub fn cache_usage(&self) -> CacheUsage {
+        // Take one lock at a time.
+        let recent = self.read().recent.bytes();
+        let pairs = self.cache().bytes();
+        let ranges = self.encoded_ranges().bytes();
+        CacheUsage {
+            recent,
+            pairs,
+            ranges,
+        }
+    }
+
+    /// Empties the caches and keeps them empty, or lets them fill again.
+    pub fn set_caches_suspended(&self, is_suspended: bool) {
+        if self.are_caches_suspended.swap(is_suspended, Relaxed) != is_suspended {
+            // The items are freed after the locks are released.
+            let _pairs = self.cache().reset(self.cache_limit(self.options.cache_bytes));
+            let _ranges = self
+                .encoded_ranges()
+                .reset(self.cache_limit(self.options.encoded_range_bytes));
+            self.evict_recent();
+        }
+    }
+
+    /// Evicts the persisted versions that exceed their limit, a few at a time.
+    pub(super) fn evict_recent(&self) {
+        let limit = self.cache_limit(self.options.recent_bytes);
+        loop {
+            let mut inner = self.lock();
+            let saved = inner.saved;
+            for _ in 0..VERSIONS_PER_LOCK {
+                if inner.recent.bytes() <= limit {
+                    return;
+                }
+                match inner.recent.pop(saved) {
+                    Some(oldest) => inner.evicted = oldest,
+                    None => return,
+                }
+            }
+        }
+    }
+
+    fn cache_limit(&self, configured: usize) -> usize {
+        if self.are_caches_suspended.load(Relaxed) {
+            0
+        } else {
+            configured
+        }
+    }
+}
