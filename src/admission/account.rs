@@ -253,12 +253,17 @@ impl Account {
 
     /// Closes the connection to free its memory, and logs the reason.
     pub fn evict(&self, reason: &str) {
-        if self.close() {
-            self.0.admission.evictions.increment();
+        if !self.close() {
+            return;
+        }
+        let admission = &self.0.admission;
+        admission.evictions.increment();
+        if admission.eviction_warning.lock().ignore_poison().is_due() {
             tracing::warn!(
                 client = self.name(),
                 user = self.user(),
                 held_bytes = self.held_memory(),
+                evictions = admission.evictions.get(),
                 reason,
                 "closed a client connection"
             );

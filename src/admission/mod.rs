@@ -100,6 +100,7 @@ pub struct Admission {
     last_account: AtomicU64,
     /// Connections that were closed to free their memory.
     pub evictions: crate::metrics::Counter,
+    eviction_warning: Mutex<pool::Warning>,
 }
 
 impl Admission {

@@ -14,8 +14,21 @@ use super::{Account, Resource};
 
 /// The capacity of a new pool. Sums of such amounts do not overflow.
 const UNLIMITED: u64 = 1 << 56;
-/// A pool logs at most one refusal in this time.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Allows one log line in each [`WARNING_INTERVAL`].
+#[derive(Default)]
+pub(super) struct Warning(Option<Instant>);
+
+impl Warning {
+    pub fn is_due(&mut self) -> bool {
+        let is_due = self.0.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            self.0 = Some(Instant::now());
+        }
+        is_due
+    }
+}
 
 pub struct Pool(Mutex<State>);
 
@@ -28,7 +41,7 @@ struct State {
     /// How much the capacity would grow for a demand that needs it.
     credit: u64,
     totals: PoolStats,
-    warned_at: Option<Instant>,
+    refusal_warning: Warning,
 }
 
 struct Waiting {
@@ -57,7 +70,7 @@ impl Default for Pool {
             denied: 0,
             credit: 0,
             totals: PoolStats::default(),
-            warned_at: None,
+            refusal_warning: Warning::default(),
         }))
     }
 }
@@ -159,11 +172,7 @@ impl Pool {
     pub(super) fn count_refusal(&self) -> bool {
         let mut state = self.lock();
         state.totals.refusals += 1;
-        let is_due = state.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
-        if is_due {
-            state.warned_at = Some(Instant::now());
-        }
-        is_due
+        state.refusal_warning.is_due()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
