@@ -41,7 +41,8 @@ lint-docs:
 
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:
-    shellcheck .ci/* scripts/{build-image,run-suite,setup,test-programs}.sh tests/kubernetes/forward-api-server
+    shellcheck .ci/* scripts/{build-image,check-etcd-commands,run-suite,setup,test-programs}.sh \
+        tests/kubernetes/forward-api-server
     actionlint
     ruff check bench/{count,large} bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
     cd bench && mypy --strict --follow-imports=skip --scripts-are-modules count large {{ typed_bench_scripts }} ../scripts/package.py
@@ -89,8 +90,9 @@ test-compose: packages
     loaded=$(docker load -qi target/packages/*-image.tar.gz | sed -n 's/^Loaded image: \(pontoon:\)/\1/p'); \
         PONTOON_IMAGE=$loaded scripts/compose-test.sh
 
-# Test the Compose cluster with the image of the Dockerfile
+# Test etcd's commands and the Compose cluster with the image of the Dockerfile
 test-dockerfile: build image
+    scripts/check-etcd-commands.sh pontoon:dev
     PONTOON_IMAGE=pontoon:dev scripts/compose-test.sh
 
 # Test the Helm chart on a single-node Kubernetes cluster, with the random steps of a seed (needs root)

@@ -6,6 +6,7 @@
 
 mod archive;
 mod docs;
+mod entry_point;
 mod faulty_disk;
 mod go_flags;
 mod local_data;
@@ -73,6 +74,9 @@ enum Invocation {
 
 /// Parses the arguments, runs the command and returns its exit code. The process should then exit.
 pub fn run() -> ExitCode {
+    if let Err(error) = entry_point::exec_named_program() {
+        return cannot_start(error);
+    }
     let invocation = match parse(std::env::args_os().collect()) {
         Ok(invocation) => invocation,
         Err(error) => {
@@ -82,10 +86,12 @@ pub fn run() -> ExitCode {
         }
     };
     abort_on_panic();
-    runtime::run(dispatch(invocation)).unwrap_or_else(|error| {
-        eprintln!("pontoon: cannot start: {error}");
-        ExitCode::from(exit::ERROR)
-    })
+    runtime::run(dispatch(invocation)).unwrap_or_else(cannot_start)
+}
+
+fn cannot_start(error: std::io::Error) -> ExitCode {
+    eprintln!("pontoon: cannot start: {error}");
+    ExitCode::from(exit::ERROR)
 }
 
 fn parse(mut args: Vec<OsString>) -> Result<Invocation, clap::Error> {

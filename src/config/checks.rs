@@ -255,7 +255,7 @@ impl Values {
         }))
     }
 
-    fn data_dir(&self, name: &str) -> PathBuf {
+    pub(super) fn data_dir(&self, name: &str) -> PathBuf {
         match self.get("data-dir") {
             "" => {
                 // If etcd ran here without this setting, use its default directory so that its data is not

@@ -143,6 +143,12 @@ impl Values {
     fn use_default_data_dir(&mut self, dir: String) {
         let Entry { text, origin, .. } = &self.entries["data-dir"];
         match origin {
+            // The Dockerfile of 0.3.0 had no default, so the data may be in the working directory.
+            Origin::Default
+                if has_member(&self.data_dir(self.get("name"))) && !has_member(Path::new(&dir)) =>
+            {
+                return;
+            }
             Origin::Default => {}
             Origin::Flag => return,
             Origin::Env(name) if name == "PONTOON_DATA_DIR" => return,

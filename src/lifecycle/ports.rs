@@ -124,7 +124,14 @@ impl Ports {
         let for_metrics = PortService::for_metrics(server, config.http.clone());
         self.metrics.responder.switch_to(for_metrics);
         self.clients.responder.switch_to(service);
-        tracing::info!(name = %config.name, addresses = self.addresses, "ready to serve client requests");
+        // Test harnesses wait for this line. Some match etcd's message, and Testcontainers for Node matches
+        // `"status":"SERVING"`.
+        tracing::info!(
+            name = %config.name,
+            addresses = self.addresses,
+            status = "SERVING",
+            "ready to serve client requests"
+        );
         Ok(())
     }
 

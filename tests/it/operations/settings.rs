@@ -60,6 +60,38 @@ fn offline_defrag_succeeds_without_client_certificates() {
     }
 }
 
+#[test]
+fn data_in_the_working_directory_outranks_the_default_of_the_image() {
+    let dir = memory_dir();
+    let uses_default = || {
+        let output = Command::new(BINARY)
+            .args(["serve", "--print-config"])
+            .env_clear()
+            .env("PONTOON_DEFAULT_DATA_DIR", "image-volume")
+            .current_dir(dir.path())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).contains("image-volume")
+    };
+    assert!(uses_default());
+    std::fs::create_dir_all(dir.path().join("default.pontoon/member")).unwrap();
+    assert!(!uses_default());
+}
+
+#[test]
+fn first_argument_can_name_an_etcd_program() {
+    for (args, expected) in [
+        (["etcd", "--version"], "etcd Version: "),
+        (["/usr/local/bin/etcd", "-version"], "etcd Version: "),
+        (["/usr/local/bin/etcdctl", "version"], "etcdctl version: "),
+        (["--cacert=/etc/etcd", "--version"], "pontoon "),
+    ] {
+        let printed = run("pontoon", &args).unwrap();
+        assert!(printed.starts_with(expected), "{args:?}: {printed}");
+    }
+}
+
 #[test(multi_thread)]
 #[ignore = "gate"]
 async fn del_accepts_range_flag() {
