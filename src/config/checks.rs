@@ -50,10 +50,7 @@ impl Values {
             discovery: self.discovery()?,
             initial_cluster_token: self.get("initial-cluster-token").to_string(),
             initial_cluster_existing: self.get("initial-cluster-state") == "existing",
-            founding_wait: match self.get("founding-wait") {
-                "" => 2 * self.duration("election-timeout").max(Duration::from_secs(1)),
-                _ => self.duration("founding-wait"),
-            },
+            founding_wait: self.founding_wait(),
             join: self.list("join"),
             strict_reconfig_check: self.boolean("strict-reconfig-check"),
             max_learners: self.number("max-learners")?,

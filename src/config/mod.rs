@@ -20,6 +20,7 @@ mod checks;
 mod etcd_version;
 mod feature_gates;
 mod file;
+mod founding_wait;
 mod kind;
 mod kubernetes;
 mod logging;

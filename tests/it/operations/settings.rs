@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::memory::memory_dir;
-use crate::support::process::{Process, tail};
+use crate::support::process::{Process, free_port, tail, wait_for};
 
 /// Runs the binary under this name. Returns stdout on success, and stderr on failure.
 fn run(name: &str, args: &[&str]) -> Result<String, String> {
@@ -90,6 +90,25 @@ fn first_argument_can_name_an_etcd_program() {
         let printed = run("pontoon", &args).unwrap();
         assert!(printed.starts_with(expected), "{args:?}: {printed}");
     }
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn standalone_member_logs_serving_without_the_founding_wait() {
+    let dir = memory_dir();
+    let log_file = dir.path().join("log");
+    let mut command = Command::new(BINARY);
+    command
+        .args(["etcd", "--listen-peer-urls=http://127.0.0.1:0"])
+        .arg(format!("--listen-client-urls=http://127.0.0.1:{}", free_port()))
+        .current_dir(dir.path());
+    let _member = Process::spawn(command, dir);
+    let log = wait_for(PATIENCE, "the member to log that it is serving", || async {
+        let log = std::fs::read_to_string(&log_file).ok()?;
+        log.contains(r#""status":"SERVING""#).then_some(log)
+    })
+    .await;
+    assert!(!log.contains("checking whether an existing cluster"), "{log}");
 }
 
 #[test(multi_thread)]
