@@ -16,8 +16,9 @@
 //! A key without a value is treated as unset. Unknown keys are errors, whereas etcd ignores them. Each value
 //! keeps its line number for error messages.
 //!
-//! Files: [`tree`] and [`variables`] parse the formats into one tree.
+//! Files: [`tree`] and [`variables`] parse the formats into one tree, and [`json`] adapts JSON for the former.
 
+mod json;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -37,7 +38,7 @@ use super::settings::{find, suggestion};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
     Toml,
-    /// etcd's format. JSON is a subset of YAML.
+    /// etcd's format, in YAML or JSON.
     Yaml,
     Variables,
 }
@@ -46,7 +47,7 @@ impl Form {
     fn parse(self, text: &str) -> Result<Vec<Entry>, String> {
         match self {
             Form::Toml => tree::toml_entries(text),
-            Form::Yaml => tree::yaml_entries(text),
+            Form::Yaml => tree::yaml_entries(&json::to_yaml(text)),
             Form::Variables => variables::entries(text),
         }
     }

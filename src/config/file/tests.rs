@@ -146,6 +146,27 @@ fn all_formats_give_the_same_values() {
 }
 
 #[test]
+fn surrogate_pairs_are_decoded_only_in_json() {
+    for (text, expected) in [
+        (
+            r#"{"name": "a\ud83d\ude00\uD83D\uDE80b"}"#,
+            "a\u{1f600}\u{1f680}b",
+        ),
+        (r#"{"name": "\u00e9\u00e9\\\ud83d\ude00"}"#, "éé\\\u{1f600}"),
+        (r#"{"name": "\\ud83d\\ude00"}"#, r"\ud83d\ude00"),
+        (r"name: '\ud83d\ude00'", r"\ud83d\ude00"),
+    ] {
+        for file in ["a.json", "a.yml", "conf"] {
+            assert_eq!(config(file, text).name, expected, "{file}: {text}");
+        }
+    }
+    for unpaired in [r"\ud83d", r"\ude00\ud83d", r"\ud83d\u0041"] {
+        let error = refusal("a.json", &format!("{{\n\"name\": \"{unpaired}\"}}"));
+        assert!(error.contains("line 2"), "{error}");
+    }
+}
+
+#[test]
 fn bare_numbers_use_etcds_units_in_yaml_and_json() {
     let yaml = config(
         "a.yaml",
