@@ -10,6 +10,7 @@
 //! | `concurrency` | the Lock and Election services |
 //! | `auth::user_keys`, `discovery`, `history`, `history_follow` | Pontoon's own services |
 //! | `policy` | the authorization policy of each method |
+//! | `reflection` | lists the services for tools such as grpcurl |
 //! | `services` | combines all services into one |
 //! | `learner_filter`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
 //! | `message_size_error`, `stall_timeout`, `terminable_body` | helpers for responses |
@@ -26,6 +27,7 @@ mod lease;
 mod maintenance;
 mod message_size_error;
 mod policy;
+mod reflection;
 mod require_leader;
 mod services;
 mod stall_timeout;
@@ -112,10 +114,6 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
     // The overall service ("") is SERVING from the start; other names are NOT_FOUND.
     let (reporter, health) = tonic_health::server::health_reporter();
     tokio::spawn(report_health(server.clone(), reporter));
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(pontoon_proto::pb::DESCRIPTORS)
-    };
     macro_rules! limited {
         ($server:expr) => {
             $server
@@ -137,9 +135,9 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
         .add_service(limited!(HistoryServer::from_arc(api.clone())))
         .add_service(DiscoveryServer::from_arc(api.clone()))
         .add_service(health)
-        .add_service(reflection().build_v1()?)
+        .add_service(reflection::builder().build_v1()?)
         // Older tools support only this version.
-        .add_service(reflection().build_v1alpha()?);
+        .add_service(reflection::builder().build_v1alpha()?);
     Ok(Services {
         api,
         limit,

@@ -43,16 +43,22 @@ async fn check_health(url: &str) {
     assert_eq!(updates.message().await.unwrap(), Some(serving));
 }
 
-/// Checks the service list and one service's descriptor, over reflection v1 and the v1alpha that older tools
+/// Checks the service list and the descriptors, over reflection v1 and the v1alpha that older tools
 /// use.
 async fn check_reflection(url: &str) {
-    const SERVICES: [&str; 8] = [
+    const SERVICES: [&str; 14] = [
         "etcdserverpb.Auth",
         "etcdserverpb.Cluster",
         "etcdserverpb.KV",
         "etcdserverpb.Lease",
         "etcdserverpb.Maintenance",
         "etcdserverpb.Watch",
+        "grpc.health.v1.Health",
+        "grpc.reflection.v1.ServerReflection",
+        "grpc.reflection.v1alpha.ServerReflection",
+        "pontoon.client.Discovery",
+        "pontoon.client.History",
+        "pontoon.client.UserKeys",
         "v3electionpb.Election",
         "v3lockpb.Lock",
     ];
@@ -86,16 +92,16 @@ async fn check_reflection(url: &str) {
             }
         }};
     }
-    for services in [
+    for mut services in [
         reflect!(v1, ListServices, ""),
         reflect!(v1alpha, ListServices, ""),
     ] {
-        for service in SERVICES {
-            assert!(
-                services.iter().any(|named| named == service),
-                "{service} in {services:?}"
-            );
-        }
+        services.sort();
+        assert_eq!(services, SERVICES);
+    }
+    for service in SERVICES {
+        let files = reflect!(v1, FileContainingSymbol, service);
+        assert!(!files.is_empty(), "{service}");
     }
     let file = reflect!(v1, FileContainingSymbol, "etcdserverpb.KV.Range");
     assert!(file.iter().any(|name| name.ends_with("rpc.proto")), "{file:?}");
