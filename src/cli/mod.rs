@@ -9,6 +9,7 @@ mod docs;
 mod entry_point;
 mod faulty_disk;
 mod go_flags;
+mod help;
 mod local_data;
 mod logging;
 mod memory_warning;
@@ -143,10 +144,11 @@ fn pontoon_command() -> Command {
 /// Selects the commands by the name that the binary was invoked under.
 fn invoked_command() -> Command {
     if commands::is_called(commands::ETCDCTL) {
-        root_command::<EtcdctlCommand>(Command::new(commands::ETCDCTL))
-            .about("A command-line client for Pontoon and etcd")
+        let root = root_command::<EtcdctlCommand>(Command::new(commands::ETCDCTL))
+            .about("A command-line client for Pontoon and etcd");
+        help::grouped(root, help::ETCDCTL_EXAMPLE)
     } else {
-        pontoon_command()
+        help::grouped(pontoon_command(), help::PONTOON_EXAMPLE)
     }
 }
 

@@ -245,12 +245,11 @@ fn every_subcommand_has_help_completion_and_man_page() {
         endpoints: String::new(),
     };
     let help = pontoon.stdout(&["--help"]);
-    let subcommands = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let subcommands = help.lines().skip_while(|line| !line.starts_with("Usage:"));
     let subcommands: Vec<&str> = subcommands
-        .take_while(|line| !line.is_empty())
+        .take_while(|line| *line != "Options:")
         .filter(|line| line.starts_with("  ") && !line.starts_with("   "))
         .filter_map(|line| line.split_whitespace().next())
-        .filter(|subcommand| *subcommand != "help")
         .collect();
     assert!(
         subcommands.len() > 25 && subcommands.contains(&"make-mirror"),

@@ -43,7 +43,7 @@ pub fn is_called(name: &str) -> bool {
     called.is_some_and(|called| called == name)
 }
 
-/// The client commands, in the order of the help. The caller defines those that need the storage code,
+/// The client commands, in the order of the reference. The caller defines those that need the storage code,
 /// such as `snapshot`.
 #[derive(Subcommand)]
 pub enum Command<External: Subcommand> {
