@@ -7,5 +7,6 @@ mod doctor;
 mod events;
 mod history;
 mod local_cluster;
+mod member_names;
 mod revert;
 mod top;

@@ -9,7 +9,7 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 
 use super::endpoint::endpoints;
-use crate::terminal::args::parse_member_id;
+use super::member_id;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::alarm_lines;
@@ -62,8 +62,8 @@ pub enum DowngradeCommand {
 /// Transfer leadership to another member; --endpoints must include the current leader
 #[derive(clap::Args)]
 pub struct MoveLeaderArgs {
-    /// ID of the new leader, in hexadecimal, as shown by `member list`
-    id: String,
+    /// Name or hexadecimal ID of the new leader, as shown by `member list`
+    member: String,
 }
 
 pub async fn alarm(context: &Context, command: AlarmCommand) -> Result<ExitCode, CommandError> {
@@ -133,7 +133,6 @@ pub async fn defrag(context: &Context, args: DefragArgs) -> Result<ExitCode, Com
 
 /// Only the leader accepts this request, so this looks for the leader among the endpoints.
 pub async fn move_leader(context: &Context, args: MoveLeaderArgs) -> Result<ExitCode, CommandError> {
-    let target_id = parse_member_id(&args.id)?;
     for endpoint in context.client.endpoints() {
         let client = context.client.of(endpoint)?;
         let Ok(status) = client.status().await else {
@@ -143,6 +142,7 @@ pub async fn move_leader(context: &Context, args: MoveLeaderArgs) -> Result<Exit
         if member_id != status.leader {
             continue;
         }
+        let target_id = member_id::resolve(&client, &args.member).await?;
         let response = client.move_leader(MoveLeaderRequest { target_id }).await?;
         let message = format!("Leadership transferred from {member_id:x} to {target_id:x}");
         context.print_line(message, &response)?;

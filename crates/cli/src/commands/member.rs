@@ -5,7 +5,8 @@ use pontoon_proto::pb::etcdserverpb::{
     MemberUpdateRequest, ResponseHeader,
 };
 
-use crate::terminal::args::{is_serializable, parse_member_id};
+use super::member_id;
+use crate::terminal::args::is_serializable;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::{OutputFormat, member_lines};
@@ -33,21 +34,21 @@ pub enum Command {
     },
     /// Permanently remove a member from the cluster
     Remove {
-        /// Member ID, in hexadecimal, as shown by `member list`
-        id: String,
+        /// Name or hexadecimal ID of the member, as shown by `member list`
+        member: String,
     },
     /// Change the peer URLs of a member
     Update {
-        /// Member ID, in hexadecimal, as shown by `member list`
-        id: String,
+        /// Name or hexadecimal ID of the member, as shown by `member list`
+        member: String,
         /// New peer URLs, comma-separated
         #[arg(long, value_name = "VALUE")]
         peer_urls: Option<String>,
     },
     /// Promote a learner that has caught up to a voting member
     Promote {
-        /// Member ID, in hexadecimal, as shown by `member list`
-        id: String,
+        /// Name or hexadecimal ID of the member, as shown by `member list`
+        member: String,
     },
 }
 
@@ -69,22 +70,22 @@ pub async fn run(context: &Context, command: Command) -> Result<(), CommandError
             };
             add(context, &name, request).await
         }
-        Command::Remove { id } => {
-            let id = parse_member_id(&id)?;
+        Command::Remove { member } => {
+            let id = member_id::resolve(client, &member).await?;
             let response = client.member_remove(MemberRemoveRequest { id }).await?;
             let message = change_message("removed from", id, response.header.as_ref());
             context.print_line(message, &response)
         }
-        Command::Update { id, peer_urls } => {
-            let id = parse_member_id(&id)?;
+        Command::Update { member, peer_urls } => {
             let peer_ur_ls = split_peer_urls(peer_urls)?;
+            let id = member_id::resolve(client, &member).await?;
             let request = MemberUpdateRequest { id, peer_ur_ls };
             let response = client.member_update(request).await?;
             let message = change_message("updated in", id, response.header.as_ref());
             context.print_line(message, &response)
         }
-        Command::Promote { id } => {
-            let id = parse_member_id(&id)?;
+        Command::Promote { member } => {
+            let id = member_id::resolve(client, &member).await?;
             let response = client.member_promote(MemberPromoteRequest { id }).await?;
             let message = change_message("promoted in", id, response.header.as_ref());
             context.print_line(message, &response)

@@ -15,6 +15,7 @@ mod local_data;
 mod lock;
 mod maintenance;
 mod member;
+mod member_id;
 mod shell_words;
 mod txn;
 mod watch;

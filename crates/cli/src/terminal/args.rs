@@ -29,13 +29,6 @@ pub fn parse_lease_id(text: &str) -> Result<i64, CommandError> {
     })
 }
 
-pub fn parse_member_id(text: &str) -> Result<u64, CommandError> {
-    let parsed = u64::from_str_radix(text, 16);
-    parsed.map_err(|error| {
-        CommandError::bad_arguments(format!("bad member ID {text:?} ({error}), expected hexadecimal"))
-    })
-}
-
 pub fn parse_duration(name: &str, text: &str) -> Result<Duration, CommandError> {
     let parsed = humantime::parse_duration(text);
     parsed.map_err(|error| {
