@@ -41,7 +41,7 @@ lint-docs:
 
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:
-    shellcheck .ci/* scripts/{build-image,check-etcd-commands,run-suite,setup,test-programs}.sh \
+    shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,run-suite,setup,test-programs}.sh \
         tests/kubernetes/forward-api-server
     actionlint
     ruff check bench/{count,large} bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
@@ -80,6 +80,10 @@ test-simulator:
 test-deploy: build
     scripts/check-deploy.sh target/debug/pontoon
     target/tools/python/bin/python tests/kubernetes/test_render.py
+
+# Package the crates, install the server from them, and run a cluster
+test-crates:
+    scripts/check-crates.sh
 
 # Test the Debian package and the container images
 test-packages: packages

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-const PROTO_DIR: &str = "../../proto";
+/// A link to the repository's `proto/`, which `cargo package` replaces with the files.
+const PROTO_DIR: &str = "proto";
 const PROTOS: [&str; 10] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
