@@ -29,7 +29,8 @@ ROOT = Path(__file__).resolve().parent.parent
 MAINTAINER = "Pontoon <pontoon@localhost>"
 # The user ID of "nobody", which the image runs as.
 NOBODY = 65534
-STATIC = ["-C", "target-feature=+crt-static", "-C", "strip=symbols"]
+# Keeps the symbol table, so that backtraces have function names.
+STATIC = ["-C", "target-feature=+crt-static", "-C", "strip=debuginfo"]
 
 
 @dataclass(frozen=True)
