@@ -100,15 +100,16 @@ async fn standalone_member_logs_serving_without_the_founding_wait() {
     let mut command = Command::new(BINARY);
     command
         .args(["etcd", "--listen-peer-urls=http://127.0.0.1:0"])
+        // The wait would be twice as long as this.
+        .arg(format!("--election-timeout={}", PATIENCE.as_millis()))
         .arg(format!("--listen-client-urls=http://127.0.0.1:{}", free_port()))
         .current_dir(dir.path());
     let _member = Process::spawn(command, dir);
-    let log = wait_for(PATIENCE, "the member to log that it is serving", || async {
+    wait_for(PATIENCE, "the member to log that it is serving", || async {
         let log = std::fs::read_to_string(&log_file).ok()?;
-        log.contains(r#""status":"SERVING""#).then_some(log)
+        log.contains(r#""status":"SERVING""#).then_some(())
     })
     .await;
-    assert!(!log.contains("checking whether an existing cluster"), "{log}");
 }
 
 #[test(multi_thread)]
