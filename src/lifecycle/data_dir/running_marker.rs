@@ -16,11 +16,11 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use super::durable_fs::sync_dir;
 use crate::journal::PreviousExit;
 
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const OPENING: &str = "opening";
 
 /// How the last run ended, and whether the applied state can be used.
@@ -62,6 +62,18 @@ fn file(dir: &Path) -> PathBuf {
     dir.join("running")
 }
 
+/// Without a boot id, every kill counts as a crash of the machine, which is safe but needs a rebuild.
 fn boot_id() -> Option<String> {
-    std::fs::read_to_string(BOOT_ID).ok()
+    if cfg!(target_os = "macos") {
+        // Calling `sysctlbyname` would need `unsafe`.
+        let output = Command::new("/usr/sbin/sysctl")
+            .args(["-n", "kern.bootsessionuuid"])
+            .output();
+        let output = output.ok().filter(|output| output.status.success())?;
+        String::from_utf8(output.stdout)
+            .ok()
+            .filter(|id| !id.trim().is_empty())
+    } else {
+        std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
+    }
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use super::*;
-use crate::lifecycle::data_dir::DataDir;
+use crate::lifecycle::data_dir::{DataDir, running_marker};
 
 const SEGMENT: &str = "wal/0000000000000001.wal";
 const SNAPSHOT: &str = "snapshots/1.snapshot";
@@ -31,11 +31,7 @@ fn directory_of_0_2_0() -> (TempDir, PathBuf) {
     for dir in [&root, &own] {
         fs::write(dir.join(STATE_ID), "5 1").unwrap();
     }
-    fs::write(
-        own.join("running"),
-        fs::read("/proc/sys/kernel/random/boot_id").unwrap(),
-    )
-    .unwrap();
+    running_marker::write(&own).unwrap();
     (dir, root)
 }
 
