@@ -24,3 +24,16 @@ jobs:
         with:
           tier: gate
       - run: .ci/run
+
+  # Only the quick tests, because the other tiers need Linux.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: ulimit -n 10240 && cargo test --locked --no-fail-fast

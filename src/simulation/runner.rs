@@ -76,6 +76,7 @@ struct Outcome {
 /// Compiles the library that makes a process deterministic. A C compiler is available, as the dependencies
 /// need one.
 fn entropy() -> (TempDir, PathBuf) {
+    assert_eq!(std::env::consts::OS, "linux", "the simulator needs LD_PRELOAD");
     let dir = tempfile::tempdir().unwrap();
     let source = dir.path().join("entropy.c");
     let library = dir.path().join("entropy.so");
@@ -283,6 +284,7 @@ fn print_fault_coverage(passed: &[String]) {
 
 /// Runs one seed. This is also the entry point of the processes that [`Run::execute`] starts.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn one_seed_passes_all_checks() {
     if std::env::var_os("PONTOON_ENTROPY").is_none() {
         return pontoon_test::run(|| {

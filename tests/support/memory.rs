@@ -28,6 +28,11 @@ fn choose_parent() -> Result<PathBuf, String> {
     if let Some(dir) = std::env::var_os("PONTOON_TEST_DIR") {
         return Ok(dir.into());
     }
+    if cfg!(not(target_os = "linux")) {
+        // There is no such file system. The default directory of macOS is behind a link, and is so long that
+        // the paths of Unix sockets can exceed their limit.
+        return std::fs::canonicalize("/tmp").map_err(|error| format!("/tmp: {error}"));
+    }
     if free_bytes(Path::new(MEMORY)).is_ok_and(|free| free >= ENOUGH_GIB << 30) {
         return Ok(MEMORY.into());
     }

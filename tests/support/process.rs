@@ -106,7 +106,16 @@ pub fn freeze(child: &Child) {
     }
 }
 
+#[cfg(not(target_os = "linux"))]
+fn is_stopped(process: u32) -> bool {
+    let output = Command::new("ps")
+        .args(["-o", "state=", "-p", &process.to_string()])
+        .output();
+    output.unwrap().stdout.contains(&b'T')
+}
+
 /// In `stat`, the state is the first field after the parenthesized name.
+#[cfg(target_os = "linux")]
 fn is_stopped(process: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap();
     threads.filter_map(Result::ok).all(|thread| {

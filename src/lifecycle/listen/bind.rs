@@ -182,6 +182,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2")]
     async fn url_scheme_selects_tls() {
         let dir = tempfile::TempDir::new().unwrap();
         let files = self_signed(dir.path(), vec!["localhost".to_string()]).unwrap();

@@ -178,7 +178,10 @@ async fn metrics_have_etcd_names_and_track_requests() {
         })
         .await;
     }
-    assert!(after["etcd_server_has_leader"] > 0.5 && after["process_resident_memory_bytes"] > 1e6);
+    assert!(after["etcd_server_has_leader"] > 0.5);
+    if cfg!(target_os = "linux") {
+        assert!(after["process_resident_memory_bytes"] > 1e6);
+    }
     let unknown = r#"etcd_server_client_requests_total{client_api_version="unknown",type="unary"}"#;
     assert!(after[unknown] > 9.0);
     assert!(after.contains_key(r#"etcd_cluster_version{cluster_version="3.5"}"#));

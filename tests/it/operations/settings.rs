@@ -1,7 +1,5 @@
 //! Settings and commands as etcd's units, manifests and scripts use them.
 
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -124,9 +122,13 @@ async fn del_accepts_range_flag() {
     assert_eq!(deleted.as_deref(), Ok("2\n"));
 }
 
+#[cfg(target_os = "linux")]
 #[test(multi_thread)]
 #[ignore = "gate"]
 async fn readiness_reaches_an_abstract_notify_socket_whose_queue_was_full() {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::{SocketAddr, UnixDatagram};
+
     let cluster = Cluster::prepare(1, &[]).await;
     let name = format!("pontoon-test-{}", std::process::id());
     let address = SocketAddr::from_abstract_name(&name).unwrap();
