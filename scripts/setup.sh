@@ -80,6 +80,8 @@ fi
 "$tools/python/bin/pip" install -q --no-input ddapm-test-agent==1.69.1
 ln -sf "$tools/python/bin/ddapm-test-agent" "$tools/bin/"
 
+# The README uses grpcurl.
+command -v grpcurl >/dev/null || from_conda grpcurl grpcurl
 # The archive tests use `rclone serve s3`, which is newer than the rclone in Debian 12.
 [[ $(rclone serve s3 --help 2>/dev/null) == *--auth-key* ]] || from_conda rclone rclone
 # Helm, and the test cluster for the chart. Kubernetes 1.34 still runs on cgroup v1 and Debian 12's containerd.

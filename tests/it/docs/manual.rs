@@ -191,23 +191,23 @@ async fn follow_readme(is_selected: impl Fn(&Block) -> bool) -> Vec<String> {
     {
         let expected = match kind.as_str() {
             "" if text == "cargo test" => continue,
-            "" => "OK\nhello\nworld\n",
-            "break" => "OK\nhello\nstill here\n",
-            "undo" => "1\nREVISION",
-            "etcdctl" => "OK\nhello\nagain\n",
-            "curl" => "OK\nblue\ncolour\tblue\n{\"header\":{\"cluster_id\":",
+            "grpcurl" => "…\n…\"value\": \"YmFy\"\n…",
+            "break" => "OK\nOK\nhello\nstill here",
+            "undo" => "1\nREVISION…\n…\ncreate…still here…\n…\nReverted 1 key at revision …",
+            "etcdctl" => "OK\nhello\nagain",
+            "curl" => "OK\nblue\ncolour\tblue\n{\"header\":{\"cluster_id\":…",
             other => panic!("unknown block kind {other}"),
         };
+        // An open web page writes too, so no block may rely on a revision number.
+        let other_write = "pontoon put canary 1 --endpoints 127.0.0.1:22379";
+        let written = shell(dir.path(), &ports, other_write).output().unwrap();
+        assert!(written.status.success(), "{written:?}");
         let output = shell(dir.path(), &ports, &text).output().unwrap();
         let stdout = String::from_utf8_lossy(&output.stdout);
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.success() && stdout.starts_with(expected),
+            output.status.success() && output_matches(&stdout, expected),
             "{text}\n{stdout}{stderr}"
-        );
-        assert!(
-            kind != "undo" || stdout.ends_with("Reverted 1 key at revision 4\n"),
-            "{stdout}"
         );
         kinds.push(kind);
     }
@@ -217,14 +217,14 @@ async fn follow_readme(is_selected: impl Fn(&Block) -> bool) -> Vec<String> {
 #[test]
 async fn readme_shell_blocks_produce_the_expected_output() {
     let kinds = follow_readme(|block| block.program().is_none()).await;
-    assert_eq!(kinds, ["", "undo", "break"]);
+    assert_eq!(kinds, ["break", "undo"]);
 }
 
 #[test]
-#[ignore = "needs etcdctl and curl"]
+#[ignore = "needs grpcurl, etcdctl and curl"]
 async fn readme_blocks_with_other_programs_produce_the_expected_output() {
     let kinds = follow_readme(|block| block.program().is_some()).await;
-    assert_eq!(kinds, ["etcdctl", "curl"]);
+    assert_eq!(kinds, ["grpcurl", "etcdctl", "curl"]);
 }
 
 /// Block kinds that need more than a shell: root and a running systemd, containers, or Kubernetes.
