@@ -16,7 +16,7 @@
 //! A key without a value is treated as unset. Unknown keys are errors, whereas etcd ignores them. Each value
 //! keeps its line number for error messages.
 //!
-//! Files: [`tree`] and [`variables`] parse the formats into one tree, and [`json`] adapts JSON for the former.
+//! Files: [`tree`] and [`variables`] parse the formats into one tree. [`json`] converts JSON's escapes.
 
 mod json;
 #[cfg(test)]
