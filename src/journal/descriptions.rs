@@ -140,7 +140,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
         } => {
             let what = match why {
                 LeaderLossReason::Silent => format!("has been silent for {}", format_ms(*silent_ms)),
-                LeaderLossReason::Crashed => "crashed: its connections closed".to_string(),
+                LeaderLossReason::Crashed => "is unreachable: its connections closed".to_string(),
                 LeaderLossReason::Unfit => "is unhealthy and did not transfer leadership".to_string(),
                 LeaderLossReason::Superseded => format!(
                     "is superseded by a later term, {} after its last message",
@@ -410,8 +410,8 @@ pub fn explain(event: &Event) -> &'static str {
                  one, it is presumed dead."
             }
             LeaderLossReason::Crashed => {
-                "The kernel closes the connections of a dead process, so the election starts without a \
-                 timeout."
+                "A crash closes a process's connections, and so can a proxy or a firewall. The election starts \
+                 without a timeout."
             }
             LeaderLossReason::Unfit => {
                 "Another voter is better placed, so the followers stop supporting this leader and elect a \

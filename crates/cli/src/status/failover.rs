@@ -226,6 +226,9 @@ impl<'a> History<'a> {
             Some(TransferReason::CannotCommit | TransferReason::Unknown) => transferred.to_string(),
             None if has_recorded(|event| matches!(event, Event::Stopping {})) => "was shut down".to_string(),
             None if has_recorded(|event| matches!(event, Event::Failed { .. })) => "failed".to_string(),
+            None if any(LeaderLossReason::Crashed) && self.has_survived(leader, term) => {
+                "lost its connections".to_string()
+            }
             None if any(LeaderLossReason::Crashed) => "crashed".to_string(),
             None if any(LeaderLossReason::CannotCommit) => {
                 "was replaced because its entries reached no majority".to_string()
@@ -263,6 +266,17 @@ impl<'a> History<'a> {
             }
         }
         open.last().map(|(_, says)| *says)
+    }
+
+    /// Whether the leader's process recorded a later term, without a restart in between.
+    fn has_survived(&self, leader: Id, term: u64) -> bool {
+        let own = || self.records.iter().filter(|(member, _)| *member == leader);
+        let elected = own().find(|(_, record)| record.event == Event::LeaderElected { leader, term });
+        elected.is_some_and(|(_, elected)| {
+            own().any(|(_, record)| {
+                record.run == elected.run && matches!(record.event, Event::Term { to, .. } if to > term)
+            })
+        })
     }
 
     /// Whether the leader's process was gone before it responded again. A paused one keeps its connections.
@@ -368,9 +382,21 @@ mod tests {
         let cleared = problem(9500, Event::ProblemCleared);
         let link_up = (20_000, 2, Event::LinkUp { peer: Id(1) });
         let failed = (9990, 1, Event::Failed { why: String::new() });
+        let survived = vec![
+            (
+                200,
+                1,
+                Event::LeaderElected {
+                    leader: Id(1),
+                    term: 4,
+                },
+            ),
+            (15_000, 1, Event::Term { from: 4, to: 5 }),
+        ];
         let cases = [
             (Crashed, vec![], "crashed", 10_000),
             (Crashed, vec![failed], "failed", 10_000),
+            (Crashed, survived, "lost its connections", 10_000),
             (
                 Crashed,
                 vec![(9990, 1, Event::Stopping {})],

@@ -46,7 +46,7 @@ async fn crashed_leader_is_replaced_without_a_timeout() {
         for _ in 0..3 {
             let killed = kill_leader(&mut cluster).await;
             let log = cluster.members[cluster.leader().await].log();
-            assert!(log.contains("crashed: its connections closed"), "{log}");
+            assert!(log.contains("is unreachable: its connections closed"), "{log}");
             cluster.restart(killed).await;
         }
     }
