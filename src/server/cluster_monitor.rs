@@ -21,6 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::cluster_health::assess;
+use super::log_positions;
 use super::member_status::{MAX_JOURNAL_RECORDS, ReportStatus};
 use crate::journal::status::cluster::{ClusterSnapshot, MemberSnapshot, Verbatim};
 use crate::journal::status::failover;
@@ -244,7 +245,8 @@ impl ClusterMonitor {
                 figures,
             }
         };
-        let members: Vec<MemberSnapshot> = replica.reader().members().into_iter().map(seen).collect();
+        let mut members: Vec<MemberSnapshot> = replica.reader().members().into_iter().map(seen).collect();
+        log_positions::align(&mut members);
         let journal = &replica.metrics().journal;
         let own = journal.records_after(0, MAX_JOURNAL_RECORDS);
         let mut records: Vec<(Id, &Record)> = own.iter().map(|record| (Id(me), record)).collect();

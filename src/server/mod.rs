@@ -22,6 +22,7 @@ pub mod cluster_health;
 pub mod cluster_monitor;
 pub mod components;
 pub mod lessor;
+mod log_positions;
 pub mod maintenance;
 pub mod member_status;
 pub mod members;

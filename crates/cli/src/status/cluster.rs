@@ -119,6 +119,17 @@ impl<T: Serialize> From<T> for Verbatim<T> {
     }
 }
 
+impl<T: Serialize> Verbatim<T> {
+    /// Changes the value, and those of its JSON fields that differ as a result.
+    pub fn edit(&mut self, change: impl FnOnce(&mut T)) {
+        let before = json!(self.value);
+        change(&mut self.value);
+        if let (Value::Object(after), Value::Object(kept)) = (json!(self.value), &mut self.json) {
+            kept.extend(after.into_iter().filter(|(name, value)| before[name] != *value));
+        }
+    }
+}
+
 impl<T> Deref for Verbatim<T> {
     type Target = T;
 
