@@ -39,6 +39,7 @@ struct Inner {
     admission: Arc<Admission>,
     id: u64,
     name: String,
+    address: String,
     /// The user of the latest authenticated request.
     user: Mutex<String>,
     /// A hash of the user, or else of the name.
@@ -55,12 +56,18 @@ struct Inner {
 }
 
 impl Account {
-    /// `name` is the common name in the client's certificate, or else its address.
-    pub fn open(admission: &Arc<Admission>, name: &str) -> Account {
+    /// Opens the account of a client that has no certificate.
+    pub fn open(admission: &Arc<Admission>, address: &str) -> Account {
+        Account::open_named(admission, address, address)
+    }
+
+    /// `name` is the common name in the client's certificate.
+    pub fn open_named(admission: &Arc<Admission>, address: &str, name: &str) -> Account {
         let inner = Arc::new(Inner {
             admission: admission.clone(),
             id: admission.last_account.fetch_add(1, Relaxed),
             name: name.chars().take(MAX_NAME_CHARS).collect(),
+            address: address.to_string(),
             user: Mutex::default(),
             client: hash(name).into(),
             held: Default::default(),
@@ -84,6 +91,15 @@ impl Account {
     /// Identifies the client in the history of keys, whether or not authentication is enabled.
     pub fn name(&self) -> &str {
         &self.0.name
+    }
+
+    pub fn address(&self) -> &str {
+        &self.0.address
+    }
+
+    /// The user of the connection's latest authenticated request.
+    pub fn user(&self) -> Option<String> {
+        Some(self.0.user.lock().ignore_poison().clone()).filter(|user| !user.is_empty())
     }
 
     /// Charges the connection's later demands to an authenticated user.
@@ -312,10 +328,6 @@ impl Account {
 
     fn held_memory(&self) -> u64 {
         self.0.held[Resource::Memory as usize].load(Relaxed)
-    }
-
-    fn user(&self) -> Option<String> {
-        Some(self.0.user.lock().ignore_poison().clone()).filter(|user| !user.is_empty())
     }
 }
 

@@ -8,6 +8,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::poison::IgnorePoison;
 
 use super::{Account, Permit, Transfer};
+use crate::traces::RequestSummary;
 
 /// Requests of this size can fill the pool before any of them has reserved its response.
 const LARGE_REQUEST_BYTES: u64 = 32 << 10;
@@ -26,6 +27,7 @@ struct Inner {
     next_part: Mutex<Option<Permit>>,
     unsent: AtomicU64,
     extra_copies: AtomicU64,
+    summary: RequestSummary,
 }
 
 impl Ticket {
@@ -44,11 +46,16 @@ impl Ticket {
             next_part: Mutex::default(),
             unsent: AtomicU64::default(),
             extra_copies: AtomicU64::default(),
+            summary: RequestSummary::default(),
         }))
     }
 
     pub fn account(&self) -> &Account {
         &self.0.account
+    }
+
+    pub fn summary(&self) -> &RequestSummary {
+        &self.0.summary
     }
 
     /// Adds memory for the request, unless that would mean waiting.

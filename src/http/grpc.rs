@@ -18,8 +18,10 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
+use super::slow_request::SlowRequest;
+use crate::admission::Ticket;
 use crate::api::{self, LearnerFilter, RequireLeader, RequireLeaderService, Services};
-use crate::metrics::{GRPC_CODES, MethodCalls, Metrics};
+use crate::metrics::{MethodCalls, Metrics};
 use crate::server::Server;
 use crate::traces::Timeline;
 
@@ -49,8 +51,9 @@ impl Grpc {
         })
     }
 
-    fn begin(&self, path: &str, headers: &HeaderMap) -> Option<Call> {
-        let calls = self.metrics.calls(path)?;
+    fn begin<B>(&self, request: &Request<B>) -> Option<Call> {
+        let headers = request.headers();
+        let calls = self.metrics.calls(request.uri().path())?;
         calls.started.increment();
         let version = headers
             .get(&CLIENT_API_VERSION)
@@ -62,6 +65,8 @@ impl Grpc {
             metrics: self.metrics.clone(),
             began: Instant::now(),
             timeline: Timeline::of_call(&self.metrics.traces, &calls.service, &calls.method, headers),
+            ticket: request.extensions().get().cloned().unwrap_or_default(),
+            response_bytes: 0,
             is_over: false,
         })
     }
@@ -88,7 +93,7 @@ where
                 return Box::pin(std::future::ready(Ok(refusal)));
             }
         };
-        let mut call = self.begin(request.uri().path(), request.headers());
+        let mut call = self.begin(&request);
         if let Some(refusal) = self
             .learner_filter
             .refusal(request.uri().path(), request.headers())
@@ -186,6 +191,8 @@ struct Call {
     metrics: Arc<Metrics>,
     began: Instant,
     timeline: Timeline,
+    ticket: Ticket,
+    response_bytes: usize,
     is_over: bool,
 }
 
@@ -230,11 +237,17 @@ impl Call {
         let now = Instant::now();
         let took = now - self.began;
         self.timeline.end(code, now);
-        if self.calls.kind == "unary" {
-            let MethodCalls { service, method, .. } = &*self.calls;
-            let code = GRPC_CODES[code as usize];
-            self.timeline
-                .warn_if_slow(&self.metrics.traces, service, method, code, took);
+        let slow_log = &self.metrics.traces.slow_requests;
+        if took > slow_log.threshold() && self.calls.kind == "unary" {
+            let slow = SlowRequest {
+                method: &self.calls,
+                code,
+                took,
+                timeline: &self.timeline,
+                ticket: &self.ticket,
+                response_bytes: self.response_bytes,
+            };
+            slow.warn(slow_log);
         }
         if let Some(handling) = &self.calls.handling {
             handling.observe(took);
@@ -338,6 +351,9 @@ where
         if let Some(Ok(frame)) = &frame {
             if let (Some(data), Some(messages)) = (frame.data_ref(), &mut self.messages) {
                 messages.scan(data);
+                if let Some(call) = &mut self.call {
+                    call.response_bytes += data.len();
+                }
             }
             if let (Some(trailers), Some(call)) = (frame.trailers_ref(), &mut self.call) {
                 call.record_status(trailers);
@@ -371,6 +387,8 @@ mod tests {
             metrics: metrics.clone(),
             began: Instant::now(),
             timeline: Timeline::default(),
+            ticket: Ticket::default(),
+            response_bytes: 0,
             is_over: false,
         }
     }

@@ -37,6 +37,7 @@ mod read_ahead;
 mod request_body;
 mod response;
 mod response_body;
+mod slow_request;
 mod startup;
 
 use std::convert::Infallible;

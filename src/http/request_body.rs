@@ -5,6 +5,7 @@
 //! until they have sent their request.
 
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -198,6 +199,10 @@ impl Body for RequestBody {
                     Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                 },
             };
+            self.ticket
+                .summary()
+                .received_bytes
+                .fetch_add(data.len() as u64, Relaxed);
             let size = if self.messages.is_grpc {
                 self.scanner.scan_grpc(&data)
             } else {

@@ -13,15 +13,15 @@
 //!
 //! A request that is not sampled costs at most two clock reads per phase, and no allocation or lock.
 //!
-//! Requests are never inspected, so keys, values, user names and credentials cannot reach a span or a
-//! warning. The trace context is not written to the Raft log, so members that only replicate an entry record
-//! nothing.
+//! A span has no keys, values, user names or credentials. A warning names the client and a [`RequestSummary`].
+//! The trace context is not written to the Raft log, so members that only replicate an entry record nothing.
 //!
 //! - [`timeline`]: the phases of one request
 //! - [`slow_log`]: rate-limited warnings
 //! - [`tracer`]: sampling, spans and their export, behind the Cargo feature `otlp`
 
 mod slow_log;
+mod summary;
 mod timeline;
 #[cfg_attr(feature = "otlp", path = "otlp/mod.rs")]
 #[cfg_attr(not(feature = "otlp"), path = "no_otlp.rs")]
@@ -30,6 +30,7 @@ mod tracer;
 use std::time::Duration;
 
 pub use self::slow_log::{Breakdown, SlowLog};
+pub use self::summary::RequestSummary;
 pub use self::timeline::{Phase, Timeline, phase, phase_at};
 pub use self::tracer::Tracer;
 use crate::config::Config;

@@ -16,12 +16,8 @@ use http::HeaderMap;
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::Traces;
 use super::tracer::RequestSpan;
-use super::{Breakdown, Traces};
-
-/// Methods that block until another client acts. A long call is not a slow one.
-const BLOCKING_METHODS: [(&str, &str); 2] =
-    [("v3lockpb.Lock", "Lock"), ("v3electionpb.Election", "Campaign")];
 
 thread_local! {
     /// The timeline of the request that this thread is polling.
@@ -143,31 +139,8 @@ impl Timeline {
         }
     }
 
-    /// Logs a unary call that has ended, if it exceeded `--warning-unary-request-duration`.
-    pub fn warn_if_slow(&self, traces: &Traces, service: &str, method: &str, code: &str, took: Duration) {
-        let expected = traces.slow_requests.threshold();
-        if took <= expected || BLOCKING_METHODS.contains(&(service, method)) {
-            return;
-        }
-        let Some(suppressed) = traces.slow_requests.admit(Instant::now()) else {
-            return;
-        };
-        let phases = self.phases(took);
-        let phases = Breakdown(&phases);
-        tracing::warn!(
-            method = %format_args!("/{service}/{method}"),
-            code,
-            ?took,
-            ?expected,
-            phase = phases.slowest(),
-            %phases,
-            suppressed,
-            "unary request took too long"
-        );
-    }
-
     /// Divides the duration of a request among its phases.
-    fn phases(&self, took: Duration) -> Vec<(&'static str, Duration)> {
+    pub fn phases(&self, took: Duration) -> Vec<(&'static str, Duration)> {
         let spent = |phase: Phase| Duration::from_micros(self.spent[phase as usize].into());
         let mut phases = Phase::ALL.map(|phase| (phase.name(), spent(phase))).to_vec();
         let marked = phases.iter().map(|(_, spent)| *spent).sum();

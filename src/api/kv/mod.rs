@@ -173,6 +173,7 @@ impl Api {
         }
         let creds = credentials(&request);
         let request = request.into_inner();
+        creds.ticket.summary().set_range(&request.key, &request.range_end);
         state::check_range(&request).map_err(status)?;
         if !request.serializable {
             self.server.barrier().wait_linearizable().await.map_err(status)?;
@@ -271,6 +272,22 @@ fn encoded_range(reader: &Reader, request: &RangeRequest) -> Counted<(i64, Encod
     )
 }
 
+/// The range of a transaction's first operation, or else of its first compare.
+fn first_range(txn: &TxnRequest) -> Option<(&[u8], &[u8])> {
+    use pontoon_proto::pb::etcdserverpb::request_op::Request::*;
+    let first = txn.success.first().or(txn.failure.first());
+    match first.and_then(|op| op.request.as_ref()) {
+        Some(RequestRange(range)) => Some((&range.key, &range.range_end)),
+        Some(RequestPut(put)) => Some((&put.key, &[])),
+        Some(RequestDeleteRange(delete)) => Some((&delete.key, &delete.range_end)),
+        Some(RequestTxn(nested)) => first_range(nested),
+        None => txn
+            .compare
+            .first()
+            .map(|compare| (&compare.key[..], &compare.range_end[..])),
+    }
+}
+
 fn decoded_range(reader: &Reader, request: &RangeRequest) -> Counted<RangeResponse> {
     (reader.range(request), OpCounts::of_one_range())
 }
@@ -324,6 +341,7 @@ impl Service for Api {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let creds = credentials(&request);
         let request = request.into_inner();
+        creds.ticket.summary().set_range(&request.key, &[]);
         state::check_put(&request).map_err(status)?;
         match self
             .server
@@ -345,6 +363,7 @@ impl Service for Api {
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let creds = credentials(&request);
         let request = request.into_inner();
+        creds.ticket.summary().set_range(&request.key, &request.range_end);
         state::check_delete_range(&request).map_err(status)?;
         let deferred = DeferredPrevKvs::of(self.server.reader(), &request);
         let reply = self.server.propose_as(&creds, Op::DeleteRange(request)).await;
@@ -362,6 +381,9 @@ impl Service for Api {
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let creds = credentials(&request);
         let request = request.into_inner();
+        if let Some((key, range_end)) = first_range(&request) {
+            creds.ticket.summary().set_range(key, range_end);
+        }
         state::check_txn(&request, self.server.limits().txn_ops as usize).map_err(status)?;
         let mut response = if state::is_read_only(&request) {
             if !state::all_serializable(&request) {

@@ -242,8 +242,7 @@ struct Opened {
     stream: Either<Stream, TlsStream<Stream>>,
     /// The common name in the client's certificate.
     name: Option<CommonName>,
-    /// That name, or else the address.
-    client: String,
+    address: String,
 }
 
 /// Waits for the first bytes, and performs the TLS handshake if the socket has certificates. Returns `None`
@@ -312,14 +311,16 @@ async fn open(stream: Stream, remote: SocketAddr, encryption: &Encryption) -> io
         Some(tls) => {
             let (stream, name) = tls.handshake(stream, remote).await?;
             let stream = Either::Right(stream);
-            let named = name.as_ref().filter(|name| !name.0.is_empty());
-            let client = named.map_or(address, |name| name.0.clone());
-            Ok(Opened { stream, name, client })
+            Ok(Opened {
+                stream,
+                name,
+                address,
+            })
         }
         None => Ok(Opened {
             stream: Either::Left(stream),
             name: None,
-            client: address,
+            address,
         }),
     }
 }
@@ -345,7 +346,10 @@ async fn admit_connection<B>(
 ) where
     B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
-    let account = Account::open(admission, &opened.client);
+    let account = match &opened.name {
+        Some(CommonName(name)) if !name.is_empty() => Account::open_named(admission, &opened.address, name),
+        _ => Account::open(admission, &opened.address),
+    };
     let tls = if matches!(opened.stream, Either::Right(_)) {
         TLS_BYTES
     } else {

@@ -39,7 +39,7 @@ const IMPORTS: [(&str, &[&str]); 15] = [
     ("journal", &[]),
     ("traces", &["config"]),
     ("metrics", &["journal", "traces"]),
-    ("admission", &["metrics"]),
+    ("admission", &["metrics", "traces"]),
     ("config", &[]),
     ("storage", &[]),
     ("mvcc", &["storage"]),

@@ -4,6 +4,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use pontoon::client::{Client, Options};
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::{DeleteRangeRequest, TxnRequest};
 use pontoon::pb::v3lockpb::LockRequest;
@@ -14,7 +15,7 @@ use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::memory::memory_dir;
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
-use crate::support::rpc::{Request, channel, op, put_request};
+use crate::support::rpc::{Request, channel, enable_auth, op, put_request};
 
 const SLOW_REQUEST: &str = "unary request took too long";
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -49,8 +50,8 @@ async fn slow_requests_name_their_slowest_phase() {
     for member in 0..3 {
         cluster.set_link(member, Link::Late(Duration::from_millis(40)));
     }
-    let put = async |member| cluster.client(member).put("secret-key", "secret-value").await;
-    let get = async |member| cluster.client(member).get("secret-key").await;
+    let put = async |member| cluster.client(member).put("key", "secret-value").await;
+    let get = async |member| cluster.client(member).get("key").await;
     let is = |method, phase| move |line: &Value| line["method"] == method && line["phase"] == phase;
     let (commit, ..) = tokio::join!(
         provoke(&cluster, leader, async || put(leader).await, is(PUT, "commit")),
@@ -74,6 +75,24 @@ async fn slow_requests_name_their_slowest_phase() {
     for member in &cluster.members {
         assert!(!member.log().contains("secret-"));
     }
+}
+
+#[test]
+#[ignore = "gate"]
+async fn warning_names_the_client_and_the_escaped_key_but_no_value() {
+    let cluster = Cluster::start_with(1, &["--warning-unary-request-duration=1us"]).await;
+    enable_auth(&cluster.members[0].client_url, "word").await;
+    let key = format!("a\n\x1b{}", "k".repeat(500));
+    let mut options = Options::new(vec![cluster.members[0].client_url.clone()]);
+    options.user = Some(("root".to_string(), "word".to_string()));
+    let client = Client::new(options).unwrap();
+    let put = async || client.put(put_request(key.as_bytes(), b"secret-value")).await;
+    let line = provoke(&cluster, 0, put, |line| line["method"] == PUT).await;
+    assert_eq!([&line["address"], &line["user"]], ["127.0.0.1", "root"]);
+    assert_eq!(line["key"], format!(r"a\n\x1b{}...", "k".repeat(125)));
+    assert_eq!(line["request_bytes"], 525);
+    assert!(line["response_bytes"].as_u64() > Some(5), "{line}");
+    assert!(!cluster.members[0].log().contains("secret-"));
 }
 
 #[test]
