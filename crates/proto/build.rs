@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 /// A link to the repository's `proto/`, which `cargo package` replaces with the files.
 const PROTO_DIR: &str = "proto";
-const PROTOS: [&str; 10] = [
+const PROTOS: [&str; 11] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/rpc.proto",
     "etcd/v3lock.proto",
     "etcd/v3election.proto",
     "client.proto",
+    "diagnostics.proto",
     "history.proto",
     "command.proto",
     "peer.proto",

@@ -12,11 +12,13 @@ use std::time::Duration;
 
 use futures::task::AtomicWaker;
 use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::client::ClientActivity;
 use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 use super::eviction::Sample;
 use super::fair_queue::{Demand, Grant, Owner};
+use super::tally::Tally;
 use super::{Admission, Permit, Pool, Resource};
 
 /// The name is stored with every version, so it is truncated to X.509's limit for a common name.
@@ -51,6 +53,7 @@ struct Inner {
     moved: AtomicU64,
     /// The duration of the latest read, in microseconds.
     read_time: AtomicU64,
+    tally: Tally,
     is_evicted: AtomicBool,
     connection: AtomicWaker,
 }
@@ -75,6 +78,7 @@ impl Account {
             transfers: AtomicU64::default(),
             moved: AtomicU64::default(),
             read_time: AtomicU64::default(),
+            tally: Tally::default(),
             is_evicted: AtomicBool::default(),
             connection: AtomicWaker::new(),
         });
@@ -107,6 +111,11 @@ impl Account {
         if !user.is_empty() && self.0.client.swap(hash(user), Relaxed) != hash(user) {
             *self.0.user.lock().ignore_poison() = user.chars().take(MAX_NAME_CHARS).collect();
         }
+    }
+
+    #[inline]
+    pub fn tally(&self) -> &Tally {
+        &self.0.tally
     }
 
     /// A permit for no memory, which can [grow](Permit::try_grow_to).
@@ -202,12 +211,14 @@ impl Account {
     }
 
     pub fn record_read(&self, took: Duration) {
+        self.tally().read_us.add(took.as_micros() as u64);
         self.0.read_time.store(took.as_micros() as u64, Relaxed);
     }
 
     /// Records a refusal. Clients match the exact text of the error, so the details go to the log.
     pub fn refuse(&self, resource: Resource) -> Error {
         let pool = self.pool(resource);
+        self.tally().refusals.add(1);
         if pool.count_refusal() {
             let stats = pool.stats();
             tracing::warn!(
@@ -273,6 +284,7 @@ impl Account {
             return;
         }
         let admission = &self.0.admission;
+        self.tally().refusals.add(1);
         admission.evictions.increment();
         if admission.eviction_warning.lock().ignore_poison().is_due() {
             tracing::warn!(
@@ -283,6 +295,14 @@ impl Account {
                 reason,
                 "closed a client connection"
             );
+        }
+    }
+
+    pub(super) fn take_activity(&self) -> ClientActivity {
+        ClientActivity {
+            connections: 1,
+            memory_bytes: self.held_memory(),
+            ..self.0.take_activity()
         }
     }
 
@@ -321,7 +341,10 @@ impl Account {
         let mut permit = Permit::empty(self.clone(), resource);
         permit.add(match pool.try_acquire(self.owner(), demand) {
             Some(grant) => grant,
-            None => pool.wait(self.owner(), demand).await?,
+            None => {
+                self.tally().waits.add(1);
+                pool.wait(self.owner(), demand).await?
+            }
         });
         Some(permit)
     }
@@ -347,8 +370,30 @@ impl fmt::Debug for Account {
     }
 }
 
+impl Inner {
+    fn take_activity(&self) -> ClientActivity {
+        ClientActivity {
+            user: self.user.lock().ignore_poison().clone(),
+            address: self.address.clone(),
+            common_name: if self.name == self.address {
+                String::new()
+            } else {
+                self.name.clone()
+            },
+            ..self.tally.take()
+        }
+    }
+}
+
 impl Drop for Inner {
     fn drop(&mut self) {
+        if !self.address.is_empty() {
+            self.admission
+                .closed
+                .lock()
+                .ignore_poison()
+                .add(self.take_activity());
+        }
         self.admission.accounts.lock().ignore_poison().remove(&self.id);
     }
 }

@@ -18,6 +18,7 @@ mod fair_queue;
 mod loan;
 mod monitor;
 mod pool;
+mod tally;
 #[cfg(test)]
 mod tests;
 mod ticket;
@@ -33,7 +34,9 @@ use self::account::WeakAccount;
 pub use self::account::{Account, Transfer};
 pub use self::monitor::MemorySource;
 pub use self::pool::{Permit, Pool, PoolStats};
+pub use self::tally::OpenWatch;
 pub use self::ticket::{Ticket, Unsent};
+use crate::metrics::ClientTable;
 
 /// Something that clients compete for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +101,8 @@ pub struct Admission {
     pools: [Pool; Resource::ALL.len()],
     accounts: Mutex<BTreeMap<u64, WeakAccount>>,
     last_account: AtomicU64,
+    /// The remaining activity of the connections that have closed.
+    closed: Mutex<ClientTable>,
     /// Connections that were closed to free their memory.
     pub evictions: crate::metrics::Counter,
     eviction_warning: Mutex<pool::Warning>,
@@ -106,6 +111,15 @@ pub struct Admission {
 impl Admission {
     pub fn pool(&self, resource: Resource) -> &Pool {
         &self.pools[resource as usize]
+    }
+
+    /// The activity of all clients since the last call.
+    pub fn take_activity(&self) -> ClientTable {
+        let mut table = std::mem::take(&mut *self.closed.lock().ignore_poison());
+        self.accounts()
+            .values()
+            .for_each(|account| table.add(account.take_activity()));
+        table
     }
 
     fn accounts(&self) -> BTreeMap<u64, Account> {

@@ -38,6 +38,7 @@ impl Ticket {
 
     /// A ticket without memory.
     pub fn new(account: Account) -> Ticket {
+        account.tally().requests.add(1);
         Ticket(Arc::new(Inner {
             request: Mutex::new(account.no_memory()),
             account,

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth` | one etcd service each |
 //! | `concurrency` | the Lock and Election services |
-//! | `auth::user_keys`, `discovery`, `history`, `history_follow` | Pontoon's own services |
+//! | `auth::user_keys`, `diagnostics`, `discovery`, `history`, `history_follow` | Pontoon's own services |
 //! | `policy` | the authorization policy of each method |
 //! | `reflection` | lists the services for tools such as grpcurl |
 //! | `services` | combines all services into one |
@@ -18,6 +18,7 @@
 mod auth;
 mod cluster;
 mod concurrency;
+mod diagnostics;
 mod discovery;
 mod history;
 mod history_follow;
@@ -50,6 +51,7 @@ use pontoon_proto::pb::etcdserverpb::cluster_server::ClusterServer;
 use pontoon_proto::pb::etcdserverpb::kv_server::KvServer;
 use pontoon_proto::pb::etcdserverpb::lease_server::LeaseServer;
 use pontoon_proto::pb::etcdserverpb::maintenance_server::MaintenanceServer;
+use pontoon_proto::pb::pontoon::client::diagnostics_server::DiagnosticsServer;
 use pontoon_proto::pb::pontoon::client::discovery_server::DiscoveryServer;
 use pontoon_proto::pb::pontoon::client::history_server::HistoryServer;
 use pontoon_proto::pb::pontoon::client::user_keys_server::UserKeysServer;
@@ -131,6 +133,7 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
         .add_service(limited!(MaintenanceServer::from_arc(api.clone())))
         .add_service(limited!(LockServer::from_arc(api.clone())))
         .add_service(limited!(ElectionServer::from_arc(api.clone())))
+        .add_service(limited!(DiagnosticsServer::from_arc(api.clone())))
         .add_service(limited!(UserKeysServer::from_arc(api.clone())))
         .add_service(limited!(HistoryServer::from_arc(api.clone())))
         .add_service(DiscoveryServer::from_arc(api.clone()))

@@ -29,7 +29,7 @@ const fn policy(method: Method) -> Policy {
     match method {
         Authenticate | AuthStatus | DiscoveryIdentify => Policy::Unauthenticated,
 
-        ClusterMemberList | MaintenanceStatus => Policy::User,
+        ClusterMemberList | MaintenanceStatus | DiagnosticsUsage | DiagnosticsArchives => Policy::User,
 
         ClusterMemberAdd
         | ClusterMemberRemove
@@ -41,6 +41,7 @@ const fn policy(method: Method) -> Policy {
         | MaintenanceSnapshot
         | MaintenanceMoveLeader
         | MaintenanceDowngrade
+        | DiagnosticsClients
         | HistoryFollow
         // These hash a password before they reach the log, which is expensive.
         | AuthUserAdd

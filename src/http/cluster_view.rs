@@ -1,10 +1,11 @@
 //! The state of the cluster as this member sees it, for the web page and for `pontoon events`.
 //!
 //! ```text
+//! GET /ui/charts    [{"at":…,"rate":…,"p50":…,"p99":…,"memory":…,"keys":…},…]
 //! GET /ui/state     {"now":…,"members":[{"id":"…","name":"node1","here":true,"figures":{…}},…],
 //!                    "leadership":{"failovers":[…],"headline":"node2 crashed; …"}}
 //! GET /ui/journal   {"<member>":[{"seq":1,"at":…,"kind":"started",…},…],…}
-//! GET /ui/events    both as server-sent events, for as long as the client stays connected:
+//! GET /ui/events    the last two as server-sent events, for as long as the client stays connected:
 //!
 //! event: hello      data: {"member":"…","cluster":"…","auth":false,"control":null}
 //! event: members    data: as /ui/state, four times a second
@@ -28,8 +29,8 @@ use tonic::body::Body;
 
 use super::query::Query;
 use super::response::{json_response, text_response};
-use crate::server::Server;
 use crate::server::cluster_monitor::{POLL_INTERVAL, Subscription};
+use crate::server::{Server, activity};
 
 const TOO_MANY_SUBSCRIBERS: &str =
     "Too many pages are connected to this member: close one, or use another member.\n";
@@ -38,7 +39,7 @@ const INITIAL_RECORDS: usize = 400;
 
 /// Whether this module serves `path`.
 pub fn is_path(path: &str) -> bool {
-    matches!(path, "/ui/state" | "/ui/journal" | "/ui/events")
+    matches!(path, "/ui/state" | "/ui/journal" | "/ui/events" | "/ui/charts")
 }
 
 /// Responds to a request for one of these paths.
@@ -46,6 +47,15 @@ pub async fn respond(server: &Server, control: Option<&str>, path: &str, query: 
     let Some(mut subscription) = server.cluster_monitor().subscribe() else {
         return text_response(StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_SUBSCRIBERS);
     };
+    if path == "/ui/charts" {
+        return match query.get("after").map_or(Ok(0), str::parse) {
+            Ok(after) => json_response(StatusCode::OK, json!(activity::chart(server, after).await)),
+            Err(_) => text_response(
+                StatusCode::BAD_REQUEST,
+                "after must be milliseconds since the Unix epoch\n",
+            ),
+        };
+    }
     server.cluster_monitor().poll_all().await;
     match path {
         "/ui/state" => json_response(StatusCode::OK, json!(server.cluster_monitor().snapshot())),

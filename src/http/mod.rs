@@ -251,7 +251,8 @@ impl Http {
         let server = self.server.clone();
         let options = self.options.clone();
         let compress = accepts_gzip(request);
-        let render = async move { metrics::respond(&server, &options, compress) };
+        let is_client_port = self.kv.is_some();
+        let render = async move { metrics::respond(&server, &options, is_client_port, compress) };
         let page = self
             .server
             .long_work()

@@ -11,9 +11,9 @@ use super::kubernetes::{scale_down, volume};
 use super::wiring;
 use crate::admission::MemorySource;
 use crate::config::Config;
-use crate::server::Server;
 use crate::server::maintenance::corruption::{Check, Checker, DIGEST_INTERVAL};
 use crate::server::maintenance::{compactor, feature_level, orphaned_alarms};
+use crate::server::{Server, activity};
 
 /// Delay between attempts to publish this member's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
@@ -30,6 +30,7 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
         tokio::spawn(server.quota_guard().clone().measure()),
         tokio::spawn(server.quota_guard().clone().watch()),
         tokio::spawn(server.admission().clone().monitor(server.clone())),
+        tokio::spawn(activity::record(server.clone())),
         tokio::spawn(count_leader_changes(server.clone())),
         tokio::spawn(feature_level::raise(server.clone(), bootstrap.peer_info.clone())),
     ];

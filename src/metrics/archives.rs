@@ -92,3 +92,15 @@ impl Archives {
         self.entries.lock().ignore_poison().iter().map(status).collect()
     }
 }
+
+/// A stable name for a location, for readers who are not authenticated.
+pub fn alias(location: &str) -> String {
+    format!("archive-{:08x}", crc32c::crc32c(location.as_bytes()))
+}
+
+/// Replaces each location with its [`alias`].
+pub fn hide_locations(archives: &mut [ArchiveStatus]) {
+    for archive in archives.iter_mut().filter(|archive| !archive.location.is_empty()) {
+        archive.location = alias(&archive.location);
+    }
+}

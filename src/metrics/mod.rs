@@ -9,13 +9,16 @@
 //! without `_total`, gauges with it).
 //!
 //! - [`instruments`]: the counter and histogram types
+//! - [`activity`]: recent clients, and samples for charts
 //! - [`archives`]: the reports of archivers
 //! - [`health_checks`]: health check results
 //! - [`method_calls`]: client calls
 //! - [`peer_traffic`]: traffic between members
 
+pub mod activity;
 mod agreement;
-mod archives;
+pub mod archives;
+mod client_table;
 mod health_checks;
 pub mod instruments;
 pub mod method_calls;
@@ -28,6 +31,7 @@ use arc_swap::ArcSwap;
 use pontoon_proto::pb;
 
 use self::archives::Archives;
+pub use self::client_table::ClientTable;
 pub use self::health_checks::HealthChecks;
 pub use self::instruments::{Counter, Histogram};
 pub use self::method_calls::{GRPC_CODES, MethodCalls};
@@ -102,6 +106,8 @@ pub struct Metrics {
     pub versions_reclaimed: Counter,
     /// Bytes that the scrubber has verified.
     pub scrubbed_bytes: Counter,
+    /// Recent clients, and samples for charts.
+    pub activity: activity::Activity,
     /// The reports of archivers.
     pub archives: Archives,
     /// When this run began to serve clients, in milliseconds since the Unix epoch.
@@ -183,6 +189,7 @@ impl Metrics {
             txns: Counter::default(),
             versions_reclaimed: Counter::default(),
             scrubbed_bytes: Counter::default(),
+            activity: activity::Activity::default(),
             archives: Archives::default(),
             serving_since_ms: std::sync::OnceLock::new(),
             repair: std::sync::OnceLock::new(),
@@ -226,6 +233,15 @@ impl Metrics {
     pub fn all_calls(&self) -> Vec<&MethodCalls> {
         let by_path: BTreeMap<&String, &Arc<MethodCalls>> = self.methods.iter().collect();
         by_path.into_values().map(Arc::as_ref).collect()
+    }
+
+    /// The calls of all methods that have ended.
+    pub fn handled_calls(&self) -> u64 {
+        self.methods
+            .values()
+            .flat_map(|calls| &calls.handled)
+            .map(Counter::get)
+            .sum()
     }
 
     /// Counts one call from a client of `version`.

@@ -56,6 +56,14 @@ impl KeyRange {
         (!inverted).then(|| (start.map(|key| &key[..]), end.map(|key| &key[..])))
     }
 
+    /// The part of the range from a key on.
+    pub(super) fn rest_from(&self, key: Bytes) -> KeyRange {
+        KeyRange {
+            start: Bound::Included(key),
+            end: self.end.clone(),
+        }
+    }
+
     /// The part of the range after a key.
     pub(super) fn rest_after(&self, key: SplitKey<'_>) -> KeyRange {
         KeyRange {

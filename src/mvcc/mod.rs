@@ -57,6 +57,7 @@ mod revision_set;
 #[cfg(test)]
 mod scripts;
 mod snapshot;
+mod usage;
 mod version_reader;
 pub mod versions;
 mod view;
@@ -95,6 +96,7 @@ pub use self::snapshot::{
     SnapshotRecord, SnapshotSource, StoredRecord, snapshot_records, unversioned_record, with_raft_meta,
     without_checksums,
 };
+pub use self::usage::UsageScan;
 use self::versions::cache::ClockCache;
 use self::versions::checksums::Checksums;
 use self::versions::encoded_range_cache::EncodedSegment;

@@ -189,18 +189,18 @@ fn prefetch(found: &LookedUp<'_>) {
 }
 
 /// Reads versions from the engine's blocks, and caches the most recent block.
-struct BlockReader<'a> {
+pub(super) struct BlockReader<'a> {
     engine: &'a dyn Engine,
     last: Option<Block>,
 }
 
 impl<'a> BlockReader<'a> {
-    fn new(engine: &'a dyn Engine) -> BlockReader<'a> {
+    pub fn new(engine: &'a dyn Engine) -> BlockReader<'a> {
         BlockReader { engine, last: None }
     }
 
     /// Returns the version at `revision`, which must exist.
-    fn find(&mut self, revision: Revision) -> Result<Version> {
+    pub fn find(&mut self, revision: Revision) -> Result<Version> {
         if let Some(block) = &self.last
             && let Some(version) = block.find(revision)?
         {

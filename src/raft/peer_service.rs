@@ -455,6 +455,17 @@ impl Peer for PeerService {
         Ok(Response::new(reply.await?))
     }
 
+    async fn activity(
+        &self,
+        request: Request<peer::ActivityRequest>,
+    ) -> Result<Response<peer::ActivityReply>, Status> {
+        let request = request.into_inner();
+        check_target(&self.replica, request.target)?;
+        let metrics = self.replica.metrics().clone();
+        let reply = self.run_in_background(async move { metrics.activity.report(request.max_age_ms) });
+        Ok(Response::new(reply.await?))
+    }
+
     async fn join(&self, request: Request<peer::JoinRequest>) -> Result<Response<peer::JoinReply>, Status> {
         let request = request.into_inner();
         // The token distinguishes clusters during bootstrap. A joining member was given an address of this

@@ -27,6 +27,7 @@ use crate::journal::status::cluster::{ClusterSnapshot, MemberSnapshot, Verbatim}
 use crate::journal::status::failover;
 use crate::journal::status::member::MemberStatus;
 use crate::journal::{Id, Record};
+use crate::metrics::archives::hide_locations;
 use crate::raft::Node;
 use crate::raft::replica::Replica;
 
@@ -220,6 +221,15 @@ impl ClusterMonitor {
         futures::future::join_all(polls).await;
     }
 
+    /// The archive locations that any member has reported.
+    pub fn archive_locations(&self) -> Vec<String> {
+        let mut archives = self.inner.replica.metrics().archives.all();
+        for (figures, _) in self.others().values().filter_map(|other| other.figures.as_ref()) {
+            archives.extend_from_slice(&figures.archives);
+        }
+        archives.into_iter().map(|archive| archive.location).collect()
+    }
+
     /// The state of all members, as last reported.
     pub fn snapshot(&self) -> ClusterSnapshot {
         let replica = &self.inner.replica;
@@ -247,6 +257,11 @@ impl ClusterMonitor {
         };
         let mut members: Vec<MemberSnapshot> = replica.reader().members().into_iter().map(seen).collect();
         log_positions::align(&mut members);
+        if replica.reader().is_auth_enabled() {
+            for figures in members.iter_mut().filter_map(|member| member.figures.as_mut()) {
+                figures.edit(|status| hide_locations(&mut status.archives));
+            }
+        }
         let journal = &replica.metrics().journal;
         let own = journal.records_after(0, MAX_JOURNAL_RECORDS);
         let mut records: Vec<(Id, &Record)> = own.iter().map(|record| (Id(me), record)).collect();

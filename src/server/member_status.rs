@@ -59,11 +59,6 @@ impl ReportStatus for Replica {
             says: counters.journal.describe_problem(&problem),
             problem,
         };
-        let responded = counters
-            .all_calls()
-            .iter()
-            .map(|calls| calls.handled.iter().map(|code| code.get()).sum::<u64>())
-            .sum();
         MemberStatus {
             run: counters.journal.run_id(),
             now: counters.journal.now(),
@@ -80,7 +75,7 @@ impl ReportStatus for Replica {
             revision: reader.revision(),
             keys: reader.key_count(),
             bytes: reader.size(),
-            requests: responded,
+            requests: counters.handled_calls(),
             matched: progress.matched,
             links: counters.peer_traffic.all().iter().map(link).collect(),
             tail: tail(self, progress.last),

@@ -16,7 +16,9 @@
 //! * [`resources`]: the storage quota, full-disk handling, fsync latency, file descriptors
 //! * [`member_status`]: the state of this member, for the web page and the tools
 //! * [`cluster_monitor`]: the state of all members; [`cluster_health`]: a summary of that state
+//! * [`activity`]: the heaviest clients and the charts, across all members
 
+pub mod activity;
 pub mod auth;
 pub mod cluster_health;
 pub mod cluster_monitor;

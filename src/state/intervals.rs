@@ -67,6 +67,17 @@ impl Intervals {
         }
     }
 
+    /// The parts of an interval that are in the set, in order.
+    pub fn within(&self, (start, end): &Interval) -> Vec<Interval> {
+        let clipped = self
+            .0
+            .iter()
+            .map(|(from, until)| (from.max(start).clone(), until.iter().chain(end).min().cloned()));
+        clipped
+            .filter(|(from, until)| until.as_ref().is_none_or(|until| from < until))
+            .collect()
+    }
+
     pub fn contains(&self, key: &Bytes) -> bool {
         self.end_of_interval_with(key).is_some()
     }

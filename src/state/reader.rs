@@ -148,7 +148,7 @@ impl Reader {
     }
 
     /// Rejects reads of a wrong state, and while the CORRUPT alarm is active.
-    pub(super) fn check_readable(&self) -> Result<(), Error> {
+    pub fn check_readable(&self) -> Result<(), Error> {
         self.check_serving()?;
         if self.has_alarm(AlarmType::Corrupt) {
             Err(Error::Corrupt)

@@ -33,15 +33,25 @@ use tonic::body::Body;
 
 use self::text::MetricsText;
 use crate::config::HttpOptions;
+use crate::metrics::archives::hide_locations;
 use crate::server::Server;
 
 /// Renders the metrics page of `server`.
-pub fn respond(server: &Server, options: &HttpOptions, compress: bool) -> Response<Body> {
+pub fn respond(
+    server: &Server,
+    options: &HttpOptions,
+    is_client_port: bool,
+    compress: bool,
+) -> Response<Body> {
     let metrics = server.metrics();
     let mut page = MetricsText(String::with_capacity(128 << 10));
     raft::write(&mut page, server);
     store::write(&mut page, server);
-    archive::write(&mut page, &metrics.archives.all(), metrics.journal.now() as i64);
+    let mut archives = metrics.archives.all();
+    if is_client_port && server.reader().is_auth_enabled() {
+        hide_locations(&mut archives);
+    }
+    archive::write(&mut page, &archives, metrics.journal.now() as i64);
     disk::write(&mut page, metrics);
     let is_probed = |id| server.replica().health().link(id, |_| ()).is_some();
     network::write(&mut page, server.member_id(), metrics, is_probed);

@@ -17,7 +17,7 @@ mod authority;
 pub mod bind;
 pub mod certificates;
 pub mod grpc_only;
-mod header_meter;
+mod meter;
 mod protocol;
 mod socket;
 mod warnings;
@@ -47,7 +47,7 @@ use tokio_util::either::Either;
 
 use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
-use self::header_meter::HeaderMeter;
+use self::meter::Meter;
 use self::warnings::Warnings;
 use crate::admission::{Account, Admission, Permit, Ticket};
 use crate::config::Connections;
@@ -394,7 +394,7 @@ async fn serve_connection<B>(
     let executor = InlineExecutor::default();
     let builder = protocol::builder(limits, executor.clone());
     let (stream, flusher) = defer_flushes(stream);
-    let stream = AuthorityRewriter::new(HeaderMeter::new(stream, account));
+    let stream = AuthorityRewriter::new(Meter::new(stream, account));
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut task = ConnectionTask::new(connection, executor, flusher);
     let outcome = tokio::select! {

@@ -226,6 +226,23 @@ impl Replica {
         with_timeout(limit, client.look(request)).await
     }
 
+    /// Requests a member's heaviest clients, and its samples for charts.
+    pub async fn request_activity(
+        &self,
+        id: u64,
+        node: &Node,
+        max_age_ms: u64,
+        limit: Duration,
+    ) -> Result<peer::ActivityReply, tonic::Status> {
+        let target = Some(self.inner.peers.target(id));
+        let mut client = self.inner.peers.client(id, node, ChannelKind::Status)?;
+        with_timeout(
+            limit,
+            client.activity(peer::ActivityRequest { target, max_age_ms }),
+        )
+        .await
+    }
+
     /// Journals and counts a snapshot that `from` sent.
     pub fn record_snapshot_received(
         &self,

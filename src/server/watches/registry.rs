@@ -14,7 +14,7 @@ use super::interval_tree::{Keys, WatcherIntervalTree};
 use super::reservation::Reservation;
 use super::send_queue::SendQueue;
 use super::sweep::{self, Position};
-use crate::admission::Permit;
+use crate::admission::{OpenWatch, Permit};
 use crate::server::auth::Caller;
 use crate::state::auth::{Access, Auth, Principal};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
@@ -81,6 +81,7 @@ pub(super) struct Watcher {
     pub reservation: Option<Box<Reservation>>,
     /// The memory of the watcher itself.
     _memory: Permit,
+    _count: OpenWatch,
 }
 
 impl Watcher {
@@ -236,6 +237,7 @@ impl Registry {
             last_sent: 0,
             reservation: None,
             _memory: memory,
+            _count: OpenWatch::new(stream.queue.ticket().account()),
         })
     }
 

@@ -5,8 +5,10 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::prefix_end;
 
 use super::{Auth, MergedPermissions};
+use crate::mvcc::KeyRange;
 use crate::state::intervals::interval;
 
 /// The identity that a request runs as.
@@ -113,6 +115,26 @@ impl Auth {
         } else {
             Err(Error::PermissionDenied)
         }
+    }
+
+    /// The parts of a prefix that the principal may read, in order. Fails if there are none.
+    pub fn readable_ranges(&self, principal: &Principal<'_>, prefix: &Bytes) -> Result<Vec<KeyRange>, Error> {
+        let end = prefix_end(prefix);
+        match self.permit_keys(principal, Access::Read, prefix, &end) {
+            Err(Error::PermissionDenied) => {}
+            whole => return whole.map(|()| vec![KeyRange::new(prefix, &end)]),
+        }
+        let merged = self.merged.get(principal.user).ok_or(Error::PermissionDenied)?;
+        // No key is empty. Starting at the first key keeps a bound from being a zero byte, which means no bound.
+        let start = prefix.clone().max(Bytes::from_static(&[0]));
+        let parts = merged.read.within(&interval(&start, &end));
+        if parts.is_empty() {
+            return Err(Error::PermissionDenied);
+        }
+        Ok(parts
+            .iter()
+            .map(|(from, until)| KeyRange::new(from, until.as_ref().unwrap_or(&end)))
+            .collect())
     }
 
     pub fn permit_range(&self, principal: &Principal<'_>, request: &RangeRequest) -> Result<(), Error> {

@@ -7,6 +7,7 @@ mod determinism;
 mod effect;
 mod reads;
 mod scripts;
+mod usage;
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Charges a connection for HTTP/2 header blocks that span several frames.
+//! Counts a connection's bytes, and charges it for HTTP/2 header blocks that span several frames.
 //!
 //! h2 buffers such a block until its last frame, so the request has no ticket yet. A client that stops in the
 //! middle holds that memory like any other stalled sender, and can be evicted for it.
@@ -17,17 +17,17 @@ const END_HEADERS: u8 = 0x4;
 /// The memory for each byte of a block: a buffer that grows by doubling, and the decoded fields.
 const EXPANSION: u64 = 4;
 
-pub(super) struct HeaderMeter<S> {
+pub(super) struct Meter<S> {
     inner: S,
     account: Account,
     scanner: Scanner,
     block: Option<(Permit, Transfer)>,
 }
 
-impl<S> HeaderMeter<S> {
+impl<S> Meter<S> {
     /// Wraps `inner`, from which nothing may have been read yet.
     pub fn new(inner: S, account: Account) -> Self {
-        HeaderMeter {
+        Meter {
             inner,
             account,
             scanner: Scanner::default(),
@@ -36,6 +36,7 @@ impl<S> HeaderMeter<S> {
     }
 
     fn charge(&mut self, received: &[u8]) -> io::Result<()> {
+        self.account.tally().received_bytes.add(received.len() as u64);
         let needed = self.scanner.scan(received) * EXPANSION;
         if needed == 0 {
             self.block = None;
@@ -117,7 +118,7 @@ impl Scanner {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for HeaderMeter<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for Meter<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -129,9 +130,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeaderMeter<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for HeaderMeter<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Meter<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write(cx, buf)
+        let count = ready!(Pin::new(&mut self.inner).poll_write(cx, buf))?;
+        self.account.tally().sent_bytes.add(count as u64);
+        Poll::Ready(Ok(count))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -1,0 +1,66 @@
+//! The activity of one connection, for the table of the heaviest clients.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use pontoon_proto::pb::pontoon::client::ClientActivity;
+
+use super::Account;
+
+/// [`ClientActivity`] describes the fields.
+#[derive(Default)]
+pub struct Tally {
+    pub requests: Count,
+    pub received_bytes: Count,
+    pub sent_bytes: Count,
+    pub(super) read_us: Count,
+    pub(super) waits: Count,
+    pub(super) refusals: Count,
+    watches: AtomicU64,
+}
+
+impl Tally {
+    /// Returns the counts since the last call.
+    pub(super) fn take(&self) -> ClientActivity {
+        ClientActivity {
+            requests: self.requests.take(),
+            received_bytes: self.received_bytes.take(),
+            sent_bytes: self.sent_bytes.take(),
+            read_us: self.read_us.take(),
+            waits: self.waits.take(),
+            refusals: self.refusals.take(),
+            watches: self.watches.load(Relaxed),
+            ..ClientActivity::default()
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct Count(AtomicU64);
+
+impl Count {
+    #[inline]
+    pub fn add(&self, amount: u64) {
+        self.0.fetch_add(amount, Relaxed);
+    }
+
+    fn take(&self) -> u64 {
+        self.0.swap(0, Relaxed)
+    }
+}
+
+/// Counts as one of a connection's watches until it is dropped.
+pub struct OpenWatch(Account);
+
+impl OpenWatch {
+    pub fn new(account: &Account) -> OpenWatch {
+        account.tally().watches.fetch_add(1, Relaxed);
+        OpenWatch(account.clone())
+    }
+}
+
+impl Drop for OpenWatch {
+    fn drop(&mut self) {
+        self.0.tally().watches.fetch_sub(1, Relaxed);
+    }
+}

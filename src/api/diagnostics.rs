@@ -1,0 +1,88 @@
+//! The Diagnostics service: the clients that load the store, and the keys that fill it.
+
+use pontoon_proto::pb::pontoon::client::diagnostics_server::Diagnostics as Service;
+use pontoon_proto::pb::pontoon::client::{
+    ArchivesRequest, ArchivesResponse, ClientsRequest, ClientsResponse, UsageRequest, UsageResponse,
+};
+use tonic::{Request, Response, Status};
+
+use super::{Api, credentials, header, read_error, status};
+use crate::metrics::archives::alias;
+use crate::server::activity;
+use crate::state::{ReadSize, UsageScan};
+
+const MAX_CHILDREN: u32 = 1000;
+/// The memory of a scan, which then holds its response. More memory means fewer passes over the store.
+const MIN_SCAN_BYTES: u64 = 4 << 20;
+const MAX_SCAN_BYTES: u64 = 256 << 20;
+
+#[tonic::async_trait]
+impl Service for Api {
+    async fn clients(&self, request: Request<ClientsRequest>) -> Result<Response<ClientsResponse>, Status> {
+        // The reservation is small, because this call is needed most while memory is short.
+        credentials(&request)
+            .ticket
+            .reserve_response(64 << 10)
+            .await
+            .map_err(status)?;
+        Ok(Response::new(ClientsResponse {
+            header: self.header(),
+            ..activity::clients(&self.server).await
+        }))
+    }
+
+    async fn usage(&self, request: Request<UsageRequest>) -> Result<Response<UsageResponse>, Status> {
+        let server = &self.server;
+        let credentials = credentials(&request);
+        let account = credentials.ticket.account();
+        let UsageRequest { prefix, limit } = request.into_inner();
+        let limit = if limit == 0 {
+            MAX_CHILDREN
+        } else {
+            limit.min(MAX_CHILDREN)
+        };
+        let wanted = (4 * server.reader().footprint()).min(account.max_memory() / 4);
+        let bytes = wanted.clamp(MIN_SCAN_BYTES, MAX_SCAN_BYTES);
+        let mut memory = account.memory(bytes, 0).await.map_err(status)?;
+
+        server.barrier().wait_linearizable().await.map_err(status)?;
+        server.reader().check_readable().map_err(status)?;
+        // The view comes first, so that it has nothing that was written after a permission was revoked.
+        let view = server.reader().view();
+        let auth = server.reader().auth();
+        let caller = server
+            .authenticator()
+            .identify(&credentials)
+            .await
+            .map_err(status)?;
+        let ranges = auth
+            .readable_ranges(&caller.principal(), &prefix)
+            .map_err(status)?;
+
+        let mut scan = UsageScan::new(view, prefix.len(), ranges, limit as usize, bytes as usize);
+        // Each step takes a turn, so that other reads pass, and a canceled call stops.
+        loop {
+            let step = async move { (scan.step(), scan, memory) };
+            let result;
+            (result, scan, memory) = server
+                .long_work()
+                .read(account, ReadSize::Long, step)
+                .await
+                .map_err(status)?;
+            if let Some(mut response) = result.map_err(|error| read_error(server, error.into()))? {
+                response.header = Some(header(server, scan.revision()));
+                memory.shrink_to(MIN_SCAN_BYTES);
+                credentials.ticket.hold_response(memory);
+                return Ok(Response::new(response));
+            }
+        }
+    }
+
+    async fn archives(&self, _: Request<ArchivesRequest>) -> Result<Response<ArchivesResponse>, Status> {
+        let monitor = self.server.cluster_monitor();
+        monitor.poll_all().await;
+        let locations = monitor.archive_locations().into_iter();
+        let locations = locations.map(|location| (alias(&location), location)).collect();
+        Ok(Response::new(ArchivesResponse { locations }))
+    }
+}

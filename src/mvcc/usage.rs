@@ -1,0 +1,234 @@
+//! Measures the children of a prefix: the keys that share their next path segment.
+//!
+//! The index has no value sizes, and reading values in key order would load a block for each version. So the
+//! scan lists a batch of versions from the index, sorts it by revision, and loads each block once per batch.
+//! Children arrive in key order, so only the largest ones need to be kept.
+
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use pontoon_proto::pb::pontoon::client::{KeyUsage, UsageResponse};
+
+use super::version_reader::{BlockReader, VERSIONS_PER_LOCK};
+use super::view::KEYS_PER_LOCK;
+use super::{KeyRange, Revision, View};
+use crate::storage::{Error, Result};
+
+const MAX_NAME_BYTES: usize = 1024;
+/// The work of one step, which takes a few milliseconds.
+const LOCKS_PER_STEP: usize = 32;
+const BYTES_PER_STEP: u64 = 8 << 20;
+
+pub struct UsageScan {
+    view: View,
+    /// The keys that remain to be listed.
+    ranges: VecDeque<KeyRange>,
+    /// The versions of the first remaining key are listed up to this revision.
+    listed_until: Option<Revision>,
+    batch: Batch,
+    max_batch_bytes: usize,
+    limit: usize,
+    largest: Vec<KeyUsage>,
+    total: KeyUsage,
+    child_count: u64,
+}
+
+#[derive(Default)]
+struct Batch {
+    prefix_len: usize,
+    children: Vec<KeyUsage>,
+    /// The values whose sizes are missing from `children`.
+    values: Vec<Value>,
+    /// Whether the batch is complete, and `values` is sorted with the oldest last.
+    is_sorted: bool,
+    bytes: usize,
+}
+
+struct Value {
+    revision: Revision,
+    child: u32,
+    is_live: bool,
+}
+
+impl UsageScan {
+    /// `ranges` are in order, and their keys share a prefix of `prefix_len` bytes. The scan returns at most
+    /// `limit` children, and uses about `memory` bytes.
+    pub fn new(
+        view: View,
+        prefix_len: usize,
+        ranges: Vec<KeyRange>,
+        limit: usize,
+        memory: usize,
+    ) -> UsageScan {
+        UsageScan {
+            view,
+            ranges: ranges.into(),
+            listed_until: None,
+            batch: Batch {
+                prefix_len,
+                ..Batch::default()
+            },
+            // Vectors grow by doubling.
+            max_batch_bytes: memory / 2,
+            limit,
+            largest: Vec::new(),
+            total: KeyUsage::default(),
+            child_count: 0,
+        }
+    }
+
+    pub fn revision(&self) -> i64 {
+        self.view.revision
+    }
+
+    /// Does a bounded amount of work. Returns the result after the last step.
+    pub fn step(&mut self) -> Result<Option<UsageResponse>> {
+        if !self.batch.is_sorted {
+            self.list();
+            return Ok(None);
+        }
+        self.measure()?;
+        if !self.batch.values.is_empty() {
+            return Ok(None);
+        }
+        self.finish_batch();
+        Ok(self.ranges.is_empty().then(|| UsageResponse {
+            header: None,
+            omitted: self.child_count - self.largest.len() as u64,
+            children: std::mem::take(&mut self.largest),
+            total: Some(self.total.clone()),
+        }))
+    }
+
+    fn list(&mut self) {
+        for _ in 0..LOCKS_PER_STEP {
+            if let Some(range) = self.ranges.pop_front()
+                && let Some(rest) = self.list_slice(&range)
+            {
+                self.ranges.push_front(rest);
+            }
+            if self.ranges.is_empty() || self.batch.bytes >= self.max_batch_bytes {
+                self.batch
+                    .values
+                    .sort_unstable_by_key(|value| Reverse(value.revision));
+                self.batch.is_sorted = true;
+                return;
+            }
+        }
+    }
+
+    /// Adds the first versions of a range to the batch, and returns the rest of the range.
+    fn list_slice(&mut self, range: &KeyRange) -> Option<KeyRange> {
+        let inner = self.view.store.read();
+        let mut room = KEYS_PER_LOCK;
+        for (key, versions) in inner.index.range(range.bounds()?) {
+            let key = key.to_bytes();
+            let after = self.listed_until.take();
+            if room == 0 {
+                return Some(range.rest_from(key));
+            }
+            versions.readable_since(self.view.compacted, |readable| {
+                let start = readable.partition_point(|meta| Some(meta.revision) <= after);
+                let end = readable.partition_point(|meta| meta.revision.main <= self.view.revision);
+                let stop = end.min(start + room);
+                for (at, meta) in readable.iter().enumerate().take(stop).skip(start) {
+                    let value = (!meta.is_tombstone()).then_some(meta.revision);
+                    self.batch.add(&key, value, at + 1 == end);
+                }
+                room -= (stop - start).max(1);
+                self.listed_until = (stop < end).then(|| readable[stop - 1].revision);
+            });
+            if self.listed_until.is_some() {
+                return Some(range.rest_from(key));
+            }
+        }
+        None
+    }
+
+    fn measure(&mut self) -> Result<()> {
+        let store = &self.view.store;
+        let engine = store.engine();
+        let mut blocks = BlockReader::new(&*engine);
+        let mut loaded = 0;
+        for _ in 0..LOCKS_PER_STEP * VERSIONS_PER_LOCK {
+            let Some(value) = self.batch.values.pop_if(|_| loaded < BYTES_PER_STEP) else {
+                break;
+            };
+            let in_memory = store
+                .read()
+                .recent
+                .get(value.revision)
+                .map(|version| version.kv.value.len());
+            let bytes = match in_memory.map_or_else(|| Ok(blocks.find(value.revision)?.kv.value.len()), Ok) {
+                Ok(bytes) => bytes as u64,
+                Err(Error::DamagedVersion(_)) => 0,
+                // A defragmentation has replaced the engine, and the old one lacks the newest versions.
+                Err(_) if !std::sync::Arc::ptr_eq(&engine, &store.engine()) => {
+                    self.batch.values.push(value);
+                    break;
+                }
+                Err(error) => return Err(error),
+            };
+            let child = &mut self.batch.children[value.child as usize];
+            child.retained_bytes += bytes;
+            child.live_bytes += if value.is_live { bytes } else { 0 };
+            loaded += bytes;
+        }
+        Ok(())
+    }
+
+    fn finish_batch(&mut self) {
+        let children = &mut self.batch.children;
+        // The last child may continue in the next batch.
+        let unfinished = children.pop_if(|_| !self.ranges.is_empty());
+        self.child_count += children.len() as u64;
+        for child in children.iter() {
+            self.total.keys += child.keys;
+            self.total.live_bytes += child.live_bytes;
+            self.total.versions += child.versions;
+            self.total.retained_bytes += child.retained_bytes;
+        }
+        children.append(&mut self.largest);
+        children.sort_unstable_by(|a, b| (b.retained_bytes, &a.name).cmp(&(a.retained_bytes, &b.name)));
+        self.largest.extend(children.drain(..).take(self.limit));
+        self.batch = Batch {
+            prefix_len: self.batch.prefix_len,
+            children: Vec::from_iter(unfinished),
+            ..Batch::default()
+        };
+    }
+}
+
+impl Batch {
+    /// Adds a version. `value` is its revision, unless it is a tombstone.
+    fn add(&mut self, key: &[u8], value: Option<Revision>, is_newest: bool) {
+        let rest = &key[self.prefix_len..key.len().min(self.prefix_len + MAX_NAME_BYTES)];
+        let name = rest
+            .split_inclusive(|byte| *byte == b'/')
+            .next()
+            .unwrap_or_default();
+        if self.children.last().is_none_or(|child| child.name != name) {
+            self.bytes += size_of::<KeyUsage>() + name.len();
+            self.children.push(KeyUsage {
+                name: Bytes::copy_from_slice(name),
+                ..KeyUsage::default()
+            });
+        }
+        let at = self.children.len() - 1;
+        let child = &mut self.children[at];
+        child.versions += 1;
+        child.retained_bytes += key.len() as u64;
+        let Some(revision) = value else { return };
+        if is_newest {
+            child.keys += 1;
+            child.live_bytes += key.len() as u64;
+        }
+        self.bytes += size_of::<Value>();
+        self.values.push(Value {
+            revision,
+            child: at as u32,
+            is_live: is_newest,
+        });
+    }
+}
