@@ -5,7 +5,7 @@
 //! connections only to the members' client URLs (the page switches to another member when its own fails) and
 //! to the control API of `pontoon cluster`, if that started the member.
 //!
-//! The page shows what `/ui/events` sends ([`super::cluster_view`]), and the latencies in `/metrics`. It
+//! The page shows what `/ui/events` and `/ui/charts` send ([`super::cluster_view`]). It
 //! reads and writes keys through the JSON gateway, with the token of the user who logged in. `page/app.js`
 //! lists its four views.
 
@@ -38,6 +38,8 @@ files! {
     "/ui/canary.js", "canary.js", SCRIPT;
     "/ui/changes.js", "changes.js", SCRIPT;
     "/ui/chart.js", "chart.js", SCRIPT;
+    "/ui/charts.js", "charts.js", SCRIPT;
+    "/ui/clients.js", "clients.js", SCRIPT;
     "/ui/confirm.js", "confirm.js", SCRIPT;
     "/ui/connection.js", "connection.js", SCRIPT;
     "/ui/dom.js", "dom.js", SCRIPT;
@@ -56,15 +58,16 @@ files! {
     "/ui/key-listing.js", "key-listing.js", SCRIPT;
     "/ui/key-reads.js", "key-reads.js", SCRIPT;
     "/ui/key-restore.js", "key-restore.js", SCRIPT;
+    "/ui/key-sizes.js", "key-sizes.js", SCRIPT;
     "/ui/key-tree.js", "key-tree.js", SCRIPT;
     "/ui/key-watch.js", "key-watch.js", SCRIPT;
     "/ui/keys.js", "keys.js", SCRIPT;
-    "/ui/latency.js", "latency.js", SCRIPT;
     "/ui/log.js", "log.js", SCRIPT;
     "/ui/login.js", "login.js", SCRIPT;
     "/ui/members.js", "members.js", SCRIPT;
     "/ui/model.js", "model.js", SCRIPT;
     "/ui/overview.js", "overview.js", SCRIPT;
+    "/ui/permissions.js", "permissions.js", SCRIPT;
     "/ui/problems.js", "problems.js", SCRIPT;
     "/ui/raft.js", "raft.js", SCRIPT;
     "/ui/recent-deletes.js", "recent-deletes.js", SCRIPT;

@@ -10,6 +10,7 @@ import { $, formatZone, isShortcut, setText } from "./dom.js";
 import { KeysView } from "./keys.js";
 import { setUpLogin } from "./login.js";
 import { Overview } from "./overview.js";
+import { drawReadable, startPrefix } from "./permissions.js";
 import { raftView } from "./raft.js";
 import { currentRoute, remember } from "./route.js";
 
@@ -34,6 +35,9 @@ function showRoute() {
     scrollTo(0, 0);
   }
   document.title = `${$(`tab-${view}`).textContent} – Pontoon`;
+  drawReadable(gateway, view);
+  // Sizes count only readable keys, so they need no prefix.
+  if (["keys", "changes"].includes(view) && !params.sizes) params.prefix ||= startPrefix(gateway, params.key);
   remember(view, params);
   views[view].show(params);
 }

@@ -1,6 +1,8 @@
 // The event stream of one member. When that member stops responding, the stream continues from another one.
 // The page stays with its first cluster: through a tunnel, a member's advertised URL can lead to another.
 
+import { readPermissions } from "./permissions.js";
+
 /** Switch members after this long without a message: a paused process keeps its connections open. */
 const SILENCE_TIMEOUT_MS = 2500;
 /** Pause between two rounds over all members. */
@@ -104,6 +106,10 @@ export class GatewayClient {
     this.feed = feed;
     this.token = null;
     this.user = null;
+    /** See permissions.js. Without authentication, everyone is root. */
+    this.isRoot = false;
+    this.readable = null;
+    feed.addEventListener("hello", ({ detail }) => this.user || (this.isRoot = !detail.auth));
     this.onLoginRequired = () => {};
   }
 
@@ -111,6 +117,7 @@ export class GatewayClient {
     // An expired token must not be sent along.
     this.token = null;
     this.token = (await this.call("/v3/auth/authenticate", { name, password })).token;
+    Object.assign(this, await readPermissions(this, name));
     this.user = name;
   }
 

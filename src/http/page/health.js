@@ -11,11 +11,24 @@ const MAX_ARCHIVE_LAG_MS = 30_000;
 /** `next` is the advice, and `command` a command that helps with it. */
 const finding = (level, text, next, command) => ({ level, text, next, command });
 
+/** Archive locations by alias. With authentication, samples have only the aliases. */
+let locations = {};
+
+/** Looks up any new aliases in a sample. After a failure, they stay as they are. */
+export async function resolveArchives(gateway, sample) {
+  if (archives(sample).every(({ location }) => Object.values(locations).includes(location))) return;
+  locations = (await gateway.call("/v3/diagnostics/archives", {}).catch(() => ({}))).locations ?? locations;
+}
+
 /** The newest report for each archive location, with its `problem` if it has one. */
 export function archives(sample) {
   const statuses = sample.members.filter((member) => member.alive).map((member) => member.figures);
   const reports = statuses.flatMap(({ archives = [], now }) =>
-    archives.map((archive) => ({ ...archive, problem: archiveProblem(archive, now) })),
+    archives.map((archive) => ({
+      ...archive,
+      location: locations[archive.location] ?? archive.location,
+      problem: archiveProblem(archive, now),
+    })),
   );
   const oldestFirst = reports.filter((report) => report.location).sort((a, b) => b.age_ms - a.age_ms);
   return [...new Map(oldestFirst.map((report) => [report.location, report])).values()];

@@ -4,6 +4,7 @@ import { $, formatCount, setText } from "./dom.js";
 import { errorText } from "./feed.js";
 import { fromText, keyName } from "./key-bytes.js";
 import { KeyEditor } from "./key-editor.js";
+import { KeySizes } from "./key-sizes.js";
 import { KeyTree } from "./key-tree.js";
 import { watchPrefix } from "./key-watch.js";
 import { href, navigate, remember } from "./route.js";
@@ -17,9 +18,11 @@ const PAUSE_FACTOR = 10;
 
 const say = (text) => setText($("keys-says"), text);
 
-function linkChanges(prefix) {
+function linkFolder(prefix) {
   $("folder-changes").href = href("changes", { prefix });
   setText($("folder-changes"), prefix ? `Changes under ${keyName(prefix)}` : "Changes and deleted keys");
+  $("folder-sizes").href = href("keys", { prefix, sizes: 1 });
+  setText($("folder-sizes"), prefix ? `Sizes under ${keyName(prefix)}` : "Sizes");
 }
 
 export class KeysView {
@@ -32,9 +35,10 @@ export class KeysView {
       onWrite: () => this.refresh(),
       scope: () => (this.key?.startsWith(this.tree.root) ? this.tree.root : ""),
     });
+    this.sizes = new KeySizes(gateway);
     this.tree = new KeyTree(gateway, {
-      onKey: (key) => navigate("keys", { ...this.params(), key }),
-      onFolder: linkChanges,
+      onKey: (key) => navigate("keys", { ...this.params(), key, sizes: "" }),
+      onFolder: linkFolder,
       onError: (error) => say(errorText(error)),
     });
     $("search").addEventListener("submit", (event) => {
@@ -50,13 +54,14 @@ export class KeysView {
     $("watch").addEventListener("change", () => this.watch());
     $("new-key").addEventListener("click", async () => {
       if (!(await this.editor.mayDiscard())) return;
+      this.showSizes(false);
       this.editor.clear();
       $("key").focus();
     });
-    linkChanges("");
+    linkFolder("");
   }
 
-  async show({ prefix = "", search = "", key = null }) {
+  async show({ prefix = "", search = "", key = null, sizes = "" }) {
     $("prefix").value = keyName(prefix);
     $("query").value = keyName(search);
     const needsListing = this.setFilter(prefix, search) || !this.isShown;
@@ -64,6 +69,8 @@ export class KeysView {
     if (key) this.tree.reveal(key);
     if (needsListing) this.watch();
     if (needsListing || !this.tree.rows.some((row) => row.path === key)) this.refresh();
+    this.showSizes(sizes !== "");
+    if (sizes) return $("sizes").scrollIntoView({ block: "nearest" });
     if (key === (this.editor.current?.key ?? null)) return;
     if (!(await this.editor.mayDiscard())) return this.select(this.key);
     this.editor.clear();
@@ -76,6 +83,15 @@ export class KeysView {
 
   hide() {
     this.isShown = false;
+    this.sizes.cancel();
+  }
+
+  /** The sizes take the place of the editor, which keeps its draft. */
+  showSizes(isShown) {
+    $("sizes").hidden = !isShown;
+    $("edit").parentNode.hidden = isShown;
+    if (isShown) this.sizes.measure(this.tree.root);
+    else this.sizes.cancel();
   }
 
   /** The new user may have other permissions. A draft stays, as the token may only have expired. */
@@ -89,7 +105,7 @@ export class KeysView {
   }
 
   params() {
-    return { prefix: this.tree.root, search: this.tree.query, key: this.key };
+    return { prefix: this.tree.root, search: this.tree.query, key: this.key, sizes: $("sizes").hidden ? "" : 1 };
   }
 
   select(key) {
@@ -102,7 +118,7 @@ export class KeysView {
   setFilter(prefix, query) {
     if (prefix === this.tree.root && query === this.tree.query) return false;
     this.tree.setRoot(prefix, query);
-    linkChanges(prefix);
+    linkFolder(prefix);
     say(query ? "Searching…" : "");
     return true;
   }
@@ -115,6 +131,7 @@ export class KeysView {
     const prefix = root && $("prefix").value === keyName(root) ? root : fromText($("prefix").value);
     if (this.setFilter(prefix, fromText($("query").value))) this.watch();
     remember("keys", this.params());
+    this.showSizes(!$("sizes").hidden);
     this.refresh();
   }
 

@@ -1,6 +1,7 @@
 // The Overview: health, members, traffic, space, the archive, the last failover and recent deletes.
 
-import { drawChart } from "./chart.js";
+import { Charts, formatRate } from "./charts.js";
+import { refreshClients } from "./clients.js";
 import {
   $,
   el,
@@ -12,30 +13,24 @@ import {
   setChildren,
   setText,
 } from "./dom.js";
-import { DISCONNECTED, archives, assess } from "./health.js";
-import { Latency } from "./latency.js";
+import { DISCONNECTED, archives, assess, resolveArchives } from "./health.js";
 import { roleText } from "./members.js";
 import { Model } from "./model.js";
 import { RecentDeletes } from "./recent-deletes.js";
 
 const DRAW_INTERVAL_MS = 500;
-const MEASURE_INTERVAL_MS = 3000;
-const CHART_MS = 600_000;
-/** About two seconds. */
-const RATE_SAMPLES = 8;
+const MEASURE_INTERVAL_MS = 2500;
 /** Long enough for the switch to another member. */
 const DISCONNECTED_AFTER_MS = 4000;
 
 const figure = (text, level = "") => el("p", { class: `figure ${level}` }, text);
 const note = (...parts) => el("p", { class: "quiet" }, ...parts);
-const formatRate = (rate) => `${formatNumber(rate)}/s`;
-const formatLatency = (ms) => (ms < 10 ? `${Number(ms.toPrecision(2))} ms` : formatDuration(ms));
 
 export class Overview {
   constructor(feed, gateway, model) {
     this.model = model;
-    this.latency = new Latency(feed);
-    this.latencies = [];
+    this.gateway = gateway;
+    this.charts = new Charts(feed);
     this.deletes = new RecentDeletes(gateway);
     this.isShown = false;
     feed.addEventListener(
@@ -54,6 +49,7 @@ export class Overview {
     this.isShown = true;
     this.deletes.start();
     this.draw();
+    this.measure();
   }
 
   hide() {
@@ -61,11 +57,12 @@ export class Overview {
     this.deletes.stop();
   }
 
-  async measure() {
+  measure() {
     const sample = this.model.samples.at(-1);
-    if (!sample || document.hidden) return;
-    const point = { at: sample.now, ...(await this.latency.measure(sample.members)) };
-    this.latencies = [...this.latencies.filter(({ at }) => at > point.at - CHART_MS), point];
+    if (!sample || !this.isShown || document.hidden) return;
+    this.charts.refresh();
+    refreshClients(this.gateway);
+    if (this.gateway.user) resolveArchives(this.gateway, sample);
   }
 
   draw() {
@@ -81,32 +78,7 @@ export class Overview {
     setChildren($("space"), describeSpace(sample));
     setChildren($("archive"), describeArchives(archives(sample)));
     setChildren($("last-failover"), describeFailover(this.model));
-    this.drawTraffic();
   }
-
-  drawTraffic() {
-    const rates = requestRates(this.model.samples);
-    setText($("rate"), rates.length > 0 ? formatRate(rates.at(-1).rate) : "–");
-    drawChart($("rate-chart"), rates, ["rate"], formatRate);
-    const fields = ["p50", "p99"];
-    for (const field of fields) {
-      const latest = this.latencies.at(-1)?.[field];
-      setText($(field), latest ? formatLatency(latest) : "–");
-    }
-    drawChart($("latency-chart"), this.latencies, fields, formatLatency);
-  }
-}
-
-/** The cluster's requests per second, as a moving average. A restart resets a member's count. */
-function requestRates(samples) {
-  return samples.slice(RATE_SAMPLES).map(({ now, members }, at) => {
-    const rates = members.map(({ id, figures }) => {
-      const earlier = samples[at].members.find((member) => member.id === id)?.figures;
-      const isComparable = figures && earlier?.run === figures.run && earlier.now < figures.now;
-      return isComparable ? (1000 * (figures.requests - earlier.requests)) / (figures.now - earlier.now) : 0;
-    });
-    return { at: now, rate: rates.reduce((sum, rate) => sum + rate, 0) };
-  });
 }
 
 function drawHealth({ level, label, summary, findings }) {
