@@ -18,7 +18,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Server", &["serve", "cluster"]),
     (
         "Keys",
-        &["get", "put", "del", "txn", "watch", "ls", "tree", "exists"],
+        &["get", "put", "del", "txn", "watch", "ls", "tree", "du", "exists"],
     ),
     ("History and undo", &["history", "diff", "revert"]),
     ("Coordination", &["lease", "lock", "elect"]),

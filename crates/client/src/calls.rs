@@ -8,12 +8,14 @@ use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::pb::etcdserverpb::*;
+use pontoon_proto::pb::pontoon::client::diagnostics_client::DiagnosticsClient;
 use pontoon_proto::pb::pontoon::client::history_client::HistoryClient;
 use pontoon_proto::pb::pontoon::client::user_keys_client::UserKeysClient;
 use pontoon_proto::pb::pontoon::client::{
-    AddKeyRequest, AddKeyResponse, ListHistoryRequest, ListHistoryResponse, ListKeysRequest,
-    ListKeysResponse, RevisionAtRequest, RevisionAtResponse, RevokeKeyRequest, RevokeKeyResponse,
-    SummarizeRequest, SummarizeResponse,
+    AddKeyRequest, AddKeyResponse, ArchivesRequest, ArchivesResponse, ClientsRequest, ClientsResponse,
+    ListHistoryRequest, ListHistoryResponse, ListKeysRequest, ListKeysResponse, RevisionAtRequest,
+    RevisionAtResponse, RevokeKeyRequest, RevokeKeyResponse, SummarizeRequest, SummarizeResponse,
+    UsageRequest, UsageResponse,
 };
 use pontoon_proto::pb::v3electionpb::election_client::ElectionClient;
 use pontoon_proto::pb::v3electionpb::{
@@ -72,6 +74,13 @@ calls! {
     summarize_history(history, summarize, SummarizeRequest) -> SummarizeResponse, Idempotent;
     /// Finds the revision that was current at a time. etcd responds with `UNIMPLEMENTED`.
     revision_at(history, revision_at, RevisionAtRequest) -> RevisionAtResponse, Idempotent;
+
+    /// Lists the heaviest clients of all members. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
+    clients(DiagnosticsClient::new, clients, ClientsRequest) -> ClientsResponse, Idempotent;
+    /// Measures the children of a prefix. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
+    usage(DiagnosticsClient::new, usage, UsageRequest) -> UsageResponse, Idempotent;
+    /// Resolves the aliases of archive locations. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
+    archives(DiagnosticsClient::new, archives, ArchivesRequest) -> ArchivesResponse, Idempotent;
 
     /// Revokes a lease.
     lease_revoke(LeaseClient::new, lease_revoke, LeaseRevokeRequest) -> LeaseRevokeResponse, Never;

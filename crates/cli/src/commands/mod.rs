@@ -6,6 +6,7 @@
 mod auth;
 mod browse;
 mod check;
+mod du;
 mod endpoint;
 mod explain;
 mod history;
@@ -56,6 +57,7 @@ pub enum Command<External: Subcommand> {
     Watch(watch::Args),
     Ls(browse::LsArgs),
     Tree(browse::TreeArgs),
+    Du(du::Args),
     Exists(browse::ExistsArgs),
     History(history::list::Args),
     Diff(history::diff::Args),
@@ -149,6 +151,7 @@ impl<External: Subcommand> Command<External> {
             Self::Watch(args) => watch::run(&context().await?, args).await,
             Self::Ls(args) => browse::ls(&context().await?, args).await,
             Self::Tree(args) => browse::tree(&context().await?, args).await,
+            Self::Du(args) => du::run(&context().await?, args).await,
             Self::Exists(args) => browse::exists(&context().await?, args).await,
             Self::History(args) => history::list::run(&context().await?, args, local_data).await,
             Self::Diff(args) => history::diff::run(&context().await?, args).await,

@@ -4,7 +4,12 @@ use std::io::IsTerminal;
 
 /// Escapes control characters and bidirectional formatting characters.
 pub fn shown(text: &str) -> String {
-    String::from_utf8_lossy(&escaped(text.as_bytes())).into_owned()
+    shown_key(text.as_bytes())
+}
+
+/// Like [`shown`], and also escapes invalid UTF-8.
+pub fn shown_key(key: &[u8]) -> String {
+    String::from_utf8_lossy(&escaped(key)).into_owned()
 }
 
 /// Like [`shown`] for bytes, but only if stdout is a terminal. Piped output is unchanged.

@@ -3,12 +3,48 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use pontoon_client::Client;
+use pontoon_proto::pb::pontoon::client::ArchivesRequest;
+
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
 use crate::status::member::ArchiveStatus;
 
 /// How far an archive may be behind, in addition to two of its intervals.
 const MAX_LAG_MS: i64 = 30_000;
+
+/// Replaces the aliases that members report while authentication is enabled. After a failure, they stay.
+pub async fn resolve_aliases(client: &Client, cluster: &mut ClusterView) {
+    if cluster
+        .members
+        .iter()
+        .filter_map(MemberView::figures)
+        .all(|status| status.archives.is_empty())
+    {
+        return;
+    }
+    let locations = client
+        .archives(ArchivesRequest {})
+        .await
+        .unwrap_or_default()
+        .locations;
+    let states = cluster
+        .members
+        .iter_mut()
+        .filter_map(|member| member.state.as_mut());
+    for figures in states
+        .flat_map(|state| &mut state.members)
+        .filter_map(|member| member.figures.as_mut())
+    {
+        figures.edit(|status| {
+            for archive in &mut status.archives {
+                if let Some(location) = locations.get(&archive.location) {
+                    archive.location.clone_from(location);
+                }
+            }
+        });
+    }
+}
 
 /// One finding for each location, from its newest report.
 pub fn check(cluster: &ClusterView) -> Vec<Finding> {

@@ -11,6 +11,7 @@ mod checks;
 pub mod cluster_view;
 pub mod finding;
 pub mod health;
+mod largest_prefix;
 pub mod machine;
 
 use std::path::PathBuf;
@@ -48,7 +49,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         let disk_findings = tokio::task::spawn_blocking(check_disk).await;
         findings.extend(disk_findings.map_err(|error| CommandError::other(error.to_string()))?);
     }
-    let cluster = cluster_view::collect(context).await;
+    let mut cluster = cluster_view::collect(context).await;
     if cluster.needs_login() {
         findings.push(Finding::fail(
             "login",
@@ -60,7 +61,9 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     } else if cluster.is_unreachable() {
         findings.push(machine::unreachable(context.client.endpoints()).await);
     } else {
+        archives::resolve_aliases(&context.client, &mut cluster).await;
         findings.extend(checks::run_all(&cluster));
+        findings.extend(largest_prefix::check(&context.client, &cluster).await);
     }
     let findings = Findings(findings);
     context.print(findings.lines().into_bytes(), &findings)?;

@@ -3,6 +3,7 @@
 //!
 //! It reads the event stream of one member, and switches to another one if that closes or stays silent.
 
+mod clients;
 pub mod keys;
 pub mod member_table;
 pub mod screen;
@@ -12,6 +13,7 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
 use pontoon_client::Messages;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -23,6 +25,7 @@ use super::events::journal::{Journal, JournalEvent, headline};
 use crate::status::cluster::ClusterSnapshot;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
+use crate::terminal::format::OutputFormat;
 
 /// Switches to another member if the stream is silent for this long.
 const STREAM_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -38,11 +41,12 @@ d slow down its disk, h hang its disk. Press c, i, o, d or h again to heal the f
   pontoon top
   pontoon top --cluster pontoon-cluster
 
-Without a terminal, use: pontoon events --follow";
+With authentication, only root sees the clients. Without a terminal, `pontoon top -w json` prints the heaviest \
+clients once, and `pontoon events --follow` prints the events.";
 
 #[derive(clap::Args)]
 #[command(
-    about = "Watch the members in the terminal: roles, log positions, problems and events",
+    about = "Watch the cluster in the terminal: members, the heaviest clients, problems and events",
     after_help = HELP
 )]
 #[group(skip)]
@@ -53,6 +57,10 @@ pub struct Args {
 }
 
 pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+    if context.format == OutputFormat::Json {
+        context.print(Vec::new(), &clients::read(&context.client).await?)?;
+        return Ok(ExitCode::SUCCESS);
+    }
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
         return Err(CommandError::bad_arguments(
             "top needs a terminal; without one, use: pontoon events --follow",
@@ -98,15 +106,27 @@ impl Top<'_> {
         mut messages: Messages,
         pressed: &mut mpsc::Receiver<Key>,
     ) -> Result<(), CommandError> {
+        let context = self.context;
+        let mut clients = Box::pin(clients::updates(&context.client));
+        let mut received_at = Instant::now();
         loop {
+            let patience = STREAM_TIMEOUT.saturating_sub(received_at.elapsed());
             tokio::select! {
-                message = tokio::time::timeout(STREAM_TIMEOUT, messages.next()) => match message {
-                    Ok(Ok(Some((kind, data)))) => self.handle_message(&kind, &data),
+                clients = clients.next() => self.view.clients = clients,
+                message = tokio::time::timeout(patience, messages.next()) => match message {
+                    Ok(Ok(Some((kind, data)))) => {
+                        received_at = Instant::now();
+                        self.handle_message(&kind, &data);
+                    }
                     _ => {
+                        // A request that is not polled meanwhile could hold up the next connection.
+                        clients.set(clients::updates(&context.client));
+                        self.view.clients = None;
                         self.view.notice = "connection lost: trying another member".to_string();
                         self.draw()?;
                         let Some(next) = self.next_member(pressed).await else { return Ok(()) };
                         messages = next;
+                        received_at = Instant::now();
                     }
                 },
                 key = pressed.recv() => {

@@ -1,11 +1,12 @@
-//! The screen of `pontoon top`: a headline, the table of members, their problems, the latest events, and the
-//! keys.
+//! The screen of `pontoon top`: a headline, the table of members, their problems, the heaviest clients, the
+//! latest events, and the keys.
 
 use std::time::Duration;
 
 use serde_json::json;
 
 use super::super::events::journal::JournalEvent;
+use super::clients::{self, Clients};
 use super::member_table::{self, Row, UNKNOWN};
 use super::text::{BOLD, DIM, GREEN, RED, YELLOW, line, span, wrap};
 use crate::status::cluster::ClusterSnapshot;
@@ -32,6 +33,7 @@ pub struct View {
     /// The time of the last update, by the clock of the member that sent it.
     now: u64,
     selected: usize,
+    pub clients: Option<Clients>,
     pub explain: bool,
     /// A message above the keys.
     pub notice: String,
@@ -124,6 +126,10 @@ impl View {
             lines.extend(parts.iter().map(|part| line(&[span(style, part)], width)));
         }
         lines.push(String::new());
+        if let Some(clients) = &self.clients {
+            lines.extend(clients::draw(clients, height / 6, width));
+            lines.push(String::new());
+        }
         let above = height.saturating_sub(foot.len());
         lines.extend(self.events(events, above.saturating_sub(lines.len()), width));
         lines.resize(above, String::new());
