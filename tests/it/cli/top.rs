@@ -63,6 +63,7 @@ async fn key_bindings_kill_start_and_pause_a_member() {
     );
     let mut terminal = Terminal::start(&command, dir.path().join("transcript"));
     terminal.await_output(0, "★ leader").await;
+    terminal.await_output(0, "\n127.0.0.1  ").await;
     // `top` is connected to node1, so killing node1 makes it fail over.
     let at = terminal.await_output(0, "via node1").await;
     terminal.press(b"k");

@@ -1,6 +1,7 @@
 //! Configuration and monitoring of a member.
 
 mod changes_view;
+mod diagnostics;
 mod key_browser;
 mod metrics;
 mod page;

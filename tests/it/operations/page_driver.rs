@@ -57,6 +57,30 @@ impl Page {
         self.log_in().await;
     }
 
+    /// Checks that the view fits a wide and a narrow window. Saves screenshots in both themes if
+    /// `PONTOON_PICTURES` names a directory.
+    pub async fn pictures(&self, name: &str) {
+        for (width, height, theme) in [
+            (400, 2000, "dark"),
+            (400, 2000, "light"),
+            (1200, 1400, "dark"),
+            (1200, 1400, "light"),
+        ] {
+            self.browser.resize(width, height).await;
+            self.browser.prefer_dark(theme == "dark").await;
+            self.browser
+                .wait(
+                    "the view to fit",
+                    "return document.documentElement.scrollWidth <= innerWidth",
+                )
+                .await;
+            if let Some(dir) = std::env::var_os("PONTOON_PICTURES") {
+                let file = std::path::Path::new(&dir).join(format!("{name}-{width}-{theme}.png"));
+                std::fs::write(file, self.browser.picture().await).unwrap();
+            }
+        }
+    }
+
     /// The browser also logs rejected requests, such as those before the login.
     pub async fn assert_no_script_errors(&self) {
         for complaint in self.browser.complaints().await {

@@ -34,6 +34,14 @@ async fn withstand(stored_mb: usize, flood: Flood) -> Outcomes {
         .withstand(futures::future::join(flood.run(site.url(leader)), expiry))
         .await;
     site.await_permits_returned().await;
+    wait_for(PATIENCE, "top to name the flooder", || async {
+        let clients = site
+            .cluster
+            .pontoon((leader + 1) % 3, &["top", "-w", "json"])
+            .await;
+        clients.contains("127.0.0.2").then_some(())
+    })
+    .await;
     outcomes
 }
 
