@@ -56,6 +56,7 @@ async fn check_reflection(url: &str) {
         "grpc.health.v1.Health",
         "grpc.reflection.v1.ServerReflection",
         "grpc.reflection.v1alpha.ServerReflection",
+        "pontoon.client.Diagnostics",
         "pontoon.client.Discovery",
         "pontoon.client.History",
         "pontoon.client.UserKeys",

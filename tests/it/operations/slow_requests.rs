@@ -83,9 +83,11 @@ async fn warning_names_the_client_and_the_escaped_key_but_no_value() {
     let cluster = Cluster::start_with(1, &["--warning-unary-request-duration=1us"]).await;
     enable_auth(&cluster.members[0].client_url, "word").await;
     let key = format!("a\n\x1b{}", "k".repeat(500));
-    let mut options = Options::new(vec![cluster.members[0].client_url.clone()]);
-    options.user = Some(("root".to_string(), "word".to_string()));
-    let client = Client::new(options).unwrap();
+    let options = Options {
+        login: Some(("root".into(), "word".into())),
+        ..Options::default()
+    };
+    let client = Client::with(&[cluster.members[0].client_url.clone()], options).unwrap();
     let put = async || client.put(put_request(key.as_bytes(), b"secret-value")).await;
     let line = provoke(&cluster, 0, put, |line| line["method"] == PUT).await;
     assert_eq!([&line["address"], &line["user"]], ["127.0.0.1", "root"]);

@@ -32,12 +32,10 @@ pub struct CommandError {
 impl CommandError {
     /// The error of a call that etcd and releases before 0.4.0 do not have.
     pub fn of_extension(error: ClientError, feature: &str) -> CommandError {
-        match error {
-            ClientError::Status(status) if status.code() == tonic::Code::Unimplemented => {
-                CommandError::unsupported(format!("{feature} needs a member of Pontoon 0.4.0 or later"))
-            }
-            error => error.into(),
+        if error.code() == Some(tonic::Code::Unimplemented) {
+            return CommandError::unsupported(format!("{feature} needs a member of Pontoon 0.4.0 or later"));
         }
+        error.into()
     }
 
     pub fn new(code: u8, message: impl Into<String>) -> Self {
