@@ -66,8 +66,7 @@ impl Reader {
             loaded_bytes += first.size();
             let mut stamp = first.stamp.map(|stamp| stamp.decode()).transpose()?;
             let author_hidden = stamp.as_mut().is_some_and(&hide_author);
-            let is_by_author = |stamp: &Stamp| stamp.user == *author || stamp.client == *author;
-            if !author.is_empty() && !stamp.as_ref().is_some_and(is_by_author) {
+            if !author.is_empty() && !stamp.as_ref().is_some_and(|stamp| stamp.is_by(author)) {
                 continue;
             }
             // Copies, because a slice would keep its whole block in memory.

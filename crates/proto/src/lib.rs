@@ -7,6 +7,7 @@
 #[macro_use]
 extern crate pontoon_test;
 
+mod author;
 pub mod codec;
 pub mod error;
 pub mod input;

@@ -1,6 +1,5 @@
 //! The options that select changes for `history`.
 
-use clap::builder::NonEmptyStringValueParser;
 use pontoon_proto::pb::pontoon::client::{Change, Stamp};
 
 use super::resolve;
@@ -15,8 +14,8 @@ pub struct Filter {
     /// Only changes up to this time
     #[arg(long, value_name = "TIME")]
     pub until: Option<Time>,
-    /// Only changes by this user or client
-    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    /// Only changes by this user, client or USER@CLIENT
+    #[arg(long, value_name = "NAME", value_parser = parse_author)]
     pub author: Option<String>,
     /// Only deletes, including those caused by the end of a lease
     #[arg(long)]
@@ -41,9 +40,16 @@ impl Filter {
     pub fn selects_archived(&self, change: &Change) -> bool {
         let unknown = Stamp::default();
         let stamp = change.stamp.as_ref().unwrap_or(&unknown);
-        let is_author = |name: &String| *name == stamp.user || *name == stamp.client;
         (change.deleted || !self.deletes)
-            && self.author.as_ref().is_none_or(is_author)
+            && self.author.as_ref().is_none_or(|name| stamp.is_by(name))
             && self.until.is_none_or(|until| stamp.time_ms <= until.millis)
+    }
+}
+
+/// Ignores the spaces around a name that was copied from a table.
+pub fn parse_author(text: &str) -> Result<String, &'static str> {
+    match text.trim() {
+        "" => Err("the name is empty"),
+        name => Ok(name.to_string()),
     }
 }

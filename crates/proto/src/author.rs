@@ -1,0 +1,40 @@
+//! The names that select the author of a change: a user, a client, or both as `USER@CLIENT`.
+
+use crate::pb::pontoon::client::Stamp;
+
+impl Stamp {
+    /// The most specific name of the author. A lease expiry has none, and neither has a hidden author.
+    pub fn author(&self) -> Option<String> {
+        match (self.user.as_str(), self.client.as_str()) {
+            ("", "") => None,
+            (name, "") | ("", name) => Some(name.to_string()),
+            (user, client) => Some(format!("{user}@{client}")),
+        }
+    }
+
+    /// Whether `name` selects the author.
+    pub fn is_by(&self, name: &str) -> bool {
+        !name.is_empty()
+            && (name == self.user || name == self.client || self.author().as_deref() == Some(name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn author_is_selected_by_user_client_or_both() {
+        let stamp = Stamp {
+            user: "deploy".into(),
+            client: "127.0.0.2".into(),
+            ..Stamp::default()
+        };
+        for name in ["deploy", "127.0.0.2", "deploy@127.0.0.2"] {
+            assert!(stamp.is_by(name), "{name}");
+        }
+        for name in ["", "@", "deploy@", "deploy@127.0.0.3"] {
+            assert!(!stamp.is_by(name) && !Stamp::default().is_by(name), "{name}");
+        }
+    }
+}
