@@ -1,5 +1,6 @@
 //! Shared test helpers: clusters of real processes, a real etcd, a sequential model, and history checkers.
 
+pub mod author;
 pub mod browser;
 pub mod cgroup;
 pub mod cluster;
@@ -24,6 +25,7 @@ pub mod rpc;
 pub mod small_disk;
 pub mod ties;
 pub mod tls;
+pub mod undo_model;
 pub mod volume;
 pub mod watcher;
 pub mod workload;

@@ -232,7 +232,8 @@ async fn history_shows_every_change_in_every_format() {
     );
 
     let missing = cli.ok("history missing");
-    assert_eq!((&*missing.out, &*missing.err), ("", "no changes found\n"));
+    assert_eq!(missing.out, "");
+    assert_has(&missing.err, "no changes found\nKEY selects a single key");
     assert_has(&cli.ok("history app/").err, "add --prefix");
     assert_has(&cli.fails("history other --key-file key"), "require --archive");
 }

@@ -1,4 +1,4 @@
-//! `revert`: plans, guards against concurrent changes, leases, batches, and a model test.
+//! `revert`: plans, guards against concurrent changes, leases, batches, authors, and model tests.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -12,9 +12,11 @@ use rand::{Rng, SeedableRng};
 use serde_json::Value;
 
 use super::history::{Cli, Printed, assert_has, put_all};
+use crate::support::author::Author;
 use crate::support::cluster::Cluster;
 use crate::support::leases::{Leases, attach};
-use crate::support::rpc::{Client, Request, Response, everything, put_request};
+use crate::support::rpc::{Client, Request, Response, enable_auth, everything, put_request};
+use crate::support::undo_model::{self, Selection, Undoer};
 use crate::support::workload::delete;
 use crate::support::{from_env, stressed};
 
@@ -70,12 +72,15 @@ impl PausedRevert {
         PausedRevert { child, stdout }
     }
 
-    /// Lets the revert continue, and returns the rest of its stdout.
-    fn succeeds(self) -> String {
+    /// Lets the revert continue, and returns the rest of its output.
+    fn succeeds(self) -> Printed {
         let out = std::io::read_to_string(self.stdout).unwrap();
         let output = self.child.wait_with_output().unwrap();
         assert!(output.status.success(), "{}", Printed::of(&output).err);
-        out
+        Printed {
+            out,
+            ..Printed::of(&output)
+        }
     }
 
     /// Lets the revert continue, and returns the stderr of its failure.
@@ -270,7 +275,7 @@ async fn batches_keep_what_others_wrote_since_the_first_plan() {
     for key in [&keys[2], &keys[150]] {
         client.put(key, "theirs").await.unwrap();
     }
-    let out = revert.succeeds();
+    let out = revert.succeeds().out;
     for key in [&keys[2], &keys[150]] {
         assert_has(&out, &format!("skip    {key}  changed concurrently\n"));
     }
@@ -490,7 +495,7 @@ async fn batches_count_keys_whose_lease_ends_after_the_plan() {
         "revert k/ --prefix --rev 51 --with-leases --in-batches --yes",
     );
     cli.ok(&format!("lease revoke {lease}"));
-    assert!(revert.succeeds().contains("Reverted no keys; skipped 50"));
+    assert!(revert.succeeds().out.contains("Reverted no keys; skipped 50"));
 }
 
 #[test]
@@ -506,4 +511,146 @@ async fn printed_command_changes_no_other_cluster() {
         "but the endpoints belong to cluster",
     );
     assert_eq!(production.client(0).get("k").await.unwrap().unwrap(), "new");
+}
+
+#[test]
+async fn revert_by_author_keeps_other_authors_writes() {
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let cli = Cli::of(&cluster);
+    enable_auth(&cli.endpoint, "word").await;
+    let root = Author::log_in(&cli.endpoint, "root").await;
+    let script = root.add_user("script").await;
+    for (author, key, value) in [
+        (&root, "k/deleted", Some("theirs")),
+        (&script, "k/deleted", None),
+        (&script, "k/fixed", Some("bad")),
+        (&root, "k/fixed", Some("theirs")),
+        (&script, "k/own", Some("bad")),
+        (&root, "k/unrelated", Some("theirs")),
+    ] {
+        author.write(key, value).await;
+    }
+
+    let expected = "\
+create  k/deleted  theirs
+skip    k/fixed  changed by another author
+delete  k/own  bad
+Plan to undo the changes by script after revision 1: 1 to create, 0 to update, 1 to delete, 1 skipped
+Reverted 2 keys at revision 8
+";
+    let applied = cli.ok("revert k/ --prefix --rev 1 --author script\t --yes --user root:word");
+    assert_eq!(applied.out, expected);
+    assert_has(suggested(&applied.err), "--author=root@127.0.0.1");
+}
+
+#[test]
+#[ignore = "gate"]
+async fn keys_of_a_revoked_lease_are_restored_and_removed_again() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    let mut client = cluster.client(0);
+    let mut leases = Leases::new(&cli.endpoint);
+    leases.grant(LEASE, 600).await.unwrap();
+    client.call(Request::Put(attach("k", LEASE))).await.unwrap();
+    leases.revoke(LEASE).await.unwrap();
+
+    let advice = cli.ok("revert k --rev 2").err;
+    assert!(
+        advice.contains("add --regrant-leases") && !advice.contains("--with-leases"),
+        "{advice}"
+    );
+    let plan = cli.ok("revert k --rev 2 --regrant-leases 900");
+    assert!(leases.list().await.unwrap().leases.is_empty());
+    let applied = cli.ok(suggested(&plan.err));
+    assert_has(&applied.err, "Their keys expire at");
+    let lease = leases.times(LEASE, true).await.unwrap();
+    assert_eq!((lease.granted_ttl, lease.keys.len()), (900, 1));
+
+    cli.ok(&format!("{} --yes", suggested(&applied.err)));
+    assert_eq!(client.get("k").await.unwrap(), None);
+}
+
+#[test]
+#[ignore = "gate"]
+async fn key_created_and_deleted_after_the_plan_stays_deleted() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    let mut client = cluster.client(0);
+    let keys = long_keys(60);
+    put_all(&mut client, &keys, b"old").await;
+    cli.ok("del k/ --prefix");
+
+    let at_once = PausedRevert::start(&cli, "revert k/ --prefix --rev 2 --yes");
+    let in_batches = PausedRevert::start(&cli, "revert k/ --prefix --rev 2 --in-batches --yes");
+    client.put(&keys[5], "theirs").await.unwrap();
+    client.call(delete(&keys[5])).await.unwrap();
+    assert_has(&at_once.fails(), "nothing was written");
+    assert_has(&in_batches.succeeds().out, "Reverted 59 keys");
+    assert_eq!(client.get(&keys[5]).await.unwrap(), None);
+}
+
+/// Runs `revert --author`, and then only the commands that it suggests.
+struct CommandUndoer {
+    cli: Cli,
+    next: String,
+    running: Option<PausedRevert>,
+}
+
+impl CommandUndoer {
+    /// Stores the command that `text` suggests, and returns whether there is one.
+    fn follow(&mut self, text: &str, label: &str) -> bool {
+        let is_suggested = text.contains(label);
+        if is_suggested {
+            self.next = suggested(text).replace("--user=root", "--user=root:word");
+        }
+        is_suggested
+    }
+
+    fn print_plan(&mut self) -> bool {
+        let plan = self.cli.ok(&format!("{} --in-batches", self.next));
+        self.follow(&plan.err, "To apply this plan")
+    }
+}
+
+impl Undoer for CommandUndoer {
+    async fn plan(&mut self, selection: &Selection) -> bool {
+        let Selection {
+            author,
+            prefix,
+            first,
+            last,
+        } = selection;
+        self.next = format!(
+            "revert {prefix} --prefix --rev {} --keep-after {last} --author {author} --user root:word",
+            first - 1
+        );
+        self.print_plan()
+    }
+
+    async fn plan_undo(&mut self) -> bool {
+        self.print_plan()
+    }
+
+    async fn apply(&mut self) {
+        self.running = Some(PausedRevert::start(&self.cli, &self.next));
+    }
+
+    async fn finish(&mut self) -> bool {
+        let applied = self.running.take().unwrap().succeeds();
+        self.follow(&applied.err, "To undo this revert")
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+async fn reverts_by_author_match_the_model() {
+    let cluster = Cluster::start_with(1, &undo_model::FLAGS).await;
+    let url = &cluster.members[0].client_url;
+    enable_auth(url, "word").await;
+    let mut undoer = CommandUndoer {
+        cli: Cli::of(&cluster),
+        next: String::new(),
+        running: None,
+    };
+    undo_model::check(url, &mut undoer, stressed(30)).await;
 }

@@ -13,6 +13,13 @@ pub struct Difference {
     pub now: Option<KeyValue>,
 }
 
+impl Difference {
+    /// Returns `None` if the two states of the key are the same.
+    pub fn between(key: Bytes, then: Option<KeyValue>, now: Option<KeyValue>) -> Option<Difference> {
+        (then.as_ref().map(content) != now.as_ref().map(content)).then_some(Difference { key, then, now })
+    }
+}
+
 /// The differences between an earlier state and the current one.
 pub struct Differences<'a> {
     pub then: Pairs<'a>,
@@ -28,8 +35,8 @@ impl Differences<'_> {
             };
             let then = self.then.take(&key).await?;
             let now = self.now.take(&key).await?;
-            if then.as_ref().map(content) != now.as_ref().map(content) {
-                return Ok(Some(Difference { key, then, now }));
+            if let Some(difference) = Difference::between(key, then, now) {
+                return Ok(Some(difference));
             }
         }
     }

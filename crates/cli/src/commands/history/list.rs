@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use pontoon_proto::pb::pontoon::client::{ListHistoryResponse, SummarizeResponse};
 
-use super::Keys;
 use super::filter::Filter;
 use super::search::Search;
+use super::{ADD_PREFIX, HIDDEN_AUTHORS, Keys};
 use crate::commands::{ArchiveOptions, ArchiveQuery, LocalData};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
@@ -129,9 +129,11 @@ impl Notes {
     fn print(&self, args: &Args, min_revision: i64) {
         if self.is_empty {
             output::error_line("no changes found");
-            args.keys.suggest_prefix();
+            if !args.keys.prefix {
+                output::error_line(ADD_PREFIX);
+            }
             if args.filter.author.is_some() && args.archive.is_none() {
-                output::error_line("with authentication, only root can search for other users' changes");
+                output::error_line(HIDDEN_AUTHORS);
             }
         }
         if self.hides_authors {

@@ -1,6 +1,6 @@
 //! History and undo: `history`, `diff`, `revert`, and the `--at` option of `get`.
 //!
-//! Only two steps need Pontoon's History service: listing versions ([`list`]) and finding the revision at a
+//! Pontoon's History service lists versions ([`list`]), selects them by author, and finds the revision at a
 //! time ([`resolve`]). `diff` and `revert` otherwise use ordinary reads and transactions, so with `--rev`
 //! they also work against etcd.
 
@@ -29,6 +29,9 @@ use crate::terminal::output;
 const USE_THE_ARCHIVE: &str = "if the cluster has an archive, `pontoon archive extract` writes a backup of \
                                that point, which `pontoon revert --from` accepts";
 
+const ADD_PREFIX: &str = "KEY selects a single key; add --prefix to select the keys under it";
+const HIDDEN_AUTHORS: &str = "with authentication, only root can search for other users' changes";
+
 // The keys that a command applies to.
 #[derive(clap::Args)]
 struct Keys {
@@ -53,7 +56,7 @@ impl Keys {
     /// Call this when nothing was found: a forgotten `--prefix` would look like there was no change.
     fn suggest_prefix(&self) {
         if !self.prefix && self.key.ends_with(b"/") {
-            output::error_line("KEY selects a single key; add --prefix to select the keys under it");
+            output::error_line(ADD_PREFIX);
         }
     }
 }
@@ -93,12 +96,24 @@ fn service_error(error: ClientError) -> CommandError {
     }
 }
 
+fn compacted_error(revision: i64) -> CommandError {
+    CommandError::other(format!("revision {revision} is compacted; {USE_THE_ARCHIVE}"))
+}
+
 /// Formats a count such as `1 key` or `2 keys`.
 fn count_keys(count: usize) -> String {
     format!("{count} {}", if count == 1 { "key" } else { "keys" })
 }
 
-/// The smallest key after `key`.
-fn key_after(key: &[u8]) -> Bytes {
-    [key, b"\0"].concat().into()
+/// The range from `first` up to and including `last`.
+fn key_span(first: &Bytes, last: &Bytes) -> KeyRange {
+    let range_end = if first == last {
+        Bytes::new()
+    } else {
+        [&last[..], b"\0"].concat().into()
+    };
+    KeyRange {
+        key: first.clone(),
+        range_end,
+    }
 }

@@ -7,7 +7,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::mvccpb::KeyValue;
 
-use super::USE_THE_ARCHIVE;
+use super::compacted_error;
 use crate::commands::{BackupPairs, KeyRange};
 use crate::terminal::error::CommandError;
 
@@ -101,9 +101,7 @@ impl<'a> Pairs<'a> {
 
 fn read_error(error: ClientError, revision: i64) -> CommandError {
     match error.to_string() {
-        text if text == Error::Compacted.text() => {
-            CommandError::other(format!("revision {revision} is compacted; {USE_THE_ARCHIVE}"))
-        }
+        text if text == Error::Compacted.text() => compacted_error(revision),
         text if text == Error::FutureRevision.text() => {
             CommandError::other(format!("cannot read revision {revision}: {text}"))
         }

@@ -4,14 +4,13 @@
 //! filtered list reads the summaries, and then the changes of those revisions. A member that cannot filter
 //! rejects the call, and so never returns unfiltered results.
 
-use bytes::Bytes;
 use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
 use pontoon_proto::pb::pontoon::client::{
     Change, ListHistoryRequest, ListHistoryResponse, Stamp, SummarizeRequest, SummarizeResponse,
 };
 
 use super::filter::Filter;
-use super::{is_unimplemented, key_after, resolve, service_error};
+use super::{is_unimplemented, key_span, resolve, service_error};
 use crate::commands::KeyRange;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
@@ -101,15 +100,7 @@ impl<'a> Search<'a> {
         found.header = revisions.header;
         found.compact_revision = revisions.compact_revision;
         for summary in revisions.summaries {
-            let range_end = if summary.first_key == summary.last_key {
-                Bytes::new()
-            } else {
-                key_after(&summary.last_key)
-            };
-            let range = KeyRange {
-                key: summary.first_key,
-                range_end,
-            };
+            let range = key_span(&summary.first_key, &summary.last_key);
             let request = list_request(range, summary.revision, summary.revision + 1);
             self.add_changes(request, limit, &mut found).await?;
         }

@@ -1,7 +1,4 @@
-//! Writes a plan with guarded transactions.
-//!
-//! Each write is guarded by the mod revision that its key had in the plan, which is 0 for an absent key. Any
-//! put changes the mod revision, including one that creates the key or only attaches a lease.
+//! Writes a plan, in one transaction or in batches.
 //!
 //! The API does not report the server's limits on a transaction. So batches start within the default limits,
 //! and are halved whenever the server rejects one, which it does before writing anything.
@@ -9,16 +6,12 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pontoon_client::{Client, ClientError};
-use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pontoon_proto::pb::etcdserverpb::request_op::Request;
-use pontoon_proto::pb::etcdserverpb::response_op::Response;
-use pontoon_proto::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
+use pontoon_client::Client;
+use pontoon_proto::pb::etcdserverpb::TxnRequest;
 
-use super::plan::{Action, Plan, Step};
+use super::plan::{Plan, Step};
+use super::policy::Action;
+use super::writer::{Failure, Limit, Write, Writer, exceeded_limit};
 use crate::commands::history::count_keys;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::quote;
@@ -27,8 +20,6 @@ use crate::terminal::output;
 /// The defaults of `--max-txn-ops` and `--max-request-bytes`.
 const DEFAULT_OPERATIONS: usize = 128;
 pub const DEFAULT_REQUEST_BYTES: usize = 3 << 19;
-/// An upper bound for the encoding of one guard and one write, apart from the key and the value.
-const WRITE_OVERHEAD_BYTES: usize = 64;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What has been written.
@@ -44,25 +35,20 @@ pub struct Applied {
     pub revision: i64,
 }
 
-pub enum Failure {
-    /// The transaction exceeds a limit of the server. Nothing was written.
-    TooLarge(Limit),
-    /// A guard failed. Nothing was written.
-    Conflict,
-    Request(ClientError),
-}
+impl Applied {
+    fn add_transaction(&mut self, keys: usize, revision: i64) {
+        if self.transactions == 0 {
+            self.first_revision = revision;
+        }
+        self.keys += keys;
+        self.transactions += 1;
+        self.revision = revision;
+    }
 
-pub enum Limit {
-    Operations,
-    Bytes,
-}
-
-struct Write {
-    key: Bytes,
-    /// `None` deletes the key.
-    value: Option<Bytes>,
-    lease: i64,
-    expected_revision: i64,
+    /// Whether other clients wrote between two transactions.
+    pub fn is_interleaved(&self) -> bool {
+        self.revision - self.first_revision >= self.transactions as i64
+    }
 }
 
 /// The writes of one transaction.
@@ -111,8 +97,10 @@ impl Batch {
         }
     }
 
-    pub async fn commit(&self, client: &Client) -> Result<Applied, Failure> {
-        commit(client, &self.writes).await
+    pub async fn commit(&self, writer: &mut Writer<'_>) -> Result<Applied, Failure> {
+        let mut applied = Applied::default();
+        applied.add_transaction(self.writes.len(), writer.commit(&self.writes).await?);
+        Ok(applied)
     }
 
     fn remove(&mut self, key: &[u8]) {
@@ -133,7 +121,7 @@ impl Batch {
 /// Applies a plan of `total` writes in key order, and keeps `applied` up to date. Skips each key that has
 /// changed since the plan, and passes it to `on_skip`.
 pub async fn in_batches(
-    client: &Client,
+    writer: &mut Writer<'_>,
     mut plan: Plan<'_>,
     total: usize,
     applied: &mut Applied,
@@ -162,15 +150,11 @@ pub async fn in_batches(
             return Ok(());
         }
         let writes = first_that_fit(&pending.writes, max_writes, max_bytes);
-        match commit(client, writes).await {
-            Ok(batch) => {
-                if applied.transactions == 0 {
-                    applied.first_revision = batch.revision;
-                }
-                applied.keys += batch.keys;
-                applied.transactions += 1;
-                applied.revision = batch.revision;
-                pending.remove_first(batch.keys);
+        match writer.commit(writes).await {
+            Ok(revision) => {
+                let count = writes.len();
+                applied.add_transaction(count, revision);
+                pending.remove_first(count);
             }
             Err(Failure::TooLarge(Limit::Operations)) if writes.len() > 1 => max_writes = writes.len() / 2,
             Err(Failure::TooLarge(Limit::Bytes)) if writes.len() > 1 => {
@@ -184,7 +168,7 @@ pub async fn in_batches(
                 )));
             }
             Err(Failure::Conflict) => {
-                for key in changed_keys(client, writes).await? {
+                for key in writer.changed_keys(writes).await? {
                     pending.remove(&key);
                     applied.skipped += 1;
                     on_skip(&key)?;
@@ -199,23 +183,6 @@ pub async fn in_batches(
     }
 }
 
-/// Returns the keys whose guards no longer hold.
-async fn changed_keys(client: &Client, writes: &[Write]) -> Result<Vec<Bytes>, ClientError> {
-    let request = TxnRequest {
-        success: writes.iter().map(Write::read).collect(),
-        ..TxnRequest::default()
-    };
-    let mut changed = Vec::new();
-    for (write, read) in writes.iter().zip(client.txn(request).await?.responses) {
-        if let Some(Response::ResponseRange(range)) = read.response
-            && range.kvs.first().map_or(0, |pair| pair.mod_revision) != write.expected_revision
-        {
-            changed.push(write.key.clone());
-        }
-    }
-    Ok(changed)
-}
-
 /// Returns at least one write.
 fn first_that_fit(writes: &[Write], max_writes: usize, max_bytes: usize) -> &[Write] {
     let mut bytes = 0;
@@ -224,82 +191,4 @@ fn first_that_fit(writes: &[Write], max_writes: usize, max_bytes: usize) -> &[Wr
         bytes <= max_bytes
     });
     &writes[..fitting.count().max(1)]
-}
-
-async fn commit(client: &Client, writes: &[Write]) -> Result<Applied, Failure> {
-    let request = TxnRequest {
-        compare: writes.iter().map(Write::guard).collect(),
-        success: writes.iter().map(Write::operation).collect(),
-        failure: Vec::new(),
-    };
-    match client.txn(request).await {
-        Ok(response) if response.succeeded => Ok(Applied {
-            keys: writes.len(),
-            transactions: 1,
-            skipped: 0,
-            first_revision: response.header.map_or(0, |header| header.revision),
-            revision: response.header.map_or(0, |header| header.revision),
-        }),
-        Ok(_) => Err(Failure::Conflict),
-        Err(error) => Err(exceeded_limit(&error).map_or(Failure::Request(error), Failure::TooLarge)),
-    }
-}
-
-fn exceeded_limit(error: &ClientError) -> Option<Limit> {
-    let message = error.to_string();
-    let texts = [
-        (Error::TooManyOps.text(), Limit::Operations),
-        (Error::RequestTooLarge.text(), Limit::Bytes),
-        // Far above the limit, the gRPC layer rejects the message: Go's and tonic's texts.
-        ("message larger than max", Limit::Bytes),
-        ("message length too large", Limit::Bytes),
-    ];
-    let found = texts.into_iter().find(|(text, _)| message.contains(text));
-    found.map(|(_, limit)| limit)
-}
-
-impl Write {
-    fn bytes(&self) -> usize {
-        2 * self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + WRITE_OVERHEAD_BYTES
-    }
-
-    fn guard(&self) -> Compare {
-        Compare {
-            key: self.key.clone(),
-            target: CompareTarget::Mod.into(),
-            result: CompareResult::Equal.into(),
-            target_union: Some(TargetUnion::ModRevision(self.expected_revision)),
-            range_end: Bytes::new(),
-        }
-    }
-
-    fn read(&self) -> RequestOp {
-        let range = RangeRequest {
-            key: self.key.clone(),
-            keys_only: true,
-            ..RangeRequest::default()
-        };
-        RequestOp {
-            request: Some(Request::RequestRange(range)),
-        }
-    }
-
-    fn operation(&self) -> RequestOp {
-        let key = self.key.clone();
-        let request = match self.value.clone() {
-            Some(value) => Request::RequestPut(PutRequest {
-                key,
-                value,
-                lease: self.lease,
-                ..PutRequest::default()
-            }),
-            None => Request::RequestDeleteRange(DeleteRangeRequest {
-                key,
-                ..DeleteRangeRequest::default()
-            }),
-        };
-        RequestOp {
-            request: Some(request),
-        }
-    }
 }

@@ -5,7 +5,8 @@
 
 use std::os::unix::ffi::OsStrExt;
 
-use super::plan::Target;
+use super::plan::{Scope, Target};
+use super::policy::Leases;
 use crate::commands::history::Keys;
 use crate::terminal::context::GlobalOptions;
 use crate::terminal::shown::needs_escape;
@@ -23,9 +24,8 @@ impl CommandLines {
         global: &GlobalOptions,
         cluster_id: u64,
         keys: &Keys,
-        target: &Target,
+        scope: &Scope,
         keep_after: i64,
-        with_leases: bool,
     ) -> CommandLines {
         let mut start = "pontoon revert".to_string();
         let options = global.connection_arguments().iter();
@@ -42,17 +42,20 @@ impl CommandLines {
         if keys.prefix {
             start += " --prefix";
         }
-        if with_leases {
-            start += " --with-leases";
+        match scope.leases {
+            Leases::Skip => {}
+            Leases::Reattach => start += " --with-leases",
+            Leases::Regrant(ttl) => start += &format!(" --regrant-leases={ttl}"),
         }
-        let target = match target {
+        let author = author_option(scope.author.as_deref());
+        let target = match &scope.target {
             Target::Revision(revision) => format!("--rev {revision}"),
             Target::Backup(file) => format!("--from={}", shell_quote(file.as_os_str().as_bytes())),
         };
         CommandLines {
             start,
             end,
-            same_plan: format!("{target} --keep-after {keep_after}"),
+            same_plan: format!("{target} --keep-after {keep_after}{author}"),
         }
     }
 
@@ -62,11 +65,20 @@ impl CommandLines {
         format!("{} {}{batches} --yes{}", self.start, self.same_plan, self.end)
     }
 
-    /// Undoes the revisions after `before`, up to `last`. Has no `--yes`, because other clients may have written
-    /// between two batches.
-    pub fn undo(&self, before: i64, last: i64) -> String {
-        format!("{} --rev {before} --keep-after {last}{}", self.start, self.end)
+    /// Undoes the revisions by `author` after `before`, up to `last`. Has no `--yes`, because a client with
+    /// the same user and address may have written between two batches.
+    pub fn undo(&self, before: i64, last: i64, author: Option<&str>) -> String {
+        let author = author_option(author);
+        format!(
+            "{} --rev {before} --keep-after {last}{author}{}",
+            self.start, self.end
+        )
     }
+}
+
+fn author_option(author: Option<&str>) -> String {
+    let option = author.map(|name| format!(" --author={}", shell_quote(name.as_bytes())));
+    option.unwrap_or_default()
 }
 
 fn shell_quote(word: &[u8]) -> String {

@@ -2,24 +2,32 @@
 //!
 //! A revert is not a special operation. It compares the target state with the current one, prints the
 //! resulting [`plan`], and writes it with ordinary transactions ([`apply`]). Permissions, quotas and watches
-//! work as for any write, and a revert can itself be reverted.
+//! work as for any write, and a revert can itself be reverted. With `--author`, it undoes only a
+//! [`selection`] of the changes since the target.
 //!
 //! A plan can be larger than memory. It depends only on fixed revisions, so a revert in batches computes it
 //! twice with the same result: once to print it, and once to apply it. Only leases can end in between.
 
 mod apply;
+mod changes;
 mod command_line;
 mod plan;
+mod policy;
 mod report;
+mod selection;
+mod writer;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use self::apply::{Applied, Batch, DEFAULT_REQUEST_BYTES, Failure, Limit};
+use self::apply::{Applied, Batch, DEFAULT_REQUEST_BYTES};
 use self::command_line::CommandLines;
-use self::plan::{Current, Plan, Target};
+use self::plan::{Current, Plan, Scope, Target};
+use self::policy::Leases;
 use self::report::Totals;
-use super::{Keys, Record, count_keys, resolve};
+use self::writer::{Failure, Limit, Writer};
+use super::filter::parse_author;
+use super::{HIDDEN_AUTHORS, Keys, Record, count_keys, resolve};
 use crate::commands::LocalData;
 use crate::terminal::context::{Context, GlobalOptions};
 use crate::terminal::error::{CommandError, exit};
@@ -37,6 +45,7 @@ large plan, only the first keys of each kind are listed; -w json lists all.
 Examples:
   pontoon revert app/ --prefix --at 15m              print the plan
   pontoon revert app/ --prefix --rev 9119 --yes
+  pontoon revert app/ --prefix --at 15m --author deploy
   pontoon revert app/ --prefix --from backup.db --in-batches --yes";
 
 /// Restore keys to their values at a time, at a revision or in a backup
@@ -58,18 +67,46 @@ pub struct Args {
     /// Skip keys that have changed after this revision, such as that of a plan you have reviewed
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     keep_after: Option<i64>,
+    /// Undo only the changes by this user, client or USER@CLIENT, and keep those of other authors
+    #[arg(long, value_name = "NAME", conflicts_with = "from", value_parser = parse_author)]
+    author: Option<String>,
     /// Use as many transactions as the plan needs; the revert is then not atomic
     #[arg(long)]
     in_batches: bool,
     /// Also restore keys whose former lease is still alive, and attach them to it; do not use this for locks
     #[arg(long)]
     with_leases: bool,
+    /// Like --with-leases, but also grant ended leases again, with this TTL
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(i64).range(1..))]
+    regrant_leases: Option<i64>,
     /// Fail unless the endpoints belong to the cluster with this hexadecimal ID
     #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
     cluster_id: Option<u64>,
     /// Apply the plan
     #[arg(long)]
     yes: bool,
+}
+
+impl Args {
+    async fn scope(&self, context: &Context) -> Result<Scope, CommandError> {
+        let target = match (self.at, &self.from) {
+            (Some(time), _) => Target::Revision(resolve::revision_to_restore(context, time).await?),
+            (_, Some(file)) => Target::Backup(file.clone()),
+            _ => Target::Revision(self.rev.expect("clap requires --at, --rev or --from")),
+        };
+        let leases = match self.regrant_leases {
+            Some(ttl) => Leases::Regrant(ttl),
+            None if self.with_leases => Leases::Reattach,
+            None => Leases::Skip,
+        };
+        Ok(Scope {
+            range: self.keys.range(),
+            target,
+            keep_after: self.keep_after,
+            author: self.author.clone(),
+            leases,
+        })
+    }
 }
 
 pub async fn run(
@@ -79,25 +116,10 @@ pub async fn run(
     local_data: &impl LocalData,
 ) -> Result<ExitCode, CommandError> {
     Record::check_format(context)?;
-    let target = match (args.at, &args.from) {
-        (Some(time), _) => Target::Revision(resolve::revision_to_restore(context, time).await?),
-        (_, Some(file)) => Target::Backup(file.clone()),
-        _ => Target::Revision(args.rev.expect("clap requires --at, --rev or --from")),
-    };
-    let range = args.keys.range();
-    let plan_at = |now, cluster_id| {
-        Plan::new(
-            &context.client,
-            local_data,
-            &range,
-            &target,
-            Current {
-                revision: now,
-                cluster_id,
-            },
-            args.keep_after,
-            args.with_leases,
-        )
+    let scope = args.scope(context).await?;
+    let plan_at = |revision, cluster_id| {
+        let current = Current { revision, cluster_id };
+        Plan::new(&context.client, local_data, &scope, current)
     };
     let mut plan = plan_at(0, args.cluster_id).await?;
     if let Some((then, now)) = plan.differing_clusters() {
@@ -110,12 +132,11 @@ pub async fn run(
         global,
         plan.cluster_id(),
         &args.keys,
-        &target,
+        &scope,
         revisions.keep_after,
-        args.with_leases,
     );
 
-    let printed = print_plan(context, &mut plan).await;
+    let printed = print_plan(context, &scope, &mut plan).await;
     let (totals, whole_plan) = match printed {
         Err(error) if args.yes => {
             return Err(print_error(
@@ -125,9 +146,7 @@ pub async fn run(
         }
         printed => printed?,
     };
-    if totals.has_former_leases {
-        output::error_line("To restore skipped keys whose lease is still alive, add --with-leases.");
-    }
+    print_lease_advice(&totals);
     if totals.writes() == 0 && totals.skip > 0 {
         let skipped = count_keys(totals.skip);
         output::error_line(format!(
@@ -138,12 +157,16 @@ pub async fn run(
     if totals.writes() == 0 {
         output::error_line("Nothing to revert.");
         args.keys.suggest_prefix();
+        if scope.author.is_some() {
+            output::error_line(HIDDEN_AUTHORS);
+        }
         return Ok(ExitCode::SUCCESS);
     }
     if !args.yes {
         print_next_step(context, &commands, whole_plan.as_ref(), args.in_batches).await?;
         return Ok(ExitCode::SUCCESS);
     }
+    let mut writer = Writer::new(&context.client, revisions.now, scope.leases);
     let applied = if args.in_batches {
         let plan = plan_at(revisions.now, Some(plan.cluster_id())).await?;
         if plan.revisions() != revisions {
@@ -151,24 +174,44 @@ pub async fn run(
                 "--from: the file was replaced after the plan was printed; run the command again",
             ));
         }
-        apply_in_batches(context, &commands, plan, totals.writes()).await?
+        apply_in_batches(context, &mut writer, &commands, plan, totals.writes()).await
     } else {
-        apply_at_once(context, &commands, whole_plan).await?
+        apply_at_once(&mut writer, &commands, whole_plan).await
     };
+    // Also after a failure, because earlier batches may have been written.
+    if let Some(expiry) = writer.expiry {
+        output::error_line(format!(
+            "Granted ended leases again. Their keys expire at {expiry}, unless a client renews the leases or \
+             writes the keys again."
+        ));
+    }
+    let applied = applied?;
     let undo_revision = revisions.now.max(applied.first_revision - 1);
     report::print_applied(context, applied, undo_revision)?;
     if applied.keys > 0 {
-        if args.with_leases {
-            output::error_line(
-                "An undo keeps the keys that were created with a lease. Delete those by hand.",
-            );
+        let author = changes::author_of(&context.client, &scope.range, applied.revision).await;
+        if applied.is_interleaved() {
+            output::error_line(match author {
+                Some(_) => "An undo includes writes between the batches that have your user and address.",
+                None => "An undo includes other clients' writes between the batches.",
+            });
         }
-        output::error_line(format!(
-            "To undo this revert: {}",
-            commands.undo(undo_revision, applied.revision)
-        ));
+        let undo = commands.undo(undo_revision, applied.revision, author.as_deref());
+        output::error_line(format!("To undo this revert: {undo}"));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn print_lease_advice(totals: &Totals) {
+    if totals.skips_live_leases {
+        output::error_line("To restore skipped keys whose lease is still alive, add --with-leases.");
+    }
+    if totals.skips_ended_leases {
+        output::error_line(
+            "To restore skipped keys whose lease has ended, unless they are locks, add \
+             --regrant-leases=3600. They then expire after that many seconds.",
+        );
+    }
 }
 
 /// A closed pipe normally counts as success, but here it would hide that the plan was not applied.
@@ -180,7 +223,11 @@ fn print_error(error: CommandError, message: &str) -> CommandError {
 }
 
 /// Returns the plan's totals, and its writes unless they exceed [`MAX_TRANSACTION_BYTES`].
-async fn print_plan(context: &Context, plan: &mut Plan<'_>) -> Result<(Totals, Option<Batch>), CommandError> {
+async fn print_plan(
+    context: &Context,
+    scope: &Scope,
+    plan: &mut Plan<'_>,
+) -> Result<(Totals, Option<Batch>), CommandError> {
     let mut totals = Totals::default();
     let mut whole_plan = Some(Batch::default());
     while let Some(step) = plan.next().await? {
@@ -190,7 +237,7 @@ async fn print_plan(context: &Context, plan: &mut Plan<'_>) -> Result<(Totals, O
         }
         whole_plan = whole_plan.filter(|batch| batch.bytes() <= MAX_TRANSACTION_BYTES);
     }
-    report::print_totals(context, &totals, plan.revisions())?;
+    report::print_totals(context, &totals, plan.revisions(), scope.author.as_deref())?;
     Ok((totals, whole_plan))
 }
 
@@ -220,12 +267,12 @@ async fn print_next_step(
 }
 
 async fn apply_at_once(
-    context: &Context,
+    writer: &mut Writer<'_>,
     commands: &CommandLines,
     whole_plan: Option<Batch>,
 ) -> Result<Applied, CommandError> {
     let result = match whole_plan {
-        Some(batch) => batch.commit(&context.client).await,
+        Some(batch) => batch.commit(writer).await,
         None => Err(Failure::TooLarge(Limit::Bytes)),
     };
     result.map_err(|failure| match failure {
@@ -251,6 +298,7 @@ async fn apply_at_once(
 
 async fn apply_in_batches(
     context: &Context,
+    writer: &mut Writer<'_>,
     commands: &CommandLines,
     plan: Plan<'_>,
     writes: usize,
@@ -265,7 +313,7 @@ async fn apply_in_batches(
     let on_skip = |key: &[u8]| {
         report::print_conflict(context, key).map_err(|error| print_error(error, "cannot print a skipped key"))
     };
-    let result = apply::in_batches(&context.client, plan, writes, &mut applied, on_skip).await;
+    let result = apply::in_batches(writer, plan, writes, &mut applied, on_skip).await;
     result.map(|()| applied).map_err(|mut error| {
         error.message += &format!(
             "\nThe revert stopped after {} of {}. To resume: {resume}",

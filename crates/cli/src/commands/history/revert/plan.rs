@@ -1,30 +1,34 @@
-//! Decides what a revert does with each key that differs from the target.
-//!
-//! Two kinds of keys are skipped. Writing a key that had or has a lease could resurrect a released lock, or
-//! remove a held one. And a key that changed after `--keep-after` was not in the plan that the user reviewed,
-//! so a later or resumed run leaves it alone.
-//!
-//! With `--with-leases`, a key is restored with its former lease if that lease is still alive, so it still
-//! expires with its owner. A key that now has another lease is always skipped.
+//! Finds the keys that a revert affects, and gathers the facts that the [`policy`] needs about each.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use pontoon_client::Client;
 use pontoon_proto::pb::etcdserverpb::LeaseTimeToLiveRequest;
-use pontoon_proto::pb::pontoon::client::ListHistoryRequest;
 
+use super::changes;
+use super::policy::{self, Action, Facts, Leases, Reason};
+use super::selection::{Trace, selected_keys};
 use crate::commands::history::differences::{Difference, Differences};
+use crate::commands::history::key_span;
 use crate::commands::history::pairs::Pairs;
-use crate::commands::history::search::continue_after;
-use crate::commands::history::{is_unimplemented, key_after};
 use crate::commands::{KeyRange, LocalData};
 use crate::terminal::error::CommandError;
 
 /// Steps are planned in groups, which end when they reach one of these sizes.
 const GROUP_STEPS: usize = 500;
 const GROUP_BYTES: usize = 4 << 20;
+
+/// The options that determine a plan.
+pub struct Scope {
+    pub range: KeyRange,
+    pub target: Target,
+    pub keep_after: Option<i64>,
+    pub author: Option<String>,
+    pub leases: Leases,
+}
 
 /// The state to restore.
 pub enum Target {
@@ -40,22 +44,6 @@ pub struct Revisions {
     pub now: i64,
     /// Changes after this revision are kept. Equal to `now`, unless `--keep-after` is given.
     pub keep_after: i64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Action {
-    Create,
-    Update,
-    Delete,
-    Skip(Reason),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
-    HasLease,
-    HadLease,
-    LeaseEnded,
-    Changed,
 }
 
 pub struct Step {
@@ -77,23 +65,23 @@ pub struct Plan<'a> {
     differences: Differences<'a>,
     /// The state at `--keep-after`, if there have been writes since.
     reviewed: Option<Pairs<'a>>,
+    /// With `--author`, the keys that remain to be planned.
+    selected: Option<BTreeMap<Bytes, Trace>>,
     group: VecDeque<Step>,
-    with_leases: bool,
-    /// Whether the leases of the current group are alive.
-    leases: HashMap<i64, bool>,
+    leases: Leases,
+    /// Whether the leases of the current group have ended.
+    ended_leases: HashMap<i64, bool>,
 }
 
 impl<'a> Plan<'a> {
     pub async fn new(
         client: &'a Client,
         local_data: &impl LocalData,
-        range: &KeyRange,
-        target: &Target,
+        scope: &Scope,
         current: Current,
-        keep_after: Option<i64>,
-        with_leases: bool,
     ) -> Result<Plan<'a>, CommandError> {
-        let then = match target {
+        let range = &scope.range;
+        let then = match &scope.target {
             Target::Revision(revision) => Pairs::at(client, range, *revision).await,
             Target::Backup(file) => Ok(Pairs::of_backup(local_data.backup_pairs(file, range)?)),
         };
@@ -108,7 +96,7 @@ impl<'a> Plan<'a> {
         }
         // Another cluster may lack that revision, which would be a misleading error.
         let then = then?;
-        let reviewed = match keep_after.filter(|revision| *revision != now.revision()) {
+        let reviewed = match scope.keep_after.filter(|revision| *revision != now.revision()) {
             Some(revision) => Some(Pairs::at(client, range, revision).await.map_err(|mut error| {
                 error.message = format!(
                     "cannot read the keys at --keep-after {revision}: {}\n\
@@ -119,13 +107,19 @@ impl<'a> Plan<'a> {
             })?),
             None => None,
         };
+        let last = scope.keep_after.unwrap_or(now.revision());
+        let selected = match &scope.author {
+            Some(author) => Some(selected_keys(client, range, author, then.revision(), last).await?),
+            None => None,
+        };
         Ok(Plan {
             client,
             differences: Differences { then, now },
             reviewed,
+            selected,
             group: VecDeque::new(),
-            with_leases,
-            leases: HashMap::new(),
+            leases: scope.leases,
+            ended_leases: HashMap::new(),
         })
     }
 
@@ -158,15 +152,21 @@ impl<'a> Plan<'a> {
     }
 
     async fn plan_group(&mut self) -> Result<(), CommandError> {
-        self.leases.clear();
+        self.ended_leases.clear();
         let mut bytes = 0;
         while self.group.len() < GROUP_STEPS
             && bytes < GROUP_BYTES
-            && let Some(difference) = self.differences.next().await?
+            && let Some((difference, trace)) = self.next_difference().await?
         {
             let pairs = difference.then.iter().chain(&difference.now);
             bytes += pairs.map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
-            let action = self.decide(&difference).await?;
+            let facts = Facts {
+                has_changed: self.has_changed(&difference).await?,
+                is_overwritten: trace.is_overwritten,
+                is_by_author: self.selected.is_some(),
+                has_lease_ended: self.has_lease_ended(&difference).await?,
+            };
+            let action = policy::decide(&difference, facts, self.leases);
             self.group.push_back(Step { action, difference });
         }
         if self.reviewed.is_some() {
@@ -175,86 +175,60 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    async fn decide(&mut self, difference: &Difference) -> Result<Action, CommandError> {
-        let mut has_changed = false;
-        if let Some(reviewed) = &mut self.reviewed {
-            let before = reviewed
-                .take(&difference.key)
-                .await?
-                .map(|pair| pair.mod_revision);
-            has_changed = before != difference.now.as_ref().map(|pair| pair.mod_revision);
+    async fn next_difference(&mut self) -> Result<Option<(Difference, Trace)>, CommandError> {
+        let Some(selected) = &mut self.selected else {
+            let next = self.differences.next().await?;
+            return Ok(next.map(|difference| (difference, Trace::default())));
+        };
+        while let Some((key, trace)) = selected.pop_first() {
+            let then = match trace.base_revision {
+                Some(revision) => {
+                    let mut base = Pairs::at(self.client, &key_span(&key, &key), revision).await?;
+                    base.take(&key).await?
+                }
+                None => self.differences.then.take(&key).await?,
+            };
+            let now = self.differences.now.take(&key).await?;
+            if let Some(difference) = Difference::between(key, then, now) {
+                return Ok(Some((difference, trace)));
+            }
         }
-        let lease_then = difference.then.as_ref().map_or(0, |pair| pair.lease);
-        let lease_now = difference.now.as_ref().map_or(0, |pair| pair.lease);
-        if let Some(reason) = self.check_leases(lease_then, lease_now).await? {
-            return Ok(Action::Skip(reason));
+        Ok(None)
+    }
+
+    async fn has_changed(&mut self, difference: &Difference) -> Result<bool, CommandError> {
+        let Some(reviewed) = &mut self.reviewed else {
+            return Ok(false);
+        };
+        let before = reviewed.take(&difference.key).await?;
+        Ok(before.map(|pair| pair.mod_revision) != difference.now.as_ref().map(|pair| pair.mod_revision))
+    }
+
+    async fn has_lease_ended(&mut self, difference: &Difference) -> Result<bool, CommandError> {
+        let id = difference.then.as_ref().map_or(0, |pair| pair.lease);
+        if id == 0 {
+            return Ok(false);
         }
-        Ok(match (&difference.then, &difference.now) {
-            _ if has_changed => Action::Skip(Reason::Changed),
-            (None, _) => Action::Delete,
-            (_, None) => Action::Create,
-            _ => Action::Update,
+        Ok(match self.ended_leases.entry(id) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(unknown) => {
+                let request = LeaseTimeToLiveRequest { id, keys: false };
+                *unknown.insert(self.client.lease_time_to_live(request).await?.ttl < 0)
+            }
         })
     }
 
-    /// Returns the reason to skip a key with these leases, if there is one.
-    async fn check_leases(&mut self, then: i64, now: i64) -> Result<Option<Reason>, CommandError> {
-        if now != 0 && !(self.with_leases && now == then) {
-            return Ok(Some(Reason::HasLease));
-        }
-        if then == 0 {
-            return Ok(None);
-        }
-        if !self.with_leases {
-            return Ok(Some(Reason::HadLease));
-        }
-        let is_alive = match self.leases.entry(then) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(unknown) => {
-                let request = LeaseTimeToLiveRequest {
-                    id: then,
-                    keys: false,
-                };
-                *unknown.insert(self.client.lease_time_to_live(request).await?.ttl >= 0)
-            }
-        };
-        Ok((!is_alive).then_some(Reason::LeaseEnded))
-    }
-
     /// A key that an interrupted run restored, and that a client then deleted, is absent at both revisions.
-    /// Only the history shows that it changed. On etcd, which has none, the key stays in the plan.
     async fn skip_keys_deleted_again(&mut self) -> Result<(), CommandError> {
-        let revisions = self.revisions();
-        let mut created = self.group.iter().filter(|step| step.action == Action::Create);
-        let Some(first) = created.next() else {
-            return Ok(());
-        };
-        let mut request = ListHistoryRequest {
-            key: first.difference.key.clone(),
-            range_end: key_after(&created.next_back().unwrap_or(first).difference.key),
-            min_revision: revisions.keep_after + 1,
-            before_revision: revisions.now + 1,
-            keys_only: true,
-            ..ListHistoryRequest::default()
-        };
-        loop {
-            let page = match self.client.history(request.clone()).await {
-                Err(error) if is_unimplemented(&error) => return Ok(()),
-                page => page?,
-            };
-            for pair in page.changes.iter().filter_map(|change| change.kv.as_ref()) {
-                if let Ok(index) = self
-                    .group
-                    .binary_search_by(|step| step.difference.key.cmp(&pair.key))
-                    && self.group[index].action == Action::Create
-                {
-                    self.group[index].action = Action::Skip(Reason::Changed);
-                }
-            }
-            match page.changes.last() {
-                Some(last) if page.more => continue_after(&mut request, last),
-                _ => return Ok(()),
+        let Revisions { keep_after, now, .. } = self.revisions();
+        let created = self.group.iter().filter(|step| step.action == Action::Create);
+        let keys = created.map(|step| step.difference.key.clone()).collect();
+        let changed = changes::changed_among(self.client, keys, keep_after + 1..now + 1).await?;
+        for step in &mut self.group {
+            if changed.contains(&step.difference.key) {
+                step.action = Action::Skip(Reason::Changed);
             }
         }
+        Ok(())
     }
 }

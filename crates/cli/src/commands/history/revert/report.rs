@@ -6,13 +6,15 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use serde_json::json;
 
 use super::apply::Applied;
-use super::plan::{Action, Reason, Revisions, Step};
+use super::plan::{Revisions, Step};
+use super::policy::{Action, Reason};
 use crate::commands::history::differences::Difference;
 use crate::commands::history::{Record, count_keys};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::{OutputFormat, json_kv, key_label, value_preview};
 use crate::terminal::output;
+use crate::terminal::shown::shown;
 
 /// The `simple` format lists this many steps of each kind, so that many creates cannot hide a few deletes.
 const MAX_LISTED_STEPS: usize = 50;
@@ -24,14 +26,17 @@ pub struct Totals {
     update: usize,
     delete: usize,
     pub skip: usize,
-    /// Whether `--with-leases` might restore a skipped key.
-    pub has_former_leases: bool,
+    /// Whether `--with-leases` would restore a skipped key.
+    pub skips_live_leases: bool,
+    /// Whether `--regrant-leases` would restore a skipped key.
+    pub skips_ended_leases: bool,
 }
 
 impl Totals {
     /// Counts a step, and returns the number of steps of its kind.
     fn add(&mut self, action: Action) -> usize {
-        self.has_former_leases |= action == Action::Skip(Reason::HadLease);
+        self.skips_live_leases |= matches!(action, Action::Skip(Reason::HadLease | Reason::HasLease));
+        self.skips_ended_leases |= action == Action::Skip(Reason::LeaseEnded);
         let count = match action {
             Action::Create => &mut self.create,
             Action::Update => &mut self.update,
@@ -75,7 +80,8 @@ pub fn add_step(
         Action::Create => ("create", preview(then)),
         Action::Update => ("update", format!("{} -> {}", preview(now), preview(then))),
         Action::Delete => ("delete", preview(now)),
-        Action::Skip(Reason::HasLease) => ("skip", "has a lease".to_string()),
+        Action::Skip(Reason::Overwritten) => ("skip", "changed by another author".to_string()),
+        Action::Skip(Reason::HasLease | Reason::NewLease) => ("skip", "has a lease".to_string()),
         Action::Skip(Reason::HadLease) => ("skip", "had a lease".to_string()),
         Action::Skip(Reason::LeaseEnded) => ("skip", "its lease has ended".to_string()),
         Action::Skip(Reason::Changed) => ("skip", format!("changed after revision {}", revisions.keep_after)),
@@ -91,7 +97,12 @@ pub fn add_step(
     context.print_line(line, &Record(record))
 }
 
-pub fn print_totals(context: &Context, totals: &Totals, revisions: Revisions) -> Result<(), CommandError> {
+pub fn print_totals(
+    context: &Context,
+    totals: &Totals,
+    revisions: Revisions,
+    author: Option<&str>,
+) -> Result<(), CommandError> {
     let Totals {
         create,
         update,
@@ -109,8 +120,12 @@ pub fn print_totals(context: &Context, totals: &Totals, revisions: Revisions) ->
             output::write(format!("{action:<6}  ... and {unlisted} more; -w json lists all\n").as_bytes())?;
         }
     }
+    let goal = match author {
+        Some(name) => format!("undo the changes by {} after", shown(name)),
+        None => "restore".to_string(),
+    };
     let line = format!(
-        "Plan to restore revision {}: {create} to create, {update} to update, {delete} to delete, {skip} \
+        "Plan to {goal} revision {}: {create} to create, {update} to update, {delete} to delete, {skip} \
          skipped",
         revisions.target
     );

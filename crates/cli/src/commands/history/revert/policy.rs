@@ -1,0 +1,72 @@
+//! Decides what a revert does with a key that differs from the target.
+//!
+//! A key that changed after `--keep-after` was not in the plan that the user reviewed, so a later or resumed
+//! run leaves it alone. Writing a key that had or has a lease could resurrect a released lock, or remove a
+//! held one, so that needs an option. A restored key gets its former lease, and still expires with its owner.
+
+use crate::commands::history::differences::Difference;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    Create,
+    Update,
+    Delete,
+    Skip(Reason),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    /// The key changed after `--keep-after`.
+    Changed,
+    /// Another author changed the key after the selected one did.
+    Overwritten,
+    /// The key has a new lease, which may be another client's.
+    NewLease,
+    HasLease,
+    HadLease,
+    LeaseEnded,
+}
+
+/// How a revert treats keys that had or have a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Leases {
+    Skip,
+    /// Restores a key if its former lease is alive.
+    Reattach,
+    /// Also grants an ended lease again, with the same ID and this TTL in seconds.
+    Regrant(i64),
+}
+
+/// The facts about a key that its two states do not show.
+#[derive(Clone, Copy)]
+pub struct Facts {
+    pub has_changed: bool,
+    pub is_overwritten: bool,
+    /// Whether the key was selected by its author.
+    pub is_by_author: bool,
+    pub has_lease_ended: bool,
+}
+
+pub fn decide(difference: &Difference, facts: Facts, leases: Leases) -> Action {
+    let lease_then = difference.then.as_ref().map_or(0, |pair| pair.lease);
+    let lease_now = difference.now.as_ref().map_or(0, |pair| pair.lease);
+    if facts.has_changed {
+        Action::Skip(Reason::Changed)
+    } else if facts.is_overwritten {
+        Action::Skip(Reason::Overwritten)
+    } else if lease_now != 0 && lease_now != lease_then && !facts.is_by_author {
+        Action::Skip(Reason::NewLease)
+    } else if facts.has_lease_ended && !matches!(leases, Leases::Regrant(_)) {
+        Action::Skip(Reason::LeaseEnded)
+    } else if lease_now != 0 && leases == Leases::Skip {
+        Action::Skip(Reason::HasLease)
+    } else if lease_then != 0 && leases == Leases::Skip {
+        Action::Skip(Reason::HadLease)
+    } else {
+        match (&difference.then, &difference.now) {
+            (None, _) => Action::Delete,
+            (_, None) => Action::Create,
+            _ => Action::Update,
+        }
+    }
+}

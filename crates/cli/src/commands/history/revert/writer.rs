@@ -1,0 +1,198 @@
+//! Writes one guarded transaction.
+//!
+//! Each write is guarded by the mod revision that its key had in the plan, which is 0 for an absent key. Any
+//! put changes the mod revision, including one that creates the key or only attaches a lease. No guard can
+//! detect that an absent key was created and deleted again, so the history is checked just before the write.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use pontoon_client::{Client, ClientError};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::response_op::Response;
+use pontoon_proto::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+
+use super::changes;
+use super::policy::Leases;
+use crate::terminal::time::Time;
+
+/// An upper bound for the encoding of one guard and one write, apart from the key and the value.
+const WRITE_OVERHEAD_BYTES: usize = 64;
+
+pub enum Failure {
+    /// The transaction exceeds a limit of the server. Nothing was written.
+    TooLarge(Limit),
+    /// A key has changed since the plan. Nothing was written.
+    Conflict,
+    Request(ClientError),
+}
+
+pub enum Limit {
+    Operations,
+    Bytes,
+}
+
+pub struct Write {
+    pub key: Bytes,
+    /// `None` deletes the key.
+    pub value: Option<Bytes>,
+    pub lease: i64,
+    pub expected_revision: i64,
+}
+
+pub struct Writer<'a> {
+    client: &'a Client,
+    /// The revision at which the plan read the current state.
+    planned_at: i64,
+    leases: Leases,
+    /// When the first lease that was granted again expires.
+    pub expiry: Option<Time>,
+}
+
+impl<'a> Writer<'a> {
+    pub fn new(client: &'a Client, planned_at: i64, leases: Leases) -> Writer<'a> {
+        Writer {
+            client,
+            planned_at,
+            leases,
+            expiry: None,
+        }
+    }
+
+    /// Returns the revision of the transaction.
+    pub async fn commit(&mut self, writes: &[Write]) -> Result<i64, Failure> {
+        // A lease is granted only for a transaction that would otherwise have succeeded.
+        match (self.try_commit(writes).await, self.leases) {
+            (Err(Failure::Request(error)), Leases::Regrant(ttl))
+                if error.to_string() == Error::LeaseNotFound.text() =>
+            {
+                self.regrant(writes, ttl).await.map_err(Failure::Request)?;
+                self.try_commit(writes).await
+            }
+            (result, _) => result,
+        }
+    }
+
+    /// Returns the keys that caused a [`Failure::Conflict`].
+    pub async fn changed_keys(&self, writes: &[Write]) -> Result<BTreeSet<Bytes>, ClientError> {
+        let request = TxnRequest {
+            success: writes.iter().map(Write::read).collect(),
+            ..TxnRequest::default()
+        };
+        let mut changed = self.created_keys(writes).await?;
+        if !changed.is_empty() {
+            // The server has not accepted this many operations yet, and could reject the reads.
+            return Ok(changed);
+        }
+        for (write, read) in writes.iter().zip(self.client.txn(request).await?.responses) {
+            if let Some(Response::ResponseRange(range)) = read.response
+                && range.kvs.first().map_or(0, |pair| pair.mod_revision) != write.expected_revision
+            {
+                changed.insert(write.key.clone());
+            }
+        }
+        Ok(changed)
+    }
+
+    async fn try_commit(&self, writes: &[Write]) -> Result<i64, Failure> {
+        let created = self.created_keys(writes).await.map_err(Failure::Request)?;
+        if !created.is_empty() {
+            return Err(Failure::Conflict);
+        }
+        let request = TxnRequest {
+            compare: writes.iter().map(Write::guard).collect(),
+            success: writes.iter().map(Write::operation).collect(),
+            failure: Vec::new(),
+        };
+        match self.client.txn(request).await {
+            Ok(response) if response.succeeded => Ok(response.header.map_or(0, |header| header.revision)),
+            Ok(_) => Err(Failure::Conflict),
+            Err(error) => Err(exceeded_limit(&error).map_or(Failure::Request(error), Failure::TooLarge)),
+        }
+    }
+
+    /// Returns the keys that were absent in the plan, and have existed since.
+    async fn created_keys(&self, writes: &[Write]) -> Result<BTreeSet<Bytes>, ClientError> {
+        let absent = writes.iter().filter(|write| write.expected_revision == 0);
+        let keys = absent.map(|write| write.key.clone()).collect();
+        changes::changed_among(self.client, keys, self.planned_at + 1..i64::MAX).await
+    }
+
+    async fn regrant(&mut self, writes: &[Write], ttl: i64) -> Result<(), ClientError> {
+        let ids = writes.iter().map(|write| write.lease).filter(|id| *id != 0);
+        for id in BTreeSet::from_iter(ids) {
+            match self.client.lease_grant(LeaseGrantRequest { id, ttl }).await {
+                Ok(granted) => {
+                    let millis = Time::now().millis + granted.ttl * 1000;
+                    self.expiry.get_or_insert(Time { millis });
+                }
+                Err(error) if error.to_string() == Error::LeaseExists.text() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+pub fn exceeded_limit(error: &ClientError) -> Option<Limit> {
+    let message = error.to_string();
+    let texts = [
+        (Error::TooManyOps.text(), Limit::Operations),
+        (Error::RequestTooLarge.text(), Limit::Bytes),
+        // Far above the limit, the gRPC layer rejects the message: Go's and tonic's texts.
+        ("message larger than max", Limit::Bytes),
+        ("message length too large", Limit::Bytes),
+    ];
+    let found = texts.into_iter().find(|(text, _)| message.contains(text));
+    found.map(|(_, limit)| limit)
+}
+
+impl Write {
+    pub fn bytes(&self) -> usize {
+        2 * self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + WRITE_OVERHEAD_BYTES
+    }
+
+    pub fn guard(&self) -> Compare {
+        Compare {
+            key: self.key.clone(),
+            target: CompareTarget::Mod.into(),
+            result: CompareResult::Equal.into(),
+            target_union: Some(TargetUnion::ModRevision(self.expected_revision)),
+            range_end: Bytes::new(),
+        }
+    }
+
+    fn read(&self) -> RequestOp {
+        let range = RangeRequest {
+            key: self.key.clone(),
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        RequestOp {
+            request: Some(Request::RequestRange(range)),
+        }
+    }
+
+    fn operation(&self) -> RequestOp {
+        let key = self.key.clone();
+        let request = match self.value.clone() {
+            Some(value) => Request::RequestPut(PutRequest {
+                key,
+                value,
+                lease: self.lease,
+                ..PutRequest::default()
+            }),
+            None => Request::RequestDeleteRange(DeleteRangeRequest {
+                key,
+                ..DeleteRangeRequest::default()
+            }),
+        };
+        RequestOp {
+            request: Some(request),
+        }
+    }
+}
