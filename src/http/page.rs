@@ -36,6 +36,7 @@ files! {
     "/ui/style.css", "style.css", STYLE;
     "/ui/app.js", "app.js", SCRIPT;
     "/ui/canary.js", "canary.js", SCRIPT;
+    "/ui/change-groups.js", "change-groups.js", SCRIPT;
     "/ui/changes.js", "changes.js", SCRIPT;
     "/ui/chart.js", "chart.js", SCRIPT;
     "/ui/charts.js", "charts.js", SCRIPT;
@@ -70,13 +71,17 @@ files! {
     "/ui/permissions.js", "permissions.js", SCRIPT;
     "/ui/problems.js", "problems.js", SCRIPT;
     "/ui/raft.js", "raft.js", SCRIPT;
-    "/ui/recent-deletes.js", "recent-deletes.js", SCRIPT;
+    "/ui/recent-changes.js", "recent-changes.js", SCRIPT;
+    "/ui/recent-history.js", "recent-history.js", SCRIPT;
     "/ui/replay.js", "replay.js", SCRIPT;
     "/ui/revert-command.js", "revert-command.js", SCRIPT;
     "/ui/revert-plan.js", "revert-plan.js", SCRIPT;
+    "/ui/revert-steps.js", "revert-steps.js", SCRIPT;
+    "/ui/revert-writer.js", "revert-writer.js", SCRIPT;
     "/ui/revert.js", "revert.js", SCRIPT;
     "/ui/revision.js", "revision.js", SCRIPT;
     "/ui/route.js", "route.js", SCRIPT;
+    "/ui/selection.js", "selection.js", SCRIPT;
     "/ui/summaries.js", "summaries.js", SCRIPT;
     "/ui/timeline.js", "timeline.js", SCRIPT;
     "/ui/icon.svg", "icon.svg", IMAGE;
@@ -150,7 +155,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_loads_nothing_from_other_sites() {
         let size: usize = FILES.iter().map(|(_, _, text)| text.len()).sum();
-        assert!(size < 240_000, "{size} bytes");
+        assert!(size < 280_000, "{size} bytes");
         for (path, _, text) in FILES.iter().filter(|(path, _, _)| *path != "/ui/icon.svg") {
             let text = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://"), "{path}");

@@ -1,21 +1,34 @@
-// The Changes view: filters, one row per revision, and the selected revision.
+// The Changes view: filters, one row for each group of changes, and the selected group.
 
 import { CANARY_PREFIX } from "./canary.js";
+import { Group, Grouping } from "./change-groups.js";
 import { $, el, formatMoment, localIso, setText } from "./dom.js";
 import { fromText, keyName, toText } from "./key-bytes.js";
 import { RevisionPanel } from "./revision.js";
 import { href, remember } from "./route.js";
-import { historyError, readSummaries, summaryLink } from "./summaries.js";
+import { groupLink, historyError, readSummaries } from "./summaries.js";
 
-const PAGE_REVISIONS = 50;
-/** The size of a request once it has to get past canary writes. */
-const SKIPPING_REVISIONS = 1000;
+const PAGE_ROWS = 50;
 /** A search for a rare author takes many requests. After this long, the user decides whether to continue. */
 const PAGE_TIME_MS = 3000;
 
 /** Times are in UTC in the URL, so that a link means the same everywhere. */
 const toUtc = (local) => local && new Date(local).toISOString();
 const toLocal = (utc) => (Number.isNaN(Date.parse(utc)) ? "" : localIso(Date.parse(utc)));
+
+function addPage(list, { summaries, next, compacted }) {
+  const { filters, grouping } = list;
+  for (const summary of summaries) {
+    if (filters.prefix === "" && summary.prefix.startsWith(CANARY_PREFIX)) list.omitsCanary = true;
+    else if (filters.ungrouped) grouping.groups.push(new Group(summary));
+    else grouping.addOlder(summary);
+    list.oldestTime = summary.time;
+  }
+  list.request.before_revision = next;
+  Object.assign(list, { compacted, isComplete: !next });
+}
+
+const mayBeginEarlier = (list, group) => !list.isComplete && list.grouping.canGrow(group, list.oldestTime);
 
 export class ChangesView {
   constructor(gateway) {
@@ -29,12 +42,14 @@ export class ChangesView {
       this.reset();
       this.show(filters);
     });
-    this.fields.kind.addEventListener("change", () => $("filters").requestSubmit());
+    for (const field of [this.fields.kind, this.fields.grouped])
+      field.addEventListener("change", () => $("filters").requestSubmit());
     $("changes-more").addEventListener("click", () => this.load(this.list));
   }
 
-  show({ prefix = "", author = "", kind = "", since = "", until = "", rev = "" }) {
-    this.filters = { prefix, author, kind, since, until };
+  show({ prefix = "", author = "", kind = "", since = "", until = "", ungrouped = "", ...selection }) {
+    const { rev = "" } = selection;
+    this.filters = { prefix, author, kind, since, until, ungrouped };
     const url = href("changes", this.filters);
     const previous = this.selected;
     this.selected = rev;
@@ -46,7 +61,7 @@ export class ChangesView {
       this.search();
     }
     this.markSelected();
-    this.panel.show(rev, prefix);
+    this.panel.show(selection, prefix);
     if (!rev)
       this.links()
         .find((link) => link.parentNode.dataset.revision === previous)
@@ -62,7 +77,7 @@ export class ChangesView {
   }
 
   readForm() {
-    const { prefix, author, kind, since, until } = this.fields;
+    const { prefix, author, kind, since, until, grouped } = this.fields;
     // The name that is displayed for a binary prefix is not its bytes.
     const isSamePrefix = prefix.value === keyName(this.filters.prefix);
     return {
@@ -71,6 +86,7 @@ export class ChangesView {
       kind: kind.value,
       since: toUtc(since.value),
       until: toUtc(until.value),
+      ungrouped: grouped.checked ? "" : "1",
     };
   }
 
@@ -84,11 +100,12 @@ export class ChangesView {
       until: toLocal(until),
     };
     for (const [name, value] of Object.entries(values)) this.fields[name].value = value;
+    this.fields.grouped.checked = !this.filters.ungrouped;
   }
 
   search() {
-    this.list = { filters: this.filters, url: href("changes", this.filters), request: null };
-    this.list.searchedAt = Date.now();
+    const { filters } = this;
+    this.list = { filters, url: href("changes", filters), grouping: new Grouping(), searchedAt: Date.now() };
     $("changes").replaceChildren();
     $("changes-more").hidden = true;
     this.load(this.list);
@@ -102,18 +119,16 @@ export class ChangesView {
     try {
       list.request ??= await this.firstRequest(list.filters);
       const deadline = performance.now() + PAGE_TIME_MS;
-      const wanted = this.links().length + PAGE_REVISIONS;
-      let page;
-      do {
-        const limit = list.omitsCanary ? SKIPPING_REVISIONS : PAGE_REVISIONS;
-        page = await readSummaries(this.gateway, list.filters.prefix, { ...list.request, limit });
+      const wanted = this.links().length + PAGE_ROWS;
+      const { groups } = list.grouping;
+      const needsMore = () =>
+        groups.length < wanted || groups.slice(0, wanted).some((group) => mayBeginEarlier(list, group));
+      while (!list.isComplete && needsMore() && performance.now() < deadline) {
+        const page = await readSummaries(this.gateway, list.filters.prefix, list.request);
         if (list !== this.list) return;
-        this.append(list, page.summaries);
-        list.request.before_revision = page.next;
-      } while (page.next && this.links().length < wanted && performance.now() < deadline);
-      this.markSelected();
-      $("changes-more").hidden = !page.next;
-      setText($("changes-says"), this.notes(page));
+        addPage(list, page);
+      }
+      this.draw(list, wanted);
     } catch (error) {
       if (list === this.list) setText($("changes-says"), historyError(error));
     } finally {
@@ -121,16 +136,16 @@ export class ChangesView {
     }
   }
 
-  append(list, summaries) {
-    for (const summary of summaries) {
-      if (list.filters.prefix === "" && summary.prefix.startsWith(CANARY_PREFIX)) {
-        list.omitsCanary = true;
-        continue;
-      }
-      $("changes").append(
-        el("li", { "data-revision": summary.revision }, summaryLink(summary, list.filters)),
-      );
-    }
+  draw(list, count) {
+    const { groups } = list.grouping;
+    const row = (group) => {
+      const link = groupLink(group, list.filters, mayBeginEarlier(list, group) && "may have begun earlier");
+      return el("li", { "data-revision": group.newest.revision }, link);
+    };
+    $("changes").replaceChildren(...groups.slice(0, count).map(row));
+    this.markSelected();
+    $("changes-more").hidden = list.isComplete && groups.length <= count;
+    setText($("changes-says"), this.notes(list));
   }
 
   async firstRequest({ author, kind, since, until }) {
@@ -154,7 +169,7 @@ export class ChangesView {
     return this.gateway.call("/v3/history/revision-at", { time_ms: ms });
   }
 
-  notes({ next, compacted }) {
+  notes({ request: { before_revision: next }, compacted }) {
     const isEmpty = this.links().length === 0;
     return [
       isEmpty && (next ? `No matches back to revision ${next}.` : "No changes match."),

@@ -10,18 +10,24 @@ export function cancelConfirmation() {
   dialog.oncancel();
 }
 
-/** Resolves to whether the user chose `action`. Without an action, the dialog can only be closed. */
-export function confirm({ title, text, details = [], action = null, isHarmful = false }) {
-  const dialog = $("confirm");
-  // One click must never confirm two questions.
-  if (dialog.open) return Promise.resolve(false);
+/** Replaces the contents of the dialog. Without an action, the dialog can only be closed. */
+export function updateConfirmation(question) {
+  const { title, text, details = [], action = null, dismissal, isHarmful = false } = question;
   setText($("h-confirm"), title);
   setText($("confirm-says"), text);
   $("confirm-details").replaceChildren(...details);
   setText($("confirm-ok"), action ?? "");
   $("confirm-ok").hidden = action === null;
   $("confirm-ok").classList.toggle("harm", isHarmful);
-  setText($("confirm-cancel"), action ? "Cancel" : "Close");
+  setText($("confirm-cancel"), dismissal ?? (action ? "Cancel" : "Close"));
+}
+
+/** Resolves to whether the user chose the question's action. */
+export function confirm(question) {
+  const dialog = $("confirm");
+  // One click must never confirm two questions.
+  if (dialog.open) return Promise.resolve(false);
+  updateConfirmation(question);
   dialog.showModal();
   dialog.scrollTop = 0;
   return new Promise((resolve) => {
@@ -30,7 +36,7 @@ export function confirm({ title, text, details = [], action = null, isHarmful = 
       // Close first, so that the caller can open the dialog again at once.
       event.preventDefault();
       dialog.close();
-      resolve(action !== null && event.submitter === $("confirm-ok"));
+      resolve(event.submitter === $("confirm-ok") && !event.submitter.hidden);
     };
   });
 }

@@ -17,6 +17,7 @@ function parseChange({ kv, deleted = false, sub_revision: sub = 0, stamp, author
     sub,
     key: atob(kv.key),
     lease: kv.lease,
+    stamp,
     hasTime,
     isHidden,
     value: deleted ? null : atob(kv.value ?? ""),

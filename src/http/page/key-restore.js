@@ -7,7 +7,7 @@ import { renderDiff } from "./key-diff.js";
 /** The reason why a version must not be restored, if there is one. */
 function refusal(current, version) {
   if (version.lease)
-    return "It was attached to a lease. The key would never expire, like a lock without a holder.";
+    return "It was attached to a lease. To restore the key with its lease, undo the next change in Changes.";
   if (current.kv?.lease)
     return "The key is now attached to a lease. Overwriting it could break a lock or session in use.";
   if (current.value === version.value) return "The key already has this value.";

@@ -1,4 +1,4 @@
-// The Overview: health, members, traffic, space, the archive, the last failover and recent deletes.
+// The Overview: health, members, traffic, space, the archive, the last failover and recent changes.
 
 import { Charts, formatRate } from "./charts.js";
 import { refreshClients } from "./clients.js";
@@ -16,7 +16,7 @@ import {
 import { DISCONNECTED, archives, assess, resolveArchives } from "./health.js";
 import { roleText } from "./members.js";
 import { Model } from "./model.js";
-import { RecentDeletes } from "./recent-deletes.js";
+import { RecentChanges } from "./recent-changes.js";
 
 const DRAW_INTERVAL_MS = 500;
 const MEASURE_INTERVAL_MS = 2500;
@@ -31,7 +31,7 @@ export class Overview {
     this.model = model;
     this.gateway = gateway;
     this.charts = new Charts(feed);
-    this.deletes = new RecentDeletes(gateway);
+    this.changes = new RecentChanges(gateway);
     this.isShown = false;
     feed.addEventListener(
       "members",
@@ -47,14 +47,14 @@ export class Overview {
 
   show() {
     this.isShown = true;
-    this.deletes.start();
+    this.changes.start();
     this.draw();
     this.measure();
   }
 
   hide() {
     this.isShown = false;
-    this.deletes.stop();
+    this.changes.stop();
   }
 
   measure() {

@@ -14,9 +14,10 @@ function shellQuote(bytes) {
   return `"$(printf '${bytes.replace(/[^\w/.]/g, escape)}')"`;
 }
 
-function revertCommand(gateway, { prefix, target, keepAfter }, flags) {
+function revertCommand(gateway, { author, prefix, target, keepAfter }, flags) {
   const options = [
     `--prefix --rev ${target} --keep-after ${keepAfter}`,
+    ...(author ? [`--author=${shellQuote(fromText(author))}`] : []),
     ...flags,
     `--endpoints=${shellQuote(gateway.feed.base)}`,
     `--cluster-id=${gateway.feed.cluster}`,

@@ -1,89 +1,131 @@
 // Shows the plan of a revert, and applies it once the user confirms.
 
-import { confirm } from "./confirm.js";
-import { el, formatBytes, formatCount, formatNumber } from "./dom.js";
+import { cancelConfirmation, confirm, updateConfirmation } from "./confirm.js";
+import { $, el, formatCount, formatMoment, formatNumber, setText } from "./dom.js";
 import { errorText } from "./feed.js";
-import { commonPrefix, keyName, toText } from "./key-bytes.js";
 import { exceedsLimit } from "./key-reads.js";
 import { renderCommand } from "./revert-command.js";
-import { applyPlan } from "./revert-plan.js";
+import { decide } from "./revert-plan.js";
+import { describeSteps, renderSteps } from "./revert-steps.js";
+import { REGRANT_SECONDS, RevertWriter, hasTooManyOperations } from "./revert-writer.js";
 
-const PREVIEW_CHARS = 60;
-/** The most surprising steps come first. */
-const ACTIONS = { skip: "skipped", delete: "to delete", update: "to update", create: "to create" };
+const ATOMIC = "This is one transaction. If any of its keys changes first, nothing is written.";
+const BATCHES =
+  "The plan is applied in batches, so clients can see a partly reverted state. Keys that change in the " +
+  "meantime are skipped.";
+const UNLESS_RENEWED = "unless a client renews the lease or writes them again";
+const LEASES =
+  `A lease that has ended is granted again. Its keys expire after ${REGRANT_SECONDS / 60} minutes, ` +
+  `${UNLESS_RENEWED}. Do not restore locks.`;
+/** After these errors, the transaction was certainly not applied. */
+const REFUSALS = /permission denied|not logged in|space exceeded|another cluster|too large/;
 
-/** Shows one or two values. Two are shown from shortly before their first difference. */
-function preview(pairs) {
-  const texts = pairs.map(({ value }) => toText(value) ?? `(binary, ${formatBytes(value.length)})`);
-  const start = Math.max(0, commonPrefix(texts[0], texts[1] ?? "").length - PREVIEW_CHARS / 2);
-  const end = start + PREVIEW_CHARS;
-  const excerpt = (text) => `${start ? "…" : ""}${text.slice(start, end)}${text.length > end ? "…" : ""}`;
-  return texts.map((text) => excerpt(text) || "(empty)").join(" → ");
-}
+const isWrite = (step) => step.action !== "skip";
 
-function stepRow({ action, key, reason, older, newer }) {
-  const detail = reason ?? preview([newer, older].filter(Boolean));
-  return el(
-    "li",
-    {},
-    el("span", { class: action }, action),
-    el("span", {}, keyName(key)),
-    el("span", { class: "quiet" }, detail),
-  );
-}
+export class Revert {
+  constructor(gateway, title, plan, withLeases) {
+    Object.assign(this, { gateway, title, plan, withLeases });
+    this.writer = new RevertWriter(gateway, plan.now);
+  }
 
-/** The text, details and action of the dialog. */
-function describePlan(gateway, plan) {
-  const command = (text, ...flags) => [el("p", {}, text), ...renderCommand(gateway, plan, flags)];
-  if (!plan.steps) {
-    return {
-      text: "There are too many changes to plan in the browser.",
-      details: command("This command prints the plan, and then the command that applies it:"),
+  /** Resolves to {text, level, skipped, revisions}, or to null if the user did not request a write. */
+  async offer() {
+    const { gateway, title, plan } = this;
+    if (!plan.differences) {
+      const text =
+        "There are too many changes to plan in the browser. This command prints the plan, and then the " +
+        "command that applies it:";
+      await confirm({ title, text, details: this.command() });
+      return null;
+    }
+    this.needsBatches ||= await hasTooManyOperations(gateway, decide(plan, true).filter(isWrite));
+    if (!(await confirm(this.question()))) return null;
+    const steps = decide(plan, this.withLeases);
+    try {
+      return this.result(steps, await this.apply(steps.filter(isWrite)));
+    } catch (error) {
+      // Only the write itself shows whether the values exceed --max-request-bytes.
+      if (exceedsLimit(error) && !this.needsBatches) {
+        this.needsBatches = true;
+        return this.offer();
+      }
+      const outcome = REFUSALS.test(error.message) ? "refused" : "not acknowledged";
+      return this.result(steps, `A write was ${outcome}: ${errorText(error)}.`);
+    }
+  }
+
+  question() {
+    const { title, plan } = this;
+    const steps = decide(plan, this.withLeases);
+    if (steps.length === 0) return { title, text: "Nothing to revert: the keys already have these values." };
+    const writes = steps.filter(isWrite).length;
+    const details = [renderSteps("Plan", steps, !plan.author), ...this.leaseOption()];
+    if (writes > 0) {
+      const command = this.command(...(this.needsBatches ? ["--in-batches"] : []), "--yes");
+      details.push(
+        el("p", { class: "quiet" }, this.needsBatches ? BATCHES : ATOMIC),
+        el("details", {}, el("summary", {}, "Command line"), ...command),
+      );
+    }
+    const action = writes > 0 ? `Revert ${formatCount(writes, "key")}` : null;
+    return { title, text: `Plan: ${describeSteps(steps)}.`, details, action };
+  }
+
+  leaseOption() {
+    const writes = decide(this.plan, true).filter(isWrite);
+    const count = writes.filter(({ older, newer }) => older?.lease || newer?.lease).length;
+    if (count === 0) return [];
+    const change = ({ target }) => {
+      this.withLeases = target.checked;
+      updateConfirmation(this.question());
+      $("with-leases").focus();
     };
+    const box = el("input", { type: "checkbox", id: "with-leases", checked: this.withLeases, change });
+    const label = el("label", { class: "switch" }, box, `Include ${formatCount(count, "key")} with a lease`);
+    const restoresLease = this.withLeases && writes.some(({ older }) => older?.lease);
+    return restoresLease ? [label, el("p", { class: "warn" }, LEASES)] : [label];
   }
-  if (plan.steps.length === 0) return { text: "Nothing to revert: the keys already have these values." };
-  const groups = Object.keys(ACTIONS).map((action) => plan.steps.filter((step) => step.action === action));
-  const totals = groups
-    .filter((steps) => steps.length > 0)
-    .map((steps) => `${formatNumber(steps.length)} ${ACTIONS[steps[0].action]}`);
-  const text = `Plan: ${totals.reverse().join(", ")}.`;
-  const details = [
-    el("ol", { class: "plan", tabindex: 0, "aria-label": "Plan" }, ...groups.flat().map(stepRow)),
-  ];
-  if (plan.needsBatches) {
-    const why =
-      "The plan is too large for one transaction. This command applies it in batches, which is not " +
-      "atomic. It skips keys that change in the meantime.";
-    details.push(...command(why, "--in-batches", "--yes"));
-  }
-  if (plan.steps.some((step) => step.older?.lease)) {
-    details.push(
-      ...command("To include keys whose lease is still alive, unless they are locks:", "--with-leases"),
-    );
-  }
-  if (plan.needsBatches || plan.writes.length === 0) return { text, details };
-  details.push(
-    el(
-      "p",
-      { class: "quiet" },
-      "This is one transaction. If any of its keys changes first, nothing is written.",
-    ),
-  );
-  return { text, details, action: `Revert ${formatCount(plan.writes.length, "key")}` };
-}
 
-/** Resolves to a description of the write, or to null if the user did not request one. */
-export async function offerRevert(gateway, title, plan) {
-  if (!(await confirm({ title, ...describePlan(gateway, plan) }))) return null;
-  let revision;
-  try {
-    revision = await applyPlan(gateway, plan);
-  } catch (error) {
-    // Only the write itself shows whether the values exceed --max-request-bytes.
-    if (exceedsLimit(error)) return offerRevert(gateway, title, { ...plan, needsBatches: true });
-    throw new Error(`The revert was not acknowledged: ${errorText(error)}. A new plan shows what remains.`);
+  command(...flags) {
+    if (this.withLeases) flags.unshift(`--regrant-leases=${REGRANT_SECONDS}`);
+    return renderCommand(this.gateway, this.plan, flags);
   }
-  if (!revision)
-    throw new Error("Nothing was written, because a key in the plan has changed. Review a new plan.");
-  return `Reverted ${formatCount(plan.writes.length, "key")} at revision ${revision}.`;
+
+  /** Resolves to the reason why the revert is incomplete, if it is. */
+  async apply(writes) {
+    const { writer, title } = this;
+    if (!this.needsBatches) {
+      const changed = await writer.commit(writes);
+      return changed && "Nothing was written, because a key in the plan has changed.";
+    }
+    const stop = new AbortController();
+    const bar = el("progress", { max: writes.length, value: 0, "aria-labelledby": "confirm-says" });
+    const describe = (done) => `Reverting: ${formatNumber(done)} of ${formatCount(writes.length, "key")}.`;
+    confirm({ title, text: describe(0), details: [bar], dismissal: "Stop" }).then(() => stop.abort());
+    try {
+      await writer.inBatches(writes, stop.signal, (done) => {
+        bar.value = done;
+        if (!stop.signal.aborted) setText($("confirm-says"), describe(done));
+      });
+    } finally {
+      if (!stop.signal.aborted) cancelConfirmation();
+    }
+    return writer.written + writer.skipped.length < writes.length ? "The revert was stopped." : null;
+  }
+
+  result(steps, problem) {
+    const { written, revisions, expiry } = this.writer;
+    const skipped = [
+      ...this.writer.skipped.map((step) => ({ ...step, action: "skip", reason: "changed concurrently" })),
+      ...steps.filter((step) => !isWrite(step)),
+    ];
+    const how = revisions.length > 1 ? `in ${formatCount(revisions.length, "transaction")}, up to` : "at";
+    const sentences = [
+      written > 0 && `Reverted ${formatCount(written, "key")} ${how} revision ${revisions.at(-1)}.`,
+      expiry && `Keys whose lease had ended expire at ${formatMoment(expiry)}, ${UNLESS_RENEWED}.`,
+      problem && `${problem} A new plan shows what remains.`,
+      skipped.length > 0 && `Skipped ${formatCount(skipped.length, "key")}:`,
+    ];
+    return { text: sentences.filter(Boolean).join(" "), level: problem ? "bad" : "good", skipped, revisions };
+  }
 }

@@ -1,15 +1,25 @@
-// One revision: its author, the diff of each key, and the ways to revert it.
+// One revision or a group of them: the author, the diff of each change, and the ways to revert it.
 
+import { Group } from "./change-groups.js";
 import { $, el, formatCount, setText } from "./dom.js";
 import { errorText } from "./feed.js";
-import { commonPrefix, keyName, prefixRange, spanRange } from "./key-bytes.js";
+import { keyName, prefixRange, toText } from "./key-bytes.js";
 import { ChangeList } from "./key-changes.js";
 import { renderDiff } from "./key-diff.js";
 import { compareKeys } from "./key-reads.js";
-import { offerRevert } from "./revert.js";
+import { Revert } from "./revert.js";
 import { planRevert } from "./revert-plan.js";
+import { renderSteps } from "./revert-steps.js";
 import { href } from "./route.js";
-import { describeAuthor, describeChange, historyError, readSummaries } from "./summaries.js";
+import { isBy, selectGroup } from "./selection.js";
+import {
+  describeAuthor,
+  describeChange,
+  describeRevisions,
+  historyError,
+  readSummaries,
+  selectionHref,
+} from "./summaries.js";
 
 const COMPACTED =
   "The earlier values are compacted. If the cluster has an archive, pontoon archive extract writes " +
@@ -17,7 +27,27 @@ const COMPACTED =
 
 const describePrefix = (prefix) => (prefix ? `keys starting with ${keyName(prefix)}` : "all keys");
 
+const between = (first, last) => ({
+  min_revision: String(first),
+  before_revision: String(BigInt(last) + 1n),
+});
+
+/** Resolves to the `group` of an author's revisions within `bounds`, if there are any. */
+async function readGroup(gateway, prefix, author, bounds) {
+  let group = null;
+  let page = { next: bounds.before_revision };
+  while (page.next) {
+    page = await readSummaries(gateway, prefix, { ...bounds, before_revision: page.next });
+    for (const summary of page.summaries.filter(({ stamp }) => isBy(stamp, author))) {
+      if (group) group.addOlder(summary);
+      else group = new Group(summary);
+    }
+  }
+  return { group, compacted: page.compacted };
+}
+
 function say(text, level = "") {
+  $("revert-result").replaceChildren();
   setText($("revision-says"), text);
   $("revision-says").className = level;
 }
@@ -43,8 +73,9 @@ export class RevisionPanel {
     $("diffs-more").addEventListener("click", () => this.loadDiffs(this.shown));
   }
 
-  /** Shows a revision's changes under the prefix `filter`, or nothing if `revision` is empty. */
-  async show(revision, filter) {
+  /** Shows the changes of revision `rev` under the prefix `filter`, or nothing if `rev` is empty. A group
+   * also has its first revision (`from`), its author (`by`) and its own prefix (`under`). */
+  async show({ rev: revision, from, by = "", under }, filter) {
     const shown = (this.shown = {});
     $("revision").hidden = !revision;
     if (!revision) return;
@@ -53,22 +84,23 @@ export class RevisionPanel {
     setText($("h-revision"), `Revision ${revision}`);
     $("h-revision").focus();
     say("");
-    if (!/^0*[1-9]\d*$/.test(revision)) return say("A revision must be a number above 0.", "bad");
+    const first = (by && from) || revision;
+    if (![first, revision].every((text) => /^0*[1-9]\d*$/.test(text)))
+      return say("A revision must be a number above 0.", "bad");
     try {
-      const bounds = { min_revision: revision, before_revision: String(BigInt(revision) + 1n) };
-      const { summaries, compacted } = await readSummaries(this.gateway, filter, bounds);
+      const bounds = between(first, revision);
+      const author = toText(by) ?? by;
+      const { group, compacted } = await readGroup(this.gateway, under ?? filter, author, bounds);
       if (shown !== this.shown) return;
-      const [summary] = summaries;
-      if (summary) this.drawHeading(summary, filter);
-      if (BigInt(revision) <= compacted) return say(COMPACTED);
-      if (!summary) return say("This revision does not exist, or changed no keys under the prefix.");
-      shown.summary = summary;
-      shown.range = spanRange(summary.firstKey, summary.lastKey);
-      shown.list = new ChangeList(this.gateway, { ...shown.range, ...bounds, keys_only: true });
-      // An undo uses the narrowest prefix, which is the quickest to compare.
-      shown.narrowest = commonPrefix(summary.firstKey, summary.lastKey);
-      shown.prefix = filter || summary.prefix || shown.narrowest;
-      setText($("restore-prefix"), `Restore ${describePrefix(shown.prefix)} to before this change…`);
+      if (group) this.drawHeading(group, filter);
+      if (BigInt(first) <= compacted) return say(COMPACTED);
+      if (!group) return say("This revision does not exist, or changed no keys under the prefix.");
+      const selection = { ...selectGroup(group), ...(author && { author }) };
+      const list = new ChangeList(this.gateway, { ...selection.range, ...bounds, keys_only: true });
+      Object.assign(shown, { group, selection, list, filter });
+      shown.prefix = filter || group.folder || group.prefix;
+      setText($("undo"), group.revisions > 1 ? "Undo these changes…" : "Undo this change…");
+      setText($("restore-prefix"), `Restore ${describePrefix(shown.prefix)}, for all authors…`);
       $("revision-acts").hidden = false;
       await this.loadDiffs(shown);
     } catch (error) {
@@ -76,27 +108,36 @@ export class RevisionPanel {
     }
   }
 
-  drawHeading(summary, filter) {
+  drawHeading(group, filter) {
     const scope = filter && ` Only keys under ${keyName(filter)} are included.`;
-    setText($("h-revision"), describeChange(summary));
-    setText($("revision-author"), `Revision ${summary.revision}, ${describeAuthor(summary)}.${scope}`);
+    setText($("h-revision"), describeChange(group));
+    const noun = group.revisions > 1 ? "Revisions" : "Revision";
+    setText($("revision-author"), `${noun} ${describeRevisions(group)}, ${describeAuthor(group)}.${scope}`);
   }
 
   async loadDiffs(shown) {
     if (shown.isLoading) return;
     shown.isLoading = true;
-    const { list, summary } = shown;
+    const { list, group, selection } = shown;
+    const drawn = $("diffs").childElementCount;
     try {
-      await list.loadPage();
-      if (list.error) throw list.error;
-      const keys = list.changes.slice($("diffs").childElementCount).map((change) => change.key);
-      for await (const change of compareKeys(this.gateway, keys, summary.revision - 1n, summary.revision)) {
+      let changes;
+      do {
+        await list.loadPage();
+        if (list.error) throw list.error;
+        if (shown !== this.shown) return;
+        changes = list.changes.filter(({ stamp }) => isBy(stamp, selection.author));
+      } while (list.more && changes.length === drawn);
+      const items = changes
+        .slice(drawn)
+        .map(({ key, revision }) => ({ key, olderRevision: BigInt(revision) - 1n, newerRevision: revision }));
+      for await (const change of compareKeys(this.gateway, items)) {
         if (shown !== this.shown) return;
         $("diffs").append(keyDiff(change));
       }
-      const remaining = summary.puts + summary.deletes - list.changes.length;
-      setText($("diffs-more"), `Show more (${formatCount(remaining, "key")} left)`);
-      $("diffs-more").hidden = !list.more;
+      const remaining = group.puts + group.deletes - changes.length;
+      setText($("diffs-more"), `Show more (${formatCount(remaining, "change")} left)`);
+      $("diffs-more").hidden = !list.more || remaining === 0;
     } catch (error) {
       if (shown === this.shown) say(historyError(error), "bad");
     } finally {
@@ -105,46 +146,54 @@ export class RevisionPanel {
   }
 
   undo() {
-    const {
-      summary: { revision },
-      range,
-      narrowest,
-    } = this.shown;
-    this.revert(`Undo revision ${revision}`, {
-      prefix: narrowest,
-      range,
-      target: revision - 1n,
-      keepAfter: revision,
-    });
+    const { group, selection } = this.shown;
+    // Every key of a revoked lease had a lease, so the plan would otherwise be empty.
+    this.revert(`Undo: ${describeChange(group)}`, selection, group.newest.stamp.cause === "LEASE_REVOKED");
   }
 
   restorePrefix() {
-    const { summary, prefix } = this.shown;
-    const target = summary.revision - 1n;
+    const { prefix, selection } = this.shown;
+    const { target, changeCount } = selection;
     this.revert(`Restore ${describePrefix(prefix)} to revision ${target}`, {
+      author: "",
       prefix,
       range: prefixRange(prefix),
       target,
+      changeCount,
     });
   }
 
-  async revert(title, scope) {
+  async revert(title, selection, withLeases = false) {
     const { shown } = this;
     if (shown.isReverting) return;
     shown.isReverting = true;
     say("Preparing the plan…");
     try {
-      const plan = await planRevert(this.gateway, scope);
+      const plan = await planRevert(this.gateway, selection, (done, total) => {
+        if (shown === this.shown) say(`Preparing the plan: ${Math.floor((100 * done) / total)}%`);
+      });
       if (shown !== this.shown || $("view-changes").hidden) return;
       say("");
-      const result = await offerRevert(this.gateway, title, plan);
+      const result = await new Revert(this.gateway, title, plan, withLeases).offer();
       if (!result) return;
-      say(result, "good");
       this.onWrite();
+      await this.drawResult(result, plan.prefix, shown.filter);
     } catch (error) {
       say(error.message.includes("compacted") ? COMPACTED : errorText(error), "bad");
     } finally {
       shown.isReverting = false;
     }
+  }
+
+  async drawResult({ text, level, skipped, revisions }, prefix, filter) {
+    say(text, level);
+    if (skipped.length > 0) $("revert-result").append(renderSteps("Skipped keys", skipped));
+    if (revisions.length === 0) return;
+    const [first, last] = [revisions[0], revisions.at(-1)];
+    // The author includes this browser's address. A failure here must not replace the result.
+    const { group } = await readGroup(this.gateway, prefix, "", between(last, last)).catch(() => ({}));
+    if (!group?.newest.author) return;
+    const url = selectionHref({ prefix: filter }, { author: group.newest.author, prefix, first, last });
+    $("revert-result").append(el("p", {}, el("a", { href: url }, "Review or undo this revert")));
   }
 }

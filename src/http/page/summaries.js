@@ -1,13 +1,14 @@
-// Summaries of revisions, as `pontoon history --summary` prints them.
+// Summaries of revisions, as `pontoon history --summary` prints them, and the rows for their groups.
 
-import { el, formatCount, formatMoment, formatNumber } from "./dom.js";
+import { el, formatCount, formatDuration, formatMoment, formatNumber } from "./dom.js";
 import { errorText } from "./feed.js";
-import { keyName, prefixRange } from "./key-bytes.js";
+import { fromText, keyName, prefixRange } from "./key-bytes.js";
 import { href } from "./route.js";
+import { authorOf } from "./selection.js";
 
 const CAUSES = { LEASE_REVOKED: " (lease revoked)", LEASE_EXPIRED: " (lease expired)" };
 
-const parseSummary = (summary) => ({
+const parseSummary = (summary, compacted) => ({
   revision: BigInt(summary.revision),
   puts: Number(summary.puts ?? 0),
   deletes: Number(summary.deletes ?? 0),
@@ -15,16 +16,20 @@ const parseSummary = (summary) => ({
   lastKey: atob(summary.last_key),
   prefix: atob(summary.prefix ?? ""),
   stamp: summary.stamp ?? {},
+  author: authorOf(summary.stamp),
+  time: Number(summary.stamp?.time_ms),
+  isCompacted: BigInt(summary.revision) <= compacted,
   isHidden: Boolean(summary.author_hidden),
 });
 
 /** Reads one page. `next` is the `before_revision` of the next page, if there is one. */
 export async function readSummaries(gateway, prefix, request) {
   const response = await gateway.call("/v3/history/summarize", { ...prefixRange(prefix), ...request });
+  const compacted = BigInt(response.compact_revision ?? 0);
   return {
-    summaries: (response.summaries ?? []).map(parseSummary),
+    summaries: (response.summaries ?? []).map((summary) => parseSummary(summary, compacted)),
     next: response.next_before_revision,
-    compacted: BigInt(response.compact_revision ?? 0),
+    compacted,
   };
 }
 
@@ -36,38 +41,52 @@ export function historyError(error) {
 }
 
 /** Such as "300 keys deleted under services/". */
-export function describeChange({ puts, deletes, firstKey, prefix, stamp }) {
-  const cause = CAUSES[stamp.cause] ?? "";
+export function describeChange({ puts, deletes, keys, firstKey, lastKey, folder, newest }) {
+  const cause = CAUSES[newest.stamp.cause] ?? "";
   const verb = puts ? "written" : "deleted";
-  if (puts + deletes === 1) return `${keyName(firstKey)} ${verb}${cause}`;
+  const changes = puts + deletes;
+  const under = folder && ` under ${keyName(folder)}`;
+  if (changes === 1) return `${keyName(firstKey)} ${verb}${cause}`;
+  if (firstKey === lastKey) return `${keyName(firstKey)} changed ${formatCount(changes, "time")}${cause}`;
+  if (keys < changes)
+    return `${formatCount(changes, "change")} to ${formatCount(keys, "key")}${under}${cause}`;
   const others = puts && deletes ? ` and ${formatNumber(deletes)} deleted` : "";
-  const under = prefix && ` under ${keyName(prefix)}`;
   return `${formatCount(puts || deletes, "key")} ${verb}${others}${under}${cause}`;
 }
 
 /** Such as "by deploy from 10.0.0.7 at 09:14:03 UTC". */
-export function describeAuthor({ stamp, isHidden }) {
+export function describeAuthor({ oldest: { stamp, isHidden, time }, newest }) {
   const user = isHidden ? "another user" : stamp.user;
   const parts = [
     user && `by ${user}`,
     stamp.client && `from ${stamp.client}`,
-    stamp.time_ms && `at ${formatMoment(Number(stamp.time_ms))}`,
+    time && `at ${formatMoment(time)}`,
+    newest.time - time >= 1000 && `for ${formatDuration(newest.time - time)}`,
   ];
   return parts.filter(Boolean).join(" ") || "without a recorded time or author";
 }
 
-/** A row that opens the revision in the Changes view, with these filters. */
-export function summaryLink(summary, filters) {
+/** Such as "7" or "7–306". */
+export const describeRevisions = ({ oldest, newest }) =>
+  oldest === newest ? String(newest.revision) : `${oldest.revision}–${newest.revision}`;
+
+/** The URL of an author's changes under a prefix, from one revision up to another. */
+export function selectionHref(filters, { author, prefix, first, last }) {
+  const group = first < last && { from: first, by: fromText(author), under: prefix };
+  return href("changes", { ...filters, rev: last, ...group });
+}
+
+/** A row that opens the group in the Changes view, with these filters. */
+export function groupLink(group, filters, remark) {
+  const { oldest, newest, prefix } = group;
+  const selection = { author: newest.author, prefix, first: oldest.revision, last: newest.revision };
   return el(
     "a",
-    {
-      href: href("changes", { ...filters, rev: summary.revision }),
-      class: summary.deletes ? "deletes" : "puts",
-    },
-    el("span", { class: "what" }, describeChange(summary)),
+    { href: selectionHref(filters, selection), class: group.deletes ? "deletes" : "puts" },
+    el("span", { class: "what" }, describeChange(group)),
     " ",
-    el("span", { class: "quiet" }, describeAuthor(summary)),
+    el("span", { class: "quiet" }, describeAuthor(group), remark && `; ${remark}`),
     " ",
-    el("span", { class: "quiet number" }, `rev ${summary.revision}`),
+    el("span", { class: "quiet number" }, `rev ${describeRevisions(group)}`),
   );
 }

@@ -2,35 +2,17 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
-use pontoon::pb::etcdserverpb::TxnRequest;
-use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use serde_json::json;
 
 use super::page_driver::{ENTER, Page};
 use crate::support::browser::Browser;
 use crate::support::cluster::{BINARY, Cluster, machine};
-use crate::support::http::ask;
 use crate::support::process::remove_settings;
-use crate::support::rpc::{Request, op, put_request};
 
-/// Writes numbered keys, each with its name as its value.
-async fn fill(cluster: &Cluster, prefix: &str, count: usize) {
-    let mut client = cluster.client(0);
-    let keys: Vec<_> = (0..count).map(|number| format!("{prefix}{number:05}")).collect();
-    for keys in keys.chunks(128) {
-        let put = |key: &String| op(Op::RequestPut(put_request(key.as_bytes(), key.as_bytes())));
-        let txn = TxnRequest {
-            success: keys.iter().map(put).collect(),
-            ..TxnRequest::default()
-        };
-        client.call(Request::Txn(txn)).await.unwrap();
-    }
-}
-
-/// Runs the command that the page shows in a shell, and returns its stdout.
-async fn run_shown_command(page: &Page) -> String {
+/// Runs the command that the page shows in a shell.
+async fn run_shown_command(page: &Page) {
+    page.click("#confirm[open] summary").await;
     page.click("#confirm[open] .command button").await;
     let copied = page.browser.run("return getSelection().toString()").await;
     let mut shell = Command::new("/bin/sh");
@@ -42,71 +24,6 @@ async fn run_shown_command(page: &Page) -> String {
     let output = tokio::process::Command::from(shell).output().await.unwrap();
     assert!(output.status.success(), "{copied}: {output:?}");
     page.click("#confirm-cancel").await;
-    String::from_utf8(output.stdout).unwrap()
-}
-
-#[test(multi_thread)]
-#[ignore = "needs Chromium"]
-async fn mass_delete_is_found_from_the_overview_and_undone_under_load() {
-    let _machine = machine().await;
-    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
-    tokio::join!(
-        fill(&cluster, "services/payments/", 300),
-        fill(&cluster, "services/web/", 49_700),
-        fill(&cluster, "users/", 50_000)
-    );
-    let mut page = Page::start(&cluster, &["deploy", "app"]).await;
-    let before = page.value("services/payments/?prefix").await;
-    page.act_as("deploy").await;
-    let deploy = page.token.clone();
-    page.act_as("app").await;
-
-    let load = async {
-        let mut pace = tokio::time::interval(Duration::from_millis(10));
-        loop {
-            pace.tick().await;
-            page.put("services/web/heartbeat", "alive").await;
-        }
-    };
-    let incident = async {
-        let deleted = ask(
-            &page.url,
-            "DELETE",
-            "/kv/services/payments/?prefix",
-            &[("authorization", &deploy)],
-            b"",
-        )
-        .await;
-        assert_eq!(deleted.text(), "300\n");
-        // More newer deletes than a page of changes holds.
-        for _ in 0..60 {
-            page.put("jobs/current", "running").await;
-            page.request("DELETE", "/kv/jobs/current", b"").await;
-        }
-
-        page.browser.go(&page.url).await;
-        page.log_in().await;
-        page.shows("#p99", "s").await;
-        page.shows(
-            "#deletes li:first-child",
-            "300 keys deleted under services/payments/ by deploy",
-        )
-        .await;
-        page.click("#deletes a").await;
-        page.shows("#diffs del", "services/payments/00299").await;
-        page.click("#undo").await;
-        page.shows("#confirm-says", "Plan: 300 to create.").await;
-        run_shown_command(&page).await
-    };
-    let printed = tokio::select! {
-        printed = incident => printed,
-        never = load => never,
-    };
-
-    assert!(printed.contains("Reverted 300 keys"), "{printed}");
-    assert!(page.value("services/payments/?prefix").await == before);
-    assert_eq!(page.value("services/web/heartbeat").await, b"alive");
-    page.assert_no_script_errors().await;
 }
 
 #[test(multi_thread)]
@@ -137,6 +54,8 @@ async fn changes_are_filtered_and_reverted_with_guards() {
         "1 to create, 2 to update, 1 to delete, 1 skipped",
     )
     .await;
+    page.shows("#confirm-details", "app/newnew (changed by root@127.0.0.1)")
+        .await;
     page.click("#confirm-ok").await;
     page.shows("#revision-says", "Reverted 4 keys").await;
     assert_eq!(
@@ -163,6 +82,9 @@ async fn changes_are_filtered_and_reverted_with_guards() {
 async fn filters_and_revision_are_in_the_url(page: &Page) {
     page.visit("changes").await;
     page.log_in().await;
+    page.shows("#changes", "9 changes to 7 keys under app/ by root")
+        .await;
+    page.click("[name=grouped]").await;
     page.has("#changes li", 12).await;
     for (filter, rows) in [
         ("since=2999-01-01", 0),
@@ -171,7 +93,7 @@ async fn filters_and_revision_are_in_the_url(page: &Page) {
         ("kind=puts&until=2999-01-01", 10),
         ("kind=deletes", 2),
     ] {
-        page.visit(&format!("changes?{filter}")).await;
+        page.visit(&format!("changes?ungrouped=1&{filter}")).await;
         if rows == 0 {
             page.shows("#changes-says", "No changes match").await;
         }
@@ -195,8 +117,10 @@ async fn undo_keeps_later_changes(page: &Page) {
     page.shows("#confirm-says", "3 to create, 3 skipped").await;
     page.has("b, i", 0).await;
     page.put("app/raced", "new").await;
+    page.request("DELETE", "/kv/app/raced", b"").await;
     page.click("#confirm-ok").await;
     page.shows("#revision-says", "Nothing was written").await;
+    page.put("app/raced", "new").await;
 
     page.click("#undo").await;
     page.shows("#confirm-says", "2 to create, 4 skipped").await;
@@ -230,7 +154,7 @@ async fn undo_without_a_folder_stays_within_its_keys(page: &Page) {
     let revision = deleted.header("pontoon-revision").unwrap();
     // This also closes the previous dialog.
     page.visit("overview").await;
-    page.shows("#deletes", &format!("rev {revision}")).await;
+    page.shows("#recent", &format!("rev {revision}")).await;
     page.visit(&format!("changes?rev={revision}")).await;
     page.shows("#restore-prefix", "keys starting with svc-").await;
     page.click("#undo").await;

@@ -10,3 +10,4 @@ mod settings;
 mod slow_requests;
 #[cfg(feature = "otlp")]
 mod traces;
+mod undo;

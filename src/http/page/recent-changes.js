@@ -1,0 +1,111 @@
+// The largest recent groups of changes. In a list by time, routine writes bury an incident within seconds.
+
+import { CANARY_PREFIX } from "./canary.js";
+import { Grouping, MAX_PAUSE_MS } from "./change-groups.js";
+import { $, el, formatMoment, setChildren, setText } from "./dom.js";
+import { RecentHistory } from "./recent-history.js";
+import { hasNothingToUndo } from "./revert-plan.js";
+import { selectGroup } from "./selection.js";
+import { groupLink, historyError } from "./summaries.js";
+
+/** Groups with nothing left to undo count only toward the second limit. */
+const SHOWN_GROUPS = 6;
+const MAX_ROWS = 10;
+/** Each refresh scans the index, and an open page must not keep a member busy. */
+const REFRESH_MS = 30_000;
+const MAX_CHECKED_REVISIONS = 10_000;
+const SMALL_GROUP_KEYS = 5000;
+
+/** Sorts groups by size. One that spans the whole period is routine, so only its largest revision counts. */
+function rank({ summaries, since }, now) {
+  const grouping = new Grouping();
+  for (const summary of summaries) if (!summary.prefix.startsWith(CANARY_PREFIX)) grouping.addOlder(summary);
+  const isRoutine = ({ oldest, newest }) =>
+    oldest.time < since + MAX_PAUSE_MS && newest.time > now - MAX_PAUSE_MS;
+  const size = (group) => (isRoutine(group) ? group.peak : group.keys);
+  return grouping.groups.sort((a, b) => size(b) - size(a)).slice(0, MAX_ROWS);
+}
+
+function describePeriod({ summaries, since, deletesSince, isComplete, compacted }) {
+  const deletes = deletesSince < since ? `, and deletes since ${formatMoment(deletesSince)}` : "";
+  const hour = summaries.length > 0 ? "In the last hour." : "No changes in the last hour.";
+  const period = isComplete ? hour : `Changes since ${formatMoment(since)}${deletes}.`;
+  return compacted > 1 ? `${period} History up to revision ${compacted} is compacted.` : period;
+}
+
+/** Whether the `later` summaries may have undone a group. Checking a large group takes many requests, so its
+ * last key must have changed, which an undo writes last. */
+function isWorthChecking({ oldest, newest, keys, firstKey, lastKey }, later) {
+  if (newest.revision - oldest.revision > MAX_CHECKED_REVISIONS) return false;
+  const from = keys <= SMALL_GROUP_KEYS ? firstKey : lastKey;
+  return later.some((summary) => summary.firstKey <= lastKey && summary.lastKey >= from);
+}
+
+const idOf = ({ oldest, newest }) => `${oldest.revision}-${newest.revision}`;
+
+export class RecentChanges {
+  constructor(gateway) {
+    this.gateway = gateway;
+    this.history = new RecentHistory(gateway);
+    /** For each checked group, the store's revision at the check, and whether nothing was left to undo. */
+    this.checks = new Map();
+  }
+
+  start() {
+    this.stop();
+    this.timer = setInterval(() => document.hidden || this.refresh(), REFRESH_MS);
+    this.refresh();
+  }
+
+  stop() {
+    clearInterval(this.timer);
+    this.turn = null;
+  }
+
+  async refresh() {
+    const turn = (this.turn = Symbol());
+    const now = Date.now();
+    try {
+      const recent = await this.history.read();
+      if (turn !== this.turn) return;
+      const groups = rank(recent, now);
+      setText($("recent-says"), describePeriod(recent));
+      this.checks = new Map(groups.map(idOf).map((id) => [id, this.checks.get(id)]));
+      this.draw(groups, recent);
+      // The smallest groups are the quickest to check.
+      for (const group of groups.toReversed()) {
+        await this.check(group, recent.summaries);
+        if (turn !== this.turn) return;
+        this.draw(groups, recent);
+      }
+    } catch (error) {
+      if (turn !== this.turn) return;
+      $("recent").replaceChildren();
+      setText($("recent-says"), historyError(error));
+    }
+  }
+
+  /** Checks whether a group has anything left to undo, if its keys may have changed since the last check. */
+  async check(group, summaries) {
+    const last = this.checks.get(idOf(group)) ?? { revision: group.newest.revision };
+    const later = summaries.filter(({ revision }) => revision > last.revision);
+    if (last.isSettled || !isWorthChecking(group, later)) return;
+    const check = { revision: later[0].revision };
+    this.checks.set(idOf(group), check);
+    check.isSettled = await hasNothingToUndo(this.gateway, selectGroup(group));
+  }
+
+  draw(groups, { since, deletesSince = since }) {
+    const rows = [];
+    let open = 0;
+    for (const group of groups) {
+      if (open === SHOWN_GROUPS) break;
+      const isSettled = this.checks.get(idOf(group))?.isSettled;
+      const isPartial = group.reaches(group.puts > 0 ? since : deletesSince);
+      const remark = isPartial ? "may have begun earlier" : isSettled && "nothing left to undo";
+      rows.push(el("li", { class: isSettled && !isPartial && "settled" }, groupLink(group, {}, remark)));
+      if (!isSettled) open += 1;
+    }
+    setChildren($("recent"), rows);
+  }
+}

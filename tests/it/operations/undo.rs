@@ -1,0 +1,236 @@
+//! Undo by incident in the web page, while other clients write.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use pontoon::pb::etcdserverpb::request_op::Request as Op;
+use pontoon::pb::etcdserverpb::{PutRequest, TxnRequest};
+use serde_json::json;
+
+use super::page_driver::Page;
+use crate::support::author::Author;
+use crate::support::cluster::{Cluster, machine};
+use crate::support::leases::Leases;
+use crate::support::rpc::{Request, op, put_request};
+use crate::support::stressed;
+use crate::support::undo_model::{self, Selection, Undoer};
+
+const LEASE: i64 = 7;
+/// The prefix of each incident, and its row on the Overview.
+const INCIDENTS: [(&str, &str); 4] = [
+    ("app/payments/", "300 keys deleted under app/payments/ by admin"),
+    ("app/users/", "300 keys deleted under app/users/ by script"),
+    (
+        "app/nodes/",
+        "300 keys deleted under app/nodes/ (lease revoked) by admin",
+    ),
+    ("app/config/", "300 keys written under app/config/ by deploy"),
+];
+
+fn numbered(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("{prefix}{number:05}")).collect()
+}
+
+/// Writes numbered keys, each with its name as its value.
+async fn fill(cluster: &Cluster, prefix: &str, count: usize, lease: i64) {
+    let mut client = cluster.client(0);
+    for keys in numbered(prefix, count).chunks(128) {
+        let put = |key: &String| PutRequest {
+            lease,
+            ..put_request(key.as_bytes(), key.as_bytes())
+        };
+        let txn = TxnRequest {
+            success: keys.iter().map(put).map(Op::RequestPut).map(op).collect(),
+            ..TxnRequest::default()
+        };
+        client.call(Request::Txn(txn)).await.unwrap();
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn four_incidents_are_undone_from_the_overview_under_load() {
+    let _machine = machine().await;
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    Leases::new(&cluster.members[0].client_url)
+        .grant(LEASE, 3600)
+        .await
+        .unwrap();
+    for (prefix, _) in INCIDENTS {
+        fill(
+            &cluster,
+            prefix,
+            300,
+            if prefix == "app/nodes/" { LEASE } else { 0 },
+        )
+        .await;
+    }
+    fill(&cluster, "app/web/", 98_800, 0).await;
+    let page = Page::start(&cluster, &[]).await;
+    let root = Author::log_in(&page.url, "root").await;
+    let app = root.add_user("app").await;
+
+    let is_resolved = Cell::new(false);
+    let operator = async {
+        cause_incidents(&root).await;
+        for (prefix, _) in INCIDENTS {
+            app.write(&format!("{prefix}00007"), Some("theirs")).await;
+        }
+        page.browser.go(&page.url).await;
+        page.log_in().await;
+        page.shows("#p99", "s").await;
+        for (prefix, row) in INCIDENTS {
+            undo_from_the_overview(&page, prefix, row).await;
+        }
+        is_resolved.set(true);
+    };
+    let ((), written) = tokio::join!(operator, write_until(&app, &is_resolved));
+
+    for (prefix, _) in INCIDENTS {
+        let restored = numbered(prefix, 300).into_iter().map(|key| {
+            let value = if key.ends_with("00007") { "theirs" } else { &key };
+            format!("{key}\t{value}\n")
+        });
+        let theirs = written.iter().filter(|key| key.starts_with(prefix));
+        let mut lines = Vec::from_iter(restored.chain(theirs.map(|key| format!("{key}\ttheirs\n"))));
+        lines.sort();
+        assert_eq!(root.list(prefix).await, lines.concat());
+    }
+    let lease = root
+        .call("/v3/lease/timetolive", json!({"ID": LEASE, "keys": true}))
+        .await;
+    assert_eq!(lease["keys"].as_array().unwrap().len(), 299);
+    page.assert_no_script_errors().await;
+}
+
+async fn cause_incidents(root: &Author) {
+    let admin = root.add_user("admin").await;
+    admin.write("app/payments/?prefix", None).await;
+    let script = root.add_user("script").await;
+    for key in numbered("app/users/", 300) {
+        script.write(&key, None).await;
+    }
+    admin.call("/v3/lease/revoke", json!({"ID": LEASE})).await;
+    let deploy = root.add_user("deploy").await;
+    for keys in numbered("app/config/", 300).chunks(100) {
+        let put = |key| json!({"request_put": {"key": BASE64_STANDARD.encode(key)}});
+        let puts = Vec::from_iter(keys.iter().map(put));
+        deploy.call("/v3/kv/txn", json!({"success": puts})).await;
+    }
+}
+
+/// Makes routine puts and deletes, and creates keys among those of the incidents. Returns the created keys.
+async fn write_until(app: &Author, is_done: &Cell<bool>) -> Vec<String> {
+    let mut pace = tokio::time::interval(Duration::from_millis(100));
+    let mut written = Vec::new();
+    while !is_done.get() {
+        pace.tick().await;
+        // The range delete would include new keys under its prefix.
+        let (prefix, _) = INCIDENTS[1 + written.len() % 3];
+        let key = format!("{prefix}00150-{}", written.len());
+        app.write(&key, Some("theirs")).await;
+        written.push(key);
+        app.write("jobs/current", Some("running")).await;
+        app.write("jobs/current", None).await;
+    }
+    written
+}
+
+async fn undo_from_the_overview(page: &Page, prefix: &str, row: &str) {
+    // One script finds and clicks the row, because a refresh can replace it.
+    let click = format!(
+        "const row = [...document.querySelectorAll('#recent a')].find((a) => a.textContent.includes({})); \
+         row?.click(); return Boolean(row)",
+        json!(row)
+    );
+    page.browser.wait(row, &click).await;
+    page.shows("#diffs del", prefix).await;
+    page.click("#undo").await;
+    page.shows("#confirm[open]", "Revert 299 keys").await;
+    page.click("#confirm-ok").await;
+    page.shows("#revision-says", "Reverted 299 keys in 3 transactions")
+        .await;
+    page.shows("#revert-result", &format!("{prefix}00007changed since by app"))
+        .await;
+    if row.contains("lease revoked") {
+        page.shows("#revision-says", "expire at").await;
+    }
+    page.click("#tab-overview").await;
+    page.shows("#recent .settled", row).await;
+}
+
+impl Page {
+    /// Opens the plan for the shown changes, and closes it again unless it has writes.
+    async fn open_plan(&self) -> bool {
+        self.click("#undo").await;
+        self.has("#confirm[open]", 1).await;
+        let has_action = self
+            .browser
+            .run("return !document.getElementById('confirm-ok').hidden")
+            .await
+            == true;
+        if !has_action {
+            self.click("#confirm-cancel").await;
+        }
+        has_action
+    }
+}
+
+impl Undoer for Page {
+    async fn plan(&mut self, selection: &Selection) -> bool {
+        let Selection {
+            author,
+            prefix,
+            first,
+            last,
+        } = selection;
+        self.visit(&format!(
+            "changes?rev={last}&from={first}&by={author}&under={prefix}"
+        ))
+        .await;
+        self.shows("#h-revision", prefix).await;
+        self.open_plan().await
+    }
+
+    async fn plan_undo(&mut self) -> bool {
+        self.click("#revert-result a").await;
+        self.has("#revision-says:empty", 1).await;
+        self.open_plan().await
+    }
+
+    async fn apply(&mut self) {
+        // WebDriver's own click can return after the last batch.
+        self.browser
+            .run("document.getElementById('confirm-ok').click()")
+            .await;
+    }
+
+    async fn finish(&mut self) -> bool {
+        loop {
+            let script = "return document.querySelector('#revision-says:is(.good, .bad)')?.textContent";
+            let result = self.browser.wait("the result", script).await.to_string();
+            if !result.contains("Nothing was written") {
+                return result.contains("Reverted");
+            }
+            // A plan of one transaction fails as a whole.
+            if !self.open_plan().await {
+                return false;
+            }
+            self.click("#confirm-ok").await;
+        }
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn undo_in_the_page_matches_the_model() {
+    let _machine = machine().await;
+    let cluster = Cluster::start_with(1, &undo_model::FLAGS).await;
+    let mut page = Page::start(&cluster, &[]).await;
+    page.visit("changes").await;
+    page.log_in().await;
+    undo_model::check(&cluster.members[0].client_url, &mut page, stressed(15)).await;
+    page.assert_no_script_errors().await;
+}
