@@ -208,7 +208,21 @@ groups:
         annotations:
           summary: "The number of keys fell by {{ $value }} in the last 15 minutes"
           description: >-
-            Open any member's web page: the Overview lists the largest deletes, and can undo them. Act before
+            Open any member's web page: the Overview lists the largest changes, and can undo them. Act before
+            the next compaction, which discards the old values.
+          runbook: docs/operating/troubleshooting.md#keys-were-deleted
+
+      # More than half of the keys, and at least 100, are gone.
+      - alert: PontoonMostKeysDeleted
+        expr: >-
+          max by (job) (max_over_time(etcd_debugging_mvcc_keys_total{job=~"pontoon.*"}[15m]))
+          - max by (job) (etcd_debugging_mvcc_keys_total{job=~"pontoon.*"}) >= 100
+          > 0.5 * max by (job) (max_over_time(etcd_debugging_mvcc_keys_total{job=~"pontoon.*"}[15m]))
+        labels: {severity: critical}
+        annotations:
+          summary: "More than half of the keys ({{ $value }}) were deleted in the last 15 minutes"
+          description: >-
+            Open any member's web page: the Overview lists the largest changes, and can undo them. Act before
             the next compaction, which discards the old values.
           runbook: docs/operating/troubleshooting.md#keys-were-deleted
 

@@ -221,6 +221,16 @@ tests:
         exp_samples: [{labels: '{alertname="PontoonMassDelete", job="pontoon"}', value: 1}]
       - {expr: 'ALERTS', eval_time: 20m, exp_samples: []}
 
+  - name: deleting most of the store is critical
+    interval: 15s
+    input_series:
+      - {series: 'etcd_debugging_mvcc_keys_total{job="pontoon", instance="n1"}', values: '1000x10 499x90'}
+      - {series: 'etcd_debugging_mvcc_keys_total{job="pontoon-half", instance="n1"}', values: '1000x10 500x90'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing", severity="critical"})'
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="PontoonMostKeysDeleted", job="pontoon"}', value: 1}]
+
   - name: every problem inside a member alerts
     interval: 15s
     input_series:
