@@ -179,6 +179,8 @@ pub(super) struct Applier {
     leases: LeaseChanges,
     /// Whether member records changed since the last publish.
     members_changed: bool,
+    /// Whether the history was compacted since the last publish.
+    has_compacted: bool,
     /// Revisions since the last publish.
     new_revisions: NewRevisions,
     /// The last level that was passed to the sink, or 0.
@@ -230,6 +232,7 @@ impl Applier {
             applied_meta,
             leases: LeaseChanges::new(),
             members_changed: false,
+            has_compacted: false,
             new_revisions: NewRevisions::default(),
             feature_level: 0,
             blocked_since: None,
@@ -395,6 +398,7 @@ impl Applier {
             command.op,
             Some(Op::SetMember(_) | Op::UpdateMember(_) | Op::ClaimMember(_))
         );
+        self.has_compacted |= matches!(outcome.response, Ok(Response::Compact(_)));
         self.count_ops(outcome.counts);
         self.leases.extend(outcome.leases);
         if let Some(change) = outcome.tokens {
@@ -461,6 +465,9 @@ impl Applier {
             self.context
                 .change_feed
                 .publish(new, || self.state.reader().view());
+        }
+        if std::mem::take(&mut self.has_compacted) {
+            self.context.change_feed.publish_compaction();
         }
     }
 

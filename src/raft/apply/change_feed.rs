@@ -76,6 +76,7 @@ pub struct ChangeFeed {
 struct Shared {
     queue: Mutex<Queue>,
     wakeup: Notify,
+    compaction: Notify,
 }
 
 #[derive(Default)]
@@ -156,6 +157,16 @@ impl ChangeFeed {
         if has_watchers {
             self.shared.wakeup.notify_one();
         }
+    }
+
+    /// Reports a compaction, after the changes that precede it have been queued.
+    pub fn publish_compaction(&self) {
+        self.shared.compaction.notify_one();
+    }
+
+    /// Waits for a compaction since the last call. Cancel-safe.
+    pub async fn compacted(&self) {
+        self.shared.compaction.notified().await;
     }
 
     /// Sets whether there are watchers. Changes are queued once there is a watcher, preceded by a gap if

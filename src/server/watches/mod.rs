@@ -174,8 +174,18 @@ impl Drop for Running {
 /// Delivers live changes and progress notifications.
 async fn deliver_live(hub: Arc<Hub>, feed: ChangeFeed, tick: Duration) -> storage::Result<()> {
     let mut next_tick = Instant::now() + tick;
+    let mut compacted = std::pin::pin!(feed.compacted());
     loop {
-        let item = timeout_at(next_tick, feed.next()).await;
+        let item = tokio::select! {
+            // The changes come first, so that the notifications cover the compacted revision.
+            biased;
+            item = timeout_at(next_tick, feed.next()) => item,
+            () = &mut compacted => {
+                compacted.set(feed.compacted());
+                hub.notify_progress_now(Instant::now());
+                continue;
+            }
+        };
         let now = Instant::now();
         if let Ok(item) = item {
             hub.dispatch(item, now)?;

@@ -271,6 +271,15 @@ impl Hub {
         registry.auth = auth;
     }
 
+    /// Sends the next progress notifications early. After a compaction, an idle watcher could not otherwise
+    /// resume on another member, because the last revision that it has received is gone.
+    pub fn notify_progress_now(&self, now: Instant) {
+        for watcher in self.lock().watchers.values_mut() {
+            watcher.progress = watcher.progress.and(Some(now));
+        }
+        self.tick(now);
+    }
+
     /// Sends progress notifications to idle watchers that requested them, and cancels the watchers that wait
     /// for more memory than there is.
     pub fn tick(&self, now: Instant) {
