@@ -4,10 +4,7 @@
 
 use std::error::Error;
 
-use pontoon_client::Client;
-use pontoon_client::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pontoon_client::pb::etcdserverpb::request_op::Request;
-use pontoon_client::pb::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use pontoon_client::{Client, Condition, Op, Txn};
 
 const KEY: &str = "examples/counter";
 
@@ -36,35 +33,15 @@ async fn work(client: &Client, worker: u32) -> Result<(), Box<dyn Error>> {
 /// Returns false if another worker changed the counter between the read and the write.
 async fn try_increment(client: &Client) -> Result<bool, Box<dyn Error>> {
     let (value, mod_revision) = read(client).await?;
-    let unchanged = Compare {
-        key: KEY.into(),
-        target: CompareTarget::Mod.into(),
-        result: CompareResult::Equal.into(),
-        target_union: Some(TargetUnion::ModRevision(mod_revision)),
-        ..Default::default()
-    };
-    let put = PutRequest {
-        key: KEY.into(),
-        value: (value + 1).to_string().into(),
-        ..Default::default()
-    };
-    let txn = TxnRequest {
-        compare: vec![unchanged],
-        success: vec![RequestOp {
-            request: Some(Request::RequestPut(put)),
-        }],
-        failure: vec![],
-    };
-    Ok(client.txn(txn).await?.succeeded)
+    let txn = Txn::new()
+        .when(Condition::mod_revision(KEY).equals(mod_revision))
+        .then(Op::put(KEY, (value + 1).to_string()));
+    Ok(client.commit(txn).await?.succeeded)
 }
 
 /// Returns the counter and its mod revision. A missing key compares as revision 0.
 async fn read(client: &Client) -> Result<(u64, i64), Box<dyn Error>> {
-    let request = RangeRequest {
-        key: KEY.into(),
-        ..Default::default()
-    };
-    match client.range(request).await?.kvs.first() {
+    match client.get(KEY).await? {
         Some(kv) => Ok((str::from_utf8(&kv.value)?.parse()?, kv.mod_revision)),
         None => Ok((0, 0)),
     }

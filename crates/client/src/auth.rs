@@ -5,6 +5,7 @@
 //! text, because the lock service drops their codes and a cancelled watch carries only the text as its
 //! reason.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pontoon_proto::error::Error;
@@ -12,10 +13,11 @@ use pontoon_proto::pb::etcdserverpb::AuthenticateRequest;
 use pontoon_proto::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::pb::pontoon::client::IdentifyRequest;
 use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
+use pontoon_transport::root_cause::root_cause;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
-use super::error::is_from_learner;
+use super::failover::{Connection, Failure, Retry};
 use super::{Client, ClientError, lock};
 
 /// Errors that require a new token. The last one occurs if authentication was enabled after the first
@@ -45,40 +47,52 @@ impl Client {
 
     /// Returns the token, for requests made outside this client. `None` without credentials.
     pub async fn token_to_lend(&self) -> Result<Option<String>, ClientError> {
-        if !self.options.has_login() {
+        if !self.options().has_login() {
             return Ok(None);
         }
-        let (_, channel) = self.connect().await?;
-        self.token(&channel).await
+        self.token().await
     }
 
     /// Signs a login with the configured key. The result is a bearer credential that replaces the password.
     /// It is valid once, within a minute.
     pub async fn login_proof(&self) -> Result<String, ClientError> {
-        let (_, channel) = self.connect().await?;
-        let (_, proof) = self.name_and_password(&channel).await?;
+        let sign =
+            |connection: Arc<Connection>| async move { self.name_and_password(&connection.channel).await };
+        let (_, proof) = self
+            .router
+            .dispatch("IdentifyRequest", Retry::Idempotent, sign)
+            .await?;
         Ok(proof)
     }
 
     /// Returns the current token, requesting one if necessary. `None` without credentials, or if the server
     /// requires none.
-    pub(super) async fn token(&self, channel: &Channel) -> Result<Option<String>, ClientError> {
+    pub(super) async fn token(&self) -> Result<Option<String>, ClientError> {
         let current = lock(&self.login).clone();
         match current {
             Login::Given(token) => return Ok(Some(token)),
-            _ if !self.options.has_login() => return Ok(None),
+            _ if !self.options().has_login() => return Ok(None),
             Login::Token(token) => return Ok(Some(token)),
             Login::NotNeeded => return Ok(None),
             Login::Unknown => {}
         }
-        let login = match self.authenticate(channel).await {
+        let log_in = |connection: Arc<Connection>| async move {
+            self.authenticate(&connection.channel)
+                .await
+                .map_err(unavailable_if_temporary)
+        };
+        let login = match self
+            .router
+            .dispatch("AuthenticateRequest", Retry::Idempotent, log_in)
+            .await
+        {
             Ok(token) => Login::Token(token),
-            Err(status) if status.message() == Error::AuthNotEnabled.text() => Login::NotNeeded,
-            // The endpoint could not check the password.
-            Err(status) if is_temporary(&status) || is_from_learner(&status) => {
-                return Err(ClientError::Server(status));
+            Err(error) if error.api_error() == Some(Error::AuthNotEnabled) => Login::NotNeeded,
+            Err(ClientError::Server(status)) if Failure::of(&status) == Failure::Final => {
+                return Err(ClientError::Login(status));
             }
-            Err(status) => return Err(ClientError::Login(status)),
+            // No endpoint could check the password.
+            Err(error) => return Err(error),
         };
         *lock(&self.login) = login.clone();
         Ok(match login {
@@ -88,11 +102,11 @@ impl Client {
     }
 
     async fn authenticate(&self, channel: &Channel) -> Result<String, Status> {
-        let deadline = Instant::now() + self.options.timeout;
+        let deadline = Instant::now() + self.options().timeout;
         loop {
             let (name, password) = self.name_and_password(channel).await?;
             let mut request = tonic::Request::new(AuthenticateRequest { name, password });
-            request.set_timeout(self.options.timeout);
+            request.set_timeout(self.options().timeout);
             match AuthClient::new(channel.clone()).authenticate(request).await {
                 Err(status)
                     if status.message() == Error::LoginProofUsed.text() && Instant::now() < deadline =>
@@ -106,11 +120,11 @@ impl Client {
 
     /// With a key, the password is a fresh signature.
     async fn name_and_password(&self, channel: &Channel) -> Result<(String, String), Status> {
-        let Some(identity) = &self.options.identity else {
-            return Ok(self.options.login.clone().unwrap_or_default());
+        let Some(identity) = &self.options().identity else {
+            return Ok(self.options().login.clone().unwrap_or_default());
         };
         let mut request = tonic::Request::new(IdentifyRequest {});
-        request.set_timeout(self.options.timeout);
+        request.set_timeout(self.options().timeout);
         let cluster = DiscoveryClient::new(channel.clone()).identify(request).await?;
         let proof = identity.prove(cluster.into_inner().cluster_id).await?;
         Ok((identity.user.clone(), proof))
@@ -118,8 +132,7 @@ impl Client {
 
     /// Discards the token if this error text means that it is stale. Returns whether it is stale.
     pub(super) fn forget_stale_token(&self, text: &str) -> bool {
-        let is_stale =
-            self.options.has_login() && TOKEN_ERRORS.iter().any(|error| text.ends_with(error.text()));
+        let is_stale = self.options().has_login() && is_token_error(text);
         if is_stale {
             *lock(&self.login) = Login::Unknown;
         }
@@ -127,10 +140,17 @@ impl Client {
     }
 }
 
-/// Whether the request may succeed at another endpoint.
-fn is_temporary(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
-    )
+/// These failures are no verdict on the credentials, and another endpoint may issue a token.
+fn unavailable_if_temporary(status: Status) -> Status {
+    let is_temporary = matches!(Failure::of(&status), Failure::TimedOut | Failure::Disconnected)
+        || status.message() == Error::TooManyRequests.text();
+    if is_temporary {
+        Status::unavailable(root_cause(&status))
+    } else {
+        status
+    }
+}
+
+pub(super) fn is_token_error(text: &str) -> bool {
+    TOKEN_ERRORS.iter().any(|error| text.ends_with(error.text()))
 }

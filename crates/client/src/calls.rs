@@ -1,5 +1,7 @@
 //! The unary calls, one method each. See [`super`] for which calls are retried.
 
+use std::sync::Arc;
+
 use pontoon_proto::SKIP_DAMAGED;
 use pontoon_proto::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::pb::etcdserverpb::cluster_client::ClusterClient;
@@ -24,56 +26,54 @@ use pontoon_proto::pb::v3electionpb::{
 };
 use pontoon_proto::pb::v3lockpb::lock_client::LockClient;
 use pontoon_proto::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use tonic::transport::Channel;
 
-use super::Retry::{Idempotent, Never};
+use super::failover::Retry::{self, Idempotent, Never, Queued};
+use super::failover::{Connection, stub};
 use super::{Client, ClientError};
+
+/// A closure that calls one gRPC method on a connection.
+macro_rules! rpc {
+    ($client:ident, $method:ident) => {
+        |connection: Arc<Connection>, request| async move {
+            stub!($client, connection).$method(request).await
+        }
+    };
+}
 
 /// Each row defines a method of [`Client`]: its name, the gRPC service and method, the request and response
 /// types, and the retry policy.
 macro_rules! calls {
     ($(
         $(#[$doc:meta])*
-        $name:ident($stub:expr, $method:ident, $request:ty) -> $response:ty, $retry:expr;
+        $name:ident($client:ident, $method:ident, $request:ty) -> $response:ty, $retry:expr;
     )*) => {
         impl Client {
             $(
                 $(#[$doc])*
                 pub async fn $name(&self, request: $request) -> Result<$response, ClientError> {
-                    let call = |channel, request| async move { $stub(channel).$method(request).await };
-                    self.call($retry, request, call).await
+                    self.call($retry, request, rpc!($client, $method)).await
                 }
             )*
         }
     };
 }
 
-fn kv(channel: Channel) -> KvClient<Channel> {
-    KvClient::new(channel)
-        .max_decoding_message_size(usize::MAX)
-        .max_encoding_message_size(usize::MAX)
-}
-
-fn history(channel: Channel) -> HistoryClient<Channel> {
-    HistoryClient::new(channel).max_decoding_message_size(usize::MAX)
-}
-
 calls! {
     /// Reads a range.
-    range(kv, range, RangeRequest) -> RangeResponse, Idempotent;
+    range(KvClient, range, RangeRequest) -> RangeResponse, Idempotent;
     /// Sets a key.
-    put(kv, put, PutRequest) -> PutResponse, Never;
+    put(KvClient, put, PutRequest) -> PutResponse, Never;
     /// Deletes a range.
-    delete_range(kv, delete_range, DeleteRangeRequest) -> DeleteRangeResponse, Never;
+    delete_range(KvClient, delete_range, DeleteRangeRequest) -> DeleteRangeResponse, Never;
     /// Compacts the history up to a revision.
-    compact(kv, compact, CompactionRequest) -> CompactionResponse, Never;
+    compact(KvClient, compact, CompactionRequest) -> CompactionResponse, Never;
 
     /// Lists one page of the versions of a range, newest first. etcd responds with `UNIMPLEMENTED`.
-    history(history, list, ListHistoryRequest) -> ListHistoryResponse, Idempotent;
+    history(HistoryClient, list, ListHistoryRequest) -> ListHistoryResponse, Idempotent;
     /// Summarizes one page of the revisions of a range. etcd and Pontoon 0.2.0 respond with `UNIMPLEMENTED`.
-    summarize_history(history, summarize, SummarizeRequest) -> SummarizeResponse, Idempotent;
+    summarize_history(HistoryClient, summarize, SummarizeRequest) -> SummarizeResponse, Idempotent;
     /// Finds the revision that was current at a time. etcd responds with `UNIMPLEMENTED`.
-    revision_at(history, revision_at, RevisionAtRequest) -> RevisionAtResponse, Idempotent;
+    revision_at(HistoryClient, revision_at, RevisionAtRequest) -> RevisionAtResponse, Idempotent;
 
     /// Lists the heaviest clients of all members. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
     clients(DiagnosticsClient::new, clients, ClientsRequest) -> ClientsResponse, Idempotent;
@@ -83,110 +83,128 @@ calls! {
     archives(DiagnosticsClient::new, archives, ArchivesRequest) -> ArchivesResponse, Idempotent;
 
     /// Revokes a lease.
-    lease_revoke(LeaseClient::new, lease_revoke, LeaseRevokeRequest) -> LeaseRevokeResponse, Never;
+    lease_revoke(LeaseClient, lease_revoke, LeaseRevokeRequest) -> LeaseRevokeResponse, Never;
     /// Reads the remaining TTL of a lease.
-    lease_time_to_live(LeaseClient::new, lease_time_to_live, LeaseTimeToLiveRequest)
+    lease_time_to_live(LeaseClient, lease_time_to_live, LeaseTimeToLiveRequest)
         -> LeaseTimeToLiveResponse, Idempotent;
     /// Lists all leases.
-    lease_leases(LeaseClient::new, lease_leases, LeaseLeasesRequest) -> LeaseLeasesResponse, Idempotent;
+    lease_leases(LeaseClient, lease_leases, LeaseLeasesRequest) -> LeaseLeasesResponse, Idempotent;
 
     /// Adds a member.
-    member_add(ClusterClient::new, member_add, MemberAddRequest) -> MemberAddResponse, Never;
+    member_add(ClusterClient, member_add, MemberAddRequest) -> MemberAddResponse, Never;
     /// Removes a member.
-    member_remove(ClusterClient::new, member_remove, MemberRemoveRequest) -> MemberRemoveResponse, Never;
+    member_remove(ClusterClient, member_remove, MemberRemoveRequest) -> MemberRemoveResponse, Never;
     /// Changes a member's peer URLs.
-    member_update(ClusterClient::new, member_update, MemberUpdateRequest) -> MemberUpdateResponse, Never;
+    member_update(ClusterClient, member_update, MemberUpdateRequest) -> MemberUpdateResponse, Never;
     /// Promotes a learner to a voter.
-    member_promote(ClusterClient::new, member_promote, MemberPromoteRequest) -> MemberPromoteResponse,
+    member_promote(ClusterClient, member_promote, MemberPromoteRequest) -> MemberPromoteResponse,
         Never;
     /// Lists the members.
-    member_list_as(ClusterClient::new, member_list, MemberListRequest) -> MemberListResponse, Idempotent;
+    member_list_as(ClusterClient, member_list, MemberListRequest) -> MemberListResponse, Idempotent;
 
     /// Computes a checksum of this endpoint's key-value store.
-    hash_kv(MaintenanceClient::new, hash_kv, HashKvRequest) -> HashKvResponse, Idempotent;
+    hash_kv(MaintenanceClient, hash_kv, HashKvRequest) -> HashKvResponse, Idempotent;
     /// Defragments this endpoint.
-    defragment(MaintenanceClient::new, defragment, DefragmentRequest) -> DefragmentResponse, Never;
+    defragment(MaintenanceClient, defragment, DefragmentRequest) -> DefragmentResponse, Never;
     /// Transfers leadership. The endpoint must be the leader.
-    move_leader(MaintenanceClient::new, move_leader, MoveLeaderRequest) -> MoveLeaderResponse, Never;
+    move_leader(MaintenanceClient, move_leader, MoveLeaderRequest) -> MoveLeaderResponse, Never;
     /// Validates, enables or cancels a downgrade.
-    downgrade(MaintenanceClient::new, downgrade, DowngradeRequest) -> DowngradeResponse, Never;
+    downgrade(MaintenanceClient, downgrade, DowngradeRequest) -> DowngradeResponse, Never;
 
     /// Enables authentication.
-    auth_enable(AuthClient::new, auth_enable, AuthEnableRequest) -> AuthEnableResponse, Never;
+    auth_enable(AuthClient, auth_enable, AuthEnableRequest) -> AuthEnableResponse, Never;
     /// Disables authentication.
-    auth_disable(AuthClient::new, auth_disable, AuthDisableRequest) -> AuthDisableResponse, Never;
+    auth_disable(AuthClient, auth_disable, AuthDisableRequest) -> AuthDisableResponse, Never;
     /// Returns whether authentication is enabled.
-    auth_status(AuthClient::new, auth_status, AuthStatusRequest) -> AuthStatusResponse, Idempotent;
+    auth_status(AuthClient, auth_status, AuthStatusRequest) -> AuthStatusResponse, Idempotent;
     /// Adds a user.
-    user_add(AuthClient::new, user_add, AuthUserAddRequest) -> AuthUserAddResponse, Never;
+    user_add(AuthClient, user_add, AuthUserAddRequest) -> AuthUserAddResponse, Never;
     /// Returns a user's roles.
-    user_get(AuthClient::new, user_get, AuthUserGetRequest) -> AuthUserGetResponse, Idempotent;
+    user_get(AuthClient, user_get, AuthUserGetRequest) -> AuthUserGetResponse, Idempotent;
     /// Lists all users.
-    user_list(AuthClient::new, user_list, AuthUserListRequest) -> AuthUserListResponse, Idempotent;
+    user_list(AuthClient, user_list, AuthUserListRequest) -> AuthUserListResponse, Idempotent;
     /// Deletes a user.
-    user_delete(AuthClient::new, user_delete, AuthUserDeleteRequest) -> AuthUserDeleteResponse, Never;
+    user_delete(AuthClient, user_delete, AuthUserDeleteRequest) -> AuthUserDeleteResponse, Never;
     /// Sets a password.
-    user_change_password(AuthClient::new, user_change_password, AuthUserChangePasswordRequest)
+    user_change_password(AuthClient, user_change_password, AuthUserChangePasswordRequest)
         -> AuthUserChangePasswordResponse, Never;
     /// Grants a role to a user.
-    user_grant_role(AuthClient::new, user_grant_role, AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse,
+    user_grant_role(AuthClient, user_grant_role, AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse,
         Never;
     /// Revokes a role from a user.
-    user_revoke_role(AuthClient::new, user_revoke_role, AuthUserRevokeRoleRequest)
+    user_revoke_role(AuthClient, user_revoke_role, AuthUserRevokeRoleRequest)
         -> AuthUserRevokeRoleResponse, Never;
     /// Adds a role.
-    role_add(AuthClient::new, role_add, AuthRoleAddRequest) -> AuthRoleAddResponse, Never;
+    role_add(AuthClient, role_add, AuthRoleAddRequest) -> AuthRoleAddResponse, Never;
     /// Returns a role's permissions.
-    role_get(AuthClient::new, role_get, AuthRoleGetRequest) -> AuthRoleGetResponse, Idempotent;
+    role_get(AuthClient, role_get, AuthRoleGetRequest) -> AuthRoleGetResponse, Idempotent;
     /// Lists all roles.
-    role_list(AuthClient::new, role_list, AuthRoleListRequest) -> AuthRoleListResponse, Idempotent;
+    role_list(AuthClient, role_list, AuthRoleListRequest) -> AuthRoleListResponse, Idempotent;
     /// Deletes a role.
-    role_delete(AuthClient::new, role_delete, AuthRoleDeleteRequest) -> AuthRoleDeleteResponse, Never;
+    role_delete(AuthClient, role_delete, AuthRoleDeleteRequest) -> AuthRoleDeleteResponse, Never;
     /// Grants a permission to a role.
-    role_grant_permission(AuthClient::new, role_grant_permission, AuthRoleGrantPermissionRequest)
+    role_grant_permission(AuthClient, role_grant_permission, AuthRoleGrantPermissionRequest)
         -> AuthRoleGrantPermissionResponse, Never;
     /// Revokes a permission from a role.
-    role_revoke_permission(AuthClient::new, role_revoke_permission, AuthRoleRevokePermissionRequest)
+    role_revoke_permission(AuthClient, role_revoke_permission, AuthRoleRevokePermissionRequest)
         -> AuthRoleRevokePermissionResponse, Never;
 
     /// Adds a public key to a user.
-    user_add_key(UserKeysClient::new, add, AddKeyRequest) -> AddKeyResponse, Never;
+    user_add_key(UserKeysClient, add, AddKeyRequest) -> AddKeyResponse, Never;
     /// Revokes a user's public key.
-    user_revoke_key(UserKeysClient::new, revoke, RevokeKeyRequest) -> RevokeKeyResponse, Never;
+    user_revoke_key(UserKeysClient, revoke, RevokeKeyRequest) -> RevokeKeyResponse, Never;
     /// Lists a user's public keys.
-    user_list_keys(UserKeysClient::new, list, ListKeysRequest) -> ListKeysResponse, Idempotent;
+    user_list_keys(UserKeysClient, list, ListKeysRequest) -> ListKeysResponse, Idempotent;
 
     /// Releases a lock.
-    unlock(LockClient::new, unlock, UnlockRequest) -> UnlockResponse, Never;
+    unlock(LockClient, unlock, UnlockRequest) -> UnlockResponse, Never;
     /// Returns the leader of an election.
-    leader(ElectionClient::new, leader, LeaderRequest) -> LeaderResponse, Idempotent;
+    leader(ElectionClient, leader, LeaderRequest) -> LeaderResponse, Idempotent;
     /// Updates the value of an election's leader.
-    proclaim(ElectionClient::new, proclaim, ProclaimRequest) -> ProclaimResponse, Never;
+    proclaim(ElectionClient, proclaim, ProclaimRequest) -> ProclaimResponse, Never;
     /// Resigns as the leader of an election.
-    resign_as(ElectionClient::new, resign, ResignRequest) -> ResignResponse, Never;
+    resign_as(ElectionClient, resign, ResignRequest) -> ResignResponse, Never;
 }
 
 impl Client {
     /// Executes a transaction.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
         let retry = if is_read_only(&request) { Idempotent } else { Never };
-        let call = |channel, request| async move { kv(channel).txn(request).await };
-        self.call(retry, request, call).await
+        self.txn_with(retry, request).await
+    }
+
+    pub(super) async fn txn_with(
+        &self,
+        retry: Retry,
+        request: TxnRequest,
+    ) -> Result<TxnResponse, ClientError> {
+        self.call(retry, request, rpc!(KvClient, txn)).await
+    }
+
+    /// Revokes a lease unless it is already gone. Unlike [`lease_revoke`](Self::lease_revoke), this is retried
+    /// if its outcome is unknown, so the ID must not be reused.
+    pub async fn ensure_revoked(&self, lease: i64) -> Result<(), ClientError> {
+        let request = LeaseRevokeRequest { id: lease };
+        match self
+            .call(Idempotent, request, rpc!(LeaseClient, lease_revoke))
+            .await
+        {
+            Err(error) if error.code() == Some(tonic::Code::NotFound) => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// Grants a lease.
     pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, ClientError> {
         let retry = if request.id == 0 { Idempotent } else { Never };
-        let call = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
-        self.call(retry, request, call).await
+        self.call(retry, request, rpc!(LeaseClient, lease_grant)).await
     }
 
     /// Lists, raises or clears alarms.
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, ClientError> {
         let is_list = request.action == alarm_request::AlarmAction::Get as i32;
         let retry = if is_list { Idempotent } else { Never };
-        let call = |channel, request| async move { MaintenanceClient::new(channel).alarm(request).await };
-        self.call(retry, request, call).await
+        self.call(retry, request, rpc!(MaintenanceClient, alarm)).await
     }
 
     /// Lists the members with a linearizable read.
@@ -202,8 +220,8 @@ impl Client {
 
     /// Returns the endpoint's own status.
     pub async fn status(&self) -> Result<StatusResponse, ClientError> {
-        let call = |channel, request| async move { MaintenanceClient::new(channel).status(request).await };
-        self.call(Idempotent, StatusRequest {}, call).await
+        self.call(Idempotent, StatusRequest {}, rpc!(MaintenanceClient, status))
+            .await
     }
 
     /// Streams a range of any size in chunks, without a timeout. The last chunk carries the header and the
@@ -212,10 +230,8 @@ impl Client {
         &self,
         request: RangeRequest,
     ) -> Result<tonic::Streaming<RangeStreamResponse>, ClientError> {
-        let (index, channel) = self.connect().await?;
-        let message = self.request((index, &channel), request).await?;
-        let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
-        Ok(client.range_stream(message).await?.into_inner())
+        self.call_within(None, Idempotent, request, rpc!(KvClient, range_stream))
+            .await
     }
 
     /// Streams a backup of the endpoint, without a timeout.
@@ -238,26 +254,34 @@ impl Client {
         &self,
         skips_damaged: bool,
     ) -> Result<tonic::Response<tonic::Streaming<SnapshotResponse>>, ClientError> {
-        let (index, channel) = self.connect().await?;
-        let mut message = self.request((index, &channel), SnapshotRequest {}).await?;
-        if skips_damaged {
-            let value = tonic::metadata::MetadataValue::from_static("true");
-            message.metadata_mut().insert(SKIP_DAMAGED, value);
-        }
-        let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
-        Ok(client.snapshot(message).await?)
+        let call = |connection: Arc<Connection>, mut request: tonic::Request<SnapshotRequest>| async move {
+            if skips_damaged {
+                let value = tonic::metadata::MetadataValue::from_static("true");
+                request.metadata_mut().insert(SKIP_DAMAGED, value);
+            }
+            // The extra layer preserves the metadata of the response.
+            stub!(MaintenanceClient, connection)
+                .snapshot(request)
+                .await
+                .map(tonic::Response::new)
+        };
+        self.call_within(None, Idempotent, SnapshotRequest {}, call).await
     }
 
     /// Waits until the lock is acquired, without a timeout.
+    ///
+    /// If this call is canceled, the lease may still acquire the lock. [`mutex`](Self::mutex) is cancel-safe.
     pub async fn lock(&self, request: LockRequest) -> Result<LockResponse, ClientError> {
-        let call = |channel, request| async move { LockClient::new(channel).lock(request).await };
-        self.call_without_timeout(request, call).await
+        self.call_within(None, Queued, request, rpc!(LockClient, lock))
+            .await
     }
 
     /// Waits until the election is won, without a timeout.
+    ///
+    /// If this call is canceled, the lease may still win. [`election`](Self::election) is cancel-safe.
     pub async fn campaign(&self, request: CampaignRequest) -> Result<CampaignResponse, ClientError> {
-        let call = |channel, request| async move { ElectionClient::new(channel).campaign(request).await };
-        self.call_without_timeout(request, call).await
+        self.call_within(None, Queued, request, rpc!(ElectionClient, campaign))
+            .await
     }
 
     /// Resigns as the leader of an election.
@@ -271,21 +295,8 @@ impl Client {
         &self,
         request: LeaderRequest,
     ) -> Result<tonic::Streaming<LeaderResponse>, ClientError> {
-        let mut has_new_token = false;
-        loop {
-            let (index, channel) = self.connect().await?;
-            let message = self.request((index, &channel), request.clone()).await?;
-            match ElectionClient::new(channel).observe(message).await {
-                Ok(observed) => return Ok(observed.into_inner()),
-                Err(status) if !has_new_token && self.forget_stale_token(status.message()) => {
-                    has_new_token = true;
-                }
-                Err(status) => {
-                    self.skip_endpoint(index);
-                    return Err(status.into());
-                }
-            }
-        }
+        self.call_within(None, Idempotent, request, rpc!(ElectionClient, observe))
+            .await
     }
 }
 

@@ -1,71 +1,55 @@
-//! Client errors.
+//! The errors of the high-level API, grouped by what the caller does next.
 
-use pontoon_proto::error::Error;
-use pontoon_transport::root_cause::root_cause;
-use tonic::{Code, Status};
+use crate::{ApiError, ClientError, WatchError};
 
-/// Why a call failed.
-#[derive(Debug, thiserror::Error)]
-pub enum ClientError {
-    /// The connection failed, so nothing was sent.
-    #[error("cannot reach {endpoint}: {cause}")]
-    Unreachable {
-        /// The endpoint tried last.
-        endpoint: String,
-        /// The cause of the failure.
-        cause: String,
-    },
-    /// The server responded with an error.
-    #[error("{}", .0.message())]
-    Server(Status),
-    /// An endpoint is not a valid address.
-    #[error("--endpoints: {0:?} is not an address such as 127.0.0.1:2379 or http://host:2379")]
-    Address(String),
-    /// The server rejected the credentials.
-    #[error("{}", .0.message())]
-    Login(Status),
+/// Why an operation failed. [`ClientError`] and [`WatchError`] convert into it.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// No endpoint could serve the request. It changed nothing, and can be retried.
+    #[error(transparent)]
+    Unavailable(ClientError),
+    /// A write may have been applied, or may be applied later. The client has not repeated it.
+    #[error("the outcome of the write is unknown: {0}")]
+    OutcomeUnknown(ClientError),
+    /// The lock or the leadership was lost. A guarded write was not applied.
+    #[error("the lock or leadership was lost")]
+    LockLost,
+    /// The cluster rejected the request, for example with [`ApiError::PermissionDenied`].
+    #[error(transparent)]
+    Rejected(ApiError),
+    /// Any other permanent error, such as an invalid endpoint.
+    #[error(transparent)]
+    Other(ClientError),
 }
 
-impl ClientError {
-    /// The gRPC code, if a server responded.
-    pub fn code(&self) -> Option<Code> {
-        match self {
-            ClientError::Server(status) | ClientError::Login(status) => Some(status.code()),
-            _ => None,
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Error {
+        if error.is_outcome_unknown() {
+            return Error::OutcomeUnknown(error);
+        }
+        match error.api_error() {
+            // The Lock and Election services drop the codes of errors, so the text takes precedence.
+            Some(known) if !is_temporary(known) => Error::Rejected(known),
+            None if !error.is_retryable() => Error::Other(error),
+            _ => Error::Unavailable(error),
         }
     }
-
-    pub(super) fn unreachable(endpoint: &str, cause: String) -> ClientError {
-        let endpoint = endpoint.to_string();
-        ClientError::Unreachable { endpoint, cause }
-    }
 }
 
-impl From<Status> for ClientError {
-    /// If the connection broke, the status holds the cause. A status without a message indicates that the
-    /// endpoint is not a client port.
-    fn from(status: Status) -> ClientError {
-        let text = match std::error::Error::source(&status) {
-            Some(_) => root_cause(&status),
-            None if status.message().is_empty() => {
-                format!(
-                    "{}: check that this is a client port",
-                    status.code().description()
-                )
+impl From<WatchError> for Error {
+    fn from(error: WatchError) -> Error {
+        match error {
+            WatchError::Compacted(_) => Error::Rejected(ApiError::Compacted),
+            WatchError::Canceled(response) => {
+                ClientError::Server(tonic::Status::aborted(response.cancel_reason)).into()
             }
-            None => return ClientError::Server(status),
-        };
-        ClientError::Server(Status::new(status.code(), text))
+            WatchError::Client(error) => error.into(),
+        }
     }
 }
 
-/// Whether a learner rejected a call without executing it. The code differs between etcd's releases, but the
-/// text does not.
-pub(super) fn is_from_learner(status: &Status) -> bool {
-    status.message() == Error::LearnerNotSupported.text()
-}
-
-/// Whether the member rejected a call because it has no leader. Such a call had no effect.
-pub(super) fn is_without_leader(status: &Status) -> bool {
-    status.message() == Error::NoLeader.text()
+fn is_temporary(error: ApiError) -> bool {
+    error.code() == pontoon_proto::error::Code::Unavailable
+        || matches!(error, ApiError::TooManyRequests | ApiError::LearnerNotSupported)
 }

@@ -1,11 +1,14 @@
 //! The stream of all changes, with their times and authors. Only Pontoon provides it.
 
+use std::sync::Arc;
+
 use pontoon_proto::pb::pontoon::client::history_client::HistoryClient;
 use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse};
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
 
+use super::failover::{Connection, Retry, stub};
 use super::{Client, ClientError};
 
 impl Client {
@@ -32,11 +35,11 @@ impl Client {
         request: FollowRequest,
         reports: impl Fn() -> S,
     ) -> Result<tonic::Streaming<FollowResponse>, ClientError> {
-        let call = |channel, request: tonic::Request<FollowRequest>| {
+        let call = |connection: Arc<Connection>, request: tonic::Request<FollowRequest>| {
             let request = request.map(|first| tokio_stream::once(first).chain(reports()));
-            let mut client = HistoryClient::new(channel).max_decoding_message_size(usize::MAX);
+            let mut client = stub!(HistoryClient, connection);
             async move { client.follow(request).await }
         };
-        self.call_without_timeout(request, call).await
+        self.call_within(None, Retry::Idempotent, request, call).await
     }
 }

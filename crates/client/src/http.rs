@@ -1,16 +1,20 @@
 //! Plain HTTP requests to a member's own endpoints, over the connection that gRPC uses.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use tonic::Status;
 use tonic::body::Body;
 use tower::ServiceExt;
 
+use super::failover::{Connection, Retry};
 use super::{Client, ClientError};
 
 /// The body of an HTTP response, read in chunks.
 pub struct Pages {
     body: Body,
+    connection: Arc<Connection>,
 }
 
 impl Pages {
@@ -54,14 +58,21 @@ impl Messages {
         }
     }
 
-    /// The name and the data of the next event, or None at the end. Cancel-safe.
+    /// The name and the data of the next event. Returns None at the end, and when the client has moved to
+    /// another endpoint. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<(String, Vec<u8>)>, ClientError> {
         loop {
             if let Some(end) = end_of_message(&self.buffer) {
                 let message: Vec<u8> = self.buffer.drain(..end + 2).collect();
                 return Ok(Some(parse_event(&message)));
             }
-            match self.pages.next().await? {
+            let connection = self.pages.connection.clone();
+            let chunk = tokio::select! {
+                biased;
+                chunk = self.pages.next() => chunk?,
+                () = connection.superseded() => None,
+            };
+            match chunk {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk),
                 None => return Ok(None),
             }
@@ -87,38 +98,30 @@ fn parse_event(message: &[u8]) -> (String, Vec<u8>) {
 }
 
 impl Client {
-    /// Sends a GET request for `path` to the current endpoint. If it fails, the next call uses another one.
+    /// Sends a GET request for `path`, and tries the other endpoints if it fails.
     pub async fn look(&self, path: &str) -> Result<Pages, ClientError> {
-        let (index, channel) = self.connect().await?;
+        let attempt = |connection| self.look_at(connection, path);
+        self.router.dispatch(path, Retry::Idempotent, attempt).await
+    }
+
+    async fn look_at(&self, connection: Arc<Connection>, path: &str) -> Result<Pages, Status> {
+        let endpoint = &self.endpoints()[connection.index];
         let request = http::Request::get(path)
             .body(Body::empty())
             .map_err(|error| Status::internal(error.to_string()))?;
-        let response = channel.oneshot(request).await.map_err(|error| {
-            self.skip_endpoint(index);
-            Status::unavailable(error.to_string())
-        })?;
-        if response.status() == http::StatusCode::OK {
-            return Ok(Pages {
-                body: response.into_body(),
-            });
-        }
-        self.skip_endpoint(index);
-        let status = response.status();
-        let text = Pages {
-            body: response.into_body(),
-        };
-        let text = String::from_utf8_lossy(&text.all().await?).trim().to_string();
-        let reason = match status {
+        let response = connection.channel.clone().oneshot(request).await;
+        let (head, body) = response
+            .map_err(|error| Status::unavailable(error.to_string()))?
+            .into_parts();
+        let reason = match head.status {
+            http::StatusCode::OK => return Ok(Pages { body, connection }),
             http::StatusCode::NOT_FOUND => "no such endpoint: is the server a Pontoon member?".to_string(),
-            status => format!("{status}: {text}"),
+            status => {
+                let text = body.collect().await?.to_bytes();
+                format!("{status}: {}", String::from_utf8_lossy(&text).trim())
+            }
         };
-        Err(Status::unavailable(format!("{}: {reason}", self.endpoints()[index])).into())
-    }
-
-    /// Abandons the current endpoint, so that the next call uses the following one.
-    pub fn leave_endpoint(&self) {
-        let index = super::lock(&self.connected).index;
-        self.skip_endpoint(index);
+        Err(Status::unavailable(format!("{endpoint}: {reason}")))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::pb::etcdserverpb::RangeRequest;
+use crate::pb::etcdserverpb::{RangeRequest, ResponseHeader};
 use crate::pb::mvccpb::KeyValue;
 use crate::{Client, ClientError, prefix_end};
 
@@ -20,7 +20,8 @@ pub struct KeyPager<'a> {
     max_page_keys: i64,
     page: VecDeque<KeyValue>,
     count: i64,
-    cluster_id: u64,
+    /// The header of the first page.
+    pub(crate) header: ResponseHeader,
 }
 
 impl<'a> KeyPager<'a> {
@@ -44,7 +45,7 @@ impl<'a> KeyPager<'a> {
             max_page_keys,
             page: VecDeque::new(),
             count: first.count,
-            cluster_id: header.cluster_id,
+            header,
         };
         pager.set_page(first.kvs, first.more);
         Ok(pager)
@@ -62,7 +63,7 @@ impl<'a> KeyPager<'a> {
 
     /// The cluster that returned the first page.
     pub fn cluster_id(&self) -> u64 {
-        self.cluster_id
+        self.header.cluster_id
     }
 
     /// Returns the next pair without consuming it.

@@ -9,8 +9,7 @@ use pontoon_transport::tls::{ClientStream, ClientTls};
 use pontoon_transport::{CoalescingWriter, tls};
 use tonic::transport::{Channel, Endpoint};
 
-use super::Identity;
-use super::error::ClientError;
+use super::{ClientError, Identity};
 
 /// An etcd server closes the connection if it is pinged more often than this.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
@@ -38,7 +37,7 @@ const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 pub struct Options {
     /// Timeout for establishing a connection.
     pub dial_timeout: Duration,
-    /// Timeout for a call.
+    /// Timeout for each attempt of a call, from the time when it is sent.
     pub timeout: Duration,
     /// Idle time before a keepalive ping is sent. At least ten seconds.
     pub keepalive_time: Duration,
@@ -100,15 +99,19 @@ impl Options {
     /// Opens a gRPC channel to an endpoint. `limit` is a timeout for each call, enforced only by the client.
     pub async fn connect(&self, address: &str, limit: Option<Duration>) -> Result<Channel, ClientError> {
         let target = self.address(address)?;
-        let mut endpoint = Endpoint::from(target.origin())
-            .connect_timeout(self.dial_timeout)
-            .http2_keep_alive_interval(self.probe_interval())
-            .keep_alive_timeout(self.keepalive_timeout);
+        let mut endpoint = self.endpoint(&target);
         if let Some(limit) = limit {
             endpoint = endpoint.timeout(limit);
         }
         self.with_dial_timeout(address, tls::connected_to(target, &endpoint, self.tls.clone()))
             .await
+    }
+
+    pub(super) fn endpoint(&self, target: &Address) -> Endpoint {
+        Endpoint::from(target.origin())
+            .connect_timeout(self.dial_timeout)
+            .http2_keep_alive_interval(self.probe_interval())
+            .keep_alive_timeout(self.keepalive_timeout)
     }
 
     /// Opens a connection without HTTP/2, for callers that bring their own implementation.
@@ -125,7 +128,7 @@ impl Options {
     }
 
     /// Applies the dial timeout to the whole attempt, including name resolution and handshake.
-    async fn with_dial_timeout<T, E: std::error::Error + 'static>(
+    pub(super) async fn with_dial_timeout<T, E: std::error::Error + 'static>(
         &self,
         address: &str,
         connected: impl Future<Output = Result<T, E>>,

@@ -4,20 +4,35 @@ use std::time::Duration;
 
 use tonic::Code::{Cancelled, DeadlineExceeded, Internal, ResourceExhausted, Unavailable, Unknown};
 
-use super::ClientError;
+use super::{ClientError, Error};
 
 /// A failover takes milliseconds, so the first delay is short.
 const FIRST_DELAY: Duration = Duration::from_millis(2);
 const MAX_DELAY: Duration = Duration::from_millis(200);
 
 /// Exponential backoff between attempts.
-#[derive(Default)]
-pub(super) struct Backoff(Duration);
+pub(super) struct Backoff {
+    delay: Duration,
+    max_delay: Duration,
+}
 
 impl Backoff {
+    pub fn up_to(max_delay: Duration) -> Backoff {
+        Backoff {
+            delay: FIRST_DELAY,
+            max_delay,
+        }
+    }
+
     pub async fn wait(&mut self) {
-        self.0 = (4 * self.0).clamp(FIRST_DELAY, MAX_DELAY);
-        tokio::time::sleep(self.0).await;
+        tokio::time::sleep(self.delay).await;
+        self.delay = (4 * self.delay).min(self.max_delay);
+    }
+}
+
+impl Default for Backoff {
+    fn default() -> Backoff {
+        Backoff::up_to(MAX_DELAY)
     }
 }
 
@@ -68,6 +83,21 @@ where
     loop {
         match attempt().await {
             Err(error) if error.is_retryable() => report(&error),
+            result => return result,
+        }
+        backoff.wait().await;
+    }
+}
+
+/// Repeats an operation for as long as it fails with [`Error::Unavailable`].
+pub(super) async fn until_available<T, E: Into<Error>, F>(attempt: impl Fn() -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let mut backoff = Backoff::default();
+    loop {
+        match attempt().await.map_err(E::into) {
+            Err(Error::Unavailable(error)) => tracing::debug!(%error, "request failed; retrying"),
             result => return result,
         }
         backoff.wait().await;

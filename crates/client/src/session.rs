@@ -1,36 +1,41 @@
 //! A lease that is kept alive in the background, for locks and elections.
 //!
-//! The lease is renewed after a third of its TTL, at any endpoint that responds. An endpoint that does not
-//! respond within a sixth of the TTL is skipped, and the next one gets twice the timeout in case all
-//! endpoints are busy. The session is lost when the server reports that the lease is gone, or when the TTL
-//! has passed since the last successful renewal was *sent*: from then on the server may have expired the
-//! lease and deleted its keys.
+//! The lease is renewed after a third of its TTL. The session is lost when the server reports that the lease
+//! is gone, or when the TTL has passed since the last successful renewal was *sent*: from then on the server
+//! may have expired the lease and deleted its keys.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
 };
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
+use super::failover::{Connection, Retry, stub};
 use super::retry::Backoff;
-use super::{Client, ClientError, Retry};
+use super::{Client, ClientError, Error};
 
 impl Client {
+    /// Grants a lease and keeps it alive. The TTL is rounded up to whole seconds, and to the server's minimum.
+    pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
+        Ok(Session::open(Arc::new(self.clone()), ttl.as_secs_f64().ceil() as i64).await?)
+    }
+
     /// Renews a lease once. A TTL of zero means that the lease does not exist.
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, ClientError> {
         // Open a new stream for each renewal: renewals are seconds apart, and an idle stream could break
         // unnoticed.
-        let call = |channel, request: tonic::Request<LeaseKeepAliveRequest>| async move {
+        let call = |connection: Arc<Connection>, request: tonic::Request<LeaseKeepAliveRequest>| async move {
             let (metadata, extensions, request) = request.into_parts();
             let stream = tokio_stream::once(request);
             let request = tonic::Request::from_parts(metadata, extensions, stream);
-            let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
+            let responses = stub!(LeaseClient, connection).lease_keep_alive(request).await?;
             let response = responses.into_inner().message().await?;
             let ended = || Status::unavailable("the stream has ended");
             response.map(tonic::Response::new).ok_or_else(ended)
@@ -41,30 +46,52 @@ impl Client {
 }
 
 /// A lease that is renewed in the background, until the session is closed or dropped.
+#[derive(Debug)]
 pub struct Session {
     client: Arc<Client>,
     lease: i64,
     lost: watch::Receiver<bool>,
     renewal_task: JoinHandle<()>,
+    /// The runtime that revokes the lease if the session is dropped. Without it, the lease expires.
+    revoker: Option<Handle>,
 }
 
 impl Session {
     /// Grants a lease with a TTL of `ttl` seconds, or the server's minimum TTL.
     pub async fn open(client: Arc<Client>, ttl: i64) -> Result<Session, ClientError> {
-        let sent = Instant::now();
-        let granted = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?;
+        // The TTL counts from the attempt that succeeds, so that a failover does not use it up.
+        let grant = |connection: Arc<Connection>, request| async move {
+            let sent = Instant::now();
+            let response = stub!(LeaseClient, connection).lease_grant(request).await?;
+            Ok(response.map(|granted| (granted, sent)))
+        };
+        let (granted, sent) = client
+            .call(Retry::Idempotent, LeaseGrantRequest { ttl, id: 0 }, grant)
+            .await?;
+        Ok(Session::adopt(client, &granted, sent))
+    }
+
+    /// Keeps a lease alive that the caller has granted, with a request that it sent at `sent`.
+    pub fn adopt(client: Arc<Client>, granted: &LeaseGrantResponse, sent: Instant) -> Session {
+        let LeaseGrantResponse { id: lease, ttl, .. } = *granted;
         let (lost_sender, lost) = watch::channel(false);
         let task_client = client.clone();
         let renewal_task = tokio::spawn(async move {
-            renew_until_lost(&task_client, granted.id, sent, seconds(granted.ttl)).await;
+            renew_until_lost(&task_client, lease, sent, seconds(ttl)).await;
             let _ = lost_sender.send(true);
         });
-        Ok(Session {
+        Session {
             client,
-            lease: granted.id,
+            lease,
             lost,
             renewal_task,
-        })
+            revoker: None,
+        }
+    }
+
+    pub(super) fn revoke_on_drop(mut self) -> Session {
+        self.revoker = Some(Handle::current());
+        self
     }
 
     /// The lease ID.
@@ -79,22 +106,29 @@ impl Session {
         let _ = lost.wait_for(|lost| *lost).await;
     }
 
+    /// Whether the lease may have expired.
+    pub fn is_lost(&self) -> bool {
+        *self.lost.borrow()
+    }
+
     /// Revokes the lease, which deletes the attached keys.
-    pub async fn close(self) -> Result<(), ClientError> {
+    pub async fn close(mut self) -> Result<(), ClientError> {
         self.renewal_task.abort();
-        let request = LeaseRevokeRequest { id: self.lease };
-        let call = |channel, request| async move { LeaseClient::new(channel).lease_revoke(request).await };
-        // Idempotent: a lease that does not exist any more is the desired result.
-        match self.client.call(Retry::Idempotent, request, call).await {
-            Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
-            result => result.map(|_| ()),
-        }
+        self.client.ensure_revoked(self.lease).await?;
+        self.revoker = None;
+        Ok(())
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
         self.renewal_task.abort();
+        if let Some(runtime) = &self.revoker {
+            let client = self.client.clone();
+            let lease = self.lease;
+            // The call's timeout bounds this task. If it fails, the lease expires.
+            runtime.spawn(async move { client.ensure_revoked(lease).await });
+        }
     }
 }
 
@@ -121,7 +155,8 @@ async fn renew(client: &Client, lease: i64, mut timeout: Duration) -> i64 {
         match tokio::time::timeout(timeout, client.lease_keep_alive_once(lease)).await {
             Ok(Ok(response)) => return response.ttl.max(0),
             Ok(Err(error)) => tracing::debug!(lease, error = error.to_string(), "lease not renewed yet"),
-            // A machine without power does not close its connections.
+            // Probes miss a member that only fails to forward renewals, and a dead connection through a load
+            // balancer. The next attempt gets more time, in case all endpoints are busy.
             Err(_) => {
                 client.leave_endpoint();
                 timeout *= 2;

@@ -35,7 +35,7 @@ async fn run(name: &str, cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-async fn config_watch_sees_changes_made_before_the_watch_started() {
+async fn config_watch_prints_each_update() {
     let cluster = Cluster::start(3).await;
     assert_eq!(
         run("config_watch", &cluster).await,

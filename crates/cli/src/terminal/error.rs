@@ -1,6 +1,6 @@
 //! The error that ends a command: its message, and etcdctl's exit code for it.
 
-use pontoon_client::{ClientError, WatchError};
+use pontoon_client::{ClientError, Error, WatchError};
 
 /// etcdctl's exit codes.
 pub mod exit {
@@ -72,9 +72,20 @@ impl From<ClientError> for CommandError {
         let code = match error {
             ClientError::Unreachable { .. } | ClientError::Login(_) => exit::BAD_CONNECTION,
             ClientError::Server(_) => exit::ERROR,
-            ClientError::Address(_) => exit::BAD_ARGUMENTS,
+            ClientError::Address(_) => return CommandError::bad_arguments(format!("--endpoints: {error}")),
         };
         CommandError::new(code, error.to_string())
+    }
+}
+
+impl From<Error> for CommandError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Unavailable(error) | Error::OutcomeUnknown(error) | Error::Other(error) => error.into(),
+            // This is etcdctl's text.
+            Error::LockLost => CommandError::other("session expired"),
+            error => CommandError::other(error.to_string()),
+        }
     }
 }
 

@@ -1,0 +1,96 @@
+//! The error of the calls that accept protobuf messages.
+
+use std::error::Error as _;
+use std::sync::Arc;
+
+use pontoon_proto::error::Error;
+use pontoon_transport::root_cause::root_cause;
+use tonic::{Code, Status};
+
+/// Why a call failed. Convert it into an [`Error`](crate::Error) to decide what to do next.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum ClientError {
+    /// The connection failed, so nothing was sent.
+    #[error("cannot reach {endpoint}: {cause}")]
+    Unreachable {
+        /// The endpoint tried last.
+        endpoint: String,
+        /// The cause of the failure.
+        cause: String,
+    },
+    /// The server responded with an error.
+    #[error("{}", .0.message())]
+    Server(Status),
+    /// An endpoint is not a valid address.
+    #[error("{0:?} is not an address such as 127.0.0.1:2379 or http://host:2379")]
+    Address(String),
+    /// The server rejected the credentials.
+    #[error("{}", .0.message())]
+    Login(Status),
+}
+
+impl ClientError {
+    /// The gRPC code, if a server responded.
+    pub fn code(&self) -> Option<Code> {
+        match self {
+            ClientError::Server(status) | ClientError::Login(status) => Some(status.code()),
+            _ => None,
+        }
+    }
+
+    /// Whether a write failed in such a way that it may have been applied, or may be applied later.
+    pub fn is_outcome_unknown(&self) -> bool {
+        let ClientError::Server(status) = self else {
+            return false;
+        };
+        status
+            .source()
+            .is_some_and(|source| source.is::<OutcomeUnknown>())
+    }
+
+    /// The API error with this text. The reason of a canceled watch has a prefix before the text.
+    pub(super) fn api_error(&self) -> Option<Error> {
+        Error::parse(self.to_string().rsplit("desc = ").next()?)
+    }
+
+    pub(super) fn outcome_unknown(status: Status) -> ClientError {
+        let mut status = with_plain_message(status);
+        status.set_source(Arc::new(OutcomeUnknown));
+        ClientError::Server(status)
+    }
+
+    /// The error of a watch or a cache that has outlived its task.
+    pub(super) fn runtime_stopped() -> ClientError {
+        ClientError::Server(Status::aborted("the Tokio runtime has shut down"))
+    }
+
+    pub(super) fn unreachable(endpoint: &str, cause: String) -> ClientError {
+        let endpoint = endpoint.to_string();
+        ClientError::Unreachable { endpoint, cause }
+    }
+}
+
+/// Marks the status of a write. A new variant of [`ClientError`] would break exhaustive matches.
+#[derive(Debug, thiserror::Error)]
+#[error("the outcome of the write is unknown")]
+struct OutcomeUnknown;
+
+impl From<Status> for ClientError {
+    fn from(status: Status) -> ClientError {
+        ClientError::Server(with_plain_message(status))
+    }
+}
+
+/// If the connection broke, the status holds the cause. A status without a message indicates that the
+/// endpoint is not a client port.
+fn with_plain_message(status: Status) -> Status {
+    let text = match status.source() {
+        Some(source) if !source.is::<OutcomeUnknown>() => root_cause(&status),
+        None if status.message().is_empty() => format!(
+            "{}: check that this is a client port",
+            status.code().description()
+        ),
+        _ => return status,
+    };
+    Status::new(status.code(), text)
+}

@@ -1,0 +1,107 @@
+//! The queue of a mutex or an election.
+//!
+//! The key with the lowest create revision is first. Every other waiter watches its predecessor's key, and
+//! checks again when that key is deleted. Requests are retried, so waiters keep their positions when a member
+//! fails.
+
+use bytes::Bytes;
+use pontoon_proto::lock_queue::{lease_key, newest_key_before, oldest_key};
+
+use crate::failover::Retry;
+use crate::kv::Keys;
+use crate::pb::etcdserverpb::request_op::Request::RequestRange;
+use crate::pb::etcdserverpb::watch_create_request::FilterType;
+use crate::retry::until_available;
+use crate::{ApiError, Client, Condition, Error, Op, Txn, TxnOutcome};
+
+/// A key in a queue.
+#[derive(Debug, Clone)]
+pub(super) struct Position {
+    pub client: Client,
+    pub key: Bytes,
+    pub create_revision: i64,
+    /// The revision at which the queue was last read.
+    pub revision: i64,
+    pub is_first: bool,
+    prefix: Bytes,
+}
+
+impl Position {
+    /// Appends a key that is attached to the lease.
+    pub async fn join(client: &Client, prefix: &Bytes, lease: i64, value: &[u8]) -> Result<Position, Error> {
+        let key = lease_key(prefix, lease);
+        // The key already exists if this request is a retry.
+        let join = Txn::new()
+            .when(Condition::absent(&key))
+            .then(Op::put_with_lease(&key, value, lease))
+            .then(RequestRange(oldest_key(prefix)))
+            .otherwise(Op::get(&key))
+            .otherwise(RequestRange(oldest_key(prefix)));
+        let joined = match commit_idempotent(client, join).await {
+            Err(Error::Rejected(ApiError::LeaseNotFound)) => return Err(Error::LockLost),
+            joined => joined?,
+        };
+        Ok(Position {
+            client: client.clone(),
+            create_revision: joined
+                .kvs(0)
+                .first()
+                .map_or(joined.revision, |own| own.create_revision),
+            revision: joined.revision,
+            is_first: joined.kvs(1).first().is_some_and(|first| first.key == key),
+            prefix: prefix.clone(),
+            key,
+        })
+    }
+
+    /// A transaction that succeeds while the key is in the queue.
+    pub fn if_queued(&self) -> Txn {
+        Txn::new().when(Condition::create_revision(&self.key).equals(self.create_revision))
+    }
+
+    pub async fn wait_until_first(&mut self) -> Result<(), Error> {
+        while !self.is_first {
+            let predecessor = RequestRange(newest_key_before(&self.prefix, self.create_revision - 1));
+            let found = commit_idempotent(&self.client, self.if_queued().then(predecessor)).await?;
+            if !found.succeeded {
+                return Err(Error::LockLost);
+            }
+            self.revision = found.revision;
+            match found.kvs(0).first() {
+                Some(predecessor) => self.wait_for_deletion(&predecessor.key).await?,
+                None => self.is_first = true,
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn wait_until_removed(&mut self) -> Result<(), Error> {
+        loop {
+            self.wait_for_deletion(&self.key).await?;
+            let found = commit_idempotent(&self.client, Txn::new().then(Op::get(&self.key))).await?;
+            if found.kvs(0).first().map(|own| own.create_revision) != Some(self.create_revision) {
+                return Ok(());
+            }
+            self.revision = found.revision;
+        }
+    }
+
+    /// Waits for the deletion of a key that exists at `self.revision`. Also returns if that history has been
+    /// compacted.
+    async fn wait_for_deletion(&self, key: &Bytes) -> Result<(), Error> {
+        let deletion = || async {
+            let mut request = Keys::one(key).watch(self.revision + 1);
+            request.filters.push(FilterType::Noput.into());
+            self.client.watch(request).await?.next().await
+        };
+        match until_available(deletion).await {
+            Ok(_) | Err(Error::Rejected(ApiError::Compacted)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+async fn commit_idempotent(client: &Client, txn: Txn) -> Result<TxnOutcome, Error> {
+    let response = until_available(|| client.txn_with(Retry::Idempotent, txn.clone().into())).await?;
+    Ok(response.into())
+}

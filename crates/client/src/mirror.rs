@@ -1,0 +1,135 @@
+//! Follows the contents of a prefix: reads it, watches it from that revision, and starts over if the watch
+//! falls behind a compaction. Caches and the observers of elections are built on this.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::kv::Keys;
+use crate::pb::etcdserverpb::ResponseHeader;
+use crate::retry::Backoff;
+use crate::watch::Responses;
+use crate::{ApiError, Client, Error, Event, EventType, KeyPager, KeyValue};
+
+/// The keys with a prefix at one revision. It never changes, and is cheap to clone.
+#[derive(Debug, Clone, Default)]
+pub struct Snapshot {
+    pub(crate) header: ResponseHeader,
+    /// Copied on a change only if the application still holds the previous snapshot.
+    kvs: Arc<BTreeMap<Bytes, KeyValue>>,
+}
+
+impl Snapshot {
+    /// Looks up a key, which includes the prefix.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&KeyValue> {
+        self.kvs.get(key.as_ref())
+    }
+
+    /// All key-value pairs, in key order.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &KeyValue> {
+        self.kvs.values()
+    }
+
+    /// The revision at which the store had these contents.
+    pub fn revision(&self) -> i64 {
+        self.header.revision
+    }
+
+    pub(crate) fn apply(&mut self, update: Update) {
+        match update {
+            Update::Reset(snapshot) => *self = snapshot,
+            Update::Revision(header, events) => {
+                self.header = header;
+                let kvs = Arc::make_mut(&mut self.kvs);
+                for Event { kind, kv, .. } in events {
+                    match kind {
+                        EventType::Put => kvs.extend([entry(kv)]),
+                        EventType::Delete => drop(kvs.remove(&kv.key)),
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Copies the key and the value, which would otherwise keep their whole response in memory.
+fn entry(mut kv: KeyValue) -> (Bytes, KeyValue) {
+    kv.key = Bytes::copy_from_slice(&kv.key);
+    kv.value = Bytes::copy_from_slice(&kv.value);
+    (kv.key.clone(), kv)
+}
+
+pub(crate) enum Update {
+    Reset(Snapshot),
+    /// All events of one revision.
+    Revision(ResponseHeader, Vec<Event>),
+}
+
+pub(crate) struct Mirror {
+    client: Client,
+    keys: Keys,
+    /// `None` if the prefix must be read first.
+    watch: Option<Responses>,
+    /// The remaining revisions of the last response.
+    updates: VecDeque<Update>,
+}
+
+impl Mirror {
+    pub fn new(client: Client, prefix: impl AsRef<[u8]>) -> Mirror {
+        Mirror {
+            client,
+            keys: Keys::prefix(prefix),
+            watch: None,
+            updates: VecDeque::new(),
+        }
+    }
+
+    /// Waits for the next update, through any outage. The first one is a reset.
+    pub async fn next_update(&mut self) -> Result<Update, Error> {
+        let mut backoff = Backoff::default();
+        loop {
+            if let Some(update) = self.updates.pop_front() {
+                return Ok(update);
+            }
+            match self.fetch().await {
+                Err(error @ (Error::Unavailable(_) | Error::Rejected(ApiError::Compacted))) => {
+                    tracing::debug!(%error, "failed to follow a prefix; reading it again");
+                    self.watch = None;
+                    backoff.wait().await;
+                }
+                result => result?,
+            }
+        }
+    }
+
+    async fn fetch(&mut self) -> Result<(), Error> {
+        let Some(watch) = &mut self.watch else {
+            let snapshot = self.read().await?;
+            let request = self.keys.clone().watch(snapshot.revision() + 1);
+            self.watch = Some(Responses::open(&self.client, request).await?);
+            self.updates.push_back(Update::Reset(snapshot));
+            return Ok(());
+        };
+        let response = watch.receive().await?;
+        let mut header = response.header.unwrap_or_default();
+        let events: Vec<Event> = response.events.into_iter().map(Event::from).collect();
+        for events in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
+            header.revision = events[0].kv.mod_revision;
+            self.updates.push_back(Update::Revision(header, events.to_vec()));
+        }
+        Ok(())
+    }
+
+    async fn read(&self) -> Result<Snapshot, Error> {
+        let mut pager = KeyPager::open(&self.client, self.keys.clone().get()).await?;
+        let mut kvs = BTreeMap::new();
+        while let Some(page) = pager.next_page().await? {
+            kvs.extend(page.into_iter().map(entry));
+        }
+        Ok(Snapshot {
+            header: pager.header,
+            kvs: Arc::new(kvs),
+        })
+    }
+}
