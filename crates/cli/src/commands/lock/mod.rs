@@ -1,12 +1,11 @@
 //! `lock` and `elect`: distributed locks and leader election.
 //!
-//! The command itself waits in the queue (`queue.rs`), so it survives the failure of any member.
-//!
 //! Both depend on a [`Session`], a lease that is kept alive. If this process dies, the lease soon expires,
 //! which releases the lock or the leadership. On a graceful exit, including Ctrl-C, it revokes the lease, so
 //! the next waiter can proceed immediately.
 
-mod queue;
+mod job;
+mod processes;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -15,12 +14,11 @@ use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_client::{ClientError, Session, retry};
+use pontoon_client::{MutexGuard, Session, StreamExt, retry};
+use pontoon_proto::lock_queue::{oldest_key, prefix};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
-use pontoon_proto::pb::v3electionpb::LeaderRequest;
-use rustix::process::{Pid, kill_process};
-use tokio::process::Child;
 
+use self::job::Job;
 use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
@@ -30,16 +28,20 @@ use crate::terminal::signals::Signals;
 
 /// TTL of a candidate's lease, in seconds.
 const ELECTION_TTL: i64 = 60;
-/// Pause before the next attempt.
-const RETRY: Duration = Duration::from_millis(200);
+/// The time between SIGTERM and SIGKILL after the lock is lost. The next holder may already be running.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 const HELP_LOCK: &str = "\
 Acquires the lock, prints its key, and holds the lock until interrupted. If COMMAND is given, runs it while \
 holding the lock, with the key in ETCD_LOCK_KEY and the revision in ETCD_LOCK_REV, and exits with its exit \
 code.
 
+The lock is held until COMMAND and its background processes have exited, except for daemons that start \
+their own session. SIGINT or SIGTERM terminates all processes that COMMAND has started, and a second signal \
+kills them.
+
 If no member is reachable for the length of the TTL, the lock is lost and another client may acquire it. \
-COMMAND is then terminated, and the exit code is 1.
+All these processes are then terminated, and killed after one second. The exit code is 1.
 
 Examples:
   pontoon lock backup -- ./backup.sh
@@ -93,58 +95,42 @@ pub async fn elect(context: &Context, args: ElectArgs) -> Result<ExitCode, Comma
 
 async fn campaign(context: &Context, name: Bytes, value: Bytes) -> Result<ExitCode, CommandError> {
     let mut signals = Signals::listen()?;
-    let session = Session::open(context.client.clone(), ELECTION_TTL).await?;
-    let leading = async {
-        let turn = queue::wait_for_turn(&context.client, &name, session.lease(), value, report);
-        let turn = signals.unless_interrupted(turn).await?;
-        print_key(context, &turn.key).await?;
-        signals.received().await;
-        Ok(ExitCode::SUCCESS)
-    };
-    let outcome = unless_session_lost(&session, leading).await;
-    close_session(session, outcome).await
+    with_session(context, ELECTION_TTL, async |session| {
+        let election = context.client.election(name);
+        let elected = async { Ok(election.campaign_with(session, value).await?) };
+        let leadership = signals.unless_interrupted(elected).await?;
+        hold(context, &leadership, &mut signals).await
+    })
+    .await
 }
 
 pub async fn lock(context: &Context, args: LockArgs) -> Result<ExitCode, CommandError> {
     let LockArgs { name, command, ttl } = args;
     let mut signals = Signals::listen()?;
-    let session = Session::open(context.client.clone(), ttl).await?;
-    let locking = async {
-        let turn = queue::wait_for_turn(&context.client, &name, session.lease(), Bytes::new(), report);
-        signals.unless_interrupted(turn).await
-    };
-    let outcome = match unless_session_lost(&session, locking).await {
-        Err(failed) => Err(failed),
-        Ok(owned) if command.is_empty() => {
-            let holding = async {
-                print_key(context, &owned.key).await?;
-                signals.received().await;
-                Ok(ExitCode::SUCCESS)
-            };
-            unless_session_lost(&session, holding).await
+    with_session(context, ttl, async |session| {
+        let mutex = context.client.mutex(name);
+        let locked = async { Ok(mutex.lock_with(session).await?) };
+        let guard = signals.unless_interrupted(locked).await?;
+        if command.is_empty() {
+            hold(context, &guard, &mut signals).await
+        } else {
+            run_command(&guard, &mut signals, &command).await
         }
-        Ok(owned) => run_command(&session, &mut signals, &command, &owned.key, owned.revision).await,
-    };
-    close_session(session, outcome).await
+    })
+    .await
 }
 
-/// Runs `work`, unless the session is lost first.
-async fn unless_session_lost<T>(
-    session: &Session,
-    work: impl Future<Output = Result<T, CommandError>>,
-) -> Result<T, CommandError> {
-    tokio::select! {
-        done = work => done,
-        () = session.lost() => Err(CommandError::other("session expired")),
-    }
-}
-
-/// Closes the session and returns `outcome`.
-async fn close_session(
-    session: Session,
-    outcome: Result<ExitCode, CommandError>,
+/// Runs `work` with a new session, and waits for the revocation of its lease. A revocation in the background
+/// would not complete before this process exits.
+async fn with_session(
+    context: &Context,
+    ttl: i64,
+    work: impl AsyncFnOnce(Session) -> Result<ExitCode, CommandError>,
 ) -> Result<ExitCode, CommandError> {
-    if let Err(error) = session.close().await {
+    let session = Session::open(context.client.clone(), ttl).await?;
+    let lease = session.lease();
+    let outcome = work(session).await;
+    if let Err(error) = context.client.ensure_revoked(lease).await {
         output::error_line(format!(
             "cannot revoke the lease, which will expire after its TTL: {error}"
         ));
@@ -152,9 +138,21 @@ async fn close_session(
     outcome
 }
 
-/// Reports an error that is about to be retried.
-fn report(error: &ClientError) {
-    output::error_line(format!("retrying: {error}"));
+/// Holds a lock or a leadership until a signal arrives.
+async fn hold(
+    context: &Context,
+    guard: &MutexGuard,
+    signals: &mut Signals,
+) -> Result<ExitCode, CommandError> {
+    let holding = async {
+        print_key(context, guard.key()).await?;
+        signals.received().await;
+        Ok(ExitCode::SUCCESS)
+    };
+    tokio::select! {
+        outcome = holding => outcome,
+        () = guard.lost() => Err(pontoon_client::Error::LockLost.into()),
+    }
 }
 
 /// Prints the key-value pair that represents the lock or the leadership.
@@ -169,46 +167,44 @@ async fn print_key(context: &Context, key: &[u8]) -> Result<(), CommandError> {
 
 /// Runs a command while the lock is held, and returns its exit code.
 async fn run_command(
-    session: &Session,
+    guard: &MutexGuard,
     signals: &mut Signals,
-    command: &[OsString],
-    key: &[u8],
-    revision: i64,
+    words: &[OsString],
 ) -> Result<ExitCode, CommandError> {
-    let spawned = tokio::process::Command::new(&command[0])
-        .args(&command[1..])
-        .env("ETCD_LOCK_KEY", OsStr::from_bytes(key))
-        .env("ETCD_LOCK_REV", revision.to_string())
-        .spawn();
-    let mut child = spawned.map_err(|error| {
-        let name = command[0].to_string_lossy();
+    let mut command = tokio::process::Command::new(&words[0]);
+    command
+        .args(&words[1..])
+        .env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()))
+        .env("ETCD_LOCK_REV", guard.revision().to_string());
+    let mut job = Job::start(&mut command).map_err(|error| {
+        let name = words[0].to_string_lossy();
         CommandError::other(format!("cannot run {name:?}: {error}"))
     })?;
     tokio::select! {
-        status = child.wait() => return exit_code(status),
-        () = session.lost() => {
-            output::error_line("Error: session expired: the lock was lost, terminating the command");
-            terminate(&child);
-            exit_code(child.wait().await)?;
-            // Ignore the command's exit code: part of its work was done without the lock.
-            return Ok(ExitCode::from(exit::ERROR));
-        }
-        // Ctrl-C at a terminal also reaches the command, but a signal sent only to this process must be
-        // forwarded.
-        () = signals.received() => terminate(&child),
+        status = supervise(&mut job, signals) => return exit_code(status),
+        () = guard.lost() => {}
     }
-    exit_code(child.wait().await)
+    output::error_line("Error: session expired: the lock was lost, terminating the command");
+    if tokio::time::timeout(GRACE_PERIOD, job.terminate()).await.is_err() {
+        exit_code(job.kill().await)?;
+    }
+    // Ignore the command's exit code: part of its work was done without the lock.
+    Ok(ExitCode::from(exit::ERROR))
 }
 
-fn terminate(child: &Child) {
-    let id = child
-        .id()
-        .and_then(|id| i32::try_from(id).ok())
-        .and_then(Pid::from_raw);
-    if let Some(id) = id {
-        // An error means that the process has already exited.
-        let _ = kill_process(id, rustix::process::Signal::TERM);
+/// Waits for a job. The first signal terminates it, and the second kills it. The lock is still held, so the
+/// job's cleanup needs no time limit.
+async fn supervise(job: &mut Job, signals: &mut Signals) -> std::io::Result<ExitStatus> {
+    tokio::select! {
+        biased;
+        () = signals.received() => {}
+        status = job.wait() => return status,
     }
+    tokio::select! {
+        status = job.terminate() => return status,
+        () = signals.received() => {}
+    }
+    job.kill().await
 }
 
 fn exit_code(status: std::io::Result<ExitStatus>) -> Result<ExitCode, CommandError> {
@@ -223,29 +219,24 @@ fn exit_code(status: std::io::Result<ExitStatus>) -> Result<ExitCode, CommandErr
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(exit::ERROR)))
 }
 
-/// Prints each new leader. Fails over to another endpoint if the connection is lost.
+/// Prints each new leader.
 async fn observe(context: &Context, name: Bytes) -> Result<ExitCode, CommandError> {
     let mut signals = Signals::listen()?;
     let observing = async {
-        let mut last = 0;
-        loop {
-            let request = LeaderRequest { name: name.clone() };
-            let mut leaders = retry(report, || context.client.observe(request.clone())).await?;
-            while let Ok(Some(leader)) = leaders.message().await {
-                let revision = leader.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-                if std::mem::replace(&mut last, revision) == revision {
-                    // Already printed, before the endpoint was lost.
-                    continue;
-                }
-                let response = RangeResponse {
-                    header: leader.header,
-                    kvs: leader.kv.into_iter().collect(),
-                    ..RangeResponse::default()
-                };
-                context.print(pair_lines(&response.kvs, context.style), &response)?;
-            }
-            tokio::time::sleep(RETRY).await;
+        // The observer waits silently for an unavailable cluster, which would hide a wrong endpoint.
+        let report = |error: &_| output::error_line(format!("retrying: {error}"));
+        retry(report, || context.client.range(oldest_key(&prefix(&name)))).await?;
+        let mut leaders = context.client.election(&name).observe();
+        while let Some(leader) = leaders.next().await.transpose()? {
+            let Some(kv) = leader.kv else { continue };
+            let response = RangeResponse {
+                header: leader.header,
+                kvs: vec![kv],
+                ..RangeResponse::default()
+            };
+            context.print(pair_lines(&response.kvs, context.style), &response)?;
         }
+        Ok(ExitCode::SUCCESS)
     };
     tokio::select! {
         outcome = observing => outcome,

@@ -1,0 +1,141 @@
+//! The command that runs under a lock, and every process that it starts.
+//!
+//! The job is the tree of descendants, not a process group. It therefore shares this process's group, and
+//! with it the terminal, Ctrl-C and Ctrl-Z, also in a pipeline. The tree also includes programs that create
+//! their own groups, such as `timeout`.
+//!
+//! On Linux, this process adopts the job's orphans, so none can leave the tree. Other systems lack that, and
+//! an orphan is tracked only if its parent was alive when the job was stopped.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use tokio::process::{Child, Command};
+use tokio::time::{sleep, timeout};
+
+use super::processes::{self, Process};
+
+/// How often the process table is read while the job is ending.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often adopted orphans are reaped while the command runs.
+const REAP_INTERVAL: Duration = Duration::from_secs(1);
+
+pub struct Job {
+    command: Child,
+    own_session: i32,
+    /// Descendants that are older than the job, such as those of a shell that has run `exec pontoon lock`.
+    unrelated: BTreeSet<i32>,
+    /// The processes that have been signaled, and still existed at the last check.
+    signaled: BTreeSet<i32>,
+}
+
+impl Job {
+    pub fn start(command: &mut Command) -> io::Result<Job> {
+        // Some emulators do not support this. The job is then tracked as on other systems.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
+        let family = processes::with_descendants(&process_table(), |process| process.id == own_id());
+        Ok(Job {
+            command: command.spawn()?,
+            own_session: family.first().map_or(0, |own| own.session),
+            unrelated: family.iter().map(|process| process.id).collect(),
+            signaled: BTreeSet::new(),
+        })
+    }
+
+    /// Waits for the command and its background processes, but not for daemons, which have their own
+    /// sessions. Cancel-safe.
+    pub async fn wait(&mut self) -> io::Result<ExitStatus> {
+        while timeout(REAP_INTERVAL, self.command.wait()).await.is_err() {
+            self.scan();
+        }
+        while self
+            .scan()
+            .iter()
+            .any(|process| process.session == self.own_session)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.command.wait().await
+    }
+
+    /// Sends SIGTERM to the whole job, and waits until all of it has exited. Cancel-safe.
+    ///
+    /// A process that starts afterward may be part of its parent's cleanup, so it is signaled only if it
+    /// outlives that parent.
+    pub async fn terminate(&mut self) -> io::Result<ExitStatus> {
+        self.stop(Signal::TERM).await
+    }
+
+    /// Sends SIGKILL to the whole job, and waits until all of it has exited.
+    pub async fn kill(&mut self) -> io::Result<ExitStatus> {
+        self.stop(Signal::KILL).await
+    }
+
+    async fn stop(&mut self, signal: Signal) -> io::Result<ExitStatus> {
+        let mut signals_all = signal == Signal::KILL || self.signaled.is_empty();
+        loop {
+            self.command.try_wait()?;
+            let remaining = self.scan();
+            if remaining.is_empty() {
+                return self.command.wait().await;
+            }
+            // Parents come first, so that a script cannot continue with its next step.
+            for process in remaining {
+                if signals_all || (process.parent == own_id() && !self.signaled.contains(&process.id)) {
+                    self.signaled.insert(process.id);
+                    send(process, signal);
+                    // A stopped process handles the signal only when it continues.
+                    send(process, Signal::CONT);
+                }
+            }
+            signals_all = signal == Signal::KILL;
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Lists the processes of the job, and then reaps the orphans that have exited. Those are still listed,
+    /// because they may have started a child that this scan has missed.
+    fn scan(&mut self) -> Vec<Process> {
+        let parent = own_id();
+        let command = self.command.id().map(u32::cast_signed);
+        let mut table = process_table();
+        let exists = |id: &i32| table.iter().any(|process| process.id == *id);
+        self.signaled.retain(|id| exists(id) || Some(*id) == command);
+        self.unrelated.retain(exists);
+        if let Some(id) = command.filter(|id| !exists(id)) {
+            let session = self.own_session;
+            table.push(Process { id, parent, session });
+        }
+        let job = processes::with_descendants(&table, |process| {
+            (process.parent == parent && !self.unrelated.contains(&process.id))
+                || self.signaled.contains(&process.id)
+        });
+        let orphans = job
+            .iter()
+            .filter(|process| process.parent == parent && Some(process.id) != command);
+        for orphan in orphans.filter_map(|orphan| Pid::from_raw(orphan.id)) {
+            let _ = waitpid(Some(orphan), WaitOptions::NOHANG);
+        }
+        job
+    }
+}
+
+/// Without a process table, as in a chroot without `/proc`, the job is only the command itself.
+fn process_table() -> Vec<Process> {
+    processes::list().unwrap_or_default()
+}
+
+fn own_id() -> i32 {
+    std::process::id().cast_signed()
+}
+
+fn send(process: Process, signal: Signal) {
+    if let Some(id) = Pid::from_raw(process.id) {
+        // This fails if the process has exited, or belongs to another user. The caller waits in either case.
+        let _ = kill_process(id, signal);
+    }
+}

@@ -1,0 +1,93 @@
+//! Reads the process table: from `/proc` on Linux, and from `ps` elsewhere.
+
+use std::collections::BTreeSet;
+use std::io;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Process {
+    pub id: i32,
+    pub parent: i32,
+    /// 0 if it is unknown.
+    pub session: i32,
+}
+
+pub fn list() -> io::Result<Vec<Process>> {
+    if cfg!(target_os = "linux") {
+        // A process may exit between the two reads.
+        let entries = std::fs::read_dir("/proc")?.flatten();
+        let stats = entries
+            .filter(|entry| {
+                entry
+                    .file_name()
+                    .as_encoded_bytes()
+                    .iter()
+                    .all(u8::is_ascii_digit)
+            })
+            .filter_map(|entry| std::fs::read(entry.path().join("stat")).ok());
+        return Ok(stats
+            .filter_map(|stat| parse_stat(&String::from_utf8_lossy(&stat)))
+            .collect());
+    }
+    let ps = std::process::Command::new("ps")
+        .args(["-A", "-o", "pid=", "-o", "ppid="])
+        .stdout(std::process::Stdio::piped())
+        .spawn()?;
+    let ps_id = ps.id().cast_signed();
+    let output = ps.wait_with_output()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    Ok(text
+        .lines()
+        .filter_map(parse_ps)
+        .filter(|process| process.id != ps_id)
+        .collect())
+}
+
+/// Parses `pid (name) state ppid pgrp session …`. The name may contain any character.
+fn parse_stat(stat: &str) -> Option<Process> {
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+    Some(Process {
+        id: stat.split(' ').next()?.parse().ok()?,
+        parent: fields.nth(1)?.parse().ok()?,
+        session: fields.nth(1)?.parse().ok()?,
+    })
+}
+
+fn parse_ps(line: &str) -> Option<Process> {
+    let mut fields = line.split_whitespace();
+    Some(Process {
+        id: fields.next()?.parse().ok()?,
+        parent: fields.next()?.parse().ok()?,
+        session: 0,
+    })
+}
+
+/// The roots, followed by their descendants, generation by generation.
+pub fn with_descendants(table: &[Process], is_root: impl Fn(&Process) -> bool) -> Vec<Process> {
+    let (mut found, mut others): (Vec<Process>, Vec<Process>) = table.iter().copied().partition(is_root);
+    loop {
+        let parents: BTreeSet<i32> = found.iter().map(|process| process.id).collect();
+        let count = found.len();
+        found.extend(others.extract_if(.., |process| parents.contains(&process.parent)));
+        if found.len() == count {
+            return found;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_name_cannot_imitate_other_fields() {
+        let process = parse_stat("7 (a) S 1 1 1) R 5 6 4 0").unwrap();
+        assert_eq!((process.id, process.parent, process.session), (7, 5, 4));
+    }
+
+    #[test]
+    fn descendants_follow_their_parents() {
+        let table = ["  2  9", "  5  1", "  6  1", "  9  5"].map(|line| parse_ps(line).unwrap());
+        let found = with_descendants(&table, |process| process.id == 5);
+        assert_eq!(found, [table[1], table[3], table[0]]);
+    }
+}
