@@ -129,7 +129,25 @@ fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
     }
 }
 
+/// Starts over if a member fails during the transfer.
 async fn receive(context: &Context, path: &Path, skip_damaged: bool) -> Result<PartialFile, CommandError> {
+    let mut other_endpoints = context.client.endpoints().len() - 1;
+    loop {
+        match transfer(context, path, skip_damaged).await? {
+            Transfer::Complete(partial) => return Ok(partial),
+            Transfer::Interrupted(error) if other_endpoints == 0 => return Err(error),
+            Transfer::Interrupted(error) => output::error_line(format!("retrying: {}", error.message)),
+        }
+        other_endpoints -= 1;
+    }
+}
+
+enum Transfer {
+    Complete(PartialFile),
+    Interrupted(CommandError),
+}
+
+async fn transfer(context: &Context, path: &Path, skip_damaged: bool) -> Result<Transfer, CommandError> {
     let write_error =
         |error: io::Error| CommandError::other(format!("cannot write {}: {error}", path.display()));
     let waiting = Progress::start("waiting for the member to write the backup", 0);
@@ -151,8 +169,10 @@ async fn receive(context: &Context, path: &Path, skip_damaged: bool) -> Result<P
     loop {
         let message = tokio::time::timeout(STREAM_TIMEOUT, stream.message()).await;
         let message = message.map_err(|_| CommandError::other("the server stopped sending the backup"))?;
-        let Some(message) = message.map_err(stream_error)? else {
-            break;
+        let message = match message {
+            Ok(Some(message)) => message,
+            Ok(None) => break,
+            Err(status) => return Ok(Transfer::Interrupted(stream_error(status))),
         };
         complete = message.remaining_bytes == 0;
         writer.write_all(&message.blob).map_err(write_error)?;
@@ -161,7 +181,7 @@ async fn receive(context: &Context, path: &Path, skip_damaged: bool) -> Result<P
     }
     if complete {
         partial.file().sync_all().map_err(write_error)?;
-        Ok(partial)
+        Ok(Transfer::Complete(partial))
     } else {
         Err(CommandError::other(
             "the backup is not complete: the stream ended early",

@@ -74,7 +74,7 @@ pub(super) const OTHERS: &[Other] = &[
     },
     Other {
         code: "deadline-exceeded",
-        texts: &["context deadline exceeded"],
+        texts: &["context deadline exceeded", "Timeout expired"],
         grpc: "DeadlineExceeded",
         meaning: "No response arrived within --command-timeout. A write may or may not have been applied.",
         cause: "The cluster has no quorum, a disk or the network is slow, or the range is very large.",

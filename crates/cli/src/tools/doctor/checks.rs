@@ -103,7 +103,7 @@ fn quorum(cluster: &ClusterView) -> Finding {
         return Finding::fail("quorum", format!("{found}, and none can read: {error}"), next);
     }
     if !cluster.is_listed {
-        let next = "pass a --user that is allowed to read it";
+        let next = "run pontoon member list to see the error";
         return Finding::warn(
             "quorum",
             format!("{found}; the member list is not available"),

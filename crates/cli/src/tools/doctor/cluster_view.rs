@@ -7,7 +7,8 @@ use http::Request;
 use http_body_util::BodyExt;
 use pontoon_client::ClientError;
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::{Member, MemberListRequest, StatusResponse};
+use pontoon_proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon_proto::pb::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 use tower::ServiceExt;
@@ -177,6 +178,7 @@ fn unprobed(name: String, is_voter: bool, urls: Vec<String>) -> MemberView {
 async fn probe(context: &Context, mut member: MemberView) -> (MemberView, Option<String>) {
     for url in member.urls.clone() {
         let status = async {
+            check_responds(context, &url).await?;
             let client = context.client.of(&url)?;
             let status = client.status().await?;
             Ok::<_, ClientError>((client, status))
@@ -197,6 +199,18 @@ async fn probe(context: &Context, mut member: MemberView) -> (MemberView, Option
         return (member, Some(url));
     }
     (member, None)
+}
+
+/// The kernel accepts connections for a paused member, whose status would take the whole command timeout.
+/// This request has no login, which could wait for an election, so even a refusal counts as a response.
+async fn check_responds(context: &Context, url: &str) -> Result<(), ClientError> {
+    let mut client = MaintenanceClient::new(context.options.connect(url, None).await?);
+    let limit = 2 * context.options.dial_timeout;
+    let response = tokio::time::timeout(limit, client.status(StatusRequest {})).await;
+    response.map(drop).map_err(|_| ClientError::Unreachable {
+        endpoint: url.to_string(),
+        cause: format!("no response within {limit:?}"),
+    })
 }
 
 async fn fetch_reports(context: &Context, mut member: MemberView, url: Option<String>) -> MemberView {

@@ -97,18 +97,17 @@ async fn print_from_members(
         Some(path) => Some(IncidentWriter::create(path)?),
     };
     if !args.follow {
-        // All past events arrive in the first `journal` message.
-        while !printer.has_begun {
-            match messages.next().await? {
-                Some((kind, data)) => printer.handle_message(&kind, &data)?,
-                None => {
-                    return Err(CommandError::other(
-                        "the member closed the stream before it sent any event",
-                    ));
-                }
+        for _ in 1..context.client.endpoints().len() {
+            if print_past_events(&mut messages, printer).await? {
+                return Ok(());
             }
+            messages = Messages::of(context.client.look("/ui/events?all").await?);
         }
-        return Ok(());
+        let closed = || CommandError::other("the member closed the stream before it sent any event");
+        return print_past_events(&mut messages, printer)
+            .await?
+            .then_some(())
+            .ok_or_else(closed);
     }
     loop {
         while let Ok(Some((kind, data))) = messages.next().await {
@@ -122,6 +121,19 @@ async fn print_from_members(
             }
         };
     }
+}
+
+/// Prints the first `journal` message, which has all past events. Returns false if the stream ends first.
+async fn print_past_events(
+    messages: &mut Messages,
+    printer: &mut EventPrinter,
+) -> Result<bool, CommandError> {
+    while !printer.has_begun
+        && let Ok(Some((kind, data))) = messages.next().await
+    {
+        printer.handle_message(&kind, &data)?;
+    }
+    Ok(printer.has_begun)
 }
 
 struct EventPrinter {
