@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use pontoon_client::Client;
+use pontoon_client::{Client, Session};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{
     AlarmRequest, AlarmType, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
@@ -22,7 +22,7 @@ use super::is_error;
 
 /// The lease's TTL, which is about how long a failover takes.
 const TTL_SECONDS: i64 = 3;
-const RENEW_INTERVAL: Duration = Duration::from_millis(500);
+const ALARM_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Lock {
@@ -74,8 +74,8 @@ pub(super) async fn try_acquire(client: &Arc<Client>, id: i64) -> Result<Option<
         .await;
     match granted.map_err(anyhow::Error::from) {
         Ok(granted) => {
-            let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
-            Ok(Some(Lock::held_during(renew(client.clone(), id, sent, ttl))))
+            let session = Session::adopt(client.clone(), &granted, sent);
+            Ok(Some(Lock::held_during(async move { session.lost().await })))
         }
         Err(error) if is_error(&error, Error::LeaseExists) => Ok(None),
         // The NOSPACE alarm forbids grants. An operator is then about to delete keys and compact, which is
@@ -92,22 +92,6 @@ pub(super) async fn revoke(client: &Client, id: i64) {
     let _ = timeout(REQUEST_TIMEOUT, client.lease_revoke(LeaseRevokeRequest { id })).await;
 }
 
-/// Renews the lease, and returns when it may have expired.
-async fn renew(client: Arc<Client>, id: i64, mut renewed: Instant, ttl: Duration) {
-    loop {
-        sleep(RENEW_INTERVAL).await;
-        let sent = Instant::now();
-        if sent > renewed + ttl {
-            return;
-        }
-        match timeout(REQUEST_TIMEOUT, client.lease_keep_alive_once(id)).await {
-            Ok(Ok(response)) if response.ttl <= 0 => return,
-            Ok(Ok(_)) => renewed = sent,
-            Ok(Err(_)) | Err(_) => client.leave_endpoint(),
-        }
-    }
-}
-
 /// Returns when the NOSPACE alarm is no longer known to be raised.
 async fn alarm_raised(client: Arc<Client>) {
     while let Ok(response) = client.alarm(AlarmRequest::default()).await
@@ -116,6 +100,6 @@ async fn alarm_raised(client: Arc<Client>) {
             .iter()
             .any(|raised| raised.alarm() == AlarmType::Nospace)
     {
-        sleep(RENEW_INTERVAL).await;
+        sleep(ALARM_INTERVAL).await;
     }
 }
