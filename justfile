@@ -130,7 +130,7 @@ test-overload: (suite "unit") (suite "api") (suite "overload")
 
 # Test the command line and the client library
 [group("areas")]
-test-cli: (suite "cli") (suite "compat") (suite "docs")
+test-cli: (suite "cli") (suite "client") (suite "compat") (suite "docs")
 
 # Test TLS, HTTP/2 and DNS
 [group("areas")]

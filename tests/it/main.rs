@@ -15,6 +15,7 @@ mod api;
 mod archive;
 mod auth;
 mod cli;
+mod client;
 mod cluster;
 mod compat;
 mod docs;
