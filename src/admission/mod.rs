@@ -25,8 +25,8 @@ mod ticket;
 mod turns;
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 
 use pontoon_proto::poison::IgnorePoison;
 

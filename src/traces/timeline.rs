@@ -204,6 +204,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
+    use crate::traces::Breakdown;
 
     const MS: Duration = Duration::from_millis(1);
 

@@ -76,11 +76,11 @@ calls! {
     revision_at(HistoryClient, revision_at, RevisionAtRequest) -> RevisionAtResponse, Idempotent;
 
     /// Lists the heaviest clients of all members. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
-    clients(DiagnosticsClient::new, clients, ClientsRequest) -> ClientsResponse, Idempotent;
+    clients(DiagnosticsClient, clients, ClientsRequest) -> ClientsResponse, Idempotent;
     /// Measures the children of a prefix. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
-    usage(DiagnosticsClient::new, usage, UsageRequest) -> UsageResponse, Idempotent;
+    usage(DiagnosticsClient, usage, UsageRequest) -> UsageResponse, Idempotent;
     /// Resolves the aliases of archive locations. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
-    archives(DiagnosticsClient::new, archives, ArchivesRequest) -> ArchivesResponse, Idempotent;
+    archives(DiagnosticsClient, archives, ArchivesRequest) -> ArchivesResponse, Idempotent;
 
     /// Revokes a lease.
     lease_revoke(LeaseClient, lease_revoke, LeaseRevokeRequest) -> LeaseRevokeResponse, Never;
