@@ -418,6 +418,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs the accept queue of Linux")]
     async fn new_address_interrupts_attempt_at_a_silent_one() {
         let (_silent, old) = silent().await;
         let (_listener, new) = listening();
@@ -428,6 +429,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs the accept queue of Linux")]
     async fn silent_and_refusing_addresses_do_not_hide_a_working_one() {
         let (_silent, silent) = silent().await;
         let (_socket, refusing) = refusing();
@@ -438,6 +440,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs the accept queue of Linux")]
     async fn refusal_waits_for_neither_lookup_nor_silent_address() {
         let (_silent, silent) = silent().await;
         let (listener, address) = listening();

@@ -104,6 +104,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn usage_of_the_current_process_is_readable() {
         let usage = Usage::read(std::process::id()).unwrap();
         assert!(usage.resident_bytes > 0);
