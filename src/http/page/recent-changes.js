@@ -3,6 +3,8 @@
 import { CANARY_PREFIX } from "./canary.js";
 import { Grouping, MAX_PAUSE_MS } from "./change-groups.js";
 import { $, el, formatMoment, setChildren, setText } from "./dom.js";
+import { keyName } from "./key-bytes.js";
+import { startPrefix } from "./permissions.js";
 import { RecentHistory } from "./recent-history.js";
 import { hasNothingToUndo } from "./revert-plan.js";
 import { selectGroup } from "./selection.js";
@@ -69,7 +71,8 @@ export class RecentChanges {
       const recent = await this.history.read();
       if (turn !== this.turn) return;
       const groups = rank(recent, now);
-      setText($("recent-says"), describePeriod(recent));
+      const prefix = startPrefix(this.gateway);
+      setText($("recent-says"), describePeriod(recent) + (prefix ? ` Only under ${keyName(prefix)}` : ""));
       this.checks = new Map(groups.map(idOf).map((id) => [id, this.checks.get(id)]));
       this.draw(groups, recent);
       // The smallest groups are the quickest to check.

@@ -1,5 +1,6 @@
 // The summaries of the last hour. They are kept, so that each read fetches only the missing ones.
 
+import { startPrefix } from "./permissions.js";
 import { readSummaries } from "./summaries.js";
 
 const PERIOD_MS = 3_600_000;
@@ -47,7 +48,7 @@ export class RecentHistory {
     const deadline = performance.now() + SEARCH_MS;
     const summaries = [];
     for (;;) {
-      const page = await readSummaries(this.gateway, "", request);
+      const page = await readSummaries(this.gateway, startPrefix(this.gateway) ?? "", request);
       const recent = page.summaries.filter(({ time, isCompacted }) => time >= start && !isCompacted);
       summaries.push(...recent);
       const isComplete = !page.next || recent.length < page.summaries.length;
