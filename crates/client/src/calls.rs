@@ -181,8 +181,8 @@ impl Client {
         self.call(retry, request, rpc!(KvClient, txn)).await
     }
 
-    /// Revokes a lease unless it is already gone. Unlike [`lease_revoke`](Self::lease_revoke), this is retried
-    /// if its outcome is unknown, so the ID must not be reused.
+    /// Revokes a lease unless it is already gone. Unlike [`lease_revoke`](Self::lease_revoke), this is
+    /// retried if its outcome is unknown, so the ID must not be reused.
     pub async fn ensure_revoked(&self, lease: i64) -> Result<(), ClientError> {
         let request = LeaseRevokeRequest { id: lease };
         match self

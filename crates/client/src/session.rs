@@ -22,7 +22,7 @@ use super::retry::Backoff;
 use super::{Client, ClientError, Error};
 
 impl Client {
-    /// Grants a lease and keeps it alive. The TTL is rounded up to whole seconds, and to the server's minimum.
+    /// Grants a lease and keeps it alive. The TTL is rounded up to seconds, and to the server's minimum.
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
         Ok(Session::open(Arc::new(self.clone()), ttl.as_secs_f64().ceil() as i64).await?)
     }

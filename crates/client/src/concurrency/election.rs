@@ -25,7 +25,7 @@ impl Client {
 pub struct Election(Mutex);
 
 impl Election {
-    /// Sets the time after which a leader that has crashed or is unreachable is replaced. The default is 10 s.
+    /// Sets the time after which a crashed or unreachable leader is replaced. The default is 10 s.
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Election {
         Election(self.0.ttl(ttl))
