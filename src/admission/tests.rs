@@ -1,5 +1,7 @@
 //! Script and property tests of the fair queue, and tests of its pool.
 
+use std::sync::Arc;
+
 use futures::FutureExt;
 use pontoon_proto::error::Error;
 use rand::rngs::StdRng;
