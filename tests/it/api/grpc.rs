@@ -46,7 +46,7 @@ async fn check_health(url: &str) {
 /// Checks the service list and the descriptors, over reflection v1 and the v1alpha that older tools
 /// use.
 async fn check_reflection(url: &str) {
-    const SERVICES: [&str; 14] = [
+    const SERVICES: [&str; 15] = [
         "etcdserverpb.Auth",
         "etcdserverpb.Cluster",
         "etcdserverpb.KV",
