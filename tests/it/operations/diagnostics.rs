@@ -113,7 +113,7 @@ async fn clients_and_charts_cover_all_members_and_closed_connections() {
         http::get(&cluster.members[member].client_url, "/kv/key").await;
     }
     let heaviest = wait_for(PATIENCE, "all reads to be counted", || async {
-        let heaviest = run_json(&cluster, "top").await["clients"][0].take();
+        let heaviest = run_json(&cluster, "top").await["clients"][0].clone();
         (heaviest["sent_bytes"].as_u64()? > 6_000_000).then_some(heaviest)
     })
     .await;

@@ -78,9 +78,9 @@ async fn slow_requests_name_their_slowest_phase() {
 }
 
 #[test]
-#[ignore = "gate"]
+#[ignore = "timing"]
 async fn warning_names_the_client_and_the_escaped_key_but_no_value() {
-    let cluster = Cluster::start_with(1, &["--warning-unary-request-duration=1us"]).await;
+    let cluster = Cluster::start_with(1, &["--warning-unary-request-duration=1ms"]).await;
     enable_auth(&cluster.members[0].client_url, "word").await;
     let key = format!("a\n\x1b{}", "k".repeat(500));
     let options = Options {
