@@ -6,15 +6,14 @@
 use http::{HeaderMap, HeaderValue};
 use tonic::{Code, Status};
 
+use super::optional_header;
+
 const OUT_OF_RANGE: &str = "11";
 const RESOURCE_EXHAUSTED: HeaderValue = HeaderValue::from_static("8");
 
 /// Rewrites the status in response headers, if it is tonic's size error.
 pub fn rewrite_limit_error(headers: &mut HeaderMap) {
-    if headers
-        .get(&Status::GRPC_STATUS)
-        .is_none_or(|status| status != OUT_OF_RANGE)
-    {
+    if optional_header(headers, &Status::GRPC_STATUS).is_none_or(|status| status != OUT_OF_RANGE) {
         return;
     }
     let message = headers

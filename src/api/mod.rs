@@ -13,13 +13,14 @@
 //! | `reflection` | lists the services for tools such as grpcurl |
 //! | `services` | combines all services into one |
 //! | `learner_filter`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
-//! | `message_size_error`, `stall_timeout`, `terminable_body` | helpers for responses |
+//! | `headers`, `message_size_error`, `stall_timeout`, `terminable_body` | helpers for requests and responses |
 
 mod auth;
 mod cluster;
 mod concurrency;
 mod diagnostics;
 mod discovery;
+mod headers;
 mod history;
 mod history_follow;
 mod kv;
@@ -40,7 +41,8 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+pub use headers::optional_header;
+use http::{HeaderMap, HeaderName, header};
 pub use kv::bulk_response::pace_if_bulk;
 pub use learner_filter::LearnerFilter;
 pub use message_size_error::rewrite_limit_error;
@@ -201,11 +203,7 @@ fn credentials<T>(request: &tonic::Request<T>) -> Credentials {
 /// The caller's token and certificate name. etcd's clients send the token as `token`, newer ones as
 /// `authorization`.
 fn credentials_in(headers: &HeaderMap, extensions: &http::Extensions) -> Credentials {
-    let text = |name| {
-        headers
-            .get(name)
-            .and_then(|value: &HeaderValue| value.to_str().ok())
-    };
+    let text = |name| optional_header(headers, name)?.to_str().ok();
     let token = text(&TOKEN).or_else(|| text(&header::AUTHORIZATION));
     let common_name = extensions.get::<CommonName>();
     Credentials {

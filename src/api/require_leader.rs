@@ -12,7 +12,7 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::terminable_body::terminate_on;
-use super::{ResponseFuture, status};
+use super::{ResponseFuture, optional_header, status};
 use crate::raft::leadership::Leader;
 use crate::raft::replica::Replica;
 
@@ -62,10 +62,8 @@ where
     }
 
     fn call(&mut self, request: Request<A>) -> ResponseFuture {
-        let requires_leader = request
-            .headers()
-            .get(&HAS_LEADER)
-            .is_some_and(|value| value == "true");
+        let requires_leader =
+            optional_header(request.headers(), &HAS_LEADER).is_some_and(|value| value == "true");
         if !requires_leader {
             return self.inner.call(request);
         }

@@ -14,16 +14,14 @@ use tonic::service::Routes;
 use tower::Service;
 
 use super::kv::unary::FastMethod;
-use super::{Api, ResponseFuture, credentials_in, policy, status};
+use super::{Api, ResponseFuture, credentials_in, optional_header, policy, status};
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 static ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
 /// Whether the messages of a request are compressed.
 fn is_compressed(headers: &HeaderMap) -> bool {
-    headers
-        .get(&ENCODING)
-        .is_some_and(|encoding| encoding != "identity")
+    optional_header(headers, &ENCODING).is_some_and(|encoding| encoding != "identity")
 }
 
 /// The status for an unauthorized call. For some methods, etcd returns the unwrapped error of its auth store.

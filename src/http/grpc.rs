@@ -20,7 +20,7 @@ use tower::{Layer, Service};
 
 use super::slow_request::SlowRequest;
 use crate::admission::Ticket;
-use crate::api::{self, LearnerFilter, RequireLeader, RequireLeaderService, Services};
+use crate::api::{self, LearnerFilter, RequireLeader, RequireLeaderService, Services, optional_header};
 use crate::metrics::{MethodCalls, Metrics};
 use crate::server::Server;
 use crate::traces::Timeline;
@@ -55,9 +55,7 @@ impl Grpc {
         let headers = request.headers();
         let calls = self.metrics.calls(request.uri().path())?;
         calls.started.increment();
-        let version = headers
-            .get(&CLIENT_API_VERSION)
-            .and_then(|version| version.to_str().ok());
+        let version = optional_header(headers, &CLIENT_API_VERSION).and_then(|version| version.to_str().ok());
         self.metrics
             .count_version(version.unwrap_or("unknown"), calls.kind == "unary");
         Some(Call {
@@ -138,7 +136,7 @@ fn is_unimplemented_without_message(headers: &HeaderMap) -> bool {
 /// Returns the caller's timeout, if any. A malformed timeout is rejected, as in grpc-go, because ignoring it
 /// could let the call run forever.
 pub(super) fn deadline(headers: &HeaderMap) -> Result<Option<Duration>, BadTimeout> {
-    let Some(given) = headers.get(&GRPC_TIMEOUT) else {
+    let Some(given) = optional_header(headers, &GRPC_TIMEOUT) else {
         return Ok(None);
     };
     match given.to_str().ok().and_then(timeout) {
@@ -222,7 +220,7 @@ impl Call {
 
     /// Records the status, if these headers or trailers have one.
     fn record_status(&mut self, headers: &HeaderMap) {
-        if let Some(code) = headers.get(&Status::GRPC_STATUS) {
+        if let Some(code) = optional_header(headers, &Status::GRPC_STATUS) {
             self.end(Code::from_bytes(code.as_bytes()));
         }
     }

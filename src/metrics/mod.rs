@@ -24,7 +24,7 @@ pub mod instruments;
 pub mod method_calls;
 pub mod peer_traffic;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -43,7 +43,7 @@ use crate::traces::Traces;
 #[derive(Debug)]
 pub struct Metrics {
     /// Keyed by the method's path.
-    methods: HashMap<String, Arc<MethodCalls>>,
+    methods: foldhash::HashMap<String, Arc<MethodCalls>>,
     /// Calls by client version, as `[unary, streaming]`.
     versions: ArcSwap<BTreeMap<String, Arc<[Counter; 2]>>>,
     /// Bytes of messages from clients.

@@ -18,24 +18,23 @@ pub mod unary;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use futures::stream::BoxStream;
+use http::HeaderMap;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::kv_server::Kv as Service;
 use pontoon_proto::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply;
-use pontoon_transport::grpc_frame::PREFIX_LEN;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use self::bulk_response::Bulk;
 use self::deferred_ranges::{DeferredPrevKvs, DeferredRanges};
 use self::read_memory::{Output, ReadMemory};
-use super::{Api, credentials, header, learner_filter, read_error, status, unexpected};
+use super::{Api, credentials, learner_filter, read_error, status, unexpected};
 use crate::server::auth::Credentials;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
 use crate::state::auth::{Auth, Principal};
@@ -162,17 +161,22 @@ impl Api {
         self.server.read_as(&read.creds, permit, run).await
     }
 
+    /// The error for a linearizable read, if this member is a learner.
+    fn learner_error(&self, headers: &HeaderMap) -> Option<Status> {
+        (!self.server.replica().serves_whole_api()).then(|| learner_filter::not_supported(headers))
+    }
+
     /// Reads a range with `run`, after the read barrier if the request is linearizable.
     async fn consistent_range<T: ReadResult>(
         &self,
-        request: Request<RangeRequest>,
+        creds: Credentials,
+        learner_error: Option<Status>,
+        request: RangeRequest,
         run: fn(&Reader, &RangeRequest) -> Counted<T>,
     ) -> Result<T, Status> {
-        if !request.get_ref().serializable && !self.server.replica().serves_whole_api() {
-            return Err(learner_filter::not_supported(request.metadata().as_ref()));
+        if let Some(error) = learner_error.filter(|_| !request.serializable) {
+            return Err(error);
         }
-        let creds = credentials(&request);
-        let request = request.into_inner();
         creds.ticket.summary().set_range(&request.key, &request.range_end);
         state::check_range(&request).map_err(status)?;
         if !request.serializable {
@@ -192,13 +196,32 @@ impl Api {
         .await
     }
 
-    /// Returns the response header and the encoded range, with space reserved for the length prefix.
-    pub async fn encoded_range(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<(ResponseHeader, EncodedRange), Status> {
-        let (revision, range) = self.consistent_range(request, encoded_range).await?;
-        Ok((header(&self.server, revision), range))
+    async fn put_as(&self, creds: &Credentials, request: PutRequest) -> Result<PutResponse, Status> {
+        creds.ticket.summary().set_range(&request.key, &[]);
+        state::check_put(&request).map_err(status)?;
+        let reply = self.server.propose_as(creds, Op::Put(request)).await;
+        let reply::Response::Put(mut response) = reply.map_err(status)? else {
+            return Err(unexpected());
+        };
+        response.header = self.complete(response.header);
+        Ok(response)
+    }
+
+    async fn txn_as(&self, creds: &Credentials, request: TxnRequest) -> Result<TxnResponse, Status> {
+        if let Some((key, range_end)) = first_range(&request) {
+            creds.ticket.summary().set_range(key, range_end);
+        }
+        state::check_txn(&request, self.server.limits().txn_ops as usize).map_err(status)?;
+        let mut response = if state::is_read_only(&request) {
+            if !state::all_serializable(&request) {
+                self.server.barrier().wait_linearizable().await.map_err(status)?;
+            }
+            self.read_txn(creds.clone(), request).await?
+        } else {
+            self.write_txn(creds, request).await?
+        };
+        response.header = self.complete(response.header);
+        Ok(response)
     }
 
     async fn read_txn(&self, creds: Credentials, request: TxnRequest) -> Result<TxnResponse, Status> {
@@ -264,14 +287,6 @@ impl Api {
     }
 }
 
-/// Returns the revision of the read and the encoded range, with space reserved for the length prefix.
-fn encoded_range(reader: &Reader, request: &RangeRequest) -> Counted<(i64, EncodedRange)> {
-    (
-        reader.encoded_range(request, BytesMut::zeroed(PREFIX_LEN)),
-        OpCounts::of_one_range(),
-    )
-}
-
 /// The range of a transaction's first operation, or else of its first compare.
 fn first_range(txn: &TxnRequest) -> Option<(&[u8], &[u8])> {
     use pontoon_proto::pb::etcdserverpb::request_op::Request::*;
@@ -296,7 +311,11 @@ fn decoded_range(reader: &Reader, request: &RangeRequest) -> Counted<RangeRespon
 impl Service for Api {
     /// For callers in this process. Calls from the network go through `range.rs`.
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let mut response = self.consistent_range(request, decoded_range).await?;
+        let creds = credentials(&request);
+        let learner_error = self.learner_error(request.metadata().as_ref());
+        let mut response = self
+            .consistent_range(creds, learner_error, request.into_inner(), decoded_range)
+            .await?;
         response.header = self.complete(response.header);
         self.maybe_large(response)
     }
@@ -340,21 +359,7 @@ impl Service for Api {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let creds = credentials(&request);
-        let request = request.into_inner();
-        creds.ticket.summary().set_range(&request.key, &[]);
-        state::check_put(&request).map_err(status)?;
-        match self
-            .server
-            .propose_as(&creds, Op::Put(request))
-            .await
-            .map_err(status)?
-        {
-            reply::Response::Put(mut response) => {
-                response.header = self.complete(response.header);
-                Ok(Response::new(response))
-            }
-            _ => Err(unexpected()),
-        }
+        self.put_as(&creds, request.into_inner()).await.map(Response::new)
     }
 
     async fn delete_range(
@@ -380,21 +385,7 @@ impl Service for Api {
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let creds = credentials(&request);
-        let request = request.into_inner();
-        if let Some((key, range_end)) = first_range(&request) {
-            creds.ticket.summary().set_range(key, range_end);
-        }
-        state::check_txn(&request, self.server.limits().txn_ops as usize).map_err(status)?;
-        let mut response = if state::is_read_only(&request) {
-            if !state::all_serializable(&request) {
-                self.server.barrier().wait_linearizable().await.map_err(status)?;
-            }
-            self.read_txn(creds, request).await?
-        } else {
-            self.write_txn(&creds, request).await?
-        };
-        response.header = self.complete(response.header);
-        self.maybe_large(response)
+        self.maybe_large(self.txn_as(&creds, request.into_inner()).await?)
     }
 
     async fn compact(

@@ -4,34 +4,45 @@
 //! it, which costs thousands of allocations for a thousand keys. Here the store encodes the key-value pairs
 //! directly into one buffer (or, for a bulk read, into pieces), which becomes the gRPC message.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use pontoon_transport::grpc_frame::write_prefix_before;
+use pontoon_transport::grpc_frame::{PREFIX_LEN, write_prefix_before};
 use prost::Message;
-use tonic::body::Body;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use super::unary::ok_body;
-use crate::api::Api;
-use crate::state::EncodedRange;
+use super::Counted;
+use crate::state::{EncodedRange, OpCounts, Reader};
 
-pub async fn respond(api: &Api, request: Request<RangeRequest>) -> Result<Response<Body>, Status> {
-    let (header, range) = api.encoded_range(request).await?;
-    let encoded = complete(header, range)?;
-    let len = encoded.first.len() + total_len(&encoded.rest);
-    api.response(body(encoded), len)
+/// The response for one key usually fits without a reallocation.
+const INITIAL_CAPACITY: usize = 512;
+
+/// Returns the revision of the read and the encoded range, with space reserved for the length prefix.
+pub(super) fn read(reader: &Reader, request: &RangeRequest) -> Counted<(i64, EncodedRange)> {
+    let mut buffer = BytesMut::with_capacity(INITIAL_CAPACITY);
+    buffer.extend_from_slice(&[0; PREFIX_LEN]);
+    (reader.encoded_range(request, buffer), OpCounts::of_one_range())
 }
 
 /// A message with its length prefix.
-struct Encoded {
+pub(super) struct Encoded {
     first: Bytes,
     /// The remaining pieces of a bulk read.
     rest: Vec<Bytes>,
 }
 
+impl Encoded {
+    pub fn len(&self) -> usize {
+        self.first.len() + total_len(&self.rest)
+    }
+
+    pub fn into_pieces(self) -> impl Iterator<Item = Bytes> {
+        std::iter::once(self.first).chain(self.rest)
+    }
+}
+
 /// Appends the other fields and writes the length prefix. Protobuf allows fields in any order, so they can
 /// appear between the key-value pairs.
-fn complete(header: ResponseHeader, range: EncodedRange) -> Result<Encoded, Status> {
+pub(super) fn complete(header: ResponseHeader, range: EncodedRange) -> Result<Encoded, Status> {
     let rest = RangeResponse {
         header: Some(header),
         kvs: Vec::new(),
@@ -52,17 +63,11 @@ fn total_len(pieces: &[Bytes]) -> usize {
     pieces.iter().map(Bytes::len).sum()
 }
 
-fn body(Encoded { first, rest }: Encoded) -> Body {
-    ok_body(std::iter::once(first).chain(rest).map(Ok))
-}
-
 #[cfg(test)]
 mod tests {
-    use bytes::BytesMut;
-    use http::StatusCode;
+    use http_body_util::Full;
     use pontoon_proto::codec::ProtobufCodec;
     use pontoon_proto::pb::mvccpb::KeyValue;
-    use pontoon_transport::grpc_frame::PREFIX_LEN;
     use tonic::Streaming;
     use tonic::codec::{Codec, Decoder};
 
@@ -100,8 +105,10 @@ mod tests {
                 more,
                 count,
             };
-            let sent = body(complete(header, range).unwrap());
-            let mut received = Streaming::new_response(decoder(), sent, StatusCode::OK, None, None);
+            let sent = Full::new(Bytes::from_iter(
+                complete(header, range).unwrap().into_pieces().flatten(),
+            ));
+            let mut received = Streaming::new_request(decoder(), sent, None, None);
             assert_eq!(received.message().await.unwrap(), Some(whole));
             assert_eq!(received.message().await.unwrap(), None);
         }

@@ -9,21 +9,20 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use http::header::CONTENT_TYPE;
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use pontoon_proto::codec::ProtobufCodec;
-use pontoon_proto::pb::etcdserverpb::kv_server::Kv;
 use pontoon_transport::grpc_frame::{PREFIX_LEN, ok_trailers, write_length_prefix};
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::Codec;
 use tonic::metadata::GRPC_CONTENT_TYPE;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Response, Status, Streaming};
 
 use super::range;
-use crate::api::{Api, ResponseFuture};
+use crate::api::{Api, ResponseFuture, credentials_in, header};
 
 /// A method with a fast path. Each one authorizes its own requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,40 +43,41 @@ impl FastMethod {
     }
 
     /// Handles one call. `limit` is the maximum size of the request, in bytes.
+    ///
+    /// Each method has its own future, without the request's head, because a future is copied at every level.
     pub fn call(self, api: Arc<Api>, limit: usize, request: http::Request<Body>) -> ResponseFuture {
-        Box::pin(async move {
-            let response = self.respond(&api, limit, request).await;
-            Ok(response.map_or_else(Status::into_http, into_http))
-        })
-    }
-
-    async fn respond(
-        self,
-        api: &Api,
-        limit: usize,
-        request: http::Request<Body>,
-    ) -> Result<Response<Body>, Status> {
-        let (head, body) = request.into_parts();
+        let creds = credentials_in(request.headers(), request.extensions());
+        let learner_error = (self == FastMethod::Range)
+            .then(|| api.learner_error(request.headers()))
+            .flatten();
+        let body = request.into_body();
         match self {
-            FastMethod::Range => {
-                let request = with_head(head, receive(body, limit).await?);
-                // Boxed like the other two, whose calls would otherwise allocate room for this future.
-                Box::pin(range::respond(api, request)).await
-            }
-            FastMethod::Put => {
-                let request = with_head(head, receive(body, limit).await?);
-                Ok(api.put(request).await?.map(message_body))
-            }
-            FastMethod::Txn => {
-                let request = with_head(head, receive(body, limit).await?);
-                Ok(api.txn(request).await?.map(message_body))
-            }
+            FastMethod::Range => boxed(async move {
+                let request = receive(body, limit).await?;
+                let (revision, pairs) = api
+                    .consistent_range(creds, learner_error, request, range::read)
+                    .await?;
+                let encoded = range::complete(header(&api.server, revision), pairs)?;
+                let len = encoded.len();
+                api.response(ok_body(encoded.into_pieces().map(Ok)), len)
+            }),
+            FastMethod::Put => boxed(async move {
+                let request = receive(body, limit).await?;
+                Ok(Response::new(message_body(api.put_as(&creds, request).await?)))
+            }),
+            FastMethod::Txn => boxed(async move {
+                let request = receive(body, limit).await?;
+                let response = api.txn_as(&creds, request).await?;
+                let len = response.encoded_len();
+                api.response(message_body(response), len)
+            }),
         }
     }
 }
 
-fn with_head<T>(head: http::request::Parts, message: T) -> Request<T> {
-    Request::from_http(http::Request::from_parts(head, message))
+#[inline]
+fn boxed(response: impl Future<Output = Result<Response<Body>, Status>> + Send + 'static) -> ResponseFuture {
+    Box::pin(response.map(|response| Ok(response.map_or_else(Status::into_http, into_http))))
 }
 
 /// Reads a request's body to its end, and returns the message.
@@ -135,7 +135,7 @@ fn message_body(message: impl Message + 'static) -> Body {
 }
 
 /// A body with the pieces of one message, and the status OK.
-pub(super) fn ok_body(pieces: impl Iterator<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
+fn ok_body(pieces: impl Iterator<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
     let data = pieces.map(|piece| piece.map(Frame::data));
     let trailers = once_with(|| Ok(Frame::trailers(ok_trailers())));
     Body::new(StreamBody::new(stream::iter(data.chain(trailers))))
@@ -154,6 +154,7 @@ fn into_http(response: Response<Body>) -> http::Response<Body> {
 mod tests {
     use pontoon_proto::pb::METHODS;
     use pontoon_proto::pb::etcdserverpb::PutRequest;
+    use tonic::Request;
     use tonic::server::Grpc;
 
     use super::*;
