@@ -147,10 +147,10 @@ impl Site {
                     used >> 20
                 );
                 peak.set(peak.get().max(used));
-                // The reserve is an eighth of a small volume. Half of it is for deletes and compactions.
+                // The floor, at which the log rejects entries, is two segments of 1/128 of a small volume.
                 let free = free_bytes(&member.data_dir()).unwrap();
                 assert!(
-                    free > self.volume / 32,
+                    free > self.volume / 64,
                     "{name} has {} MiB of disk left",
                     free >> 20
                 );
