@@ -183,6 +183,11 @@ impl Client {
         self.router.endpoints()
     }
 
+    /// The index in [`endpoints`](Self::endpoints) of the one that calls use, if the client is connected.
+    pub fn current_endpoint(&self) -> Option<usize> {
+        self.router.current_index()
+    }
+
     /// Abandons the current endpoint, so that the next call uses the following one.
     pub fn leave_endpoint(&self) {
         self.router.abandon_current();

@@ -34,6 +34,11 @@ pub trait Cluster: Send + Sync {
 
     fn member_count(&self) -> usize;
 
+    /// The first attempt for [`member`](Self::member), which selects a member that has just served a call.
+    fn first_attempt(&self) -> usize {
+        0
+    }
+
     /// Returns a connection of its own to one member, so that streams cannot delay each other. Successive
     /// attempts use successive members.
     fn member(&self, attempt: usize) -> Result<Box<dyn Member>>;
@@ -202,6 +207,10 @@ impl Cluster for Endpoints {
 
     fn member_count(&self) -> usize {
         self.0.endpoints().len()
+    }
+
+    fn first_attempt(&self) -> usize {
+        self.0.current_endpoint().unwrap_or(0)
     }
 
     fn member(&self, attempt: usize) -> Result<Box<dyn Member>> {

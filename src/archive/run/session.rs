@@ -71,7 +71,7 @@ impl Session {
             timeline: start.timeline,
             last_timeline: start.last_timeline,
             number: start.session.into(),
-            member: AtomicUsize::new(0),
+            member: AtomicUsize::new(archiver.cluster.first_attempt()),
             is_cut_wanted: AtomicBool::new(false),
             is_stalled: watch::Sender::new(false),
             has_lock: watch::Sender::new(true),

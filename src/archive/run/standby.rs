@@ -52,7 +52,7 @@ impl<'a> Standby<'a> {
         } = self.archiver;
         let mut header = cluster.header().await?;
         let cluster_id = ClusterId(header.cluster_id);
-        let id = archive_id(self.archiver, cluster_id, self.attempt).await;
+        let id = archive_id(self.archiver, cluster_id, cluster.first_attempt() + self.attempt).await;
         let id = id.inspect_err(|_| self.attempt += 1)?;
         let mut newest = self.find_newest(cluster_id).await?;
         let mut checked = Instant::now();
@@ -90,7 +90,9 @@ impl<'a> Standby<'a> {
 
     async fn find_start(&mut self, cluster: ClusterId, id: i64) -> Result<Start> {
         let archiver = self.archiver;
-        let member = &*archiver.cluster.member(self.attempt)?;
+        let member = &*archiver
+            .cluster
+            .member(archiver.cluster.first_attempt() + self.attempt)?;
         let last = self.find_newest(cluster).await?.timeline;
         let start = Changes::open(member, cluster, 0, None).await?.start;
         check_earlier_refusal(archiver, &start.unwrap_or_default(), id)?;

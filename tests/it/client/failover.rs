@@ -59,6 +59,35 @@ async fn every_call_survives_every_fault() {
     }
 }
 
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn leader_transfer_and_archiver_skip_a_paused_first_endpoint() {
+    let _machine = machine().await;
+    let cluster = Playground::start();
+    let leader = cluster.leader().await;
+    let paused = leader % 3 + 1;
+    let target = paused % 3 + 1;
+    inject(&cluster, Fault::Pause, paused).await;
+    let endpoints = [paused, leader, target].map(|n| cluster.url(n)).join(",");
+    let pontoon = |line: &str| {
+        let mut command = tokio::process::Command::new(BINARY);
+        command.args(["--endpoints", &endpoints]).args(line.split(' '));
+        command.current_dir(cluster.data_dir()).kill_on_drop(true);
+        command
+    };
+    let moved = promptly(pontoon(&format!("move-leader node{target}")).output())
+        .await
+        .unwrap();
+    assert!(moved.status.success(), "{moved:?}");
+
+    let _archiver = pontoon("archive run archive").spawn().unwrap();
+    wait_for(PROMPTLY, "a restorable archive", || async {
+        let verified = pontoon("archive verify archive").output().await.unwrap();
+        verified.status.success().then_some(())
+    })
+    .await;
+}
+
 async fn run_calls(fault: Fault, hits_leader: bool) {
     let cluster = Playground::start();
     let leader = cluster.leader().await;

@@ -2,6 +2,8 @@
 
 use std::process::ExitCode;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use pontoon_proto::pb::etcdserverpb::{
@@ -133,9 +135,13 @@ pub async fn defrag(context: &Context, args: DefragArgs) -> Result<ExitCode, Com
 
 /// Only the leader accepts this request, so this looks for the leader among the endpoints.
 pub async fn move_leader(context: &Context, args: MoveLeaderArgs) -> Result<ExitCode, CommandError> {
+    let mut statuses = FuturesUnordered::new();
     for endpoint in context.client.endpoints() {
         let client = context.client.of(endpoint)?;
-        let Ok(status) = client.status().await else {
+        statuses.push(async move { (client.status().await, client) });
+    }
+    while let Some((status, client)) = statuses.next().await {
+        let Ok(status) = status else {
             continue;
         };
         let member_id = status.header.as_ref().map_or(0, |header| header.member_id);

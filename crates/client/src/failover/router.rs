@@ -68,6 +68,10 @@ impl Router {
         self.endpoints().len() > 1
     }
 
+    pub fn current_index(&self) -> Option<usize> {
+        self.state.current().map(|current| current.index)
+    }
+
     /// The current connection, or a new one.
     pub async fn connection(&self) -> Result<Arc<Connection>, ClientError> {
         self.current_or_search(|_| true).await
