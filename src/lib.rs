@@ -48,7 +48,7 @@
 //!
 //! | crate | contents |
 //! |---|---|
-//! | [`pontoon_proto`] | protobuf messages ([`pb`]), API errors, lock keys, login proofs |
+//! | [`pontoon_proto`] | protobuf messages ([`pb`]), API errors, lock keys, login proofs, status JSON |
 //! | [`pontoon_transport`] | HTTP/2, [`tls`], DNS |
 //! | [`pontoon_client`] | a [`client`] for any etcd endpoint |
 //! | [`pontoon_cli`] | etcdctl's subcommands; benchmark, fault injection, diagnosis and migration tools |

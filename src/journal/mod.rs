@@ -21,7 +21,7 @@
 //! * **Public.** Records contain no keys and no values.
 //!
 //! [`event`] defines the events, and [`descriptions`] their texts. The types are shared with the tools that
-//! read them, so they come from [`status`] in the CLI crate.
+//! read them, so they come from [`status`] in the protocol crate.
 
 mod descriptions;
 pub mod transitions;
@@ -31,8 +31,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 use std::time::SystemTime;
 
-pub use pontoon_cli::status::{self, event};
 use pontoon_proto::poison::IgnorePoison;
+pub use pontoon_proto::status::{self, event};
 use tokio::time::Instant;
 
 pub use self::event::{Event, Id, PreviousExit, Record, Role};

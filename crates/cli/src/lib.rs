@@ -2,7 +2,7 @@
 //!
 //! Everything here reaches a cluster through its public API, so this crate builds without the server.
 //! Subcommands that send a request or two are in [`commands`], larger ones in [`tools`], and the code that
-//! they share in [`terminal`]. [`status`] defines the JSON that members send to the tools.
+//! they share in [`terminal`].
 // The documentation of a module also links to its private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
@@ -12,6 +12,5 @@
 extern crate pontoon_test;
 
 pub mod commands;
-pub mod status;
 pub mod terminal;
 pub mod tools;

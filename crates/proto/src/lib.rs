@@ -1,4 +1,5 @@
 //! The protocol that Pontoon's members and clients share: protobuf messages, gRPC services and API errors.
+//! The `status` feature adds the JSON that members send to the tools.
 //!
 //! This crate does no I/O. `build.rs` generates [`pb`] from the `proto/` directory of the repository.
 
@@ -15,6 +16,8 @@ pub mod lock_queue;
 pub mod login_proof;
 pub mod pb;
 pub mod poison;
+#[cfg(feature = "status")]
+pub mod status;
 
 use bytes::Bytes;
 

@@ -1,6 +1,6 @@
 // The last failover: its cause, how long the election took, and the longest gap between acknowledged writes.
 //
-// The member derives its start and cause (crates/cli/src/status/failover.rs).
+// The member derives its start and cause (crates/proto/src/status/failover.rs).
 
 import { $, el, formatDuration, setChildren } from "./dom.js";
 

@@ -170,9 +170,7 @@ fn libraries_are_used_only_in_permitted_modules() {
                 && !["tasks/threads.rs", "cli", "simulation"]
                     .iter()
                     .any(|own| name.starts_with(own));
-            let is_shared_type = file.starts_with("journal") && has("pontoon_cli::status::");
             let tools = has("pontoon_cli::")
-                && !is_shared_type
                 && !["cli", "simulation"]
                     .iter()
                     .any(|module| file.starts_with(module));

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pontoon_client::{Client, Options};
+use pontoon_proto::status::cluster::{ClusterSnapshot, Failover};
+use pontoon_proto::status::event::{Id, Record};
+use pontoon_proto::status::failover::analyze;
 use serde::de::DeserializeOwned;
 
 use super::members::Member;
-use crate::status::cluster::{ClusterSnapshot, Failover};
-use crate::status::event::{Id, Record};
-use crate::status::failover::analyze;
 
 /// Under load, a single response can be delayed for longer than a whole failover takes.
 const CLOCK_SAMPLES: usize = 8;
@@ -84,8 +84,9 @@ fn milliseconds(time: SystemTime) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::status::cluster::Election;
+
     use super::*;
-    use crate::status::cluster::Election;
 
     #[test]
     fn times_are_those_of_the_first_failover_after_the_fault() {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use pontoon_client::Client;
 use pontoon_proto::pb::pontoon::client::ArchivesRequest;
+use pontoon_proto::status::member::ArchiveStatus;
 
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
-use crate::status::member::ArchiveStatus;
 
 /// How far an archive may be behind, in addition to two of its intervals.
 const MAX_LAG_MS: i64 = 30_000;

@@ -1,10 +1,10 @@
 //! Checks that each member has the memory and the disk space that a recovery needs.
 
 use bytesize::ByteSize;
+use pontoon_proto::status::member::MemberStatus;
 
 use super::cluster_view::ClusterView;
 use super::finding::Finding;
-use crate::status::member::MemberStatus;
 
 /// How long a cleared NOSPACE alarm is reported.
 const DAY_S: u64 = 86_400;

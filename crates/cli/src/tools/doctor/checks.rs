@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytesize::ByteSize;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::StatusResponse;
+use pontoon_proto::status::cluster::MemberSnapshot;
+use pontoon_proto::status::member::MemberStatus;
 
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
 use super::machine::SYNC_FAILS_ABOVE;
 use super::{archives, capacity, health};
-use crate::status::cluster::MemberSnapshot;
-use crate::status::member::MemberStatus;
 
 /// A larger clock skew breaks certificate validation and makes logs hard to compare. The protocol does not
 /// depend on clocks.

@@ -9,12 +9,12 @@ use pontoon_client::ClientError;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::pb::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
+use pontoon_proto::status::cluster::{ClusterSnapshot, MemberSnapshot};
+use pontoon_proto::status::member::MemberStatus;
 use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::status::cluster::{ClusterSnapshot, MemberSnapshot};
-use crate::status::member::MemberStatus;
 use crate::terminal::context::Context;
 use crate::terminal::health::check_read;
 use crate::tools::events::journal::{Journal, Records, headline};

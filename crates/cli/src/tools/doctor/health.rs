@@ -1,9 +1,10 @@
 //! Checks for members that are running but unhealthy: which ones cannot serve, why, and why leadership moved.
 
+use pontoon_proto::status::event::ProblemKind;
+use pontoon_proto::status::member::{DescribedProblem, reported_problems};
+
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
-use crate::status::event::ProblemKind;
-use crate::status::member::{DescribedProblem, reported_problems};
 
 /// Why a running member cannot serve.
 fn cannot_serve(member: &MemberView) -> Option<String> {

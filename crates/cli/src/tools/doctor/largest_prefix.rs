@@ -4,10 +4,10 @@ use bytes::Bytes;
 use bytesize::ByteSize;
 use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::pontoon::client::{KeyUsage, UsageRequest};
+use pontoon_proto::status::member::MemberStatus;
 
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
-use crate::status::member::MemberStatus;
 use crate::terminal::shown::shown_key;
 
 const CHECK: &str = "largest";

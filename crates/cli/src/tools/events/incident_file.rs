@@ -16,10 +16,10 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use pontoon_proto::status::cluster::{ClusterSnapshot, Leadership};
 use serde_json::{Value, json};
 
 use super::journal::JournalEvent;
-use crate::status::cluster::{ClusterSnapshot, Leadership};
 use crate::terminal::error::{CommandError, exit};
 
 /// The newest known version of the format.

@@ -5,12 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use pontoon_proto::status::cluster::ClusterSnapshot;
+use pontoon_proto::status::event::{Event, Id, Record};
+use pontoon_proto::status::{failover, time_of_day};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-
-use crate::status::cluster::ClusterSnapshot;
-use crate::status::event::{Event, Id, Record};
-use crate::status::{failover, time_of_day};
 
 /// The response of `/ui/journal`: the records of each member.
 pub type Records = BTreeMap<Id, Vec<Map<String, Value>>>;

@@ -12,10 +12,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use pontoon_client::Messages;
+use pontoon_proto::status::cluster::ClusterSnapshot;
 
 use self::incident_file::IncidentWriter;
 use self::journal::{Journal, JournalEvent, headline};
-use crate::status::cluster::ClusterSnapshot;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::OutputFormat;

@@ -4,11 +4,12 @@
 
 use std::time::Duration;
 
+use pontoon_proto::status::cluster::MemberSnapshot;
+use pontoon_proto::status::event::{Id, Role};
+use pontoon_proto::status::member::MemberStatus;
+use pontoon_proto::status::time_of_day;
+
 use super::text::{BOLD, DIM, RED, REVERSED, Span, length, line, span};
-use crate::status::cluster::MemberSnapshot;
-use crate::status::event::{Id, Role};
-use crate::status::member::MemberStatus;
-use crate::status::time_of_day;
 
 /// Colors of terms, from the terminal's palette of 256. Successive terms look different.
 const TERMS: [u8; 6] = [75, 173, 113, 140, 179, 80];

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use pontoon_client::Messages;
+use pontoon_proto::status::cluster::ClusterSnapshot;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
@@ -22,7 +23,6 @@ use self::keys::{Key, RawTerminal};
 use self::screen::View;
 use super::cluster::control_client::ControlClient;
 use super::events::journal::{Journal, JournalEvent, headline};
-use crate::status::cluster::ClusterSnapshot;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::OutputFormat;

@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
+use pontoon_proto::status::cluster::ClusterSnapshot;
+use pontoon_proto::status::event::{Event, Role};
+use pontoon_proto::status::member::reported_problems;
 use serde_json::json;
 
 use super::super::events::journal::JournalEvent;
 use super::clients::{self, Clients};
 use super::member_table::{self, Row, UNKNOWN};
 use super::text::{BOLD, DIM, GREEN, RED, YELLOW, line, span, wrap};
-use crate::status::cluster::ClusterSnapshot;
-use crate::status::event::{Event, Role};
-use crate::status::member::reported_problems;
 
 /// Explanations are aligned with the text of the event.
 const INDENT: usize = 24;
