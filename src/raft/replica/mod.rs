@@ -18,12 +18,11 @@
 //! | `disk_space` | free disk space on this member and its peers |
 //! | `housekeeping` | takes snapshots and purges the log |
 //! | `snapshot_install` | receives and installs a snapshot from the leader |
-//! | `checksum`, `divergence` | compare the contents of members |
+//! | `agreement` | compares the contents of members |
 //! | `progress` | the role and log positions that openraft reports |
 
-mod checksum;
+mod agreement;
 mod disk_space;
-mod divergence;
 mod duplicates;
 mod housekeeping;
 mod leader;
@@ -57,9 +56,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use self::agreement::Agreement;
+pub use self::agreement::{BUILD, Divergence};
 pub use self::disk_space::DiskSpace;
-use self::divergence::Agreement;
-pub use self::divergence::{BUILD, Divergence};
 pub use self::leader_backoff::LeaderBackoff;
 use self::open::{Recovered, recover};
 pub(in crate::raft) use self::probes::InboundProbes;

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::online::fetch_copies;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
-use crate::raft::replica::divergence::BUILD;
+use crate::raft::replica::agreement::BUILD;
 use crate::raft::replica::{Divergence, Replica};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{LogId, Snapshot};

@@ -1,6 +1,8 @@
 //! Exchanges digests with other members, and holds the results of comparing them
 //! (`server/maintenance/corruption`).
 
+mod checksum;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
