@@ -60,9 +60,8 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
         tasks.push(tokio::spawn(orphaned_alarms::clear(server.clone())));
     }
     if config.scrub_bytes_per_second > 0 {
-        tasks.push(tokio::spawn(
-            server.replica().clone().scrub(config.scrub_bytes_per_second),
-        ));
+        let scrubber = server.replica().scrubber().clone();
+        tasks.push(tokio::spawn(scrubber.run(config.scrub_bytes_per_second)));
     }
     tasks
 }

@@ -130,7 +130,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     );
     serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
     // Before this member announces or publishes its addresses.
-    if let Some(original) = replica.find_original(&bootstrap.peer_urls).await {
+    if let Some(original) = replica.duplicates().find_original(&bootstrap.peer_urls).await {
         bail!(copy_of(&config.data_dir, &original));
     }
     let shutdown = ShutdownSignal {
@@ -147,7 +147,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         reason = replica.failure().wait() => {
             replica.metrics().journal.record(Event::Failed { why: reason.clone() });
             // The state may be the only intact copy of a damaged entry.
-            if replica.damage().is_none_or(|damage| damage.kind != DamageKind::Log) {
+            if replica.repair().damage().is_none_or(|damage| damage.kind != DamageKind::Log) {
                 data_dir.invalidate_state();
             }
             Err(anyhow::anyhow!(reason))
@@ -159,7 +159,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
             .context("cannot mark --data-dir as rolled back")?;
         return Err(rolled_back::detected(&config, &replica, rollback));
     }
-    repair::record_divergence(data_dir.path(), &replica)?;
+    repair::record_divergence(data_dir.path(), replica.agreement())?;
     let (ended, damage) = match outcome {
         Ok(reason) => {
             stop.send_replace(true);
@@ -172,9 +172,9 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         }
         // After a failure nothing can be saved. The `running` marker stays, so that the next start checks the
         // state.
-        Err(failure) => (Err(failure), replica.any_damage()),
+        Err(failure) => (Err(failure), replica.repair().any_damage()),
     };
-    if replica.needs_reload() && !signals.is_set() {
+    if replica.installer().needs_reload() && !signals.is_set() {
         return Err(repair::Reload.into());
     }
     let Some(damage) = damage else { return ended };
@@ -184,7 +184,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     if signals.is_set() {
         return ended;
     }
-    if let Some(divergence) = replica.divergence()
+    if let Some(divergence) = replica.agreement().divergence()
         && let Some(reason) = &divergence.exit_reason
     {
         return Err(repair::diverged_exit(divergence, reason));
@@ -296,7 +296,10 @@ fn serve_peers(
 ) -> anyhow::Result<()> {
     let routes = tonic::service::Routes::new(service)
         .add_service(TakeoverService::server(replica.identity().clone(), bootstrap))
-        .add_service(RepairService::server(replica.identity().clone(), replica.clone()))
+        .add_service(RepairService::server(
+            replica.identity().clone(),
+            replica.repair().clone(),
+        ))
         .prepare()
         .into_axum_router();
     let service = MeteredService::new(listen::grpc_only::GrpcOnly(routes), replica.metrics().clone());
@@ -396,7 +399,7 @@ async fn serve(
         }
         // The process keeps running, so systemd must not wait for it to exit.
         ShutdownReason::Damaged(damage) if damage.kind == DamageKind::Divergence => {
-            repair::record_divergence(data_dir.path(), server.replica())?;
+            repair::record_divergence(data_dir.path(), server.replica().agreement())?;
         }
         ShutdownReason::Damaged(damage) => {
             let what = damage.what.clone();
@@ -458,7 +461,11 @@ async fn prepare_to_serve(
 
 /// Transfers leadership and finishes in-flight client requests.
 async fn drain(server: &Server, ports: Ports) {
-    server.replica().step_down(TransferReason::Shutdown).await;
+    server
+        .replica()
+        .transfers()
+        .step_down(TransferReason::Shutdown)
+        .await;
     server.close_streams();
     ports.drain().await;
 }

@@ -34,7 +34,7 @@ use super::listen::grpc_only::GrpcOnly;
 use crate::config::OnDivergence;
 use crate::journal::Event;
 use crate::raft::replica::repair::{RepairError, RepairService, RepairSource, StartupRepair};
-use crate::raft::replica::{Divergence, OpenError, Options, Replica};
+use crate::raft::replica::{Agreement, Divergence, OpenError, Options, Replica};
 
 /// Passes a [`Restart`] to the next run. It is not a setting, so it does not use the prefix for settings.
 const VARIABLE: &str = "_PONTOON_RESTART";
@@ -117,8 +117,8 @@ pub fn restart_if_requested(error: anyhow::Error) -> anyhow::Error {
 }
 
 /// Durably records that the member in `dir` has been outvoted, if it has.
-pub fn record_divergence(dir: &Path, replica: &Replica) -> anyhow::Result<()> {
-    let marked = replica
+pub fn record_divergence(dir: &Path, agreement: &Agreement) -> anyhow::Result<()> {
+    let marked = agreement
         .divergence()
         .map_or(Ok(()), |found| diverged::mark(dir, found));
     marked.context("cannot mark --data-dir as diverged")

@@ -84,7 +84,7 @@ impl ShutdownSignal {
             () = requested => ShutdownReason::Signal,
             // The sender lives as long as the process.
             _ = self.removed.wait_for(|removed| *removed) => ShutdownReason::Removed,
-            damage = self.replica.wait_damage() => ShutdownReason::Damaged(damage),
+            damage = self.replica.repair().wait_damage() => ShutdownReason::Damaged(damage),
             Some(Ok(reason)) = self.monitor.join_next() => reason,
         }
     }

@@ -154,8 +154,8 @@ impl PeerService {
 fn check_target(replica: &Replica, target: Option<peer::Target>) -> Result<(), Status> {
     replica.identity().check(target)?;
     let target = target.unwrap_or_default();
-    replica.check_sender(&target)?;
-    replica.check_seen(&target)
+    replica.duplicates().check_sender(&target)?;
+    replica.rollback().check_seen(&target)
 }
 
 /// Updates the addresses of a member of this cluster from its request. If the sender is a copy of a running
@@ -166,7 +166,10 @@ async fn update_addresses(replica: &Replica, request: &peer::IdentifyRequest) ->
     if !is_member || id == replica.identity().member_id() {
         return None;
     }
-    replica.move_member(id, request.run, &request.peer_urls).await
+    replica
+        .duplicates()
+        .move_member(id, request.run, &request.peer_urls)
+        .await
 }
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -223,7 +226,7 @@ impl Peer for PeerService {
             .chain(rest)
             .map(move |request| {
                 replica.record_leader_contact(request.vote);
-                let room = replica.reserve_room_for(&request.entries);
+                let room = replica.headroom().reserve_room_for(&request.entries);
                 let replica = replica.clone();
                 async move {
                     let Some(_room) = room else {
@@ -281,7 +284,7 @@ impl Peer for PeerService {
         let vote = self.replica.vote()?;
         Ok(Response::new(peer::ConfirmVoteReply {
             vote: vote.as_ref().map(to_wire_vote),
-            disk_is_low: self.replica.disk_space() != DiskSpace::Enough,
+            disk_is_low: self.replica.headroom().disk_space() != DiskSpace::Enough,
         }))
     }
 
@@ -308,7 +311,11 @@ impl Peer for PeerService {
         let mut chunks = request.into_inner();
         let (head, first) = SnapshotStore::receive_head(&mut chunks).await?;
         check_target(&self.replica, head.target)?;
-        let vote = self.replica.install_snapshot(head, first, chunks).await?;
+        let vote = self
+            .replica
+            .installer()
+            .install_snapshot(head, first, chunks)
+            .await?;
         Ok(Response::new(peer::SnapshotReply {
             vote: Some(to_wire_vote(&vote)),
         }))
@@ -324,7 +331,7 @@ impl Peer for PeerService {
         check_target(&self.replica, request.target)?;
         let replica = self.replica.clone();
         let chunks = self.run_in_background(async move {
-            let current = replica.snapshot_for_repair(request.min_index).await?;
+            let current = replica.repair().snapshot_for_repair(request.min_index).await?;
             Ok::<_, Status>(current.snapshot.chunks(None, None)?)
         });
         Ok(Response::new(Box::pin(chunks.await??.map(Ok))))
@@ -343,6 +350,7 @@ impl Peer for PeerService {
         );
         let refused = self
             .replica
+            .transfers()
             .accept_transfer(raft_request)
             .await
             .err()
@@ -429,7 +437,8 @@ impl Peer for PeerService {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
         let replica = self.replica.clone();
-        let checksum = self.run_in_background(async move { replica.checksum(request.revision).await });
+        let checksum =
+            self.run_in_background(async move { replica.agreement().checksum(request.revision).await });
         let checksum = checksum.await?.map_err(Status::failed_precondition)?;
         Ok(Response::new(peer::ChecksumReply {
             hash: checksum.hash,
@@ -443,7 +452,9 @@ impl Peer for PeerService {
     ) -> Result<Response<peer::DigestReply>, Status> {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
-        Ok(Response::new(self.replica.digest_reply(request).await))
+        Ok(Response::new(
+            self.replica.agreement().digest_reply(request).await,
+        ))
     }
 
     async fn look(&self, request: Request<peer::LookRequest>) -> Result<Response<peer::LookReply>, Status> {
@@ -512,7 +523,9 @@ async fn append(replica: &Replica, request: peer::AppendRequest) -> Result<Appen
     let request = append_request(request)?;
     let prev = request.prev_log_id;
     let log_ids = request.entries.iter().map(|entry| entry.log_id);
-    replica.check_leader(&request.vote, prev.into_iter().chain(log_ids))?;
+    replica
+        .rollback()
+        .check_leader(&request.vote, prev.into_iter().chain(log_ids))?;
     // openraft handles no message while it saves a vote. If the leader kept appending meanwhile, the target
     // of a leadership transfer would lose its election.
     if let Some(write) = replica.log().vote_write()

@@ -125,6 +125,7 @@ async fn request_all(server: &Server, max_age_ms: u64) -> BTreeMap<u64, Activity
             Some((
                 id,
                 replica
+                    .peers()
                     .request_activity(id, &node, max_age_ms, RESPONSE_TIMEOUT)
                     .await
                     .ok()?,

@@ -205,6 +205,7 @@ impl ClusterMonitor {
         let reply = self
             .inner
             .replica
+            .peers()
             .request_member_status(id, node, run, after, RESPONSE_TIMEOUT)
             .await;
         if let Ok(reply) = reply {

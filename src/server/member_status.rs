@@ -35,7 +35,7 @@ pub trait ReportStatus {
 impl ReportStatus for Replica {
     fn member_status(&self) -> MemberStatus {
         let status = self.status();
-        let progress = self.progress();
+        let progress = self.view().progress();
         let counters = self.metrics();
         let reader = self.reader();
         let (health, now) = (self.health().state(), Instant::now());
@@ -87,7 +87,7 @@ impl ReportStatus for Replica {
             problems: health.problems.into_iter().map(describe).collect(),
             unavailable: health.unavailable.map(String::from),
             leader_priority: self.leader_priority(),
-            mismatch: self.mismatch(),
+            mismatch: self.agreement().mismatch(),
             damaged: DamagedVersions::for_status(reader).describe(),
             repair: counters.repair.get().cloned(),
             nospace_cleared_s: counters

@@ -149,5 +149,5 @@ async fn fetch_read_index(replica: &Replica) -> Option<u64> {
             .await
             .ok()
     };
-    replica.while_leader(leader, fetch).await?
+    replica.view().while_leader(leader, fetch).await?
 }

@@ -67,7 +67,7 @@ impl Member {
 
     /// Flips a random bit of a segment that the snapshot covers. Returns its location.
     pub fn damage_covered_log(&self, rng: &mut StdRng) -> Option<String> {
-        let number = *self.replica()?.covered_segments().choose(rng)?;
+        let number = *self.replica()?.scrubber().log().covered_segments().choose(rng)?;
         let path = self.path(&format!("wal/{number:016x}.wal"));
         let offset = rng.random_range(0..self.disk.open(&path).ok()?.length().ok()? as usize);
         self.disk.flip_bit_at(&path, offset, rng.random_range(0..8));
@@ -98,7 +98,7 @@ impl Member {
             .store()
             .scrub(Default::default(), u64::MAX)
             .map_err(|error| damaged(&error))?;
-        if !replica.is_intact() {
+        if !replica.repair().is_intact() {
             return Err(damaged(&"the repair has not finished"));
         }
         let mut expected = 0;
@@ -128,7 +128,7 @@ pub fn check_log_after_snapshot(replica: &Replica, record: &Record) -> Result<()
         return Ok(());
     };
     let first = replica.member_status().first;
-    let may_have_been_full = replica.log_bytes_written() > replica.disk_budget().max_log_bytes(0);
+    let may_have_been_full = replica.log_bytes_written() > replica.headroom().disk_budget().max_log_bytes(0);
     let is_retained_for = replica
         .membership_status()
         .nodes

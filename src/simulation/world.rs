@@ -267,7 +267,7 @@ impl World {
                 }
                 let checked = self.ledger.check(self.now, number, replica);
                 // A damaged member cannot be read until it has repaired itself.
-                let is_readable = !self.may_be_damaged[number] || replica.is_intact();
+                let is_readable = !self.may_be_damaged[number] || replica.repair().is_intact();
                 if is_readable && !member.disk.is_unreadable() {
                     checked?;
                 }

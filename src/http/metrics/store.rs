@@ -110,7 +110,7 @@ fn alarms(page: &mut MetricsText, server: &Server) {
         "pontoon_diverged",
         "1 if this member's data differs from that of other voters and has no majority, or was replaced for \
          that reason in the last 10 minutes.",
-        u8::from(server.replica().mismatch().is_some() || agreement.was_recently_repaired()),
+        u8::from(server.replica().agreement().mismatch().is_some() || agreement.was_recently_repaired()),
     );
     page.gauge(
         "pontoon_digest_checked_index",

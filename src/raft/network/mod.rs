@@ -9,6 +9,7 @@
 //! | `connection` | openraft's calls to one peer, as gRPC requests |
 //! | `heartbeats` | heartbeats that tolerate long round trips |
 //! | `peers` | addresses and connections of all peers |
+//! | `requests` | fences, statuses and activity |
 //! | `votes` | vote requests, and their results for the journal |
 //! | `voter_logs` | shortens a new leader's search for the end of each log |
 //! | [`peer_metrics`] | bytes and failures per peer |
@@ -21,6 +22,7 @@ mod connection;
 mod heartbeats;
 pub mod peer_metrics;
 mod peers;
+mod requests;
 mod voter_logs;
 mod votes;
 

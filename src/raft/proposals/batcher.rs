@@ -60,6 +60,7 @@ struct Proposal {
 }
 
 /// Appends commands to the log in batches, while this member is the leader.
+#[derive(Clone)]
 pub struct ProposalBatcher {
     queue: mpsc::Sender<Request>,
     /// Proposals are refused while its only permit is held.
@@ -67,8 +68,8 @@ pub struct ProposalBatcher {
 }
 
 impl ProposalBatcher {
-    /// Starts the task that sends batches to openraft. It ends when this is dropped, or when Raft has
-    /// stopped.
+    /// Starts the task that sends batches to openraft. It ends when all clones are dropped, or when Raft
+    /// has stopped.
     ///
     /// The task runs on openraft's runtime, where forwarded commands also arrive, so that these do not cross
     /// threads on their way to the log.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -11,13 +11,15 @@ use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::peer::ConfirmVoteRequest;
 use prost::Message;
+use tokio::sync::watch;
 
-use super::Replica;
-use crate::raft::network::{ChannelKind, with_timeout};
+use crate::raft::log::log_store::LogStore;
+use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::quorum::is_quorum;
-use crate::raft::{Entry, Node};
+use crate::raft::{Entry, Node, Raft, Timing};
 use crate::state;
 use crate::storage::DiskBudget;
+use crate::storage::wal::Wal;
 
 /// The level of free disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -40,8 +42,8 @@ const MAX_COUNTED_ENTRIES: u64 = 16_384;
 
 /// The free space for new data: the last measurement, minus what has been accepted since. A member
 /// that is catching up can fill a small disk between two measurements.
-pub(super) struct Headroom {
-    room: AtomicU64,
+pub(super) struct Room {
+    bytes: AtomicU64,
     /// The cost of the accepted entries that are not in the log yet.
     appending: Arc<AtomicU64>,
 }
@@ -52,21 +54,21 @@ pub struct Reservation {
     cost: u64,
 }
 
-impl Default for Headroom {
+impl Default for Room {
     fn default() -> Self {
-        Headroom {
-            room: AtomicU64::new(u64::MAX),
+        Room {
+            bytes: AtomicU64::new(u64::MAX),
             appending: Arc::default(),
         }
     }
 }
 
-impl Headroom {
+impl Room {
     /// Subtracts the space that entries need. Returns `None`, and subtracts nothing, if they do not fit.
     fn try_reserve(&self, cost: u64) -> Option<Reservation> {
         let charge = |room: u64| room.checked_sub(cost);
         let charged = self
-            .room
+            .bytes
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge);
         charged.is_ok().then(|| self.reserve(cost))
     }
@@ -86,39 +88,50 @@ impl Drop for Reservation {
     }
 }
 
-impl Replica {
+/// The free disk space of this member, which limits the entries that its log accepts.
+pub struct Headroom {
+    pub(super) raft: Raft,
+    pub(super) wal: Wal,
+    pub(super) log: LogStore,
+    pub(super) applied: watch::Receiver<u64>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) timing: Timing,
+    pub(super) budget: DiskBudget,
+    /// A [`DiskSpace`].
+    pub(super) level: AtomicU8,
+    pub(super) room: Room,
+}
+
+impl Headroom {
     /// The sizes of files and reserves.
     pub fn disk_budget(&self) -> DiskBudget {
-        self.inner.disk_budget
+        self.budget
     }
 
     /// Reserves space for these encoded entries, if the log accepts them. Running out of space in the log
     /// stops the member, so it rejects entries before that happens and lags until space is available.
     pub(in crate::raft) fn reserve_room_for(&self, entries: &[Bytes]) -> Option<Reservation> {
-        let headroom = &self.inner.headroom;
-        let without_data = || (!entries.iter().any(adds_data)).then(|| headroom.reserve(0));
+        let without_data = || (!entries.iter().any(adds_data)).then(|| self.room.reserve(0));
         let sizes = entries.iter().map(|entry| entry.len() as u64);
-        let cost = sizes
-            .map(|size| self.disk_budget().log_bytes_of(size) + size)
-            .sum();
+        let cost = sizes.map(|size| self.budget.log_bytes_of(size) + size).sum();
         match self.disk_space() {
-            DiskSpace::Enough | DiskSpace::Low => headroom.try_reserve(cost).or_else(without_data),
+            DiskSpace::Enough | DiskSpace::Low => self.room.try_reserve(cost).or_else(without_data),
             DiskSpace::Critical => without_data(),
-            DiskSpace::Full => entries.is_empty().then(|| headroom.reserve(0)),
+            DiskSpace::Full => entries.is_empty().then(|| self.room.reserve(0)),
         }
     }
 
     /// The disk space that the leader's entries need once they have been accepted, until they are in the log.
     pub fn appending_bytes(&self) -> u64 {
-        self.inner.headroom.appending.load(Ordering::Relaxed)
+        self.room.appending.load(Ordering::Relaxed)
     }
 
     /// The size of the entries in the log that are not applied yet.
     pub fn unapplied_bytes(&self) -> u64 {
         // An entry has no size in the log until it is written.
-        let unwritten = self.log().backlog().bytes();
-        let wal = &self.inner.wal;
-        let applied = *self.inner.applied.borrow();
+        let unwritten = self.log.backlog().bytes();
+        let wal = &self.wal;
+        let applied = *self.applied.borrow();
         let entries = wal.state().last.unwrap_or(0).saturating_sub(applied);
         let (_, written) = wal.newest(entries.min(MAX_COUNTED_ENTRIES), u64::MAX);
         unwritten + written
@@ -126,7 +139,7 @@ impl Replica {
 
     /// The most recently measured level.
     pub fn disk_space(&self) -> DiskSpace {
-        match self.inner.disk_space.load(Ordering::Relaxed) {
+        match self.level.load(Ordering::Relaxed) {
             0 => DiskSpace::Enough,
             1 => DiskSpace::Low,
             2 => DiskSpace::Critical,
@@ -136,16 +149,16 @@ impl Replica {
 
     /// Records a measurement, with the free bytes for new data. Returns the previous level.
     pub fn set_disk_space(&self, space: DiskSpace, headroom: u64) -> DiskSpace {
-        self.inner.headroom.room.store(headroom, Ordering::Relaxed);
+        self.room.bytes.store(headroom, Ordering::Relaxed);
         let before = self.disk_space();
-        self.inner.disk_space.store(space as u8, Ordering::Relaxed);
+        self.level.store(space as u8, Ordering::Relaxed);
         before
     }
 
     /// Whether the others can commit entries without this member: a quorum of them responds and has room.
     pub async fn others_have_disk_space(&self) -> bool {
-        let me = self.identity().member_id();
-        let metrics = self.raft().server_metrics().borrow_watched().clone();
+        let me = self.peers.identity().member_id();
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         // Only voters are queried, so that a stalled learner does not delay the result.
         let is_other_voter = |id: u64| id != me && membership.voter_ids().any(|voter| voter == id);
@@ -162,12 +175,12 @@ impl Replica {
 
     async fn has_disk_space(&self, id: u64, node: &Node) -> bool {
         let request = ConfirmVoteRequest {
-            target: Some(self.peers().target(id)),
+            target: Some(self.peers.target(id)),
         };
-        let Ok(mut client) = self.peers().client(id, node, ChannelKind::Control) else {
+        let Ok(mut client) = self.peers.client(id, node, ChannelKind::Control) else {
             return false;
         };
-        let reply = with_timeout(self.timing().patience(), client.confirm_vote(request)).await;
+        let reply = with_timeout(self.timing.patience(), client.confirm_vote(request)).await;
         reply.is_ok_and(|reply| !reply.disk_is_low)
     }
 }
@@ -186,8 +199,8 @@ mod tests {
 
     #[test]
     fn burst_between_measurements_is_limited_to_the_headroom() {
-        let headroom = Headroom::default();
-        headroom.room.store(1000, Ordering::Relaxed);
+        let headroom = Room::default();
+        headroom.bytes.store(1000, Ordering::Relaxed);
         let reserve = |cost| headroom.try_reserve(cost);
         let in_flight = reserve(400).unwrap();
         assert!(reserve(400).is_some() && reserve(400).is_none());

@@ -14,6 +14,7 @@
 //!
 //! A copy that starts while its original is down is indistinguishable from a move, and is treated as one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -21,8 +22,9 @@ use futures::stream::FuturesUnordered;
 use pontoon_proto::pb::pontoon::peer::{IdentifyRequest, Target};
 use tonic::Status;
 
-use super::Replica;
-use crate::raft::network::{ChannelKind, with_timeout};
+use super::view::RaftView;
+use crate::raft::network::{ChannelKind, Peers, with_timeout};
+use crate::state::Reader;
 
 /// How long the process at an old address may take to identify itself.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,7 +59,14 @@ fn decide(claimed: u64, responder: Option<Responder>, probed: Option<u64>) -> De
     }
 }
 
-impl Replica {
+/// Distinguishes a member that has moved from a copy of it.
+pub struct DuplicateGuard {
+    pub(super) view: RaftView,
+    pub(super) reader: Reader,
+    pub(super) peers: Arc<Peers>,
+}
+
+impl DuplicateGuard {
     /// Refuses a request from a copy of a running member.
     pub(in crate::raft) fn check_sender(&self, target: &Target) -> Result<(), Status> {
         if is_other_run(target.sender_run, self.probed_run(target.sender)) {
@@ -77,7 +86,7 @@ impl Replica {
         let responder = self.find_responder(id, &known).await;
         match decide(run, responder, self.probed_run(id)) {
             Decision::Accept => {
-                self.peers().set_addresses(id, urls);
+                self.peers.set_addresses(id, urls);
                 None
             }
             Decision::Postpone => None,
@@ -96,11 +105,11 @@ impl Replica {
     /// If this member is a copy, returns the URL of its original. It queries the URLs that the cluster has
     /// for this member, except `own_urls`.
     pub async fn find_original(&self, own_urls: &[String]) -> Option<String> {
-        let me = self.identity().member_id();
+        let me = self.peers.identity().member_id();
         let mut old_urls = self.peer_urls_of(me);
         old_urls.retain(|url| !own_urls.contains(url));
         let responder = self.find_responder(me, &old_urls).await;
-        match decide(self.identity().run(), responder, None) {
+        match decide(self.peers.identity().run(), responder, None) {
             Decision::Refuse(original) => Some(original),
             Decision::Accept | Decision::Postpone => None,
         }
@@ -108,17 +117,26 @@ impl Replica {
 
     /// The run of member `id` that responds to probes, while the stream is open.
     fn probed_run(&self, id: u64) -> Option<u64> {
-        self.health().link(id, |link| link.run)?
+        self.peers.health().link(id, |link| link.run)?
     }
 
     /// The latest known URLs of a member.
     fn peer_urls_of(&self, id: u64) -> Vec<String> {
         let recorded = || {
-            let record = self.reader().members().into_iter().find(|record| record.id == id);
+            let record = self.reader.members().into_iter().find(|record| record.id == id);
             record.map(|record| record.peer_urls)
         };
-        let added = || Some(self.membership_status().nodes.remove(&id)?.peer_urls.to_vec());
-        let announced = self.peers().addresses(id);
+        let added = || {
+            Some(
+                self.view
+                    .membership_status()
+                    .nodes
+                    .remove(&id)?
+                    .peer_urls
+                    .to_vec(),
+            )
+        };
+        let announced = self.peers.addresses(id);
         announced.or_else(recorded).or_else(added).unwrap_or_default()
     }
 
@@ -134,12 +152,12 @@ impl Replica {
     }
 
     async fn responder_at(&self, id: u64, url: &str) -> Option<Responder> {
-        let cluster_id = self.identity().cluster_id();
+        let cluster_id = self.peers.identity().cluster_id();
         let request = IdentifyRequest {
             cluster_id,
             ..IdentifyRequest::default()
         };
-        let mut client = self.peers().client_at(url, ChannelKind::Control).ok()?;
+        let mut client = self.peers.client_at(url, ChannelKind::Control).ok()?;
         let reply = with_timeout(IDENTIFY_TIMEOUT, client.identify(request))
             .await
             .ok()?;

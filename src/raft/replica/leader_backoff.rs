@@ -24,7 +24,7 @@ impl LeaderBackoff {
         self.pause = (2 * self.pause).clamp(FIRST_PAUSE, MAX_PAUSE);
         let mut metrics = replica.raft().server_metrics();
         let leader_changed = async {
-            while replica.leader_id() == self.leader {
+            while replica.view().leader_id() == self.leader {
                 if metrics.changed().await.is_err() {
                     // Raft has stopped.
                     std::future::pending().await
@@ -33,7 +33,7 @@ impl LeaderBackoff {
         };
         if tokio::time::timeout(self.pause, leader_changed).await.is_ok() {
             *self = LeaderBackoff {
-                leader: replica.leader_id(),
+                leader: replica.view().leader_id(),
                 pause: Duration::ZERO,
             };
         }

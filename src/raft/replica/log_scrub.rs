@@ -3,13 +3,19 @@
 //! A running member has its vote in memory, and the applied state holds the effect of its entries. So it
 //! stops appending to the damaged segment, takes a snapshot, and purges the log past that segment.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::Replica;
+use super::housekeeping::Housekeeping;
 use super::repair::RepairSource;
 use crate::journal::Event;
+use crate::metrics::Metrics;
+use crate::raft::Raft;
+use crate::raft::snapshot::SnapshotStore;
+use crate::state::Reader;
 use crate::storage::wal::{Wal, WalError};
 use crate::tasks::threads;
 
@@ -19,22 +25,33 @@ const HEAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Precedes the first segment. Retiring it only writes the copy of the vote again.
 const NO_SEGMENT: u64 = 0;
 
-impl Replica {
+/// Verifies the log, and removes its damaged segments.
+pub struct LogScrubber {
+    pub(super) raft: Raft,
+    pub(super) wal: Wal,
+    pub(super) snapshots: Arc<SnapshotStore>,
+    pub(super) reader: Reader,
+    pub(super) applied: watch::Receiver<u64>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) housekeeping: Arc<Housekeeping>,
+}
+
+impl LogScrubber {
     /// Reads the log at this rate, until the task is aborted.
-    pub(super) async fn scrub_log(&self, bytes_per_second: u64) {
+    pub(super) async fn run(&self, bytes_per_second: u64) {
         loop {
             sleep(PASS_INTERVAL).await;
             self.check_log_file(NO_SEGMENT, |wal| wal.verify_vote_file().map(|()| 0))
                 .await;
             // Under load, new segments may appear faster than they are read.
-            let last = self.inner.wal.durable_end().segment;
+            let last = self.wal.durable_end().segment;
             let mut number = NO_SEGMENT;
-            while let Some(next) = self.inner.wal.segment_after(number).filter(|next| *next <= last) {
+            while let Some(next) = self.wal.segment_after(number).filter(|next| *next <= last) {
                 number = next;
                 let bytes = self
                     .check_log_file(number, move |wal| wal.verify_segment(number))
                     .await;
-                self.metrics().scrubbed_bytes.add(bytes);
+                self.metrics.scrubbed_bytes.add(bytes);
                 sleep(Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64)).await;
             }
         }
@@ -46,16 +63,14 @@ impl Replica {
         segment: u64,
         verify: impl FnOnce(&Wal) -> Result<u64, WalError> + Send + 'static,
     ) -> u64 {
-        let wal = self.inner.wal.clone();
+        let wal = self.wal.clone();
         match threads::spawn_blocking(move || verify(&wal)).await {
             Ok(Ok(bytes)) => return bytes,
             Ok(Err(WalError::Corrupt(what))) => {
                 let began = Instant::now();
-                self.metrics()
-                    .journal
-                    .record(Event::Damaged { what: what.clone() });
+                self.metrics.journal.record(Event::Damaged { what: what.clone() });
                 self.remove_segments_up_to(segment).await;
-                self.metrics()
+                self.metrics
                     .record_repair(what, RepairSource::OwnState, began.elapsed());
             }
             Ok(Err(error)) => tracing::warn!(%error, "failed to verify the log; retrying"),
@@ -68,25 +83,29 @@ impl Replica {
     /// Waits for as long as the entries are not applied, a member that is catching up needs them, or the disk
     /// has no room for a snapshot.
     async fn remove_segments_up_to(&self, segment: u64) {
-        let wal = &self.inner.wal;
+        let wal = &self.wal;
         loop {
             wal.retire_segment(segment);
             sleep(HEAL_POLL_INTERVAL).await;
             let Some(last) = wal.last_index_up_to(segment) else {
                 return;
             };
-            let (total, exclusive) = self.reader().snapshot_bytes();
+            let (total, exclusive) = self.reader.snapshot_bytes();
             // If Raft has stopped, the member is shutting down and aborts this task.
             if self
-                .snapshots()
+                .snapshots
                 .last_log_id()
                 .is_none_or(|covered| covered.index < last)
             {
-                if self.has_applied(last) && self.snapshots().has_space(total, exclusive) {
-                    let _ = self.raft().trigger().snapshot().await;
+                if *self.applied.borrow() >= last && self.snapshots.has_space(total, exclusive) {
+                    let _ = self.raft.trigger().snapshot().await;
                 }
-            } else if self.log_needed_after(false).is_none_or(|needed| needed >= last) {
-                let _ = self.raft().trigger().purge_log(last).await;
+            } else if self
+                .housekeeping
+                .log_needed_after(false)
+                .is_none_or(|needed| needed >= last)
+            {
+                let _ = self.raft.trigger().purge_log(last).await;
             }
         }
     }
@@ -94,8 +113,8 @@ impl Replica {
     /// The full segments of the log that the snapshot covers.
     #[cfg(test)]
     pub fn covered_segments(&self) -> Vec<u64> {
-        let wal = &self.inner.wal;
-        let covered = self.snapshots().last_log_id().map(|last| last.index);
+        let wal = &self.wal;
+        let covered = self.snapshots.last_log_id().map(|last| last.index);
         let numbers =
             std::iter::successors(wal.segment_after(NO_SEGMENT), |number| wal.segment_after(*number));
         let full = numbers.filter(|number| *number < wal.durable_end().segment);

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
+use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
-use openraft::{EntryPayload, Instant as _};
 use tokio::time::{Instant, sleep};
 
 use super::{ProposeError, Replica};
@@ -18,29 +18,9 @@ use crate::raft::membership::{Change, Membership, MembershipStatus, apply_change
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Replica {
-    /// The members and their replication progress. `matched` and `since_last_contact` are empty unless this
-    /// member is the leader.
+    /// See [`RaftView::membership_status`](super::view::RaftView::membership_status).
     pub fn membership_status(&self) -> MembershipStatus {
-        let metrics = self.raft().metrics().borrow_watched().clone();
-        let membership = metrics.membership_config.membership();
-        let replication = metrics.replication.unwrap_or_default();
-        let heartbeat = metrics.heartbeat.unwrap_or_default();
-        MembershipStatus {
-            nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
-            voters: membership.voter_ids().collect(),
-            voter_sets: membership.get_joint_config().clone(),
-            is_joint: membership.get_joint_config().len() > 1,
-            is_committed: metrics.membership_config.log_id() == metrics.committed_membership_config.log_id(),
-            last_index: metrics.last_log_index.unwrap_or(0),
-            matched: replication
-                .into_iter()
-                .filter_map(|(id, at)| Some((id, at?.index)))
-                .collect(),
-            since_last_contact: heartbeat
-                .into_iter()
-                .filter_map(|(id, at)| Some((id, at?.elapsed())))
-                .collect(),
-        }
+        self.view().membership_status()
     }
 
     /// Whether this member is a voter or a read replica. Called for every request, so it copies nothing.

@@ -7,19 +7,24 @@
 //! | file | |
 //! |---|---|
 //! | [`open`] | recovers the log and the applied state from disk |
-//! | `scrub`, `log_scrub`, [`repair`] | find damage on disk, and repair it |
-//! | `rollback` | stops this member if it or the voters were restored from an older copy |
-//! | `duplicates` | keeps a copy of a running member out of the cluster |
 //! | `leader`, `leader_backoff` | the leader according to the vote |
-//! | `transfer` | leadership transfers |
 //! | `supervisor`, `probes`, `votes` | the I/O of the [leadership state machine](super::leadership) |
 //! | `membership` | membership changes through Raft |
 //! | `peer_rpc` | requests to other members besides Raft's own |
-//! | `disk_space` | free disk space on this member and its peers |
-//! | `housekeeping` | takes snapshots and purges the log |
-//! | `snapshot_install` | receives and installs a snapshot from the leader |
-//! | `agreement` | compares the contents of members |
-//! | `progress` | the role and log positions that openraft reports |
+//! | `view`, `progress` | [`RaftView`]: the leader, membership and log positions that openraft reports |
+//!
+//! Every other task has its own type, which can be read without `Replica`. `parts` connects them.
+//!
+//! | type | |
+//! |---|---|
+//! | [`Headroom`] | tracks the free disk space on this member and its peers |
+//! | [`Agreement`] | compares the contents of members |
+//! | [`RollbackGuard`] | stops this member if it or the voters were restored from an older copy |
+//! | [`DuplicateGuard`] | keeps a copy of a running member out of the cluster |
+//! | [`Housekeeping`] | takes snapshots and purges the log |
+//! | [`Scrubber`], [`OnlineRepair`] | find damage on disk, and [`repair`] it |
+//! | [`SnapshotInstaller`] | receives and installs a snapshot from the leader |
+//! | [`Transfers`] | transfers leadership |
 
 mod agreement;
 mod disk_space;
@@ -30,6 +35,7 @@ mod leader_backoff;
 mod log_scrub;
 mod membership;
 pub mod open;
+mod parts;
 mod peer_rpc;
 mod probes;
 mod progress;
@@ -39,34 +45,39 @@ mod scrub;
 mod snapshot_install;
 mod supervisor;
 mod transfer;
+mod view;
 pub(in crate::raft) mod votes;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU8};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
-use openraft::type_config::alias::{InstantOf, WatchReceiverOf};
+use openraft::type_config::alias::WatchReceiverOf;
 use pontoon_transport::tls::ClientTls;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::sync::{Mutex, oneshot, watch};
 
-use self::agreement::Agreement;
-pub use self::agreement::{BUILD, Divergence};
-pub use self::disk_space::DiskSpace;
+pub use self::agreement::{Agreement, BUILD, Divergence};
+pub use self::disk_space::{DiskSpace, Headroom};
+pub use self::duplicates::DuplicateGuard;
+pub use self::housekeeping::Housekeeping;
 pub use self::leader_backoff::LeaderBackoff;
 use self::open::{Recovered, recover};
+use self::parts::{Handles, Parts};
 pub(in crate::raft) use self::probes::InboundProbes;
-pub use self::scrub::{Damage, DamageKind};
+pub use self::repair::{Damage, DamageKind, OnlineRepair};
+pub use self::rollback::RollbackGuard;
+pub use self::scrub::Scrubber;
+pub use self::snapshot_install::SnapshotInstaller;
+pub use self::transfer::Transfers;
+pub use self::view::RaftView;
 pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
 use super::apply::defragmenter::{DefragmentError, Defragmenter};
-use super::apply::snapshot_loader::SnapshotLoader;
+use super::apply::digests::Digests;
 use super::apply::state_machine::{
     FeatureLevelSink, LeaseSink, StateMachine, StateMachineContext, TokenSink,
 };
@@ -89,9 +100,9 @@ use crate::journal::status::member::Resources;
 use crate::metrics::Metrics;
 use crate::raft::capacity::Capacity;
 use crate::state::{self, DefragResult, Reader, SnapshotSource};
+use crate::storage::EngineDirs;
 use crate::storage::fs::Fs;
 use crate::storage::wal::{Wal, WalError, WalOptions};
-use crate::storage::{DiskBudget, EngineDirs};
 use crate::tasks::threads;
 
 /// Returns the current resources.
@@ -218,10 +229,9 @@ struct Inner {
     log: LogStore,
     peers: Arc<Peers>,
     identity: Arc<Identity>,
-    rollback: RollbackCheck,
-    agreement: Agreement,
+    view: RaftView,
+    parts: Parts,
     snapshots: Arc<SnapshotStore>,
-    snapshot_loader: SnapshotLoader,
     reader: Reader,
     applied: watch::Receiver<u64>,
     members: watch::Receiver<()>,
@@ -235,21 +245,7 @@ struct Inner {
     failure: FatalErrorSignal,
     metrics: Arc<Metrics>,
     timing: Timing,
-    /// A [`DiskSpace`].
-    disk_space: AtomicU8,
-    headroom: disk_space::Headroom,
-    disk_budget: DiskBudget,
-    /// See [`Replica::reclaim_disk_space`].
-    reclaim: Notify,
-    /// Held while a received snapshot is loaded and installed.
-    installing: tokio::sync::Mutex<()>,
-    /// See [`Replica::needs_reload`].
-    needs_reload: AtomicBool,
-    /// The same moment as this crate's instant and as openraft's.
-    started_at: (Instant, InstantOf<Types>),
     leader_priority: i32,
-    /// See [`Replica::subscribe_to_transfers`].
-    transfer_subscriber: OnceLock<mpsc::Sender<oneshot::Sender<()>>>,
     state_closed: Mutex<Option<oneshot::Receiver<()>>>,
     resources: ResourceReport,
 }
@@ -281,7 +277,7 @@ impl Replica {
         let (closed_tx, closed) = oneshot::channel();
         let change_feed = ChangeFeed::default();
         let forwarded_proposals = Arc::new(ForwardedProposals::default());
-        let agreement = Agreement::default();
+        let digests = Digests::default();
         let context = StateMachineContext {
             log: log.clone(),
             snapshots: snapshots.clone(),
@@ -289,7 +285,7 @@ impl Replica {
             options: options.store.clone(),
             lease_sink: options.lease_sink.clone(),
             applied: applied_tx,
-            digests: agreement.digests.clone(),
+            digests: digests.clone(),
             members: members_tx,
             change_feed: change_feed.clone(),
             forwarded_proposals: forwarded_proposals.clone(),
@@ -327,16 +323,36 @@ impl Replica {
         let batcher = ProposalBatcher::start(raft.clone(), &options.consensus, move || limits.max_effect());
         let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.patience());
         tokio::spawn(watch_core(raft.clone(), failure.clone()));
+        let view = RaftView::new(options.identity.member_id(), raft.clone(), log.clone());
+        let parts = Parts::new(Handles {
+            raft: &raft,
+            view: &view,
+            wal: &wal,
+            log: &log,
+            snapshots: &snapshots,
+            reader: &reader,
+            applied: &applied,
+            defragmenter: &defragmenter,
+            batcher: &batcher,
+            capacity: &capacity,
+            peers: &peers,
+            metrics: &options.metrics,
+            failure: &failure,
+            timing: options.timing,
+            budget: options.engines.budget,
+            digests,
+            check: rollback,
+            loader: snapshot_loader,
+        });
         let inner = Inner {
             raft,
-            rollback,
-            agreement,
+            view,
+            parts,
             wal,
             log,
             peers,
             identity: options.identity,
             snapshots,
-            snapshot_loader,
             reader,
             applied,
             members,
@@ -350,27 +366,16 @@ impl Replica {
             metrics: options.metrics,
             resources: options.resources,
             timing: options.timing,
-            disk_space: AtomicU8::default(),
             space: SpaceLedger::default(),
-            headroom: disk_space::Headroom::default(),
-            disk_budget: options.engines.budget,
-            reclaim: Notify::new(),
-            needs_reload: AtomicBool::new(false),
-            installing: tokio::sync::Mutex::default(),
-            started_at: (Instant::now(), InstantOf::<Types>::now()),
             leader_priority: options.leader_priority,
-            transfer_subscriber: OnceLock::new(),
             state_closed: Mutex::new(Some(closed)),
         };
         let replica = Replica {
             inner: Arc::new(inner),
         };
-        tokio::spawn(housekeeping::run(
-            replica.clone(),
-            options.snapshot_count,
-            options.purge_limits,
-        ));
-        tokio::spawn(replica.clone().repair_online());
+        let housekeeping = replica.housekeeping().clone();
+        tokio::spawn(housekeeping.run(options.snapshot_count, options.purge_limits));
+        tokio::spawn(replica.repair().clone().run());
         replica.health().handle(Event::Started);
         options.consensus.spawn(supervisor::run(replica.clone()));
         Ok(replica)
@@ -386,11 +391,6 @@ impl Replica {
         self.inner.leader_priority
     }
 
-    /// Whether Raft has neither failed nor been shut down.
-    fn is_running(&self) -> bool {
-        self.inner.raft.metrics().borrow_watched().running_state.is_ok()
-    }
-
     /// openraft's handle.
     pub fn raft(&self) -> &Raft {
         &self.inner.raft
@@ -401,9 +401,54 @@ impl Replica {
         &self.inner.identity
     }
 
+    /// The current state of Raft.
+    pub fn view(&self) -> &RaftView {
+        &self.inner.view
+    }
+
+    /// The free disk space for new entries.
+    pub fn headroom(&self) -> &Arc<Headroom> {
+        &self.inner.parts.headroom
+    }
+
+    /// Compares this member's state with that of the others.
+    pub fn agreement(&self) -> &Arc<Agreement> {
+        &self.inner.parts.agreement
+    }
+
     /// Detects whether this member's data is older than what it has acknowledged.
-    pub fn rollback(&self) -> &RollbackCheck {
-        &self.inner.rollback
+    pub fn rollback(&self) -> &Arc<RollbackGuard> {
+        &self.inner.parts.rollback
+    }
+
+    /// Keeps a copy of a running member out of the cluster.
+    pub fn duplicates(&self) -> &Arc<DuplicateGuard> {
+        &self.inner.parts.duplicates
+    }
+
+    /// Reclaims disk space.
+    pub fn housekeeping(&self) -> &Arc<Housekeeping> {
+        &self.inner.parts.housekeeping
+    }
+
+    /// Reports and repairs damage.
+    pub fn repair(&self) -> &Arc<OnlineRepair> {
+        &self.inner.parts.repair
+    }
+
+    /// Searches for damage.
+    pub fn scrubber(&self) -> &Arc<Scrubber> {
+        &self.inner.parts.scrubber
+    }
+
+    /// Installs the leader's snapshots.
+    pub fn installer(&self) -> &Arc<SnapshotInstaller> {
+        &self.inner.parts.installer
+    }
+
+    /// Transfers leadership.
+    pub fn transfers(&self) -> &Arc<Transfers> {
+        &self.inner.parts.transfers
     }
 
     /// Connections to the other members.
@@ -414,11 +459,6 @@ impl Replica {
     /// Snapshots on disk.
     pub fn snapshots(&self) -> &Arc<SnapshotStore> {
         &self.inner.snapshots
-    }
-
-    /// Loads snapshots that are about to be installed.
-    pub(in crate::raft) fn snapshot_loader(&self) -> &SnapshotLoader {
-        &self.inner.snapshot_loader
     }
 
     /// The Raft log.
@@ -479,7 +519,7 @@ impl Replica {
         self.admit_proposals().await?;
         // Forwarded commands also specify the leader, and openraft only batches commands that specify the
         // same one.
-        let leader = self.leader_id();
+        let leader = self.view().leader_id();
         await_outcome(self.inner.batcher.propose(leader, command).await).await
     }
 
@@ -488,6 +528,7 @@ impl Replica {
     async fn admit_proposals(&self) -> Result<(), ProposeError> {
         self.log().backlog().wait_for_room().await;
         if self
+            .view()
             .last_quorum_ack()
             .is_some_and(|at| at.elapsed() >= self.timing().election)
         {
@@ -530,12 +571,7 @@ impl Replica {
 
     /// The whole applied state, and the last entry in it. Apply continues meanwhile.
     pub async fn backup(&self) -> Result<(SnapshotSource, Option<LogId>), String> {
-        self.inner
-            .raft
-            .with_state_machine(|state_machine| Box::pin(state_machine.backup()))
-            .await
-            .map_err(|fatal| fatal.to_string())?
-            .map_err(|error| error.to_string())
+        backup(self.raft()).await
     }
 
     /// Changes as they are applied, for the watch hub.
@@ -562,7 +598,7 @@ impl Replica {
         let me = self.inner.identity.member_id();
         let is_voter = membership.voter_ids().any(|id| id == me);
         ReplicaStatus {
-            leader: self.leader_id().map(|leader| leader.node_id),
+            leader: self.view().leader_id().map(|leader| leader.node_id),
             term: metrics.current_term,
             last_index: metrics.last_log_index.unwrap_or(0),
             committed: metrics
@@ -601,6 +637,14 @@ impl Replica {
             .await
             .map_err(io::Error::other)?
     }
+}
+
+/// See [`Replica::backup`].
+async fn backup(raft: &Raft) -> Result<(SnapshotSource, Option<LogId>), String> {
+    raft.with_state_machine(|state_machine| Box::pin(state_machine.backup()))
+        .await
+        .map_err(|fatal| fatal.to_string())?
+        .map_err(|error| error.to_string())
 }
 
 /// Waits for the next change of a watched value. It does not return for an old change that a new receiver has

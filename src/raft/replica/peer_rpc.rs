@@ -1,17 +1,14 @@
-//! Requests to other members besides Raft's own: proposals, read indexes, lease times, membership changes,
-//! status.
+//! Requests to other members besides Raft's own: proposals, read indexes, lease times, membership changes.
 
 use std::time::Duration;
 
 use futures::Stream;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::peer_channel::is_connect_error;
-use pontoon_transport::root_cause::root_cause;
 use tokio::time::Instant;
 use tonic::Streaming;
 
 use super::{ProposeError, Replica};
-use crate::journal::{Event, Id};
 use crate::raft::entry::{LeaderId, from_wire_log_id, leader_id, to_wire_vote};
 use crate::raft::network::{ChannelKind, append_coalescing, with_timeout};
 use crate::raft::proposals::batcher::await_entry;
@@ -103,28 +100,6 @@ impl Replica {
         self.inner.batcher.fence(leader, stream).await
     }
 
-    /// Requests a fence for a stream to `leader`. Returns the last entry that may have a command of that
-    /// stream.
-    pub async fn request_fence(
-        &self,
-        leader: LeaderId,
-        node: &Node,
-        stream: peer::ForwardStreamId,
-    ) -> Result<LogId, tonic::Status> {
-        let request = peer::FenceRequest {
-            target: Some(self.inner.peers.target(leader.node_id)),
-            term: leader.term,
-            stream: Some(stream),
-        };
-        let mut client = self
-            .inner
-            .peers
-            .client(leader.node_id, node, ChannelKind::Forward)?;
-        let reply = with_timeout(self.timing().stream_idle(), client.fence(request)).await?;
-        let last = reply.last.map(from_wire_log_id);
-        last.ok_or_else(|| tonic::Status::internal("fence reply without a log id"))
-    }
-
     /// Forwards a membership change to the leader.
     pub async fn forward_membership_change(
         &self,
@@ -162,8 +137,7 @@ impl Replica {
         match with_timeout(limit, client.read_index(request)).await?.result {
             Some(Wire::Index(log_id)) => {
                 let log_id = from_wire_log_id(log_id);
-                self.rollback().check_read_index(leader, log_id.index, applied);
-                self.stop_after_rollback()?;
+                self.rollback().check_read_index(leader, log_id.index, applied)?;
                 self.advance_commit_index(Some(log_id));
                 Ok(log_id.index)
             }
@@ -194,7 +168,7 @@ impl Replica {
             target: Some(self.inner.peers.target(leader)),
             vote: self
                 .vote()?
-                .filter(|_| self.is_voter())
+                .filter(|_| self.view().is_voter())
                 .as_ref()
                 .map(to_wire_vote),
             ..request
@@ -206,65 +180,6 @@ impl Replica {
         }
         request.vote = None;
         with_timeout(limit, client.lease_clock(request)).await
-    }
-
-    /// Requests another member's status, and its journal records after number `after` of run `run`.
-    pub async fn request_member_status(
-        &self,
-        id: u64,
-        node: &Node,
-        run: u64,
-        after: u64,
-        limit: Duration,
-    ) -> Result<peer::LookReply, tonic::Status> {
-        let request = peer::LookRequest {
-            target: Some(self.inner.peers.target(id)),
-            run,
-            after,
-        };
-        let mut client = self.inner.peers.client(id, node, ChannelKind::Status)?;
-        with_timeout(limit, client.look(request)).await
-    }
-
-    /// Requests a member's heaviest clients, and its samples for charts.
-    pub async fn request_activity(
-        &self,
-        id: u64,
-        node: &Node,
-        max_age_ms: u64,
-        limit: Duration,
-    ) -> Result<peer::ActivityReply, tonic::Status> {
-        let target = Some(self.inner.peers.target(id));
-        let mut client = self.inner.peers.client(id, node, ChannelKind::Status)?;
-        with_timeout(
-            limit,
-            client.activity(peer::ActivityRequest { target, max_age_ms }),
-        )
-        .await
-    }
-
-    /// Journals and counts a snapshot that `from` sent.
-    pub fn record_snapshot_received(
-        &self,
-        from: u64,
-        head: &peer::SnapshotHead,
-        error: Option<&tonic::Status>,
-        took: Duration,
-    ) {
-        self.metrics().journal.record(Event::SnapshotReceived {
-            from: Id(from),
-            upto: head.last.map_or(0, |last| from_wire_log_id(last).index),
-            bytes: head.size,
-            took_ms: took.as_millis() as u64,
-            why: error.map(root_cause),
-        });
-        let ok = error.is_none();
-        if ok {
-            self.metrics().snapshots_received.observe(took);
-        }
-        if let Some(exchange) = self.metrics().peer_traffic.peer(from) {
-            exchange.snapshots_received.record(ok, took);
-        }
     }
 }
 

@@ -28,7 +28,7 @@ use crate::raft::network::ChannelKind;
 /// Probes `peer` until the task is aborted.
 pub(super) async fn run(replica: Replica, peer: u64) {
     let health = replica.health();
-    let node = replica.node(peer).unwrap_or_default();
+    let node = replica.view().node(peer).unwrap_or_default();
     let _report = CapacityReport(&replica, peer);
     let mut pause = Duration::ZERO;
     loop {
@@ -98,7 +98,7 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node, replied: &watc
         let mut client = replica.peers().client(peer, node, ChannelKind::Control)?;
         let mut replies = client.probe(probes).await?.into_inner();
         while let Some(reply) = replies.message().await? {
-            replica.record_probed_position(peer, &reply)?;
+            replica.rollback().record_probed_position(peer, &reply)?;
             replica.inner.capacity.record(peer, &reply);
             let sent = Duration::from_micros(reply.sent_micros);
             let round_trip = opened.elapsed().saturating_sub(sent);
@@ -155,7 +155,7 @@ async fn keep_connected(
     // The caller holds the sender.
     let _ = replies.changed().await;
     loop {
-        let may_lead = |id| replica.voter_sets().iter().any(|set| set.contains(&id));
+        let may_lead = |id| replica.view().voter_sets().iter().any(|set| set.contains(&id));
         let open = async |kind, is_needed: bool| {
             let channel = peers.channel_at(&peers.url(peer, node), kind).ok()?;
             // A large packet that is always dropped blocks the writes after it, but not the probes.

@@ -1,20 +1,29 @@
 //! Applies the checks of [`crate::raft::rollback`] to the messages of peers, and stops this member if one of
 //! them finds a rollback.
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use openraft::async_runtime::WatchReceiver;
-use pontoon_proto::pb::pontoon::peer::{ProbeReply, Target};
+use pontoon_proto::pb::pontoon::peer::{DiskPosition, ProbeReply, Progress, Target};
 use tonic::Status;
 
-use super::Replica;
-use crate::raft::rollback::Side;
+use super::view::RaftView;
+use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::network::Peers;
+use crate::raft::rollback::{Rollback, RollbackCheck, Side};
 use crate::raft::{LogId, Vote};
 
-impl Replica {
+/// Stops this member if it or the voters were restored from an older copy.
+pub struct RollbackGuard {
+    pub(super) check: RollbackCheck,
+    pub(super) view: RaftView,
+    pub(super) peers: Arc<Peers>,
+    pub(super) failure: FatalErrorSignal,
+}
+
+impl RollbackGuard {
     /// Refuses a request whose sender has seen more of this member's data than it has.
     pub(in crate::raft) fn check_seen(&self, target: &Target) -> Result<(), Status> {
-        self.rollback().check_seen(target);
+        self.check.check_seen(target);
         self.stop_after_rollback()
     }
 
@@ -24,13 +33,13 @@ impl Replica {
         leader: &Vote,
         log_ids: impl Iterator<Item = LogId>,
     ) -> Result<(), Status> {
-        let is_voter = self.is_voter();
+        let is_voter = self.view.is_voter();
         if !is_voter {
-            self.rollback().check_leader_term(leader);
+            self.check.check_leader_term(leader);
         }
-        self.rollback().check_leader(leader, log_ids)?;
+        self.check.check_leader(leader, log_ids)?;
         self.stop_after_rollback()?;
-        if !is_voter && self.rollback().has_later_vote_for(leader)? {
+        if !is_voter && self.check.has_later_vote_for(leader)? {
             return Err(Status::failed_precondition(
                 "it has seen a later term of this leader",
             ));
@@ -40,34 +49,40 @@ impl Replica {
 
     /// Records the position in a peer's reply to a probe.
     pub(super) fn record_probed_position(&self, peer: u64, reply: &ProbeReply) -> Result<(), Status> {
-        if !self.is_voter() {
-            let seen = self.peers().position(peer);
-            self.rollback().check_peer(peer, seen, reply, &self.voter_sets());
+        if !self.view.is_voter() {
+            let seen = self.peers.position(peer);
+            self.check.check_peer(peer, seen, reply, &self.view.voter_sets());
         }
-        self.peers().record_position(peer, reply.position);
+        self.peers.record_position(peer, reply.position);
         self.stop_after_rollback()
     }
 
-    /// Whether this member is in a voter set of its latest membership.
-    pub(super) fn is_voter(&self) -> bool {
-        let me = self.identity().member_id();
-        let metrics = self.raft().server_metrics();
-        let metrics = metrics.borrow_watched();
-        let sets = metrics.membership_config.membership().get_joint_config();
-        sets.iter().any(|set| set.contains(&me))
+    /// Refuses a read index below the entry that this member had applied before it sent the request.
+    pub(super) fn check_read_index(&self, leader: u64, read_index: u64, applied: u64) -> Result<(), Status> {
+        self.check.check_read_index(leader, read_index, applied);
+        self.stop_after_rollback()
     }
 
-    pub(super) fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
-        let metrics = self.raft().server_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().get_joint_config().clone()
+    /// The position to report to peers.
+    pub fn position(&self) -> DiskPosition {
+        self.check.position()
     }
 
-    pub(super) fn stop_after_rollback(&self) -> Result<(), Status> {
-        let Some(rollback) = self.rollback().detected() else {
+    /// The contents of the disk at startup.
+    pub(super) fn recovered(&self) -> Progress {
+        self.check.recovered()
+    }
+
+    /// The rollback, if one was detected.
+    pub fn detected(&self) -> Option<&Rollback> {
+        self.check.detected()
+    }
+
+    fn stop_after_rollback(&self) -> Result<(), Status> {
+        let Some(rollback) = self.check.detected() else {
             return Ok(());
         };
-        self.failure().report(rollback.evidence.clone());
+        self.failure.report(rollback.evidence.clone());
         Err(Status::failed_precondition(match rollback.side {
             Side::Own => "its data directory was restored from an older copy",
             Side::Voters => "it has writes that the voters have lost",

@@ -6,12 +6,16 @@
 //! scrubber](super::log_scrub).
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::Replica;
+use super::log_scrub::LogScrubber;
+use crate::metrics::Metrics;
+use crate::raft::snapshot::SnapshotStore;
+use crate::state::Reader;
 use crate::storage::fs::unless_damaged;
 use crate::tasks::threads;
 
@@ -19,99 +23,42 @@ use crate::tasks::threads;
 const SLICE_INTERVAL: Duration = Duration::from_secs(1);
 /// Slices that are skipped after a pass, so that a small state is not read all the time.
 const SLICES_BETWEEN_PASSES: u32 = 10;
-const DAMAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A problem that a restart can repair.
-#[derive(Debug, Clone)]
-pub struct Damage {
-    /// The file, and what is wrong with it.
-    pub what: String,
-    pub kind: DamageKind,
+/// Reads all stored data in the background.
+pub struct Scrubber {
+    pub(super) snapshots: Arc<SnapshotStore>,
+    pub(super) reader: Reader,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) log_scrubber: LogScrubber,
 }
 
-/// The data that is damaged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DamageKind {
-    /// The applied state, and possibly the snapshot.
-    State,
-    Snapshot,
-    Log,
-    /// All files are intact, but the state differs from that of the majority.
-    Divergence,
-}
-
-impl Replica {
-    /// The damage that a read or a comparison has found, if it needs a restart.
-    pub fn damage(&self) -> Option<Damage> {
-        let found = [
-            (
-                self.divergence().map(|found| found.what.clone()),
-                DamageKind::Divergence,
-            ),
-            (self.reader().store().damage(), DamageKind::State),
-            (self.inner.wal.damage(), DamageKind::Log),
-        ];
-        found
-            .into_iter()
-            .find_map(|(what, kind)| Some(Damage { what: what?, kind }))
-    }
-
-    /// Like [`Replica::damage`], but includes damage that a running member repairs.
-    pub fn any_damage(&self) -> Option<Damage> {
-        let in_state = || {
-            self.reader().store().has_unrepaired_damage().then(|| Damage {
-                what: "some versions are damaged".to_string(),
-                kind: DamageKind::State,
-            })
-        };
-        let in_snapshot = || {
-            let kind = DamageKind::Snapshot;
-            self.snapshot_damage().map(|what| Damage { what, kind })
-        };
-        self.damage().or_else(in_state).or_else(in_snapshot)
-    }
-
-    /// Whether no damage is known, and no version is lost.
-    #[cfg(test)]
-    pub fn is_intact(&self) -> bool {
-        let store = self.reader().store();
-        self.any_damage().is_none() && !store.is_repairing() && store.placeholder_count() == 0
-    }
-
-    pub(super) fn snapshot_damage(&self) -> Option<String> {
-        self.snapshots().current()?.snapshot.damage()
-    }
-
-    /// Waits until a read finds damage.
-    pub async fn wait_damage(&self) -> Damage {
-        loop {
-            if let Some(damage) = self.damage() {
-                return damage;
-            }
-            sleep(DAMAGE_POLL_INTERVAL).await;
-        }
-    }
-
+impl Scrubber {
     /// Reads the state, the snapshot and the log at this combined rate. Runs until it is aborted.
-    pub async fn scrub(self, bytes_per_second: u64) {
+    pub async fn run(self: Arc<Self>, bytes_per_second: u64) {
         let share = bytes_per_second.div_ceil(3);
-        tokio::join!(self.scrub_state_and_snapshot(share), self.scrub_log(share));
+        tokio::join!(self.scrub_state_and_snapshot(share), self.log_scrubber.run(share));
+    }
+
+    #[cfg(test)]
+    pub fn log(&self) -> &LogScrubber {
+        &self.log_scrubber
     }
 
     /// Reads `budget` bytes of each per second.
-    async fn scrub_state_and_snapshot(&self, budget: u64) {
-        let mut scrubber = Scrubber::default();
+    async fn scrub_state_and_snapshot(self: &Arc<Self>, budget: u64) {
+        let mut passes = Passes::default();
         loop {
             sleep(SLICE_INTERVAL).await;
-            let replica = self.clone();
+            let scrubber = self.clone();
             let slice = threads::spawn_blocking(move || {
-                let bytes = scrubber.read_state(&replica, budget) + scrubber.read_snapshot(&replica, budget);
-                replica.metrics().scrubbed_bytes.add(bytes);
-                scrubber
+                let bytes = passes.read_state(&scrubber.reader, budget)
+                    + passes.read_snapshot(&scrubber.snapshots, budget);
+                scrubber.metrics.scrubbed_bytes.add(bytes);
+                passes
             });
             // An error means that the runtime is shutting down.
             let Ok(returned) = slice.await else { return };
-            scrubber = returned;
+            passes = returned;
         }
     }
 }
@@ -121,7 +68,7 @@ type Records = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 /// The progress of the two passes. A failed read ends its pass, and the engine or snapshot records any damage
 /// that it found.
 #[derive(Default)]
-struct Scrubber {
+struct Passes {
     next_key: Bytes,
     state_pause: u32,
     /// The name of the snapshot that is being read, and its remaining records.
@@ -129,13 +76,13 @@ struct Scrubber {
     snapshot_pause: u32,
 }
 
-impl Scrubber {
-    fn read_state(&mut self, replica: &Replica, budget: u64) -> u64 {
+impl Passes {
+    fn read_state(&mut self, reader: &Reader, budget: u64) -> u64 {
         if is_pausing(&mut self.state_pause) {
             return 0;
         }
         let from = std::mem::take(&mut self.next_key);
-        let (bytes, next) = replica.reader().store().scrub(from, budget).unwrap_or_default();
+        let (bytes, next) = reader.store().scrub(from, budget).unwrap_or_default();
         match next {
             Some(next) => self.next_key = next,
             None => self.state_pause = SLICES_BETWEEN_PASSES,
@@ -143,8 +90,8 @@ impl Scrubber {
         bytes
     }
 
-    fn read_snapshot(&mut self, replica: &Replica, budget: u64) -> u64 {
-        let Some(current) = replica.snapshots().current().map(|current| current.snapshot) else {
+    fn read_snapshot(&mut self, snapshots: &SnapshotStore, budget: u64) -> u64 {
+        let Some(current) = snapshots.current().map(|current| current.snapshot) else {
             return 0;
         };
         // The open files of a snapshot that was replaced would keep their disk space.

@@ -9,33 +9,63 @@
 //! If the memory cannot hold both states, the member stores the snapshot and restarts from it. To Raft, that is a
 //! crash in the middle of an install.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
+use pontoon_transport::root_cause::root_cause;
+use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use super::Replica;
+use super::rollback::RollbackGuard;
+use crate::journal::{Event, Id};
+use crate::metrics::Metrics;
+use crate::raft::apply::snapshot_loader::SnapshotLoader;
+use crate::raft::capacity::Capacity;
 use crate::raft::entry::from_wire_log_id;
+use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::log::log_store::LogStore;
 use crate::raft::network::wire_vote;
 use crate::raft::peer_service::stopping;
-use crate::raft::{Snapshot, Vote};
+use crate::raft::snapshot::SnapshotStore;
+use crate::raft::{Raft, Snapshot, Vote};
+use crate::state::Reader;
 use crate::tasks::threads;
 
-impl Replica {
+/// Installs the leader's snapshots, one at a time.
+pub struct SnapshotInstaller {
+    pub(super) raft: Raft,
+    pub(super) log: LogStore,
+    pub(super) snapshots: Arc<SnapshotStore>,
+    pub(super) loader: SnapshotLoader,
+    pub(super) reader: Reader,
+    pub(super) applied: watch::Receiver<u64>,
+    pub(super) capacity: Arc<Capacity>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) failure: FatalErrorSignal,
+    pub(super) rollback: Arc<RollbackGuard>,
+    /// Held while a received snapshot is loaded and installed.
+    pub(super) installing: Mutex<()>,
+    /// See [`SnapshotInstaller::needs_reload`].
+    pub(super) needs_reload: AtomicBool,
+}
+
+impl SnapshotInstaller {
     /// Returns this member's vote once the snapshot is installed, or is not needed.
     pub(in crate::raft) async fn install_snapshot(
-        &self,
+        self: &Arc<Self>,
         head: SnapshotHead,
         first: SnapshotChunk,
         rest: Streaming<SnapshotChunk>,
     ) -> Result<Vote, Status> {
         let leader = wire_vote(head.vote)?;
         let last = head.last.map(from_wire_log_id);
-        self.check_leader(&leader, last.into_iter())?;
+        self.rollback.check_leader(&leader, last.into_iter())?;
         // If the lock covered the transfer, a partitioned leader could keep it from the next leader.
-        drop(self.inner.installing.lock().await);
-        if self.snapshots().last_log_id() >= last && self.vote()? == Some(leader) {
+        drop(self.installing.lock().await);
+        if self.snapshots.last_log_id() >= last && self.log.vote()? == Some(leader) {
             return Ok(leader);
         }
         let install = self.clone().receive_and_install(leader, head, first, rest);
@@ -43,14 +73,14 @@ impl Replica {
     }
 
     async fn receive_and_install(
-        self,
+        self: Arc<Self>,
         leader: Vote,
         head: SnapshotHead,
         first: SnapshotChunk,
         mut rest: Streaming<SnapshotChunk>,
     ) -> Result<Vote, Status> {
         let began = Instant::now();
-        let received = self.snapshots().receive(&head, first, &mut rest).await;
+        let received = self.snapshots.receive(&head, first, &mut rest).await;
         self.record_snapshot_received(
             leader.leader_id.node_id,
             &head,
@@ -58,19 +88,19 @@ impl Replica {
             began.elapsed(),
         );
         let received = received?;
-        let _installing = self.inner.installing.lock().await;
-        if self.inner.capacity.must_release_state(leader.leader_id.node_id) {
+        let _installing = self.installing.lock().await;
+        if self.capacity.must_release_state(leader.leader_id.node_id) {
             return self.install_by_restart(leader, received).await;
         }
-        let loader = self.snapshot_loader();
-        let loaded = loader.load_ahead(received, self.snapshots().clone(), self.reader().clone());
-        let installed = self.raft().install_full_snapshot(leader, loaded.await?).await;
+        let loader = &self.loader;
+        let loaded = loader.load_ahead(received, self.snapshots.clone(), self.reader.clone());
+        let installed = self.raft.install_full_snapshot(leader, loaded.await?).await;
         Ok(installed.map_err(stopping)?.vote)
     }
 
     async fn install_by_restart(&self, leader: Vote, received: Snapshot) -> Result<Vote, Status> {
         // The log must not get ahead of the vote. A heartbeat from the sender updates the vote.
-        if self.vote()? != Some(leader) {
+        if self.log.vote()? != Some(leader) {
             return Err(Status::unavailable(
                 "it does not follow the sender of the snapshot",
             ));
@@ -78,21 +108,45 @@ impl Replica {
         let Snapshot { meta, snapshot } = received;
         if meta
             .last_log_id
-            .is_none_or(|last| last.index <= *self.applied().borrow())
+            .is_none_or(|last| last.index <= *self.applied.borrow())
         {
             return Ok(leader);
         }
-        let snapshots = self.snapshots().clone();
+        let snapshots = self.snapshots.clone();
         let stored = threads::spawn_blocking(move || snapshots.mark_installed(&snapshot, &meta));
         stored.await.map_err(stopping)??;
-        self.inner.needs_reload.store(true, Ordering::Release);
+        self.needs_reload.store(true, Ordering::Release);
         let reason = "--memory-limit is too low to load a snapshot alongside the current state";
-        self.failure().report(reason.to_string());
+        self.failure.report(reason.to_string());
         Err(Status::unavailable("it is restarting to load the snapshot"))
+    }
+
+    /// Journals and counts a snapshot that `from` sent.
+    fn record_snapshot_received(
+        &self,
+        from: u64,
+        head: &SnapshotHead,
+        error: Option<&Status>,
+        took: Duration,
+    ) {
+        self.metrics.journal.record(Event::SnapshotReceived {
+            from: Id(from),
+            upto: head.last.map_or(0, |last| from_wire_log_id(last).index),
+            bytes: head.size,
+            took_ms: took.as_millis() as u64,
+            why: error.map(root_cause),
+        });
+        let ok = error.is_none();
+        if ok {
+            self.metrics.snapshots_received.observe(took);
+        }
+        if let Some(exchange) = self.metrics.peer_traffic.peer(from) {
+            exchange.snapshots_received.record(ok, took);
+        }
     }
 
     /// Whether this member has stopped in order to restart from a snapshot that it received.
     pub fn needs_reload(&self) -> bool {
-        self.inner.needs_reload.load(Ordering::Acquire)
+        self.needs_reload.load(Ordering::Acquire)
     }
 }

@@ -28,7 +28,7 @@ pub(super) async fn run(replica: Replica) {
     let mut tasks = JoinSet::new();
     let mut probes: BTreeMap<u64, AbortHandle> = BTreeMap::new();
     loop {
-        replica.peers().set_voter(replica.is_voter());
+        replica.peers().set_voter(replica.view().is_voter());
         let (actions, next_poll) = health.poll(replica.observe());
         // The journal shows the loss of a leader before the election that follows.
         replica.journal_transitions(&mut transitions);
@@ -57,7 +57,9 @@ pub(super) async fn run(replica: Replica) {
                 Action::Campaign => {
                     tasks.spawn(async move { drop(owned.raft().trigger().elect(false).await) });
                 }
-                Action::Transfer(to, why) => drop(tasks.spawn(owned.place_leader(to, why))),
+                Action::Transfer(to, why) => {
+                    tasks.spawn(replica.transfers().clone().place_leader(to, why));
+                }
             }
         }
         while tasks.try_join_next().is_some() {}
@@ -86,7 +88,7 @@ impl Replica {
     /// The current state of Raft and of the disk.
     pub(super) fn observe(&self) -> Local {
         let me = self.identity().member_id();
-        let (leader, quorum_ack) = (self.leader_id(), self.last_quorum_ack());
+        let (leader, quorum_ack) = (self.view().leader_id(), self.view().last_quorum_ack());
         let traffic = leader.and_then(|leader| self.metrics().peer_traffic.peer(leader.node_id));
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -119,7 +121,7 @@ impl Replica {
             quorum_ack,
             large_frames: traffic.map_or(0, |traffic| traffic.large_request_frames.get()),
             log_lag: self.log().backlog().lag(),
-            disk_is_low: self.disk_space() != DiskSpace::Enough,
+            disk_is_low: self.headroom().disk_space() != DiskSpace::Enough,
             priority: self.leader_priority(),
         }
     }

@@ -61,7 +61,7 @@ impl Replica {
         let own = self.vote_refusal().ok()?;
         let vote = Vote::new(own.vote.leader_id.term + 1, self.identity().member_id());
         let request = VoteRequest::new(vote, own.last_log_id);
-        let (node, limit) = (self.node(voter)?, self.timing().patience());
+        let (node, limit) = (self.view().node(voter)?, self.timing().patience());
         let response = self.peers().request_vote(voter, &node, &request, true, limit);
         response.await.ok()
     }

@@ -158,6 +158,7 @@ async fn query_leader(
         reply.map_err(|status| status.to_string())
     };
     let reply = replica
+        .view()
         .while_leader(leader, query)
         .await
         .ok_or("the leader changed")??;

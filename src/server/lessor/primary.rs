@@ -259,7 +259,7 @@ impl PrimaryLessor {
     }
 
     async fn prepare_transfers(&self) {
-        let mut transfers = self.replica.subscribe_to_transfers();
+        let mut transfers = self.replica.transfers().subscribe();
         while let Some(prepared) = transfers.recv().await {
             if let Err(Refused(why)) = self.checkpoint_all().await {
                 tracing::info!(%why, "could not pass the remaining TTLs of leases to the next leader");

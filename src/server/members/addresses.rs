@@ -1,6 +1,6 @@
 //! Tracks the members' peer addresses. Each member publishes its peer URLs in its member record, and
 //! announces them directly when it is partitioned. A copy of a running member cannot change that member's
-//! addresses ([`Replica::move_member`]).
+//! addresses ([`move_member`](crate::raft::replica::DuplicateGuard::move_member)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -193,7 +193,10 @@ async fn query_url(
     let known = records.iter().find(|record| record.id == id);
     if known.is_some_and(|record| id != request.member_id && !record.peer_urls.contains(url)) {
         let run = reply.position.map_or(0, |position| position.run);
-        replica.move_member(id, run, std::slice::from_ref(url)).await;
+        replica
+            .duplicates()
+            .move_member(id, run, std::slice::from_ref(url))
+            .await;
     }
     None
 }

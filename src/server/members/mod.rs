@@ -133,6 +133,7 @@ impl Members {
             return Ok(());
         }
         self.replica
+            .transfers()
             .transfer_leader(to, TransferReason::Requested, self.timeout)
             .await;
         if self.replica.leader().is_some_and(|(leader, _)| leader == to) {

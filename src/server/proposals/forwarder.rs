@@ -174,7 +174,7 @@ impl LeaderStream {
         tokio::select! {
             biased;
             slot = self.slots.clone().acquire_owned() => slot.ok(),
-            () = replica.wait_superseded(self.leader) => None,
+            () = replica.view().wait_superseded(self.leader) => None,
         }
     }
 
@@ -270,7 +270,12 @@ impl ResponseReader {
         let forwarded = self.replica.forwarded_proposals();
         let mut backoff = LeaderBackoff::default();
         while forwarded.is_any_pending(self.leader, ids) {
-            match self.replica.request_fence(self.leader, node, self.stream).await {
+            match self
+                .replica
+                .peers()
+                .request_fence(self.leader, node, self.stream)
+                .await
+            {
                 Ok(last) => return forwarded.record_fence(self.leader, ids, last),
                 // The leader has refused. Only the log can resolve the commands now.
                 Err(status) if status.code() == Code::Aborted => return,

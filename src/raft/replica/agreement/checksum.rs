@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer;
 
-use super::Replica;
+use super::Agreement;
 use crate::raft::Node;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::state::ReadError;
@@ -24,18 +24,18 @@ pub struct Checksum {
     pub revision: i64,
 }
 
-impl Replica {
+impl Agreement {
     /// This member's checksum at `revision`, or at the current revision if it is 0.
     pub async fn checksum(&self, revision: i64) -> Result<Checksum, String> {
-        let reader = self.reader().clone();
-        let mut applied = self.applied();
+        let reader = self.reader.clone();
+        let mut applied = self.applied.clone();
         let reached = async { while reader.revision() < revision && applied.changed().await.is_ok() {} };
         if tokio::time::timeout(CATCH_UP, reached).await.is_err() {
             return Err(format!("this member is not at revision {revision} yet"));
         }
         let began = std::time::Instant::now();
         let hashed = threads::spawn_blocking(move || reader.hash_kv(revision)).await;
-        self.metrics().revision_hashes.observe(began.elapsed());
+        self.metrics.revision_hashes.observe(began.elapsed());
         match hashed.map_err(|error| error.to_string())? {
             Ok((hash, compacted, revision)) => Ok(Checksum {
                 hash,
@@ -44,7 +44,7 @@ impl Replica {
             }),
             Err(ReadError::Refused(error)) => Err(error.to_string()),
             Err(ReadError::Local(error)) => {
-                self.failure()
+                self.failure
                     .report(format!("cannot read the applied state: {error}"));
                 Err(error.to_string())
             }
@@ -60,10 +60,10 @@ impl Replica {
         limit: Duration,
     ) -> Result<Checksum, tonic::Status> {
         let request = peer::ChecksumRequest {
-            target: Some(self.inner.peers.target(id)),
+            target: Some(self.peers.target(id)),
             revision,
         };
-        let mut client = self.inner.peers.client(id, node, ChannelKind::Control)?;
+        let mut client = self.peers.client(id, node, ChannelKind::Control)?;
         let reply = with_timeout(limit, client.checksum(request)).await?;
         Ok(Checksum {
             hash: reply.hash,

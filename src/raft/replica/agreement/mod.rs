@@ -1,22 +1,25 @@
-//! Exchanges digests with other members, and holds the results of comparing them
+//! Exchanges digests and checksums with other members, and holds the results of comparing them
 //! (`server/maintenance/corruption`).
 
 mod checksum;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::poison::IgnorePoison;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::Replica;
+use crate::metrics::Metrics;
 use crate::raft::Node;
 use crate::raft::apply::digests::Digests;
-use crate::raft::network::{ChannelKind, with_timeout};
-use crate::state::DIGEST_VERSION;
+use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::log::log_store::LogStore;
+use crate::raft::network::{ChannelKind, Peers, with_timeout};
+use crate::state::{DIGEST_VERSION, Reader};
 
 /// The version of Pontoon.
 pub const BUILD: &str = env!("CARGO_PKG_VERSION");
@@ -37,24 +40,29 @@ pub struct Divergence {
     pub exit_reason: Option<String>,
 }
 
-/// The part of a replica that this module owns.
-#[derive(Default)]
-pub(super) struct Agreement {
-    pub digests: Digests,
+/// Whether this member's state matches that of the others.
+pub struct Agreement {
+    pub(super) digests: Digests,
+    pub(super) log: LogStore,
+    pub(super) reader: Reader,
+    pub(super) applied: watch::Receiver<u64>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) failure: FatalErrorSignal,
     /// The differences that no majority has resolved in this member's favor, by the check that found them.
-    mismatches: Mutex<BTreeMap<&'static str, String>>,
-    divergence: OnceLock<Divergence>,
+    pub(super) mismatches: Mutex<BTreeMap<&'static str, String>>,
+    pub(super) divergence: OnceLock<Divergence>,
 }
 
-impl Replica {
+impl Agreement {
     /// This member's applied index, and its digest there.
     pub fn digest(&self) -> Option<(u64, u64)> {
-        let index = *self.inner.applied.borrow();
-        Some((index, self.inner.agreement.digests.at(index)?))
+        let index = *self.applied.borrow();
+        Some((index, self.digests.at(index)?))
     }
 
     pub(in crate::raft) async fn digest_reply(&self, request: peer::DigestRequest) -> peer::DigestReply {
-        let mut applied = self.applied();
+        let mut applied = self.applied.clone();
         let reached = async {
             applied
                 .wait_for(|applied| *applied >= request.index)
@@ -66,7 +74,7 @@ impl Replica {
         // Members with different histories are left to the rollback check, which deletes nothing.
         let own_term = self.term_at(request.index);
         let is_same_entry = own_term == request.term || own_term == 0 || request.term == 0;
-        let digest = self.inner.agreement.digests.at(request.index);
+        let digest = self.digests.at(request.index);
         peer::DigestReply {
             digest: digest.filter(|_| is_same_entry),
             version: DIGEST_VERSION,
@@ -76,7 +84,7 @@ impl Replica {
 
     /// The term of an entry, or 0 if it is not in the log.
     fn term_at(&self, index: u64) -> u64 {
-        let log_id = self.log().log_id_at(index).ok().flatten();
+        let log_id = self.log.log_id_at(index).ok().flatten();
         log_id.map_or(0, |log_id| log_id.leader_id.term)
     }
 
@@ -89,19 +97,18 @@ impl Replica {
         limit: Duration,
     ) -> Result<peer::DigestReply, tonic::Status> {
         let request = peer::DigestRequest {
-            target: Some(self.inner.peers.target(id)),
+            target: Some(self.peers.target(id)),
             index,
             term: self.term_at(index),
         };
-        let mut client = self.inner.peers.client(id, node, ChannelKind::Control)?;
+        let mut client = self.peers.client(id, node, ChannelKind::Control)?;
         let mut reply = with_timeout(limit, client.digest(request)).await?;
         reply.digest = reply.digest.filter(|_| reply.version == DIGEST_VERSION);
         Ok(reply)
     }
 
     fn mismatches(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        let mismatches = &self.inner.agreement.mismatches;
-        mismatches.lock().ignore_poison()
+        self.mismatches.lock().ignore_poison()
     }
 
     /// Sets or clears the result of one check.
@@ -118,13 +125,14 @@ impl Replica {
         self.mismatches().values().next().cloned()
     }
 
-    /// Stops serving clients for the rest of this run, which [`Replica::wait_damage`] then ends.
+    /// Stops serving clients for the rest of this run, which ends once the divergence is reported as
+    /// [`Damage`](super::Damage).
     pub fn set_diverged(&self, divergence: Divergence) {
-        self.reader().refuse_clients();
-        self.inner.agreement.divergence.get_or_init(|| divergence);
+        self.reader.refuse_clients();
+        self.divergence.get_or_init(|| divergence);
     }
 
     pub fn divergence(&self) -> Option<&Divergence> {
-        self.inner.agreement.divergence.get()
+        self.divergence.get()
     }
 }

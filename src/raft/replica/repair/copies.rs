@@ -12,7 +12,6 @@ use crate::raft::LogId;
 use crate::raft::entry::{from_wire_log_id, to_wire_log_id};
 use crate::raft::identity::Identity;
 use crate::raft::network::{Peers, with_timeout};
-use crate::raft::replica::Replica;
 use crate::state::repair::{Span, decode_copies, encode_copies};
 use crate::state::{Revision, Version};
 use crate::tasks::threads;
@@ -27,16 +26,6 @@ pub trait CopySource: Send + Sync {
 
     /// See [`entries_before`](crate::raft::log::damaged::entries_before).
     fn entries(&self, from: u64, before: LogId) -> Result<Vec<Bytes>, Status>;
-}
-
-impl CopySource for Replica {
-    fn versions(&self, spans: &[Span]) -> Result<Vec<Version>, Status> {
-        self.reader().store().copies(spans).map_err(unreadable)
-    }
-
-    fn entries(&self, from: u64, before: LogId) -> Result<Vec<Bytes>, Status> {
-        self.log().entries_before(from, before).map_err(unreadable)
-    }
 }
 
 pub(super) fn unreadable(error: impl ToString) -> Status {

@@ -1,4 +1,4 @@
-//! Fetches a snapshot from another member for a repair, and serves such requests.
+//! Fetches a snapshot from another member for a repair.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,20 +6,16 @@ use std::time::Duration;
 use futures::future::join_all;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
-use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::online::fetch_copies;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
-use crate::raft::replica::agreement::BUILD;
-use crate::raft::replica::{Divergence, Replica};
+use crate::raft::replica::{BUILD, Divergence};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{LogId, Snapshot};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member waits to build a snapshot that another member has requested.
-const BUILD_TIMEOUT: Duration = Duration::from_secs(60);
-const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const BUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The entries that a snapshot must cover.
 #[derive(Debug, Clone, Copy)]
@@ -171,45 +167,5 @@ impl<'a> Fetcher<'a> {
             return Err(Status::failed_precondition(text));
         }
         Ok(())
-    }
-}
-
-impl Replica {
-    /// Returns a snapshot that covers entry `min_index`, for a peer that is repairing itself. Takes a new
-    /// snapshot if the current one is older.
-    pub(in crate::raft) async fn snapshot_for_repair(&self, min_index: u64) -> Result<Snapshot, Status> {
-        if *self.inner.applied.borrow() < min_index {
-            let text = format!("it has not applied entry {min_index} yet");
-            return Err(Status::failed_precondition(text));
-        }
-        // The requesting member may have the last copy of a version that this one has lost. If so, a repair
-        // begins here, and the request is repeated.
-        if fetch_copies(self.reader(), self.peers()).await.is_some() {
-            return Err(Status::unavailable("it is repairing damaged data"));
-        }
-        let deadline = Instant::now() + BUILD_TIMEOUT;
-        while Instant::now() < deadline {
-            if self.any_damage().is_some() || self.reader().store().is_repairing() {
-                return Err(Status::data_loss("its copy is damaged too"));
-            }
-            let covers = |current: &Snapshot| {
-                current
-                    .meta
-                    .last_log_id
-                    .is_some_and(|last| last.index >= min_index)
-            };
-            if let Some(current) = self.snapshots().current().filter(covers) {
-                return Ok(current);
-            }
-            let (total, exclusive) = self.reader().snapshot_bytes();
-            if !self.snapshots().has_space(total, exclusive) {
-                return Err(Status::resource_exhausted("its disk has no room for a snapshot"));
-            }
-            // The trigger is ignored while a snapshot is in progress.
-            let triggered = self.raft().trigger().snapshot().await;
-            triggered.map_err(|fatal| Status::unavailable(fatal.to_string()))?;
-            sleep(BUILD_POLL_INTERVAL).await;
-        }
-        Err(Status::deadline_exceeded("it timed out taking a snapshot"))
     }
 }

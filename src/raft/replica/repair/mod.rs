@@ -32,17 +32,21 @@
 //! repair.
 
 mod copies;
+mod damage;
 mod damaged_state;
 mod fetch;
 mod files;
 pub(super) mod online;
 mod own_state;
+mod serve;
 mod startup;
 
 use std::io;
 
 pub use self::copies::RepairService;
+pub use self::damage::{Damage, DamageKind};
 pub(in crate::raft) use self::damaged_state::would_restore_any;
+pub use self::online::OnlineRepair;
 pub(in crate::raft) use self::own_state::{snapshot_own_state, snapshot_state};
 pub use self::startup::StartupRepair;
 use super::OpenError;

@@ -17,15 +17,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::RepairSource;
 use super::copies::{MAX_SPANS, fetch_versions};
 use super::damaged_state::would_restore_any;
 use crate::journal::Event;
+use crate::metrics::Metrics;
+use crate::raft::Raft;
+use crate::raft::log::log_store::LogStore;
 use crate::raft::network::Peers;
-use crate::raft::replica::Replica;
+use crate::raft::replica::agreement::Agreement;
+use crate::raft::replica::backup;
+use crate::raft::replica::view::RaftView;
+use crate::raft::snapshot::SnapshotStore;
 use crate::state::{Reader, Revision, Store};
+use crate::storage::wal::Wal;
 use crate::tasks::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,15 +48,29 @@ const SCAN_SLICE_BYTES: u64 = 16 << 20;
 /// The number of lost versions that one repair logs.
 const MAX_LOGGED: usize = 10_000;
 
-impl Replica {
+/// Reports and repairs the damage of a running member, and serves copies to its peers.
+pub struct OnlineRepair {
+    pub(in crate::raft::replica) raft: Raft,
+    pub(in crate::raft::replica) view: RaftView,
+    pub(in crate::raft::replica) wal: Wal,
+    pub(in crate::raft::replica) log: LogStore,
+    pub(in crate::raft::replica) snapshots: Arc<SnapshotStore>,
+    pub(in crate::raft::replica) reader: Reader,
+    pub(in crate::raft::replica) applied: watch::Receiver<u64>,
+    pub(in crate::raft::replica) peers: Arc<Peers>,
+    pub(in crate::raft::replica) metrics: Arc<Metrics>,
+    pub(in crate::raft::replica) agreement: Arc<Agreement>,
+}
+
+impl OnlineRepair {
     /// Runs until Raft stops.
-    pub(in crate::raft::replica) async fn repair_online(self) {
+    pub(in crate::raft::replica) async fn run(self: Arc<Self>) {
         let mut searched_at = Instant::now();
-        while self.is_running() && self.damage().is_none() {
-            let store = self.reader().store();
+        while self.view.is_running() && self.damage().is_none() {
+            let store = self.reader.store();
             let mut source = None;
             if !store.is_repairing() && searched_at.elapsed() >= RETRY_INTERVAL {
-                source = fetch_copies(self.reader(), self.peers()).await;
+                source = fetch_copies(&self.reader, &self.peers).await;
                 searched_at = Instant::now();
             }
             if (store.is_repairing() || self.snapshot_damage().is_some())
@@ -62,31 +84,33 @@ impl Replica {
     }
 
     /// `source` is a member that has already provided copies.
-    async fn repair_damage(&self, store: &Arc<Store>, mut source: Option<RepairSource>) -> io::Result<()> {
+    async fn repair_damage(
+        self: &Arc<Self>,
+        store: &Arc<Store>,
+        mut source: Option<RepairSource>,
+    ) -> io::Result<()> {
         let began = Instant::now();
         source = source.or(self.wait_until_written(store).await?);
         let Some(what) = store.begin_repair().or_else(|| self.snapshot_damage()) else {
             store.end_repair();
             return Ok(());
         };
-        self.metrics()
-            .journal
-            .record(Event::Damaged { what: what.clone() });
+        self.metrics.journal.record(Event::Damaged { what: what.clone() });
         // Clients may be waiting for these versions, and the scan can take minutes.
-        source = source.or(fetch_copies(self.reader(), self.peers()).await);
+        source = source.or(fetch_copies(&self.reader, &self.peers).await);
         scan(store).await?;
         loop {
             source = source.or(self.wait_until_written(store).await?);
             if store.begin_repair().is_none() {
                 break;
             }
-            source = source.or(fetch_copies(self.reader(), self.peers()).await);
+            source = source.or(fetch_copies(&self.reader, &self.peers).await);
         }
         let lost = store.placeholders(Revision::default(), usize::MAX);
         let revisions = lost.iter().map(|placeholder| placeholder.meta.revision).collect();
-        let replica = self.clone();
+        let repair = self.clone();
         if !lost.is_empty()
-            && threads::spawn_blocking(move || replica.would_rebuild_restore(&revisions)).await??
+            && threads::spawn_blocking(move || repair.would_rebuild_restore(&revisions)).await??
         {
             return Err(io::Error::other(what));
         }
@@ -101,7 +125,7 @@ impl Replica {
         self.replace_snapshot().await?;
         if lost.is_empty() {
             let source = source.unwrap_or(RepairSource::OwnState);
-            self.metrics().record_repair(what, source, began.elapsed());
+            self.metrics.record_repair(what, source, began.elapsed());
         }
         Ok(())
     }
@@ -112,7 +136,9 @@ impl Replica {
         let mut next_search = None;
         let mut source = None;
         // No thread persists a store that a snapshot has replaced.
-        while self.is_running() && store.has_unwritten_repairs() && Arc::ptr_eq(store, &self.reader().store())
+        while self.view.is_running()
+            && store.has_unwritten_repairs()
+            && Arc::ptr_eq(store, &self.reader.store())
         {
             if let Some(error) = store.unreadable() {
                 let next_search = next_search.get_or_insert_with(|| {
@@ -120,7 +146,7 @@ impl Replica {
                     Instant::now() + UNREADABLE_DELAY
                 });
                 if *next_search <= Instant::now() {
-                    source = source.or(fetch_copies(self.reader(), self.peers()).await);
+                    source = source.or(fetch_copies(&self.reader, &self.peers).await);
                     store.replace_unreadable();
                     *next_search = Instant::now() + RETRY_INTERVAL;
                 }
@@ -138,43 +164,43 @@ impl Replica {
 
     /// Whether rebuilding the state from the snapshot and the log would restore any of these versions.
     fn would_rebuild_restore(&self, lost: &BTreeSet<Revision>) -> io::Result<bool> {
-        let Some(current) = self.snapshots().current() else {
+        let Some(current) = self.snapshots.current() else {
             return Ok(true);
         };
         // A start replays the whole log only instead of a damaged snapshot.
-        let has_whole_log = self.inner.wal.prefix_at(0).is_some();
-        Ok((has_whole_log && self.snapshots().verify_values().is_err())
+        let has_whole_log = self.wal.prefix_at(0).is_some();
+        Ok((has_whole_log && self.snapshots.verify_values().is_err())
             || would_restore_any(&current.snapshot, Some(lost))?)
     }
 
     /// Waits for as long as the disk has no room. Returns early after new damage, whose repair repeats this.
     async fn replace_snapshot(&self) -> io::Result<()> {
-        let Some(old) = self.snapshots().current().map(|current| current.meta) else {
+        let Some(old) = self.snapshots.current().map(|current| current.meta) else {
             return Ok(());
         };
-        let applied = *self.inner.applied.borrow();
+        let applied = *self.applied.borrow();
         let is_outdated = || {
-            let last = self.snapshots().last_log_id();
+            let last = self.snapshots.last_log_id();
             last == old.last_log_id || last.is_some_and(|last| last.index < applied)
         };
-        while is_outdated() && self.is_running() && !self.reader().store().is_repairing() {
-            let (total, exclusive) = self.reader().snapshot_bytes();
+        while is_outdated() && self.view.is_running() && !self.reader.store().is_repairing() {
+            let (total, exclusive) = self.reader.snapshot_bytes();
             if old
                 .last_log_id
-                .is_none_or(|last| self.has_applied(last.index + 1))
+                .is_none_or(|last| *self.applied.borrow() > last.index)
             {
-                if self.snapshots().has_space(total, exclusive) {
+                if self.snapshots.has_space(total, exclusive) {
                     // An error means that Raft has stopped, which ends the loop.
-                    let _ = self.raft().trigger().snapshot().await;
+                    let _ = self.raft.trigger().snapshot().await;
                 }
-            } else if self.snapshots().has_space(total, total)
-                && let Ok((source, last)) = self.backup().await
+            } else if self.snapshots.has_space(total, total)
+                && let Ok((source, last)) = backup(&self.raft).await
                 && last == old.last_log_id
             {
                 // openraft takes no second snapshot of the same entry.
-                let snapshots = self.snapshots().clone();
+                let snapshots = self.snapshots.clone();
                 let written = threads::spawn_blocking(move || snapshots.rewrite(&old, source)).await?;
-                let has_new_damage = self.reader().store().is_repairing();
+                let has_new_damage = self.reader.store().is_repairing();
                 return if has_new_damage { Ok(()) } else { written };
             }
             sleep(POLL_INTERVAL).await;

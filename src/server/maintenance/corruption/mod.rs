@@ -125,13 +125,15 @@ impl Checker {
         match (verdict, what) {
             (Verdict::Confirmed { .. }, _) => {
                 self.confirmed = Some(sample.index);
-                replica.set_mismatch(self.check.name(), None);
+                replica.agreement().set_mismatch(self.check.name(), None);
                 if self.check == Check::Digest {
                     replica.metrics().agreement.set_checked_index(sample.index);
                 }
             }
             (verdict, Some(what)) => {
-                replica.set_mismatch(self.check.name(), Some(what.clone()));
+                replica
+                    .agreement()
+                    .set_mismatch(self.check.name(), Some(what.clone()));
                 match verdict {
                     Verdict::Outvoted { majority } if acts => {
                         self.stop_serving(&membership, sample.index, majority, what).await;
@@ -207,7 +209,7 @@ impl Checker {
                 )
             }),
         };
-        replica.set_diverged(Divergence {
+        replica.agreement().set_diverged(Divergence {
             index,
             majority,
             what,
@@ -259,9 +261,13 @@ async fn sample_digests(
     membership: &MembershipStatus,
     confirmed: Option<u64>,
 ) -> Option<Sample> {
-    let (index, own) = replica.digest().filter(|(index, _)| Some(*index) != confirmed)?;
+    let (index, own) = replica
+        .agreement()
+        .digest()
+        .filter(|(index, _)| Some(*index) != confirmed)?;
     let request = |id, node| async move {
         let reply = replica
+            .agreement()
             .request_digest(id, node, index, DIGEST_TIMEOUT)
             .await
             .ok()?;
@@ -279,11 +285,17 @@ async fn sample_digests(
 async fn sample_checksums(replica: &Replica, membership: &MembershipStatus) -> Option<Sample> {
     let unreadable = |error: &String| tracing::warn!(%error, "cannot compare data with other members");
     let began = Instant::now();
-    let own = replica.checksum(0).await.inspect_err(unreadable).ok()?;
+    let own = replica
+        .agreement()
+        .checksum(0)
+        .await
+        .inspect_err(unreadable)
+        .ok()?;
     let limit = CHECKSUM_TIMEOUT + 4 * began.elapsed();
     let index = *replica.applied().borrow();
     let request = |id, node| async move {
         let other = replica
+            .agreement()
             .request_checksum(id, node, own.revision, limit)
             .await
             .ok()?;
@@ -303,7 +315,10 @@ async fn sample_checksums(replica: &Replica, membership: &MembershipStatus) -> O
 /// overwrite the only correct copy.
 async fn other_build(replica: &Replica, membership: &MembershipStatus) -> Option<String> {
     let request = |id, node| async move {
-        let reply = replica.request_digest(id, node, 0, DIGEST_TIMEOUT).await;
+        let reply = replica
+            .agreement()
+            .request_digest(id, node, 0, DIGEST_TIMEOUT)
+            .await;
         reply.ok().map(|reply| reply.build)
     };
     let builds = from_voters(replica, membership, request).await;

@@ -135,7 +135,7 @@ impl QuotaGuard {
             Some("its data exceeds --quota-backend-bytes")
         } else if space.memory.is_exhausted() {
             Some("its index is too large for its memory")
-        } else if self.inner.replica.disk_space() != DiskSpace::Enough {
+        } else if self.inner.replica.headroom().disk_space() != DiskSpace::Enough {
             Some("its disk is nearly full")
         } else {
             None
@@ -162,7 +162,7 @@ impl QuotaGuard {
     async fn make_room(&self, alarm: &mut OwnAlarm) {
         let replica = &self.inner.replica;
         // A member that is short of disk space may be unable to catch up.
-        if replica.disk_space() == DiskSpace::Enough
+        if replica.headroom().disk_space() == DiskSpace::Enough
             && !own_alarm::is_active(replica)
             && self.inner.barrier.wait_linearizable().await.is_err()
         {
@@ -183,8 +183,9 @@ impl QuotaGuard {
     /// Starts freeing space. Returns whether there is any to free.
     fn request_space(&self) -> bool {
         let replica = &self.inner.replica;
-        let has_garbage = replica.reclaim_garbage();
-        (replica.disk_space() != DiskSpace::Enough && replica.reclaim_disk_space()) || has_garbage
+        let has_garbage = replica.housekeeping().reclaim_garbage();
+        (replica.headroom().disk_space() != DiskSpace::Enough && replica.housekeeping().reclaim_disk_space())
+            || has_garbage
     }
 
     /// Measures the sizes periodically, and more often while writes wait for space. Frees space while disk
@@ -199,9 +200,10 @@ impl QuotaGuard {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             self.refresh();
-            let is_low = inner.replica.disk_space() != DiskSpace::Enough;
-            let is_needed =
-                is_low && !inner.replica.is_read_replica() && !inner.replica.others_have_disk_space().await;
+            let is_low = inner.replica.headroom().disk_space() != DiskSpace::Enough;
+            let is_needed = is_low
+                && !inner.replica.is_read_replica()
+                && !inner.replica.headroom().others_have_disk_space().await;
             inner.is_needed.store(is_needed, Ordering::Relaxed);
             if is_low {
                 self.request_space();
@@ -228,7 +230,9 @@ impl QuotaGuard {
         let mut recovery = Recovery::new(replica.clone(), limits);
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
-            if replica.disk_space() != DiskSpace::Enough && replica.is_snapshot_waiting_for_entry() {
+            if replica.headroom().disk_space() != DiskSpace::Enough
+                && replica.housekeeping().is_snapshot_waiting_for_entry()
+            {
                 // Listing the alarms appends an entry that changes nothing. On failure, the next round
                 // retries.
                 let _ = proposer.propose(Op::Alarm(AlarmRequest::default())).await;
@@ -246,8 +250,8 @@ impl QuotaGuard {
         let Inner { replica, limits, .. } = &*self.inner;
         let space = replica.space().settle(|| {
             // The stages of a write are measured in order, so that it may count twice, but is never missed.
-            let appending = replica.appending_bytes();
-            let unapplied = replica.unapplied_bytes();
+            let appending = replica.headroom().appending_bytes();
+            let unapplied = replica.headroom().unapplied_bytes();
             Space {
                 quota: limits.quota.map_or_else(Room::default, |quota| {
                     policy::room(self.counted_bytes(quota), quota)
@@ -284,7 +288,7 @@ impl QuotaGuard {
         let free = inner.limits.free_bytes().ok()?;
         inner.replica.snapshots().leave_free(accepted + unsaved);
         let half = inner.limits.reserve / 2;
-        let floor = half.min(inner.replica.disk_budget().log_floor());
+        let floor = half.min(inner.replica.headroom().disk_budget().log_floor());
         // The member accepts entries that add data down to this much free space.
         let data_floor = if inner.is_needed.load(Ordering::Relaxed) {
             floor
@@ -301,7 +305,7 @@ impl QuotaGuard {
         // well above the hard floor, because snapshots also take space.
         let burst_floor = data_floor.midpoint(floor);
         let headroom = free.saturating_sub(accepted + unsaved + burst_floor);
-        if inner.replica.set_disk_space(space, headroom) != space {
+        if inner.replica.headroom().set_disk_space(space, headroom) != space {
             self.log_disk_space(space, free);
         }
         Some(Room {
@@ -337,8 +341,8 @@ impl QuotaGuard {
             return;
         }
         let is_only_disk = !space.quota.is_exhausted() && !space.memory.is_exhausted();
-        if is_only_disk && replica.others_have_disk_space().await {
-            replica.step_down(TransferReason::LowDisk).await;
+        if is_only_disk && replica.headroom().others_have_disk_space().await {
+            replica.transfers().step_down(TransferReason::LowDisk).await;
             return;
         }
         if own_alarm::is_active(replica) {

@@ -79,7 +79,7 @@ impl Recovery {
             usage: store.usage(),
             tree_files: on_disk.saturating_sub(store.linkable_bytes()),
             index_percent: 100 * self.replica.reader().quota_footprint() / self.index_limit.max(1),
-            is_disk_low: self.replica.disk_space() != DiskSpace::Enough,
+            is_disk_low: self.replica.headroom().disk_space() != DiskSpace::Enough,
             is_needed,
         })
     }
