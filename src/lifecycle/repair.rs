@@ -33,7 +33,7 @@ use super::listen::bind::Socket;
 use super::listen::grpc_only::GrpcOnly;
 use crate::config::OnDivergence;
 use crate::journal::Event;
-use crate::raft::replica::repair::{RepairError, RepairService, RepairSource, StartupRepair};
+use crate::raft::replica::repair::{RepairError, RepairService, RepairSource, Repaired, StartupRepair};
 use crate::raft::replica::{Agreement, Divergence, OpenError, Options, Replica};
 
 /// Passes a [`Restart`] to the next run. It is not a setting, so it does not use the prefix for settings.
@@ -169,29 +169,29 @@ impl Opener<'_> {
             verify_snapshot: self.restart.is_some(),
             ..options.clone()
         };
-        let (replica, what, source) = match (Replica::open(verifying).await, self.restart) {
+        let (replica, what, repaired) = match (Replica::open(verifying).await, self.restart) {
             (Ok(replica), None) => return Ok(replica),
             (Ok(replica), Some(restart)) => {
                 let what = restart.damage.clone();
                 // Record the event again, because the previous run's journal is lost.
                 metrics.journal.record(Event::Damaged { what: what.clone() });
-                (replica, what, Some(RepairSource::OwnSnapshot))
+                (replica, what, Repaired::From(RepairSource::OwnSnapshot))
             }
             (Err(OpenError::Damaged(what)), _) => {
                 metrics.journal.record(Event::Damaged { what: what.clone() });
-                let source = self.repair(&options, None, &what).await?;
-                (Replica::open(options).await?, what, source)
+                let repaired = self.repair(&options, None, &what).await?;
+                (Replica::open(options).await?, what, repaired)
             }
             (Err(error @ OpenError::Unreadable(_)), _) => {
                 let what = error.to_string();
                 let repaired = self.repair(&options, None, &what).await;
-                let source =
+                let repaired =
                     repaired.context("the data may be intact, so first check the disk and start again")?;
-                (Replica::open(options).await?, what, source)
+                (Replica::open(options).await?, what, repaired)
             }
             (Err(error), _) => return Err(error.into()),
         };
-        if let Some(source) = source {
+        if let Repaired::From(source) = repaired {
             metrics.record_repair(what, source, began.elapsed());
         }
         Ok(replica)
@@ -207,13 +207,13 @@ impl Opener<'_> {
         let metrics = options.metrics.clone();
         let what = divergence.what.clone();
         metrics.journal.record(Event::Mismatch { what: what.clone() });
-        let source = self.repair(&options, Some(divergence), &what).await?;
+        let repaired = self.repair(&options, Some(divergence), &what).await?;
         diverged::set_state_aside(self.data_dir.path(), options.engines.budget.log_floor())
             .and_then(|()| diverged::clear(self.data_dir.path()))
             .context("cannot move the diverged state aside")?;
         let replica = Replica::open(options).await?;
         metrics.agreement.record_repair();
-        if let Some(source) = source {
+        if let Repaired::From(source) = repaired {
             metrics.record_repair(what, source, began.elapsed());
         }
         Ok(replica)
@@ -248,7 +248,7 @@ impl Opener<'_> {
         options: &Options,
         divergence: Option<&Divergence>,
         what: &str,
-    ) -> anyhow::Result<Option<RepairSource>> {
+    ) -> anyhow::Result<Repaired> {
         const REPLACE: &str = "If the other members have a quorum, move --data-dir aside and start this member \
              again. If no quorum can start, stop all members and run `pontoon recover --dry-run` on each, or \
              restore a backup with `pontoon snapshot restore`";

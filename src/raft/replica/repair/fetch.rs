@@ -8,40 +8,15 @@ use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
 use tonic::Status;
 
+use super::decision::Need;
+use crate::raft::Snapshot;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::replica::{BUILD, Divergence};
 use crate::raft::snapshot::SnapshotStore;
-use crate::raft::{LogId, Snapshot};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member waits to build a snapshot that another member has requested.
 pub(super) const BUILD_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The entries that a snapshot must cover.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Need {
-    /// An entry that is known to be committed.
-    pub committed: Option<u64>,
-    /// All entries that this member may have acknowledged and lost are before this index, if it is known.
-    pub lost_before: Option<u64>,
-}
-
-impl Need {
-    /// The number of entries, if it is known.
-    fn entries(self) -> Option<u64> {
-        Some(self.lost_before?.max(self.committed.map_or(0, |index| index + 1)))
-    }
-
-    pub(super) fn is_met_by(self, snapshot: Option<LogId>) -> bool {
-        let covered = snapshot.map_or(0, |last| last.index + 1);
-        self.entries().is_some_and(|needed| covered >= needed)
-    }
-
-    /// Records the last index of a confirmed leader. No entry after it depends on this member.
-    fn limit_to(&mut self, last_index: u64) {
-        self.lost_before = Some(self.lost_before.unwrap_or(u64::MAX).min(last_index + 1));
-    }
-}
 
 pub(super) struct Fetcher<'a> {
     peers: &'a Peers,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 
 use super::damaged_state::{DamagedState, would_restore_any};
-use super::fetch::Need;
+use super::decision::{LocalCopies, LocalStep, Need, decide_local};
 use super::own_state::snapshot_own_state;
 use super::{RepairError, RepairSource};
 use crate::raft::entry::encode_log_id;
@@ -80,26 +80,33 @@ impl Files {
         }
     }
 
+    /// Executes the steps of [`decide_local`]. Returns `None` if the repair needs other members.
     pub fn try_local_copies(&mut self) -> io::Result<Option<RepairSource>> {
         let need = self.need();
-        if self.diverged_at.is_none() {
-            if self.is_repaired() {
-                return Ok(Some(RepairSource::OwnSnapshot));
-            }
-            // Even if it is too old, this preserves the state, which the next start may have to discard.
-            if self.options.trust_state {
-                let Options { engines, store, .. } = &self.options;
-                snapshot_own_state(engines, store, &self.snapshots, need.committed)?;
-            }
-            if self.is_repaired() {
-                return Ok(Some(RepairSource::OwnState));
-            }
-            if self.log_has_all_entries(need)? {
-                self.snapshots.remove_unusable()?;
-                return Ok(Some(RepairSource::OwnLog));
+        let mut copies = LocalCopies {
+            is_diverged: self.diverged_at.is_some(),
+            trusts_state: self.options.trust_state,
+            snapshot_suffices: self.is_repaired(),
+            state_suffices: None,
+            log_suffices: None,
+        };
+        loop {
+            match decide_local(copies) {
+                LocalStep::TryState => {
+                    let Options { engines, store, .. } = &self.options;
+                    snapshot_own_state(engines, store, &self.snapshots, need.committed)?;
+                    copies.state_suffices = Some(self.is_repaired());
+                }
+                LocalStep::TryLog => copies.log_suffices = Some(self.log_has_all_entries(need)?),
+                LocalStep::TryPeers => return Ok(None),
+                LocalStep::Use(source) => {
+                    if source == RepairSource::OwnLog {
+                        self.snapshots.remove_unusable()?;
+                    }
+                    return Ok(Some(source));
+                }
             }
         }
-        Ok(None)
     }
 
     /// Whether the state can be rebuilt without a snapshot, because nothing has been purged yet.

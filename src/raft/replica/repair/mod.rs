@@ -2,7 +2,7 @@
 //!
 //! A running member repairs versions and its snapshot while it serves ([`online`]). Everything else is
 //! repaired before Raft starts ([`startup`]). The member then needs a healthy snapshot, and an intact log
-//! from there on. It takes the first that it can get:
+//! from there on. It takes the first that it can get ([`decision`]):
 //!
 //! 1. its current snapshot, a snapshot of its applied state, or its whole log ([`files`]);
 //! 2. its own files, with [`copies`] of the damaged versions and entries from other members, which may be
@@ -34,6 +34,7 @@
 mod copies;
 mod damage;
 mod damaged_state;
+mod decision;
 mod fetch;
 mod files;
 pub(super) mod online;
@@ -51,8 +52,16 @@ pub(in crate::raft) use self::own_state::{snapshot_own_state, snapshot_state};
 pub use self::startup::StartupRepair;
 use super::OpenError;
 
+/// The outcome of a repair after which the member can start.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Repaired {
+    From(RepairSource),
+    /// The member lacks some values, because no copy of them was found.
+    WithPlaceholders,
+}
+
 /// Where the healthy copy came from.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RepairSource {
     OwnSnapshot,
     OwnState,

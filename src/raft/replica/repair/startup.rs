@@ -15,9 +15,10 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::copies::{CopySource, fetch_entries, fetch_versions, unreadable};
+use super::decision::{Copies, Outlook, RemoteStep, Round, decide_remote};
 use super::fetch::Fetcher;
 use super::files::Files;
-use super::{RepairError, RepairSource};
+use super::{RepairError, RepairSource, Repaired};
 use crate::raft::log::damaged::vote_after_snapshot;
 use crate::raft::network::Peers;
 use crate::raft::replica::{Divergence, Options};
@@ -43,8 +44,7 @@ pub struct StartupRepair {
 impl StartupRepair {
     /// Repairs a member after [`OpenError::Damaged`](crate::raft::replica::OpenError) or a `divergence`.
     /// `peer_urls` are tried in addition to those of the members that the log and the snapshot name;
-    /// `own_urls` are not. `on_state_read` runs before the wait for other members. Returns `None` if the
-    /// member can start, but lacks some values.
+    /// `own_urls` are not. `on_state_read` runs before the wait for other members.
     pub async fn run(
         &self,
         options: &Options,
@@ -52,17 +52,19 @@ impl StartupRepair {
         peer_urls: Vec<String>,
         own_urls: &[String],
         on_state_read: impl FnOnce() -> io::Result<()>,
-    ) -> Result<Option<RepairSource>, RepairError> {
+    ) -> Result<Repaired, RepairError> {
         let cloned = options.clone();
         let diverged_at = divergence.map(|divergence| divergence.index);
         let opened = threads::spawn_blocking(move || Files::open(cloned, diverged_at)).await;
         *self.files.lock().ignore_poison() = Some(opened.map_err(io::Error::other)??);
 
-        let mut source = self.with_files(Files::try_local_copies).await??;
+        let local = self.with_files(Files::try_local_copies).await??;
         if self.with_files(|files| files.has_lost_vote()).await? {
             return Err(RepairError::VoteLost);
         }
-        if source.is_none() {
+        let repaired = if let Some(source) = local {
+            Repaired::From(source)
+        } else {
             let mut members: Members = peer_urls.into_iter().map(|url| (url.clone(), url)).collect();
             for (url, name) in self.with_files(Files::members).await?? {
                 members.insert(url.clone(), if name.is_empty() { url } else { name });
@@ -70,53 +72,75 @@ impl StartupRepair {
             members.retain(|url, _| !own_urls.contains(url));
             self.with_files(Files::open_damaged_state).await?;
             on_state_read()?;
-            source = self.repair_from(&members, options, divergence).await?;
-        }
+            self.repair_from(&members, options, divergence).await?
+        };
         let files = self.files.clone();
         let finished = threads::spawn_blocking(move || {
             let files = files.lock().ignore_poison().take();
             files.map_or(Ok(()), Files::finish)
         });
         finished.await.map_err(io::Error::other)??;
-        Ok(source)
+        Ok(repaired)
     }
 
+    /// Executes the steps of [`decide_remote`].
     async fn repair_from(
         &self,
         members: &Members,
         options: &Options,
         divergence: Option<&Divergence>,
-    ) -> Result<Option<RepairSource>, RepairError> {
+    ) -> Result<Repaired, RepairError> {
         let peers = options.peers();
         let snapshots = self.with_files(|files| files.snapshots.clone()).await?;
         let mut fetcher = Fetcher::new(&peers, snapshots, divergence);
         let patience = FETCH_TIMEOUT + 5 * options.timing.patience();
         let mut deadline = Instant::now() + patience;
+        let mut round = Round::default();
         loop {
-            let versions = self.copy_versions(&peers, members).await?;
-            if let Some(source) = versions.or(self.copy_entries(&peers, members).await?) {
-                if self.with_files(|files| files.is_repaired()).await? {
-                    return Ok(Some(source));
-                }
-                deadline = Instant::now() + patience;
-                continue;
-            }
-            let need = self.with_files(|files| files.need()).await?;
-            let problems = match fetcher.fetch(&Vec::from_iter(members.keys()), need).await {
-                Ok((name, snapshot)) => {
-                    self.install(snapshot).await?;
-                    return Ok(Some(RepairSource::Peer(name)));
-                }
-                Err(problems) => problems,
+            let outlook = Outlook {
+                has_peers: !members.is_empty(),
+                is_overdue: Instant::now() >= deadline,
             };
-            if members.is_empty() || Instant::now() >= deadline {
-                self.with_files(Files::accept_placeholders).await??;
-                let can_start = self.with_files(|files| files.is_repaired()).await?;
-                return can_start
-                    .then_some(None)
-                    .ok_or(RepairError::NoHealthyCopy(problems));
+            match decide_remote(&round, outlook) {
+                RemoteStep::TryCopies => round.copies = Some(self.copy(&peers, members).await?),
+                RemoteStep::TrySnapshot => {
+                    let need = self.with_files(|files| files.need()).await?;
+                    round.snapshot = match fetcher.fetch(&Vec::from_iter(members.keys()), need).await {
+                        Ok((name, snapshot)) => {
+                            self.install(snapshot).await?;
+                            Some(Ok(name))
+                        }
+                        Err(problems) => Some(Err(problems)),
+                    };
+                }
+                RemoteStep::TryPlaceholders => {
+                    self.with_files(Files::accept_placeholders).await??;
+                    round.placeholders_suffice = Some(self.with_files(|files| files.is_repaired()).await?);
+                }
+                RemoteStep::Continue => {
+                    deadline = Instant::now() + patience;
+                    round = Round::default();
+                }
+                RemoteStep::Wait => {
+                    sleep(RETRY_INTERVAL).await;
+                    round = Round::default();
+                }
+                RemoteStep::Finish(repaired) => return Ok(repaired),
+                RemoteStep::Fail(problems) => return Err(RepairError::NoHealthyCopy(problems)),
             }
-            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn copy(&self, peers: &Peers, members: &Members) -> io::Result<Copies> {
+        let versions = self.copy_versions(peers, members).await?;
+        let entries = self.copy_entries(peers, members).await?;
+        let Some(source) = versions.or(entries) else {
+            return Ok(Copies::Nothing);
+        };
+        if self.with_files(|files| files.is_repaired()).await? {
+            Ok(Copies::Complete(source))
+        } else {
+            Ok(Copies::Partial)
         }
     }
 
