@@ -19,6 +19,7 @@
 //! | `election` | the pre-vote, and the choice of the candidate |
 //! | `placement` | when leadership moves, and the backoff between moves |
 //! | `availability` | the published [`State`] |
+//! | `invariants` | the conditions that hold after every poll |
 //! | `testscripts/` | one script for each behavior in `docs/operating/failover.md` |
 //!
 //! [`Health`](super::health::Health) shares the machine, and `replica/supervisor.rs` executes its actions.
@@ -27,6 +28,7 @@
 mod availability;
 mod cluster;
 mod election;
+mod invariants;
 mod lag;
 mod link;
 mod placement;
@@ -233,6 +235,9 @@ impl Machine {
         self.place_leader(now, &mut actions);
         self.update_state(now);
         self.elect(now, &mut actions);
+        if cfg!(debug_assertions) {
+            self.assert_invariants(now, &actions);
+        }
         actions
     }
 

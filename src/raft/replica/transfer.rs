@@ -196,6 +196,11 @@ impl Transfers {
 
     /// Pauses proposals until this future is dropped, and requests an election from `to`.
     async fn pause_for(&self, leader: LeaderId, to: u64) -> TransferError {
+        debug_assert_eq!(
+            leader.node_id,
+            self.peers.identity().member_id(),
+            "only the leader may request an election"
+        );
         let Some((_pause, last)) = self.batcher.pause(leader).await else {
             // Another transfer or an election is in progress.
             return pending().await;

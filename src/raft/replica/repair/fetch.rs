@@ -123,7 +123,12 @@ impl<'a> Fetcher<'a> {
         if head.last.is_none_or(|last| last.index < min_index) {
             return Err(Status::failed_precondition("its snapshot is too old"));
         }
-        self.snapshots.receive(&head, first, &mut chunks).await
+        let snapshot = self.snapshots.receive(&head, first, &mut chunks).await?;
+        debug_assert!(
+            need.is_met_by(snapshot.meta.last_log_id),
+            "the snapshot must cover every entry that this member may have acknowledged and lost"
+        );
+        Ok(snapshot)
     }
 
     /// Checks that a member belongs to the majority that outvoted this one, and runs the same version.

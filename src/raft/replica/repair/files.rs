@@ -267,6 +267,7 @@ impl Files {
         let Log::Damaged(log) = &mut self.log else {
             return Ok(false);
         };
+        let intact_from = log.intact_from();
         let mut has_grown = false;
         while log.prepend(entries)
             && let Some(before) = log.first_intact()
@@ -274,6 +275,8 @@ impl Files {
             has_grown = true;
             entries = log.entries_before(from, before)?;
         }
+        // Progress restarts the timeout, so false progress would keep the repair from ending.
+        debug_assert_eq!(has_grown, log.intact_from() < intact_from);
         Ok(has_grown)
     }
 
@@ -294,6 +297,7 @@ impl Files {
 
     /// Makes the log continue from the new snapshot.
     pub fn finish(self) -> io::Result<()> {
+        self.assert_may_start();
         let snapshot = self.snapshots.last_log_id();
         match self.log {
             Log::Intact(wal) => {
@@ -307,6 +311,26 @@ impl Files {
                 let is_usable = log.intact_from().is_some() && log.continues(Part::After, snapshot);
                 log.replace(snapshot, is_usable.then_some(Part::After), self.has_placeholders)
             }
+        }
+    }
+
+    /// Asserts the [safety conditions](super) before the log is changed. The first two follow from the order
+    /// of the steps alone. The last depends on files and peers, so release builds omit it.
+    fn assert_may_start(&self) {
+        assert!(!self.has_lost_vote(), "a member must not start without its vote");
+        let is_diverged = self.diverged_at.is_some();
+        if is_diverged {
+            assert!(
+                self.state.is_none() && !self.has_placeholders,
+                "a diverged state must not be reused"
+            );
+        }
+        // An intact log that is kept may have all entries, and then needs no snapshot.
+        if is_diverged || matches!(self.log, Log::Damaged(_)) {
+            debug_assert!(
+                self.snapshots.last_log_id().map(|last| last.index) >= self.need().committed,
+                "the snapshot must cover every entry that is known to be committed"
+            );
         }
     }
 }
