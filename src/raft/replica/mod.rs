@@ -472,6 +472,7 @@ impl Replica {
     }
 
     /// The size of the log at startup plus the bytes written since.
+    #[cfg(test)]
     pub fn log_bytes_written(&self) -> u64 {
         self.inner.wal.bytes_written()
     }
