@@ -6,8 +6,8 @@ cd "$(dirname "$0")/.."
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 libraries=(pontoon-{cli,client,proto,transport})
-# Below the ports of the other tests. The next members are 10 and 20 ports higher.
-base_port=8900
+# Below the ports of the other tests. From port 10000 on, the next members are 10 and 20 ports higher.
+base_port=11900
 
 work=$(mktemp -d)
 cluster=
