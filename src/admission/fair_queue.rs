@@ -8,8 +8,8 @@
 //! fraction of the rest, and there is still room for the small requests of others. (Switches share their
 //! buffers this way: Choudhury and Hahne, "Dynamic queue length thresholds", 1998.)
 //!
-//! **The queue is bounded** by what its demands occupy while they wait. When it is full, it drops the newest
-//! demand of the heaviest connection of the heaviest client.
+//! **The queue is bounded** by what its demands occupy while they wait, but always has room for one. When it is
+//! full, it drops the newest demand of the heaviest connection of the heaviest client.
 
 use std::collections::BTreeMap;
 
@@ -193,7 +193,10 @@ impl FairQueue {
         if self.parked <= self.capacity / 16 {
             return None;
         }
-        let place = self.newest_of_heaviest()?;
+        let (place, demand) = self.newest_of_heaviest()?;
+        if demand.parked == self.parked {
+            return None;
+        }
         self.cancel(place);
         Some((place, None))
     }
@@ -263,12 +266,12 @@ impl FairQueue {
         Some((Place { owner, number }, demand))
     }
 
-    fn newest_of_heaviest(&self) -> Option<Place> {
+    fn newest_of_heaviest(&self) -> Option<(Place, Demand)> {
         let (&client, waiting) = self.clients.iter().max_by_key(|(_, client)| client.parked)?;
         let (&connection, waiting) = waiting.connections.iter().max_by_key(|(_, one)| one.parked)?;
-        let (&number, _) = waiting.demands.iter().rfind(|(_, demand)| demand.parked > 0)?;
+        let (&number, &demand) = waiting.demands.iter().rfind(|(_, demand)| demand.parked > 0)?;
         let owner = Owner { client, connection };
-        Some(Place { owner, number })
+        Some((Place { owner, number }, demand))
     }
 
     fn remove(&mut self, Place { owner, number }: Place, served: u64) {
