@@ -1,8 +1,8 @@
 //! A request body that acquires the memory for each message before it is read.
 //!
 //! The size comes from gRPC's length prefix, or from `Content-Length`. While a message waits, flow control
-//! holds back its sender. A refused message is read and discarded, because many clients do not read a response
-//! until they have sent their request.
+//! holds back its sender, and the data that can still arrive counts toward the bound of the queue. A refused
+//! message is read and discarded, because many clients do not read a response until they have sent their request.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,6 +24,8 @@ use crate::api::status;
 const MAX_COMPRESSION_RATIO: u64 = 1032;
 /// hyper reads at most this much of an HTTP/1 body in advance. The rest stays in the kernel.
 const HTTP1_READ_AHEAD: u64 = 16 << 10;
+/// h2 buffers at most this much of a body that is not being read.
+pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// How a body is divided into messages, and what they cost.
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +42,8 @@ pub struct RequestBody {
     ticket: Ticket,
     messages: Messages,
     is_http1: bool,
+    /// Whether this is a single message of plain HTTP, which its client is sending until the body ends.
+    is_upload: bool,
     /// The memory of the request itself, until that is acquired.
     head_bytes: u64,
     /// The largest message that the ticket covers. A stream's buffer keeps that size.
@@ -75,9 +79,9 @@ impl RequestBody {
             .path_and_query()
             .map_or(0, |path| path.as_str().len());
         let is_http1 = request.version() < Version::HTTP_2;
-        let is_stream = !is_http1 && is_request_stream(request.uri().path());
+        let is_stream = is_request_stream(request.uri().path());
         request.map(|body| RequestBody {
-            body: if is_stream {
+            body: if is_stream && !is_http1 {
                 Source::Stream(ReadAhead::start(body, ticket.account().clone()))
             } else {
                 Source::Direct(body)
@@ -85,6 +89,7 @@ impl RequestBody {
             ticket,
             messages,
             is_http1,
+            is_upload: !is_stream && !messages.is_grpc,
             head_bytes: Ticket::BASE_BYTES + 2 * (headers + path) as u64,
             covered: Ticket::SMALL_BYTES,
             scanner: Scanner::default(),
@@ -119,16 +124,35 @@ impl RequestBody {
         if bytes == 0 || self.ticket.try_add(bytes) {
             return data;
         }
-        let unread = self
-            .scanner
-            .left
-            .min(if self.is_http1 { HTTP1_READ_AHEAD } else { growth });
-        let parked = head + unread + data.as_ref().map_or(0, Bytes::len) as u64;
+        let parked = head + self.max_unread(data.is_some()) + data.as_ref().map_or(0, Bytes::len) as u64;
         let ticket = self.ticket.clone();
         let memory = Box::pin(async move { ticket.add(bytes, parked).await });
         self.wait = Some(Box::new(Wait { memory, data }));
         self.transfer = None;
         None
+    }
+
+    /// How much of the body can pile up in the connection's buffers during a wait.
+    fn max_unread(&self, has_data: bool) -> u64 {
+        let Source::Direct(body) = &self.body else {
+            // The read-ahead buffer has its own permit.
+            return 0;
+        };
+        let is_size_known = if self.messages.is_grpc {
+            has_data && self.scanner.prefix_len == 0
+        } else {
+            body.size_hint().exact().is_some()
+        };
+        let rest = if is_size_known || body.is_end_stream() {
+            self.scanner.left
+        } else {
+            self.messages.max_bytes
+        };
+        rest.min(if self.is_http1 {
+            HTTP1_READ_AHEAD
+        } else {
+            STREAM_WINDOW_BYTES.into()
+        })
     }
 
     /// Finishes any wait, and returns the data that was held back.
@@ -155,7 +179,7 @@ impl RequestBody {
             Source::Stream(buffer) => buffer.poll_frame(cx),
         };
         match (&polled, &self.transfer) {
-            (Poll::Pending, None) if self.scanner.left > 0 => {
+            (Poll::Pending, None) if self.scanner.left > 0 || self.is_upload => {
                 self.transfer = Some(self.ticket.account().start_transfer());
             }
             (Poll::Ready(Some(Ok(frame))), Some(transfer)) => {
@@ -163,6 +187,7 @@ impl RequestBody {
                 transfer.advance(len);
                 self.transfer.take_if(|_| len as u64 >= self.scanner.left);
             }
+            (Poll::Ready(None), Some(_)) => self.transfer = None,
             _ => {}
         }
         polled

@@ -41,8 +41,9 @@ use tonic::metadata::{MetadataKey, MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 use self::json_pieces::{json_body, parse_request, result_line};
-use self::protobuf_json::{DynamicCodec, JsonObjectSplitter};
+use self::protobuf_json::JsonObjectSplitter;
 use super::grpc::Grpc;
+use super::local_call;
 use super::local_stream::{self, Responses};
 use super::request_body::RequestBody;
 use super::response::{read_body, status_code, text_response};
@@ -151,15 +152,7 @@ impl Gateway {
             let responses = local_stream::call(self.grpc.clone(), method, request).await?;
             return self.lines(route, responses).await;
         }
-        let mut grpc = tonic::client::Grpc::new(self.grpc.clone()).max_decoding_message_size(usize::MAX);
-        // `client_streaming` requires this call; the service is always ready.
-        if grpc.ready().await.is_err() {
-            return Err(Status::unavailable("this member is not ready"));
-        }
-        let response = grpc
-            .client_streaming(request, method, DynamicCodec)
-            .await?
-            .into_inner();
+        let response = local_call::unary(self.grpc.clone(), method, request).await?;
         Ok(success(
             json_body(&self.long_work, &route.response_type, response).await?,
         ))

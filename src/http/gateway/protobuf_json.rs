@@ -9,12 +9,11 @@
 //! would run faster, but would have to be recompiled with this crate after each change, and each method would
 //! need its types spelled out.
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
 use serde::de::DeserializeSeed;
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use super::json_fields::KnownFields;
 
@@ -48,51 +47,6 @@ pub fn to_json(message: &DynamicMessage) -> Result<Vec<u8>, Status> {
 /// Decodes a message of this type.
 pub fn decode(of: &MessageDescriptor, encoded: Bytes) -> Result<DynamicMessage, Status> {
     DynamicMessage::decode(of.clone(), encoded).map_err(|error| Status::internal(error.to_string()))
-}
-
-/// A gRPC codec for requests whose type is known only at run time. Responses are not decoded.
-#[derive(Debug, Clone, Copy)]
-pub struct DynamicCodec;
-
-impl Codec for DynamicCodec {
-    type Encode = DynamicMessage;
-    type Decode = Bytes;
-    type Encoder = DynamicEncoder;
-    type Decoder = BytesDecoder;
-
-    fn encoder(&mut self) -> DynamicEncoder {
-        DynamicEncoder
-    }
-
-    fn decoder(&mut self) -> BytesDecoder {
-        BytesDecoder
-    }
-}
-
-/// See [`DynamicCodec`].
-pub struct DynamicEncoder;
-
-impl Encoder for DynamicEncoder {
-    type Item = DynamicMessage;
-    type Error = Status;
-
-    fn encode(&mut self, message: DynamicMessage, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        message
-            .encode(into)
-            .map_err(|error| Status::internal(error.to_string()))
-    }
-}
-
-/// See [`DynamicCodec`].
-pub struct BytesDecoder;
-
-impl Decoder for BytesDecoder {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
-    }
 }
 
 /// Splits a stream of bytes into consecutive JSON objects. Each byte is scanned once, even if it arrives in

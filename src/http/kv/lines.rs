@@ -14,8 +14,10 @@ use tonic::Status;
 pub(super) const PIECE_BYTES: usize = 64 << 10;
 
 /// The lines of a list, in pieces.
-pub(super) fn list_lines(kvs: Vec<KeyValue>, keys_only: bool) -> impl Iterator<Item = String> {
-    let mut kvs = kvs.into_iter();
+pub(super) fn list_lines(
+    mut kvs: impl Iterator<Item = KeyValue>,
+    keys_only: bool,
+) -> impl Iterator<Item = String> {
     std::iter::from_fn(move || {
         let mut lines = String::new();
         while lines.len() < PIECE_BYTES

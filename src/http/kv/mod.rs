@@ -29,11 +29,12 @@
 //! on a GET avoids resending an unchanged value (304). The header `Pontoon-Revision` is the revision of the
 //! store.
 //!
-//! [`request`] parses parameters and preconditions, [`lines`] implements the text format, and [`history`]
-//! serves `?history` and `at=`.
+//! [`request`] parses parameters and preconditions, [`lines`] implements the text format, [`list`] serves
+//! `?prefix`, and [`history`] serves `?history` and `at=`.
 
 mod history;
 mod lines;
+mod list;
 mod request;
 
 use bytes::Bytes;
@@ -49,24 +50,22 @@ use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
-    WatchResponse,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp,
+    ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use pontoon_proto::prefix_end;
 use prost::Message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use self::lines::{PIECE_BYTES, cancel_status, list_lines, watch_lines};
-use self::request::{KvRequest, range_start};
+use self::lines::{PIECE_BYTES, cancel_status, watch_lines};
+use self::request::KvRequest;
 use super::grpc::Grpc;
 use super::local_stream;
 use super::query::{Query, percent_decode};
 use super::request_body::RequestBody;
 use super::response::{read_body, status_code, text_response};
 use crate::api::status;
-use crate::server::runtimes::{BULK_RESPONSE_BYTES, LongWork};
+use crate::server::runtimes::LongWork;
 
 /// Serves `/kv/…`.
 pub struct KvEndpoint {
@@ -175,28 +174,6 @@ impl KvEndpoint {
             );
         }
         Ok(with_revision_header(response, reply.header.as_ref()))
-    }
-
-    async fn list(&self, request: &KvRequest, revision: i64) -> KvResult {
-        let keys_only = request.query.is_set("keys");
-        let range = RangeRequest {
-            range_end: prefix_end(&request.key),
-            key: range_start(request.key.clone()),
-            keys_only,
-            ..request.range(revision)?
-        };
-        let mut kv = self.kv();
-        let range = request.message(range);
-        // The list may be long.
-        let long_work = self.long_work.clone();
-        let listed = async move {
-            Ok(list_response(
-                &long_work,
-                kv.range(range).await?.into_inner(),
-                keys_only,
-            ))
-        };
-        self.long_work.run(listed).await.map_err(status)?
     }
 
     async fn put(&self, request: &KvRequest, body: RequestBody) -> KvResult {
@@ -396,23 +373,6 @@ fn kv_status_code(status: &Status) -> StatusCode {
     } else {
         status_code(status.code())
     }
-}
-
-/// Builds a response with one line for each key.
-fn list_response(long_work: &LongWork, reply: RangeResponse, keys_only: bool) -> Response<Body> {
-    let len = reply.encoded_len();
-    let pieces = list_lines(reply.kvs, keys_only);
-    let mut response = if len > BULK_RESPONSE_BYTES {
-        lines_response(long_work.pieces(len, pieces))
-    } else {
-        text_response(StatusCode::OK, pieces.collect::<String>())
-    };
-    if reply.more {
-        response
-            .headers_mut()
-            .insert("pontoon-more", HeaderValue::from_static("true"));
-    }
-    with_revision_header(response, reply.header.as_ref())
 }
 
 /// Builds a response that streams lines as they are produced.

@@ -14,6 +14,7 @@ use pontoon_transport::InlineExecutor;
 
 use super::IDLE_TIMEOUT;
 use crate::config::Connections;
+use crate::http::STREAM_WINDOW_BYTES;
 
 /// The maximum size of an HTTP/1 request head, in bytes.
 const MAX_HTTP1_HEAD_BYTES: usize = 64 << 10;
@@ -43,7 +44,7 @@ pub(super) fn builder(connections: Connections, executor: InlineExecutor) -> aut
         .adaptive_window(false)
         // gRPC does not need a `Date` header. `http` adds it to plain HTTP responses.
         .auto_date_header(false)
-        .initial_stream_window_size(4 << 20)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(8 << 20)
         .max_concurrent_streams(connections.max_streams)
         .max_pending_accept_reset_streams(MAX_CANCELED_UNACCEPTED)

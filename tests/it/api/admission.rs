@@ -139,6 +139,24 @@ async fn half_sent_requests_are_evicted_when_their_memory_is_needed() {
     assert!(cluster.metric(0, EVICTIONS).await > 0);
 }
 
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn half_sent_chunked_bodies_are_evicted_when_their_memory_is_needed() {
+    let cluster = small_member(10).await;
+    let mut stalled = Vec::new();
+    for _ in 0..10 {
+        let mut client = Http::connect(&cluster.members[0].client_url).await;
+        let head = "PUT /kv/x HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n";
+        client
+            .send(format!("{head}{MIB:x}\r\n{}", "v".repeat(MIB - 1)))
+            .await;
+        stalled.push(client);
+    }
+    await_used(&cluster, |used| used > 20 * MIB).await;
+    assert_eq!(list(&cluster, 0).await.unwrap(), 10);
+    assert!(cluster.metric(0, EVICTIONS).await > 0);
+}
+
 /// A transaction that puts a value under `written`, and then gets `key` several times.
 fn put_and_get(bytes: usize, key: &'static str, revision: i64, times: usize) -> TxnRequest {
     let get = RangeRequest {

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use http::Method;
 
 use super::bystander::NO_SPACE;
-use super::call::Call;
+use super::call::{Call, Protocol};
 use super::flood::{Behavior, Flood, Outcomes};
 use super::site::{Site, delete, fill};
 use crate::support::cluster::PATIENCE;
@@ -148,6 +149,50 @@ async fn half_sent_puts_stay_within_memory() {
         },
     )
     .await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn half_sent_bodies_without_a_length_stay_within_memory() {
+    let call = Call {
+        protocol: Protocol::Http2,
+        method: Method::POST,
+        path: "/kv/data/0".to_string(),
+        messages: vec![vec![b'v'; 3 * MB / 2].into()],
+    };
+    let flood = Flood {
+        behavior: Behavior::HalfSend,
+        connections: 100,
+        ..Flood::of(900, call)
+    };
+    let site = Site::start(1, 1024, 1280).await;
+    site.withstand(flood.run(site.url(0))).await;
+    site.assert_room_for_caches();
+    site.await_permits_returned().await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn unread_lists_of_small_keys_stay_within_memory() {
+    let site = Site::start(1, 1024, 1280).await;
+    fill(&site.cluster.client(0), "data/", 1_000_000, 0).await;
+    let list = Call {
+        protocol: Protocol::Http1,
+        method: Method::GET,
+        path: "/kv/data/?prefix&keys".to_string(),
+        messages: Vec::new(),
+    };
+    let alone = Flood {
+        limit: PATIENCE,
+        ..Flood::of(1, list.clone())
+    };
+    let outcomes = site.withstand(alone.run(site.url(0))).await;
+    assert!(outcomes.contains_key("ok"), "{outcomes:?}");
+    let unread = Flood {
+        behavior: Behavior::Stall,
+        ..Flood::of(100, list)
+    };
+    site.withstand(unread.run(site.url(0))).await;
 }
 
 #[test(multi_thread)]

@@ -16,6 +16,7 @@ use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, channel};
 
 const MEMORY_MIB: u64 = 512;
+const CACHE_MIB: u64 = 128;
 /// More than the connection of a scrape holds.
 const IDLE_MEMORY_BYTES: u64 = 256 << 10;
 
@@ -69,6 +70,8 @@ pub struct Site {
     pub cluster: Cluster,
     pub quota: u64,
     volume: u64,
+    /// The most anonymous memory that a member has used during a flood.
+    peak: Cell<u64>,
 }
 
 impl Site {
@@ -85,6 +88,7 @@ impl Site {
             cluster,
             quota,
             volume: volume_mib << 20,
+            peak: Cell::default(),
         }
     }
 
@@ -126,17 +130,25 @@ impl Site {
     /// Runs `floods`, and asserts that the members stay within their limits and serve a [`Bystander`].
     pub async fn survive<T>(&self, floods: impl Future<Output = T>) -> T {
         let bystander = Bystander::connect(self).await;
-        let peak = Cell::new(0);
         let result = tokio::select! {
             biased;
-            never = self.monitor(&peak) => never,
+            never = self.monitor() => never,
             result = bystander.work_during(floods) => result,
         };
-        println!("anonymous memory peaked at {} MiB", peak.get() >> 20);
+        println!("anonymous memory peaked at {} MiB", self.peak.get() >> 20);
         result
     }
 
-    async fn monitor(&self, peak: &Cell<u64>) -> ! {
+    /// Asserts that floods which read and write no values have left the memory of the caches unused.
+    pub fn assert_room_for_caches(&self) {
+        let peak_mib = self.peak.get() >> 20;
+        assert!(
+            peak_mib + CACHE_MIB < MEMORY_MIB * 9 / 10,
+            "a member used {peak_mib} MiB"
+        );
+    }
+
+    async fn monitor(&self) -> ! {
         loop {
             for member in &self.cluster.members {
                 let name = &member.name;
@@ -146,7 +158,7 @@ impl Site {
                     "{name} uses {} MiB",
                     used >> 20
                 );
-                peak.set(peak.get().max(used));
+                self.peak.set(self.peak.get().max(used));
                 // The floor, at which the log rejects entries, is two segments of 1/128 of a small volume.
                 let free = free_bytes(&member.data_dir()).unwrap();
                 assert!(
