@@ -137,6 +137,9 @@ pub fn encode_range(
             count: response.count,
         });
     }
+    if request.keys_only && order(request) == (SortOrder::Ascend, SortTarget::Key) {
+        return encode_keys(view, request, at, kvs);
+    }
     if request.keys_only {
         let Selection { found, more, count } = select(view, request, at)?;
         for found in found {
@@ -155,6 +158,29 @@ pub fn encode_range(
         kvs,
         pieces,
         more,
+        count,
+    })
+}
+
+/// Encodes keys in the order of the index. A list of them would take several times the memory of the response.
+fn encode_keys(
+    view: &View,
+    request: &RangeRequest,
+    at: i64,
+    mut kvs: BytesMut,
+) -> storage::Result<EncodedRange> {
+    let limit = limit(request);
+    let mut position = 0;
+    let (mut found, count) = collect(view, request, at, |name, meta| {
+        position += 1;
+        if limit == 0 || position <= limit {
+            pair::encode_in_range(&meta.without_value(&name.to_bytes()), &mut kvs);
+        }
+    })?;
+    Ok(EncodedRange {
+        kvs,
+        pieces: Vec::new(),
+        more: apply_limit(&mut found, limit),
         count,
     })
 }
@@ -202,7 +228,7 @@ fn collect<T>(
     source: &impl Versions,
     request: &RangeRequest,
     at: i64,
-    keep: impl Fn(SplitKey<'_>, &VersionMeta) -> T,
+    mut keep: impl FnMut(SplitKey<'_>, &VersionMeta) -> T,
 ) -> storage::Result<(Vec<T>, i64)> {
     let keys = KeyRange::new(&request.key, &request.range_end);
     if request.count_only {
