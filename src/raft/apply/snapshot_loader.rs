@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::defragmenter::Defragmenter;
 use crate::raft::Snapshot;
-use crate::raft::snapshot::{LoadedState, SnapshotFile, SnapshotStore};
+use crate::raft::snapshot::{LoadedState, Need, SnapshotFile, SnapshotStore};
 use crate::state::{Options, Reader, State};
 use crate::tasks::progress::Progress;
 use crate::tasks::threads;
@@ -77,7 +77,7 @@ impl SnapshotLoader {
                 .store()
                 .fill_placeholders_from(&replaced.store());
             filled.map_err(io::Error::other)?;
-            let linked = store.write_linked(&meta, loaded.state().snapshot())?;
+            let linked = store.write_linked(&meta, loaded.state().snapshot(), Need::Required)?;
             let snapshot = linked.with_loaded(loaded);
             Ok(Snapshot { meta, snapshot })
         });

@@ -38,7 +38,7 @@ use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::deferred::EntryLoader;
 use crate::raft::log::log_store::LogStore;
-use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
+use crate::raft::snapshot::{Need, SnapshotFile, SnapshotStore};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Reader, SnapshotSource, State};
 use crate::storage::fs::ReadFailure;
@@ -55,6 +55,9 @@ const QUEUE_CAPACITY: usize = 16;
 
 /// Delay between attempts to apply an entry that needs a damaged version.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const SKIPPED_SNAPSHOT: &str =
+    "skipped a snapshot because the disk is too full: free some space, or give this member a larger disk";
 
 /// A unit of work for the apply thread.
 enum Task {
@@ -258,8 +261,8 @@ impl RaftStateMachine<Types> for StateMachine {
         applied.await.inspect_err(|error| report(&self.failure, error))
     }
 
-    /// Writing a snapshot to a full disk would stop this member. Unless a peer needs the snapshot it is
-    /// skipped, and the log is purged later.
+    /// Writing a snapshot to a full disk would stop this member. Unless openraft cannot start without the
+    /// snapshot, it is skipped, and the log is purged later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         // The current snapshot and the log may have the only copy of a version that the state has lost.
         if !force && self.reader.store().is_repairing() {
@@ -273,14 +276,12 @@ impl RaftStateMachine<Types> for StateMachine {
         });
         let (total, exclusive, has_space) = space.await.ok()?;
         if force || has_space {
-            return Some(self.get_snapshot_builder().await);
+            return Some(SnapshotBuilder {
+                fallback: self.snapshots.current().filter(|_| !force),
+                ..self.get_snapshot_builder().await
+            });
         }
-        tracing::warn!(
-            total,
-            exclusive,
-            "skipped a snapshot because the disk is too full: free some space, or give this member a larger \
-             disk"
-        );
+        tracing::warn!(total, exclusive, "{SKIPPED_SNAPSHOT}");
         None
     }
 
@@ -288,6 +289,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let source = self.run_on_apply_thread(|applier| (applier.snapshot(), applier.applied_meta().clone()));
         SnapshotBuilder {
             source: source.await.ok(),
+            fallback: None,
             reader: self.reader.clone(),
             snapshots: self.snapshots.clone(),
             metrics: self.metrics.clone(),
@@ -330,6 +332,8 @@ impl RaftStateMachine<Types> for StateMachine {
 pub struct SnapshotBuilder {
     /// `None` once it is used, or if the apply thread has stopped.
     source: Option<(SnapshotSource, AppliedMeta)>,
+    /// The result if the disk fills up. openraft stops at an error, but ignores a snapshot that it already has.
+    fallback: Option<Snapshot>,
     reader: Reader,
     snapshots: Arc<SnapshotStore>,
     metrics: Arc<Metrics>,
@@ -346,9 +350,17 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         };
         let snapshots = self.snapshots.clone();
         let started_at = Instant::now();
-        let built = threads::spawn_blocking(move || snapshots.build(meta, source))
+        let need = self.fallback.as_ref().map_or(Need::Required, |_| Need::Optional);
+        let built = threads::spawn_blocking(move || snapshots.build(meta, source, need))
             .await
             .map_err(io::Error::other)?;
+        if let Err(error) = &built
+            && error.kind() == io::ErrorKind::StorageFull
+            && let Some(fallback) = self.fallback.take()
+        {
+            tracing::warn!("{SKIPPED_SNAPSHOT}");
+            return Ok(fallback);
+        }
         if let Err(error) = &built
             && ReadFailure::of(error) != ReadFailure::Other
         {

@@ -200,6 +200,11 @@ impl SnapshotWriter {
         self.write_if_full()
     }
 
+    /// The size of the file so far. Records are buffered, so it grows in large steps.
+    pub fn written(&self) -> u64 {
+        self.at
+    }
+
     fn write_if_full(&mut self) -> io::Result<()> {
         if self.encoder.buffer.len() >= WRITE_BYTES {
             self.write()

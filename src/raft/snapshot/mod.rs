@@ -38,4 +38,4 @@ mod store;
 pub use file::SnapshotFile;
 pub use format::{Format, write};
 pub use loaded::LoadedState;
-pub use store::{DamagedSnapshot, SnapshotStore};
+pub use store::{DamagedSnapshot, Need, SnapshotStore};

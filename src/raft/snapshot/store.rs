@@ -44,6 +44,14 @@ pub struct SnapshotStore {
     reserved: Arc<Mutex<BTreeSet<String>>>,
 }
 
+/// Whether this member can continue without a new snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    Required,
+    /// Clients keep writing meanwhile, so the snapshot fails with `StorageFull` before it takes the log's space.
+    Optional,
+}
+
 /// The information that can be recovered from a damaged snapshot.
 pub struct DamagedSnapshot {
     /// The last entry that it covers, according to its file name.
@@ -174,17 +182,17 @@ impl SnapshotStore {
 
     /// Writes a snapshot and makes it current. If the current snapshot is at least as new, returns that
     /// instead.
-    pub fn build(&self, meta: SnapshotMeta, source: SnapshotSource) -> io::Result<Snapshot> {
+    pub fn build(&self, meta: SnapshotMeta, source: SnapshotSource, need: Need) -> io::Result<Snapshot> {
         if let Some(current) = self.current().filter(|_| self.is_current(&meta)) {
             return Ok(current);
         }
-        let written = self.write_linked(&meta, source)?;
+        let written = self.write_linked(&meta, source, need)?;
         self.make_current(written, &meta)
     }
 
     /// Writes the current snapshot again, from a state at the same entry. Does nothing if it has been replaced.
     pub fn rewrite(&self, meta: &SnapshotMeta, source: SnapshotSource) -> io::Result<()> {
-        let written = self.write_linked(meta, source)?;
+        let written = self.write_linked(meta, source, Need::Required)?;
         let _one_at_a_time = self.adopt_lock.lock().ignore_poison();
         if self.last_log_id() == meta.last_log_id {
             self.replace_current(written, meta)?;
@@ -193,7 +201,12 @@ impl SnapshotStore {
     }
 
     /// Writes a snapshot. When this returns it is durable, but not current.
-    pub fn write_linked(&self, meta: &SnapshotMeta, source: SnapshotSource) -> io::Result<SnapshotFile> {
+    pub fn write_linked(
+        &self,
+        meta: &SnapshotMeta,
+        source: SnapshotSource,
+        need: Need,
+    ) -> io::Result<SnapshotFile> {
         if self
             .fs
             .list(&self.dir)
@@ -210,7 +223,7 @@ impl SnapshotStore {
         // A failed snapshot may have left these behind, if its cleanup also failed.
         self.remove_value_files(meta)?;
         let mut written = self
-            .link_and_write(meta, &source, &temp_file.path)
+            .link_and_write(meta, &source, &temp_file.path, need)
             .inspect_err(|_| {
                 let _ = self.remove_value_files(meta);
             })?;
@@ -224,16 +237,29 @@ impl SnapshotStore {
         meta: &SnapshotMeta,
         source: &SnapshotSource,
         path: &Path,
+        need: Need,
     ) -> io::Result<SnapshotFile> {
         let targets = LinkTargets {
             fs: &*self.fs,
             of: &|number| self.dir.join(value_file_name(meta, number)),
         };
         let mut writer = SnapshotWriter::create(&*self.fs, path, format_of(source), meta)?;
-        let exported = source.export_records(&targets, |record| match record {
-            SnapshotRecord::Inline(record) => Ok(writer.record(&record)?),
-            SnapshotRecord::Linked(kind, pointer) => Ok(writer.linked(kind, &pointer)?),
+        let mut is_disk_full = false;
+        let exported = source.export_records(&targets, |record| {
+            let written = writer.written();
+            match record {
+                SnapshotRecord::Inline(record) => writer.record(&record)?,
+                SnapshotRecord::Linked(kind, pointer) => writer.linked(kind, &pointer)?,
+            }
+            is_disk_full = need == Need::Optional && writer.written() > written && !self.has_space(0, 0);
+            if is_disk_full {
+                return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+            }
+            Ok(())
         });
+        if is_disk_full {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         exported.map_err(io::Error::other)?;
         writer.finish()?;
         // The links must be durable before the snapshot is renamed.

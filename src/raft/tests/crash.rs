@@ -15,7 +15,7 @@ use super::{put, state_machine};
 use crate::raft::apply::state_machine::StateMachine;
 use crate::raft::entry::{encode_log_id, new_log_id};
 use crate::raft::log::log_store::LogStore;
-use crate::raft::snapshot::SnapshotStore;
+use crate::raft::snapshot::{Need, SnapshotStore};
 use crate::raft::{Entry, LogId, Snapshot, SnapshotMeta};
 use crate::state::{EntryPosition, Options, State};
 use crate::storage::fs::{Disk, Fs, RealFs, SimFs, crash_states};
@@ -222,7 +222,7 @@ fn snapshot_always_has_its_value_files() {
             last_log_id: Some(new_log_id(1, 1, index)),
             ..SnapshotMeta::default()
         };
-        let built = store.build(meta, state.snapshot()).unwrap();
+        let built = store.build(meta, state.snapshot(), Need::Required).unwrap();
         sizes.push(built.snapshot.size());
         readers.push(built.snapshot.records().unwrap());
         fs.mark(index);

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 use openraft::storage::RaftStateMachine;
+use openraft::{EntryPayload, RaftSnapshotBuilder};
+use pontoon_proto::pb::etcdserverpb::PutRequest;
+use pontoon_proto::pb::pontoon::command::command::Op;
 
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::state_machine::{StateMachine, StateMachineContext};
@@ -108,4 +110,32 @@ async fn non_consecutive_entry_stops_the_member() {
     }
     let why = failure.wait().await;
     assert!(why.contains("entry 3 follows entry 1"), "{why}");
+}
+
+#[test(multi_thread)]
+async fn disk_that_fills_during_a_snapshot_does_not_stop_the_member() {
+    let fs = SimFs::default();
+    let mut machine = super::state_machine(Arc::new(fs.clone()));
+    super::apply(&mut machine, [super::put(0, 0)].into_iter()).await;
+    let mut builder = machine.get_snapshot_builder().await;
+    let first = builder.build_snapshot().await.unwrap();
+    let large = (0..40).map(|key: u8| {
+        Op::Put(PutRequest {
+            key: vec![key].into(),
+            value: vec![key; 100_000].into(),
+            ..PutRequest::default()
+        })
+    });
+    super::apply_from(&mut machine, 2, large).await;
+
+    let mut builder = machine.try_create_snapshot_builder(false).await.unwrap();
+    let used = fs.used();
+    fs.set_capacity(Some(used + (3 << 20)));
+    assert_eq!(builder.build_snapshot().await.unwrap().meta, first.meta);
+    assert_eq!(fs.used(), used);
+
+    fs.set_capacity(None);
+    let mut builder = machine.try_create_snapshot_builder(false).await.unwrap();
+    let last = builder.build_snapshot().await.unwrap().meta.last_log_id;
+    assert_eq!(last.unwrap().index, 41);
 }

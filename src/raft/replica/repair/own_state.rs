@@ -5,7 +5,7 @@ use std::io;
 use crate::raft::SnapshotMeta;
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::replica::open::open_engine;
-use crate::raft::snapshot::SnapshotStore;
+use crate::raft::snapshot::{Need, SnapshotStore};
 use crate::state::{self, State};
 use crate::storage::EngineDirs;
 
@@ -45,5 +45,5 @@ pub(in crate::raft) fn snapshot_state(
         last_log_id: applied_meta.applied,
         last_membership: applied_meta.membership,
     };
-    snapshots.build(meta, state.snapshot()).map(drop)
+    snapshots.build(meta, state.snapshot(), Need::Required).map(drop)
 }
