@@ -181,8 +181,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its storage quota"
           description: >-
-            At 100%, the cluster raises the NOSPACE alarm and rejects writes. Delete unused keys and compact the
-            history, or raise quota-backend-bytes.
+            At 100%, the cluster raises the NOSPACE alarm and rejects writes. Raise quota-backend-bytes, or delete
+            unused keys and compact the history. Changes cannot be undone after they are compacted.
           runbook: docs/operating/troubleshooting.md#disk-space
 
       - alert: PontoonAlarm
@@ -191,8 +191,9 @@ groups:
         annotations:
           summary: "The {{ $labels.type }} alarm is active"
           description: >-
-            {{ if eq $labels.type "NOSPACE" }}Writes that add data are rejected. Compact the history, free disk
-            space or raise quota-backend-bytes. Unless an operator raised it, the alarm clears about ten seconds
+            {{ if eq $labels.type "NOSPACE" }}Writes that add data are rejected. Raise quota-backend-bytes, free
+            disk space, or compact the history if no change has to be undone.
+            Unless an operator raised it, the alarm clears about ten seconds
             after the member is below 90% of its quota and has its disk reserve.{{ else }}Reads and writes are
             rejected because the members' data differs. Start all voters, and run `pontoon doctor`.{{ end }}
             `pontoon alarm list` names the member.
@@ -247,7 +248,7 @@ groups:
           summary: "{{ $labels.instance }} is rejecting writes"
           description: >-
             The NOSPACE alarm is active, or too many requests are pending. If `pontoon alarm list` shows the alarm,
-            compact the history or free disk space. Otherwise reduce the clients' concurrency.
+            follow the runbook of PontoonAlarm. Otherwise reduce the clients' concurrency.
           runbook: docs/operating/troubleshooting.md#client-errors
 
       - alert: PontoonCorrupt
