@@ -1,4 +1,4 @@
-//! The HTTP interface through which the status page injects faults into `pontoon cluster`.
+//! The HTTP interface through which the web page injects faults into `pontoon cluster`.
 //!
 //! ```text
 //! GET  /state   {"members":[{"name":"node1","state":"running","pid":4711,"url":"http://127.0.0.1:2379",

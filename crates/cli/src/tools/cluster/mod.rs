@@ -2,7 +2,7 @@
 //!
 //! The members are separate processes, started with ordinary arguments. This process supervises them
 //! ([`member`]), proxies the connections between them ([`link_proxy`]), and injects faults on behalf of the
-//! status page and of other commands ([`control_server`], [`control_client`]). Only disk faults need the
+//! web page and of other commands ([`control_server`], [`control_client`]). Only disk faults need the
 //! member's help (`cli/faulty_disk.rs`).
 
 pub mod control_client;
@@ -244,7 +244,7 @@ fn report_crash(member: &Member, status: &str) {
     for line in &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..] {
         eprintln!("  {line}");
     }
-    eprintln!("The cluster keeps serving while it has a quorum. Restart the member on the status page.");
+    eprintln!("The cluster keeps serving while it has a quorum. Restart the member on the web page.");
 }
 
 async fn stop_members(cluster: &LocalCluster, mut children: Vec<Option<Child>>) {

@@ -1,4 +1,4 @@
-//! The file that `events --save` writes, and that `events --from` and the status page open.
+//! The file that `events --save` writes, and that `events --from` and the web page open.
 //!
 //! ```text
 //! {"format":1,"saved_at":1764021600000,"version":"0.1.0","cluster":"c1","through":"a1","members":[…]}

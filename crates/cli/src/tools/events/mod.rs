@@ -35,7 +35,7 @@ The first line summarizes the last leader change and its cause. Events contain n
   pontoon events --save incident     also save the events to a file
   pontoon events --from incident     print a saved file, without connecting to a member
 
-The status page of any member, even in another cluster, can replay a saved file. With --follow, the command \
+The web page of any member, even in another cluster, can replay a saved file. With --follow, the command \
 fails over to another endpoint if the connection is lost.";
 
 #[derive(clap::Args)]

@@ -1,4 +1,4 @@
-//! `pontoon top`: the state of the cluster in the terminal, like the status page: roles, log positions and
+//! `pontoon top`: the state of the cluster in the terminal, like the web page: roles, log positions and
 //! events. If `pontoon cluster` runs the cluster, keys inject faults as the page's buttons do.
 //!
 //! It reads the event stream of one member, and switches to another one if that closes or stays silent.
