@@ -26,7 +26,8 @@ impl Client {
     }
 }
 
-/// A copy of the keys with a prefix, which a background task updates through failovers and compactions.
+/// A copy of the keys with a prefix, which a background task updates through failovers, compactions and
+/// restores.
 ///
 /// The cache may lag behind the cluster, but it never shows part of a transaction. During an outage, it keeps
 /// its contents. Clones share the copy, and each tracks which changes it has seen.

@@ -1,5 +1,6 @@
 //! Follows the contents of a prefix: reads it, watches it from that revision, and starts over if the watch
-//! falls behind a compaction. Caches and the observers of elections are built on this.
+//! falls behind a compaction or the cluster is restored. Caches and the observers of elections are built on
+//! this.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use crate::kv::Keys;
 use crate::pb::etcdserverpb::ResponseHeader;
 use crate::retry::Backoff;
-use crate::watch::Responses;
+use crate::watch::{History, Responses};
 use crate::{ApiError, Client, Error, Event, EventType, KeyPager, KeyValue};
 
 /// The keys with a prefix at one revision. It never changes, and is cheap to clone.
@@ -31,7 +32,7 @@ impl Snapshot {
         self.kvs.values()
     }
 
-    /// The revision at which the store had these contents.
+    /// The revision at which the store had these contents. It can decrease if the cluster is restored.
     pub fn revision(&self) -> i64 {
         self.header.revision
     }
@@ -93,7 +94,11 @@ impl Mirror {
                 return Ok(update);
             }
             match self.fetch().await {
-                Err(error @ (Error::Unavailable(_) | Error::Rejected(ApiError::Compacted))) => {
+                // A restore between two pages makes their revision a future one.
+                Err(
+                    error @ (Error::Unavailable(_)
+                    | Error::Rejected(ApiError::Compacted | ApiError::FutureRevision)),
+                ) => {
                     tracing::debug!(%error, "failed to follow a prefix; reading it again");
                     self.watch = None;
                     backoff.wait().await;
@@ -107,7 +112,8 @@ impl Mirror {
         let Some(watch) = &mut self.watch else {
             let snapshot = self.read().await?;
             let request = self.keys.clone().watch(snapshot.revision() + 1);
-            self.watch = Some(Responses::open(&self.client, request).await?);
+            let history = History::of(snapshot.header);
+            self.watch = Some(Responses::open(&self.client, request, history).await?);
             self.updates.push_back(Update::Reset(snapshot));
             return Ok(());
         };

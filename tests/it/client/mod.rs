@@ -4,6 +4,7 @@ mod api;
 mod candidates;
 mod failover;
 mod lock_command;
+mod restore;
 mod slow_member;
 
 use pontoon::client::pb::etcdserverpb::CompactionRequest;

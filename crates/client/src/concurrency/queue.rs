@@ -12,6 +12,7 @@ use crate::kv::Keys;
 use crate::pb::etcdserverpb::request_op::Request::RequestRange;
 use crate::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::retry::until_available;
+use crate::watch::{History, Responses};
 use crate::{ApiError, Client, Condition, Error, Op, Txn, TxnOutcome};
 
 /// A key in a queue.
@@ -22,6 +23,8 @@ pub(super) struct Position {
     pub create_revision: i64,
     /// The revision at which the queue was last read.
     pub revision: i64,
+    /// The history to which `revision` belongs.
+    history: History,
     pub is_first: bool,
     prefix: Bytes,
 }
@@ -37,7 +40,7 @@ impl Position {
             .then(RequestRange(oldest_key(prefix)))
             .otherwise(Op::get(&key))
             .otherwise(RequestRange(oldest_key(prefix)));
-        let joined = match commit_idempotent(client, join).await {
+        let (joined, history) = match commit_idempotent(client, join).await {
             Err(Error::Rejected(ApiError::LeaseNotFound)) => return Err(Error::LockLost),
             joined => joined?,
         };
@@ -48,6 +51,7 @@ impl Position {
                 .first()
                 .map_or(joined.revision, |own| own.create_revision),
             revision: joined.revision,
+            history,
             is_first: joined.kvs(1).first().is_some_and(|first| first.key == key),
             prefix: prefix.clone(),
             key,
@@ -62,11 +66,10 @@ impl Position {
     pub async fn wait_until_first(&mut self) -> Result<(), Error> {
         while !self.is_first {
             let predecessor = RequestRange(newest_key_before(&self.prefix, self.create_revision - 1));
-            let found = commit_idempotent(&self.client, self.if_queued().then(predecessor)).await?;
+            let found = self.read(self.if_queued().then(predecessor)).await?;
             if !found.succeeded {
                 return Err(Error::LockLost);
             }
-            self.revision = found.revision;
             match found.kvs(0).first() {
                 Some(predecessor) => self.wait_for_deletion(&predecessor.key).await?,
                 None => self.is_first = true,
@@ -78,21 +81,29 @@ impl Position {
     pub async fn wait_until_removed(&mut self) -> Result<(), Error> {
         loop {
             self.wait_for_deletion(&self.key).await?;
-            let found = commit_idempotent(&self.client, Txn::new().then(Op::get(&self.key))).await?;
+            let found = self.read(Txn::new().then(Op::get(&self.key))).await?;
             if found.kvs(0).first().map(|own| own.create_revision) != Some(self.create_revision) {
                 return Ok(());
             }
-            self.revision = found.revision;
         }
     }
 
+    /// Reads the queue, so that the next watch starts after this read.
+    async fn read(&mut self, txn: Txn) -> Result<TxnOutcome, Error> {
+        let (found, history) = commit_idempotent(&self.client, txn).await?;
+        self.revision = found.revision;
+        self.history = history;
+        Ok(found)
+    }
+
     /// Waits for the deletion of a key that exists at `self.revision`. Also returns if that history has been
-    /// compacted.
+    /// compacted or replaced.
     async fn wait_for_deletion(&self, key: &Bytes) -> Result<(), Error> {
         let deletion = || async {
             let mut request = Keys::one(key).watch(self.revision + 1);
             request.filters.push(FilterType::Noput.into());
-            self.client.watch(request).await?.next().await
+            let mut watch = Responses::open(&self.client, request, self.history).await?;
+            watch.receive().await
         };
         match until_available(deletion).await {
             Ok(_) | Err(Error::Rejected(ApiError::Compacted)) => Ok(()),
@@ -101,7 +112,8 @@ impl Position {
     }
 }
 
-async fn commit_idempotent(client: &Client, txn: Txn) -> Result<TxnOutcome, Error> {
+async fn commit_idempotent(client: &Client, txn: Txn) -> Result<(TxnOutcome, History), Error> {
     let response = until_available(|| client.txn_with(Retry::Idempotent, txn.clone().into())).await?;
-    Ok(response.into())
+    let history = History::of(response.header.unwrap_or_default());
+    Ok((response.into(), history))
 }

@@ -1,13 +1,15 @@
 //! Watches that survive endpoint failures.
 //!
 //! A watch delivers each event exactly once and in order, even across endpoints. It continues until the
-//! server rejects it because the revision is compacted or permission is denied. An idle watch follows the
-//! store's revision, so that it can resume after a compaction.
+//! server rejects it because the revision is compacted or permission is denied, or until the cluster is
+//! restored from a backup. An idle watch follows the store's revision, so that it can resume after a
+//! compaction.
 //!
 //! A [`Watch`] is a stream of events. A [`Watcher`] returns whole responses, and accepts all options of the
 //! API.
 
 mod cursor;
+mod history;
 mod progress;
 mod rpc;
 mod stream;
@@ -17,6 +19,7 @@ use std::marker::PhantomData;
 
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
+pub(crate) use self::history::History;
 pub use self::stream::{Event, Watch};
 pub(crate) use self::task::Responses;
 use crate::{Client, ClientError};
@@ -25,6 +28,9 @@ use crate::{Client, ClientError};
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
     /// The start revision was compacted. The response has the oldest available revision.
+    ///
+    /// A watch also ends with this error if the cluster was restored or replaced. The response then has the
+    /// current revision, which may be lower than those of earlier events.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted(Box<WatchResponse>),
     /// The server cancelled the watch.
@@ -46,7 +52,7 @@ impl Client {
     /// Creates a watch and waits for the server to confirm it.
     pub async fn watch(&self, request: WatchCreateRequest) -> Result<Watcher<'_>, WatchError> {
         Ok(Watcher {
-            responses: Responses::open(self, request).await?,
+            responses: Responses::open(self, request, History::default()).await?,
             client: PhantomData,
         })
     }

@@ -8,9 +8,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Response, Status};
 
-use super::WatchError;
 use super::cursor::{Cursor, REQUESTED_PROGRESS};
 use super::rpc::{REQUESTS, WatchStream};
+use super::{History, WatchError};
+use crate::auth::is_token_error;
 use crate::failover::{Failure, Retry};
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::retry::Backoff;
@@ -33,13 +34,18 @@ pub(crate) struct Responses {
 }
 
 impl Responses {
-    /// Creates a watch and waits for the server to confirm it.
-    pub async fn open(client: &Client, request: WatchCreateRequest) -> Result<Responses, WatchError> {
+    /// Creates a watch and waits for the server to confirm it. The start revision belongs to `history`.
+    pub async fn open(
+        client: &Client,
+        request: WatchCreateRequest,
+        history: History,
+    ) -> Result<Responses, WatchError> {
         let (progress_requests, owner_requests) = mpsc::channel(REQUESTS);
         let mut watch = WatchTask {
             client: client.clone(),
             cursor: Cursor::at(request.start_revision.max(0)),
             request,
+            history,
             stream: None,
             backoff: Backoff::up_to(MAX_DELAY),
             owner_requests,
@@ -89,6 +95,7 @@ struct WatchTask {
     client: Client,
     request: WatchCreateRequest,
     cursor: Cursor,
+    history: History,
     stream: Option<WatchStream>,
     backoff: Backoff,
     owner_requests: mpsc::Receiver<()>,
@@ -104,8 +111,17 @@ impl WatchTask {
         }
     }
 
-    /// Opens a stream at the cursor.
     async fn connect(&mut self, should_retry: impl Fn(&ClientError) -> bool) -> Result<(), WatchError> {
+        loop {
+            match self.open_stream().await {
+                Err(WatchError::Client(error)) if should_retry(&error) => self.backoff.wait().await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Opens a stream at the cursor.
+    async fn open_stream(&mut self) -> Result<(), WatchError> {
         let create = WatchCreateRequest {
             start_revision: self.cursor.next,
             fragment: true,
@@ -121,21 +137,14 @@ impl WatchTask {
                 .map_err(|_| Status::unavailable("the watch request timed out"))?
                 .map(Response::new)
         };
-        loop {
-            match self
-                .client
-                .call_within(None, Retry::Idempotent, create.clone(), open)
-                .await
-            {
-                Ok((stream, confirmation)) => {
-                    self.cursor.start(&confirmation)?;
-                    self.stream = Some(stream);
-                    return Ok(());
-                }
-                Err(error) if should_retry(&error) => self.backoff.wait().await,
-                Err(error) => return Err(error.into()),
-            }
-        }
+        let client = &self.client;
+        let (stream, confirmation) = client.call_within(None, Retry::Idempotent, create, open).await?;
+        self.cursor.start(&confirmation)?;
+        let key = &self.request.key;
+        self.history.verify(client, key, &confirmation).await?;
+        self.history.extend(&confirmation);
+        self.stream = Some(stream);
+        Ok(())
     }
 
     async fn next_response(&mut self) -> Result<WatchResponse, WatchError> {
@@ -149,8 +158,14 @@ impl WatchTask {
                 .receive(&mut self.owner_requests, &mut self.owed_progress)
                 .await
             {
+                // Authentication was enabled, or the password was set. The next stream presents the client's
+                // credentials again, and is rejected if they are no longer valid.
+                Ok(response) if response.canceled && is_token_error(&response.cancel_reason) => {
+                    self.stream = None;
+                }
                 Ok(response) => {
                     self.backoff = Backoff::up_to(MAX_DELAY);
+                    self.history.extend(&response);
                     let is_ordered = stream.connection.has_ordered_progress.get() == Some(&true);
                     if let Some(response) = self.cursor.accept(response, is_ordered)?
                         && self.should_deliver(&response)
