@@ -27,9 +27,10 @@ impl Client {
         Ok(self.delete_range(Keys::one(key).delete()).await?.deleted > 0)
     }
 
-    /// Deletes all keys with a prefix, and returns their number.
+    /// Deletes all keys with a prefix, and returns their number. The empty prefix is rejected with
+    /// [`ApiError::EmptyKey`](crate::ApiError::EmptyKey).
     pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<i64, Error> {
-        Ok(self.delete_range(Keys::prefix(prefix).delete()).await?.deleted)
+        Ok(self.delete_range(delete_prefix_request(prefix)).await?.deleted)
     }
 }
 
@@ -80,6 +81,16 @@ impl Keys {
             start_revision,
             ..WatchCreateRequest::default()
         }
+    }
+}
+
+/// An empty prefix is usually an unset variable, and would delete the whole store. It becomes the empty key
+/// instead, which the server rejects, also in a transaction.
+pub(crate) fn delete_prefix_request(prefix: impl AsRef<[u8]>) -> DeleteRangeRequest {
+    if prefix.as_ref().is_empty() {
+        Keys::one(prefix).delete()
+    } else {
+        Keys::prefix(prefix).delete()
     }
 }
 

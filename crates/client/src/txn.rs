@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::kv::{Keys, bytes, put_request};
+use crate::kv::{Keys, bytes, delete_prefix_request, put_request};
 use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::response_op::Response;
@@ -185,9 +185,9 @@ impl Op {
         Request::RequestDeleteRange(Keys::one(key).delete()).into()
     }
 
-    /// Deletes all keys with a prefix.
+    /// Deletes all keys with a prefix. If the prefix is empty, the transaction is rejected.
     pub fn delete_prefix(prefix: impl AsRef<[u8]>) -> Op {
-        Request::RequestDeleteRange(Keys::prefix(prefix).delete()).into()
+        Request::RequestDeleteRange(delete_prefix_request(prefix)).into()
     }
 }
 
