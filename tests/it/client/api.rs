@@ -3,7 +3,9 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use pontoon::client::pb::etcdserverpb::{LeaseTimeToLiveRequest, WatchCreateRequest};
+use pontoon::client::pb::etcdserverpb::{
+    AuthUserChangePasswordRequest, LeaseTimeToLiveRequest, WatchCreateRequest,
+};
 use pontoon::client::{
     ApiError, Client, ClientError, Condition, Error, EventType, Op, Options, Session, StreamExt, Txn,
     WatchError, Watcher,
@@ -58,6 +60,10 @@ async fn keys_and_transactions(client: &Client) {
     assert!(!repeated.succeeded);
     assert_eq!(repeated.kvs(0)[0].value, "2");
     assert_eq!(client.get_prefix("").await.unwrap().len(), 2);
+    let everything = client.delete_prefix("").await;
+    assert!(matches!(everything, Err(Error::Rejected(ApiError::EmptyKey))));
+    let everything = client.commit(Txn::new().then(Op::delete_prefix(""))).await;
+    assert!(matches!(everything, Err(Error::Rejected(ApiError::EmptyKey))));
     assert!(client.delete("k/a").await.unwrap());
     assert_eq!(client.delete_prefix("k/").await.unwrap(), 1);
     assert_eq!(client.get("k/b").await.unwrap(), None);
@@ -186,6 +192,68 @@ async fn authenticated_client_leaves_a_silent_endpoint(url: &str) {
 
     let anonymous = url.parse::<Client>().unwrap().watch_key("a").await;
     assert!(matches!(anonymous, Err(Error::Rejected(_))), "{anonymous:?}");
+}
+
+#[test]
+#[ignore = "gate"]
+async fn watches_and_waiters_log_in_again_while_their_password_is_valid() {
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let url = &cluster.members[0].client_url;
+    let log_in = || {
+        let options = Options {
+            login: Some(("root".into(), "secret".into())),
+            ..Options::default()
+        };
+        Client::with(std::slice::from_ref(url), options).unwrap()
+    };
+    let admin = log_in();
+    let set_password = |password: &str| {
+        admin.user_change_password(AuthUserChangePasswordRequest {
+            name: "root".into(),
+            password: password.into(),
+            ..AuthUserChangePasswordRequest::default()
+        })
+    };
+    let mut anonymous = url.parse::<Client>().unwrap().watch_key("a").await.unwrap();
+    let mut watch = log_in().watch_key("a").await.unwrap();
+    let mut cache = log_in().cache("a").await.unwrap();
+    let holder = log_in().mutex("m").ttl(PATIENCE).lock().await.unwrap();
+    let mutex = log_in().mutex("m").ttl(PATIENCE);
+    let waiter = tokio::spawn(async move { mutex.lock().await });
+    // The holder and the waiter also have a watch each.
+    cluster
+        .await_metric(0, "etcd_debugging_mvcc_watcher_total", 5)
+        .await;
+
+    enable_auth(url, "secret").await;
+    for _ in 0..2 {
+        let revision = admin.set("a", "").await.unwrap();
+        let event = expect("an event", watch.next()).await.unwrap().unwrap();
+        assert_eq!(event.kv.mod_revision, revision);
+        await_revision(&mut cache, revision).await;
+        set_password("secret").await.unwrap();
+    }
+    let ended = expect("the end of the watch", anonymous.next()).await.unwrap();
+    assert!(matches!(ended, Err(Error::Rejected(ApiError::UserEmpty))));
+    holder.unlock().await.unwrap();
+    let _guard = expect("the lock", waiter).await.unwrap().unwrap();
+
+    set_password("changed").await.unwrap();
+    let ended = expect("the end of the watch", watch.next()).await.unwrap();
+    assert!(matches!(ended, Err(Error::Rejected(ApiError::AuthFailed))));
+}
+
+#[test]
+#[ignore = "gate"]
+async fn peer_port_among_the_endpoints_is_skipped() {
+    let cluster = Cluster::start(1).await;
+    let peer = &cluster.members[0].listen_peer_url;
+    let url = &cluster.members[0].client_url;
+    let client: Client = format!("{peer},{url}").parse().unwrap();
+    client.set("a", "1").await.unwrap();
+    let client: Client = format!("{peer},{peer}").parse().unwrap();
+    let error = client.get("a").await.unwrap_err().to_string();
+    assert!(error.contains("client port"), "{error}");
 }
 
 #[test]

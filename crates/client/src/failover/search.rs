@@ -11,7 +11,7 @@ use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
 use pontoon_transport::root_cause::root_cause;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Request;
+use tonic::{Code, Request};
 
 use super::choice::{Choice, Health, Progress, choose};
 use super::{Connection, Failure, require_leader, stub};
@@ -112,13 +112,18 @@ impl Search<'_> {
         let Err(status) = stub!(KvClient, connection).range(request).await else {
             return Ok((connection, Health::Serving));
         };
+        let endpoint = &self.endpoints[connection.index];
         match Failure::of(&status) {
+            // A peer port, or another service. A member's own errors have a text.
+            Failure::Final if status.code() == Code::Unimplemented || status.message().is_empty() => {
+                let cause = ClientError::from(status).to_string();
+                Err(ClientError::unreachable(endpoint, cause))
+            }
             Failure::Final => Ok((connection, Health::Serving)),
             Failure::Rejected | Failure::Interrupted | Failure::TimedOut => {
                 Ok((connection, Health::Unavailable))
             }
             Failure::Unsent | Failure::Disconnected => {
-                let endpoint = &self.endpoints[connection.index];
                 Err(ClientError::unreachable(endpoint, root_cause(&status)))
             }
         }
