@@ -12,7 +12,9 @@ use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpgid, getpgrp, kill_process, kill_process_group, waitpid,
+};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
@@ -60,6 +62,24 @@ impl Job {
             sleep(POLL_INTERVAL).await;
         }
         self.command.wait().await
+    }
+
+    /// Whether the command itself has exited. Its background processes may still be running.
+    pub fn has_command_exited(&mut self) -> bool {
+        matches!(self.command.try_wait(), Ok(Some(_)))
+    }
+
+    /// Forwards a signal that the terminal has sent to this process's group, if the command has left that
+    /// group, as `timeout` does. Otherwise, the command has already received it.
+    pub fn forward(&self, signal: Signal) {
+        let command = self.command.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        if let Some(command) = command
+            && let Ok(group) = getpgid(Some(command))
+            && group != getpgrp()
+        {
+            // This fails for the same reasons as `send`.
+            let _ = kill_process_group(group, signal);
+        }
     }
 
     /// Sends SIGTERM to the whole job, and waits until all of it has exited. Cancel-safe.

@@ -6,6 +6,7 @@
 
 mod job;
 mod processes;
+mod witness;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -17,8 +18,10 @@ use bytes::Bytes;
 use pontoon_client::{MutexGuard, Session, StreamExt, retry};
 use pontoon_proto::lock_queue::{oldest_key, prefix};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use rustix::process::Signal;
 
 use self::job::Job;
+use self::witness::Witness;
 use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
@@ -30,6 +33,8 @@ use crate::terminal::signals::Signals;
 const ELECTION_TTL: i64 = 60;
 /// The time between SIGTERM and SIGKILL after the lock is lost. The next holder may already be running.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How long the revocation of the lease may take after a signal. This allows for a failover.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const HELP_LOCK: &str = "\
 Acquires the lock, prints its key, and holds the lock until interrupted. If COMMAND is given, runs it while \
@@ -37,8 +42,8 @@ holding the lock, with the key in ETCD_LOCK_KEY and the revision in ETCD_LOCK_RE
 code.
 
 The lock is held until COMMAND and its background processes have exited, except for daemons that start \
-their own session. SIGINT or SIGTERM terminates all processes that COMMAND has started, and a second signal \
-kills them.
+their own session. COMMAND handles Ctrl-C itself. SIGINT, SIGTERM or SIGHUP from another process terminates \
+all processes that COMMAND has started, and a second SIGINT or SIGTERM kills them.
 
 If no member is reachable for the length of the TTL, the lock is lost and another client may acquire it. \
 All these processes are then terminated, and killed after one second. The exit code is 1.
@@ -94,28 +99,28 @@ pub async fn elect(context: &Context, args: ElectArgs) -> Result<ExitCode, Comma
 }
 
 async fn campaign(context: &Context, name: Bytes, value: Bytes) -> Result<ExitCode, CommandError> {
-    let mut signals = Signals::listen()?;
-    with_session(context, ELECTION_TTL, async |session| {
+    with_session(context, ELECTION_TTL, async |session, signals| {
         let election = context.client.election(name);
         let elected = async { Ok(election.campaign_with(session, value).await?) };
         let leadership = signals.unless_interrupted(elected).await?;
-        hold(context, &leadership, &mut signals).await
+        hold(context, &leadership, signals).await
     })
     .await
 }
 
 pub async fn lock(context: &Context, args: LockArgs) -> Result<ExitCode, CommandError> {
     let LockArgs { name, command, ttl } = args;
-    let mut signals = Signals::listen()?;
-    with_session(context, ttl, async |session| {
+    with_session(context, ttl, async |session, signals| {
         let mutex = context.client.mutex(name);
         let locked = async { Ok(mutex.lock_with(session).await?) };
         let guard = signals.unless_interrupted(locked).await?;
         if command.is_empty() {
-            hold(context, &guard, &mut signals).await
-        } else {
-            run_command(&guard, &mut signals, &command).await
+            return hold(context, &guard, signals).await;
         }
+        let mut witness = Witness::start();
+        let outcome = run_command(&guard, signals, &mut witness, &command).await;
+        witness.finish().await;
+        outcome
     })
     .await
 }
@@ -125,12 +130,22 @@ pub async fn lock(context: &Context, args: LockArgs) -> Result<ExitCode, Command
 async fn with_session(
     context: &Context,
     ttl: i64,
-    work: impl AsyncFnOnce(Session) -> Result<ExitCode, CommandError>,
+    work: impl AsyncFnOnce(Session, &mut Signals) -> Result<ExitCode, CommandError>,
 ) -> Result<ExitCode, CommandError> {
-    let session = Session::open(context.client.clone(), ttl).await?;
+    let mut signals = Signals::listen()?;
+    let opened = async { Ok(Session::open(context.client.clone(), ttl).await?) };
+    let session = signals.unless_interrupted(opened).await?;
     let lease = session.lease();
-    let outcome = work(session).await;
-    if let Err(error) = context.client.ensure_revoked(lease).await {
+    let outcome = work(session, &mut signals).await;
+    let overdue = async {
+        signals.ever_received().await;
+        tokio::time::sleep(REVOKE_TIMEOUT).await;
+    };
+    let revoked = tokio::select! {
+        revoked = context.client.ensure_revoked(lease) => revoked.map_err(|error| error.to_string()),
+        () = overdue => Err(format!("no response within {REVOKE_TIMEOUT:?}")),
+    };
+    if let Err(error) = revoked {
         output::error_line(format!(
             "cannot revoke the lease, which will expire after its TTL: {error}"
         ));
@@ -144,13 +159,9 @@ async fn hold(
     guard: &MutexGuard,
     signals: &mut Signals,
 ) -> Result<ExitCode, CommandError> {
-    let holding = async {
-        print_key(context, guard.key()).await?;
-        signals.received().await;
-        Ok(ExitCode::SUCCESS)
-    };
     tokio::select! {
-        outcome = holding => outcome,
+        Err(error) = print_key(context, guard.key()) => Err(error),
+        () = signals.received() => Ok(ExitCode::SUCCESS),
         () = guard.lost() => Err(pontoon_client::Error::LockLost.into()),
     }
 }
@@ -169,6 +180,7 @@ async fn print_key(context: &Context, key: &[u8]) -> Result<(), CommandError> {
 async fn run_command(
     guard: &MutexGuard,
     signals: &mut Signals,
+    witness: &mut Witness,
     words: &[OsString],
 ) -> Result<ExitCode, CommandError> {
     let mut command = tokio::process::Command::new(&words[0]);
@@ -181,7 +193,7 @@ async fn run_command(
         CommandError::other(format!("cannot run {name:?}: {error}"))
     })?;
     tokio::select! {
-        status = supervise(&mut job, signals) => return exit_code(status),
+        status = supervise(&mut job, signals, witness) => return exit_code(status),
         () = guard.lost() => {}
     }
     output::error_line("Error: session expired: the lock was lost, terminating the command");
@@ -194,15 +206,34 @@ async fn run_command(
 
 /// Waits for a job. The first signal terminates it, and the second kills it. The lock is still held, so the
 /// job's cleanup needs no time limit.
-async fn supervise(job: &mut Job, signals: &mut Signals) -> std::io::Result<ExitStatus> {
-    tokio::select! {
-        biased;
-        () = signals.received() => {}
-        status = job.wait() => return status,
+///
+/// Ctrl-C and Ctrl-\ do not count while the command runs, because the terminal sends them to the job too. It
+/// may clean up, or return to its prompt.
+async fn supervise(
+    job: &mut Job,
+    signals: &mut Signals,
+    witness: &mut Witness,
+) -> std::io::Result<ExitStatus> {
+    let mut is_repeated = false;
+    loop {
+        let signal = tokio::select! {
+            biased;
+            signal = signals.receive() => signal,
+            status = job.wait() => return status,
+        };
+        let is_key_press = [Signal::INT, Signal::QUIT].contains(&signal) && witness.finish().await;
+        // The first key press may itself have ended the command, whose children are then still cleaning up.
+        if !is_key_press || (is_repeated && job.has_command_exited()) {
+            break;
+        }
+        job.forward(signal);
+        is_repeated = true;
     }
+    // A closed terminal causes two hangups: one from the shell, and one from the kernel.
+    let second_signal = async { while signals.receive().await == Signal::HUP {} };
     tokio::select! {
         status = job.terminate() => return status,
-        () = signals.received() => {}
+        () = second_signal => {}
     }
     job.kill().await
 }
