@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::time::format_time;
@@ -20,6 +21,9 @@ use crate::tasks::progress::{self, Progress};
 /// Timeout for the next message of the stream. The wait for the stream itself has none, because the member
 /// writes the whole backup to a file first.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
+/// The same timeout after the client has left the member. A member that is only slow or partitioned keeps
+/// sending, and its backup is still valid.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Save, verify and restore backups
 #[derive(clap::Subcommand)]
@@ -133,7 +137,7 @@ fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
 async fn receive(context: &Context, path: &Path, skip_damaged: bool) -> Result<PartialFile, CommandError> {
     let mut other_endpoints = context.client.endpoints().len() - 1;
     loop {
-        match transfer(context, path, skip_damaged).await? {
+        match transfer(context, path, skip_damaged, other_endpoints > 0).await? {
             Transfer::Complete(partial) => return Ok(partial),
             Transfer::Interrupted(error) if other_endpoints == 0 => return Err(error),
             Transfer::Interrupted(error) => output::error_line(format!("retrying: {}", error.message)),
@@ -147,7 +151,12 @@ enum Transfer {
     Interrupted(CommandError),
 }
 
-async fn transfer(context: &Context, path: &Path, skip_damaged: bool) -> Result<Transfer, CommandError> {
+async fn transfer(
+    context: &Context,
+    path: &Path,
+    skip_damaged: bool,
+    can_start_over: bool,
+) -> Result<Transfer, CommandError> {
     let write_error =
         |error: io::Error| CommandError::other(format!("cannot write {}: {error}", path.display()));
     let waiting = Progress::start("waiting for the member to write the backup", 0);
@@ -166,8 +175,18 @@ async fn transfer(context: &Context, path: &Path, skip_damaged: bool) -> Result<
     let mut writer = PacedWriter::new(partial.file());
     let mut progress = None;
     let mut complete = false;
+    let endpoint_left = context.client.endpoint_left().shared();
     loop {
-        let message = tokio::time::timeout(STREAM_TIMEOUT, stream.message()).await;
+        let stalled = async {
+            endpoint_left.clone().await;
+            tokio::time::sleep(FAILOVER_TIMEOUT).await;
+        };
+        let message = tokio::select! {
+            message = tokio::time::timeout(STREAM_TIMEOUT, stream.message()) => message,
+            () = stalled, if can_start_over => {
+                return Ok(Transfer::Interrupted(CommandError::other("the member stopped responding")));
+            }
+        };
         let message = message.map_err(|_| CommandError::other("the server stopped sending the backup"))?;
         let message = match message {
             Ok(Some(message)) => message,

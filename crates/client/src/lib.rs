@@ -193,6 +193,14 @@ impl Client {
         self.router.abandon_current();
     }
 
+    /// Resolves when the client has left the current endpoint, which it probes meanwhile. A raw stream stays
+    /// on its endpoint, so its reader can use this to detect a paused member.
+    pub async fn endpoint_left(&self) {
+        if let Ok(connection) = self.router.connection().await {
+            connection.superseded().await;
+        }
+    }
+
     fn options(&self) -> &Options {
         self.router.options()
     }

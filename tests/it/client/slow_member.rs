@@ -89,6 +89,17 @@ async fn delayed_requests_of_a_former_holder_have_no_effect() {
 #[test]
 #[ignore = "timing"]
 async fn snapshot_save_starts_over_if_its_connection_breaks() {
+    save_snapshot_through(Link::Cut).await;
+}
+
+#[test]
+#[ignore = "timing"]
+async fn snapshot_save_leaves_a_silent_member_without_keepalives() {
+    save_snapshot_through(Link::Hold).await;
+}
+
+/// The fault hits the first endpoint during the transfer.
+async fn save_snapshot_through(fault: Link) {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
     let direct: Client = url.parse().unwrap();
@@ -102,16 +113,18 @@ async fn snapshot_save_starts_over_if_its_connection_breaks() {
         "snapshot",
         "save",
         "backup",
+        "--keepalive-time=1h",
         "--endpoints",
         &format!("{endpoint},{url}"),
     ]);
-    let (output, ()) = tokio::join!(save.current_dir(cluster.dir()).output(), async {
+    let saved = save.current_dir(cluster.dir()).kill_on_drop(true).output();
+    let (output, ()) = tokio::join!(expect("the backup", saved), async {
         let partial = cluster.dir().join("backup.part");
         wait_for(PATIENCE, "the transfer", || async {
             partial.exists().then_some(())
         })
         .await;
-        proxy.set(Link::Cut);
+        proxy.set(fault);
     });
     let output = output.unwrap();
     assert!(output.status.success(), "{output:?}");
