@@ -270,7 +270,8 @@ impl Client {
 
     /// Waits until the lock is acquired, without a timeout.
     ///
-    /// If this call is canceled, the lease may still acquire the lock. [`mutex`](Self::mutex) is cancel-safe.
+    /// This call is not cancel-safe: the lease may still acquire the lock, and holds it until it is revoked
+    /// or expires. Use a [`Mutex`](crate::Mutex) with timeouts and in `select!`.
     pub async fn lock(&self, request: LockRequest) -> Result<LockResponse, ClientError> {
         self.call_within(None, Queued, request, rpc!(LockClient, lock))
             .await
@@ -278,7 +279,8 @@ impl Client {
 
     /// Waits until the election is won, without a timeout.
     ///
-    /// If this call is canceled, the lease may still win. [`election`](Self::election) is cancel-safe.
+    /// This call is not cancel-safe: the lease may still win, and leads until it is revoked or expires. Use
+    /// an [`Election`](crate::Election) with timeouts and in `select!`.
     pub async fn campaign(&self, request: CampaignRequest) -> Result<CampaignResponse, ClientError> {
         self.call_within(None, Queued, request, rpc!(ElectionClient, campaign))
             .await
