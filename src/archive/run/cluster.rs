@@ -41,6 +41,9 @@ pub trait Cluster: Send + Sync {
 
     /// Returns a connection of its own to one member, so that streams cannot delay each other. Successive
     /// attempts use successive members.
+    ///
+    /// The client's failover cannot replace this. A base is verified against the member that sent it, and a
+    /// member that passes the client's probes may still be unable to stream changes or to write a backup.
     fn member(&self, attempt: usize) -> Result<Box<dyn Member>>;
 
     /// Returns the cluster's ID and revision, with a linearizable read.
