@@ -43,27 +43,28 @@ impl Api {
             .await
             .map_err(status)?;
         let principal = caller.principal();
-        Ok(match self.server.reader().auth().permit_root(&principal) {
-            Ok(()) => VisibleAuthors::All,
-            Err(_) => VisibleAuthors::Only(principal.user.to_string()),
+        Ok(VisibleAuthors {
+            is_root: self.server.reader().auth().permit_root(&principal).is_ok(),
+            caller: Stamp {
+                user: principal.user.to_string(),
+                client: credentials.ticket.account().name().to_string(),
+                ..Stamp::default()
+            },
         })
     }
 }
 
 /// Only root sees other users' names and addresses. Permission to read a key does not include permission to
 /// learn who else uses the cluster.
-enum VisibleAuthors {
-    All,
-    Only(String),
+struct VisibleAuthors {
+    is_root: bool,
+    caller: Stamp,
 }
 
 impl VisibleAuthors {
     /// Removes the author unless it is visible, and returns whether anything was removed.
     fn hide_other(&self, stamp: &mut Stamp) -> bool {
-        let VisibleAuthors::Only(user) = self else {
-            return false;
-        };
-        if !user.is_empty() && stamp.user == *user {
+        if self.is_root || (!stamp.user.is_empty() && stamp.user == self.caller.user) {
             return false;
         }
         let had_author = !(stamp.user.is_empty() && stamp.client.is_empty());
@@ -110,6 +111,7 @@ impl Service for Api {
                             .as_mut()
                             .is_some_and(|stamp| visible.hide_other(stamp));
                     }
+                    page.caller = Some(visible.caller.clone());
                     Ok(page)
                 },
             )

@@ -115,6 +115,7 @@ impl Reader {
             more: changes.len() < revisions.len(),
             changes,
             compact_revision: view.compacted().max(0),
+            caller: None,
         })
     }
 
