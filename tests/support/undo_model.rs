@@ -1,8 +1,8 @@
 //! A model of undoing a selection, which both `revert --author` and the web page must match.
 //!
-//! Three users write random keys concurrently. One user's changes in a random interval are then undone, while
-//! another user keeps writing. Finally, the undo is undone. In the model, each key is a stack of changes, and
-//! an undo removes the selected changes from its top.
+//! Three users write random keys concurrently, some with a lease that expires. Root then undoes two
+//! selections, newest first, while a user keeps writing. Finally, the second undo is undone. In the model,
+//! each key is a stack of changes, and an undo removes the selected changes from its top.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,9 @@ use rand::{Rng, SeedableRng};
 use serde_json::json;
 
 use super::author::Author;
+use super::cluster::PATIENCE;
 use super::from_env;
+use super::process::wait_for;
 
 /// The member's flags. Small transactions leave room for other writes between the batches.
 pub const FLAGS: [&str; 4] = ["--bcrypt-cost", "4", "--max-txn-ops", "2"];
@@ -45,28 +47,52 @@ struct Change {
     author: &'static str,
     key: String,
     value: Option<String>,
+    /// The change was a put with a lease that has expired, so it has no value.
+    is_expired: bool,
 }
 
 /// The users' changes, by revision.
 type Log = BTreeMap<i64, Change>;
 
-/// Lists the keys as [`Author::list`] does, after an undo of `selection`.
-fn expected(log: &Log, selection: Option<&Selection>) -> String {
-    let mut values = BTreeMap::new();
+impl Selection {
+    fn includes(&self, revision: i64, change: &Change) -> bool {
+        change.author == self.author
+            && change.key.starts_with(&self.prefix)
+            && (self.first..=self.last).contains(&revision)
+    }
+}
+
+/// Lists the keys as [`Author::list`] does, after the selections have been undone in this order.
+fn expected(log: &Log, undone: &[&Selection]) -> String {
+    let mut stacks = BTreeMap::<_, Vec<_>>::new();
     for (revision, change) in log.iter().rev() {
-        let is_selected = selection.is_some_and(|selection| {
-            change.author == selection.author
-                && change.key.starts_with(&selection.prefix)
-                && (selection.first..=selection.last).contains(revision)
-        });
-        if !is_selected {
-            values.entry(&change.key).or_insert(&change.value);
+        stacks.entry(&change.key).or_default().push((*revision, change));
+    }
+    let line = |(key, stack): (_, Vec<_>)| Some(format!("{key}\t{}\n", value_after(&stack, undone)?));
+    stacks.into_iter().filter_map(line).collect()
+}
+
+/// `stack` has the changes of one key, newest first.
+fn value_after<'a>(stack: &[(i64, &'a Change)], undone: &[&Selection]) -> Option<&'a str> {
+    let value_at = |depth: usize| stack.get(depth).and_then(|(_, change)| change.value.as_deref());
+    let mut value = value_at(0);
+    let mut is_written_by_user = !stack[0].1.is_expired;
+    for selection in undone {
+        let is_selected = |(revision, change): &(i64, &Change)| selection.includes(*revision, change);
+        let Some(depth) = stack.iter().position(is_selected) else {
+            continue;
+        };
+        let has_later_source = (0..depth).any(|above| value_at(above) == value && !stack[above].1.is_expired);
+        if depth == 0 || (!is_written_by_user && value == value_at(depth) && !has_later_source) {
+            let count = stack[depth..]
+                .iter()
+                .take_while(|change| is_selected(change))
+                .count();
+            is_written_by_user &= value == value_at(depth + count);
+            value = value_at(depth + count);
         }
     }
-    let lines = values
-        .into_iter()
-        .filter_map(|(key, value)| Some(format!("{key}\t{}\n", value.as_ref()?)));
-    lines.collect()
+    value
 }
 
 struct Writer {
@@ -93,6 +119,25 @@ impl Writer {
         log
     }
 
+    /// Puts random keys with a lease, and waits for its expiry.
+    async fn write_expiring(&mut self, folder: &str) -> Log {
+        let granted = self.client.call("/v3/lease/grant", json!({"TTL": 3})).await;
+        let lease: i64 = granted["ID"].as_str().unwrap().parse().unwrap();
+        let mut log = Log::new();
+        for _ in 0..6 {
+            let key = self.key(folder);
+            let leased = format!("{key}?lease={lease:x}");
+            let change = Change {
+                is_expired: true,
+                ..self.change(&key, None)
+            };
+            log.insert(self.client.write(&leased, Some("leased")).await, change);
+        }
+        let has_expired = || async { (!self.client.list(folder).await.contains("leased")).then_some(()) };
+        wait_for(PATIENCE, "the lease to expire", has_expired).await;
+        log
+    }
+
     /// Deleting an absent key is not a change.
     async fn delete(&self, key: &str) -> Option<(i64, Change)> {
         let request = json!({"key": BASE64_STANDARD.encode(key)});
@@ -111,6 +156,7 @@ impl Writer {
             author: self.name,
             key: key.to_string(),
             value,
+            is_expired: false,
         }
     }
 }
@@ -136,34 +182,44 @@ pub async fn check(url: &str, undoer: &mut impl Undoer, rounds: u64) {
         let folder = format!("{round}/");
         let logs = join_all(writers.iter_mut().map(|writer| writer.write(&folder, 25, 0.4))).await;
         let mut log: Log = logs.into_iter().flatten().collect();
-        let selection = Selection {
-            author: USERS[rng.random_range(0..USERS.len())],
-            prefix: format!("{folder}in/"),
-            first: log.keys().next().unwrap() + rng.random_range(0..40),
-            last: log.keys().next_back().unwrap() - rng.random_range(0..10),
-        };
-        let rival = &mut writers[rng.random_range(0..USERS.len())];
-
-        let mut has_written = false;
-        if undoer.plan(&selection).await {
-            has_written = apply_during_writes(undoer, rival, &folder, &mut log).await;
+        let [newer_author, older_author, rival] = [(); 3].map(|()| rng.random_range(0..USERS.len()));
+        let middle = log.keys().next_back().unwrap() - rng.random_range(20..50);
+        if round % 5 == 0 {
+            log.extend(writers[newer_author].write_expiring(&folder).await);
         }
-        assert_eq!(
-            root.list(&folder).await,
-            expected(&log, Some(&selection)),
-            "{selection:?}"
-        );
+        let newer = Selection {
+            author: USERS[newer_author],
+            prefix: format!("{folder}in/"),
+            first: middle,
+            last: log.keys().next_back().unwrap() - rng.random_range(0..5),
+        };
+        let older = Selection {
+            author: USERS[older_author],
+            prefix: newer.prefix.clone(),
+            first: log.keys().next().unwrap() + rng.random_range(0..10),
+            last: middle - 1,
+        };
+        let rival = &mut writers[rival];
+
+        let mut undone = Vec::new();
+        let mut has_written = false;
+        for selection in [&newer, &older] {
+            has_written =
+                undoer.plan(selection).await && apply_during_writes(undoer, rival, &folder, &mut log).await;
+            undone.push(selection);
+            assert_eq!(root.list(&folder).await, expected(&log, &undone), "{undone:?}");
+        }
         if has_written && undoer.plan_undo().await {
             apply_during_writes(undoer, rival, &folder, &mut log).await;
             undone_undos += 1;
         }
         assert_eq!(
             root.list(&folder).await,
-            expected(&log, None),
-            "undo of {selection:?}"
+            expected(&log, &[&newer]),
+            "undo of {older:?}"
         );
     }
-    assert!(undone_undos > rounds / 2, "most plans were empty");
+    assert!(undone_undos > rounds / 4, "most plans were empty");
 }
 
 async fn apply_during_writes(
@@ -172,9 +228,8 @@ async fn apply_during_writes(
     folder: &str,
     log: &mut Log,
 ) -> bool {
-    log.extend(rival.write(folder, 3, 0.8).await);
+    log.extend(rival.write(folder, 2, 0.8).await);
     undoer.apply().await;
-    // Only puts race with the transactions: no guard detects a key that is created and deleted again.
-    log.extend(rival.write(folder, 6, 0.0).await);
+    log.extend(rival.write(folder, 4, 0.6).await);
     undoer.finish().await
 }

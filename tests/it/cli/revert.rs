@@ -13,8 +13,9 @@ use serde_json::Value;
 
 use super::history::{Cli, Printed, assert_has, put_all};
 use crate::support::author::Author;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::leases::{Leases, attach};
+use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, Response, enable_auth, everything, put_request};
 use crate::support::undo_model::{self, Selection, Undoer};
 use crate::support::workload::delete;
@@ -74,13 +75,16 @@ impl PausedRevert {
 
     /// Lets the revert continue, and returns the rest of its output.
     fn succeeds(self) -> Printed {
+        let (is_success, printed) = self.ends();
+        assert!(is_success, "{}", printed.err);
+        printed
+    }
+
+    fn ends(self) -> (bool, Printed) {
         let out = std::io::read_to_string(self.stdout).unwrap();
         let output = self.child.wait_with_output().unwrap();
-        assert!(output.status.success(), "{}", Printed::of(&output).err);
-        Printed {
-            out,
-            ..Printed::of(&output)
-        }
+        let err = Printed::of(&output).err;
+        (output.status.success(), Printed { out, err })
     }
 
     /// Lets the revert continue, and returns the stderr of its failure.
@@ -589,6 +593,93 @@ async fn key_created_and_deleted_after_the_plan_stays_deleted() {
     assert_eq!(client.get(&keys[5]).await.unwrap(), None);
 }
 
+#[test]
+#[ignore = "gate"]
+async fn undos_stack_unless_another_author_returned_the_key() {
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let cli = Cli::of(&cluster);
+    enable_auth(&cli.endpoint, "word").await;
+    let root = Author::log_in(&cli.endpoint, "root").await;
+    let (script, deploy) = (root.add_user("script").await, root.add_user("deploy").await);
+    let app = root.add_user("app").await;
+    for (author, value) in [(&app, Some("good")), (&script, None), (&deploy, Some("bad"))] {
+        for key in ["k/finished", "k/stacked"] {
+            author.write(key, value).await;
+        }
+    }
+    app.write("k/finished", None).await;
+    let undo = |author| format!("revert k/ --prefix --rev 3 --author {author} --yes --user root:word");
+
+    assert_has(&cli.fails(&undo("script")), "Nothing was written: skipped 2 keys");
+    cli.ok(&undo("deploy"));
+    assert_has(
+        &cli.ok(&undo("script")).out,
+        "k/finished  changed by another author",
+    );
+    assert_eq!(root.list("k/").await, "k/stacked\tgood\n");
+}
+
+#[test]
+#[ignore = "timing"]
+async fn short_regranted_lease_is_reported_and_its_expiry_is_no_author() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    let mut client = cluster.client(0);
+    let mut leases = Leases::new(&cli.endpoint);
+    leases.grant(LEASE, 600).await.unwrap();
+    for key in ["k/node", "k/lock/7"] {
+        client.call(Request::Put(attach(key, LEASE))).await.unwrap();
+    }
+    leases.revoke(LEASE).await.unwrap();
+    let undo =
+        |ttl| format!("revert k/ --prefix --rev 3 --keep-after 4 --author 127.0.0.1 --regrant-leases {ttl}");
+
+    assert_has(&cli.ok(&format!("{} --yes", undo(5))).out, "k/lock/7  was a lock");
+    assert_has(
+        &cli.ok(&undo(900)).err,
+        "lease 7 is still alive, so it keeps its TTL of 5 s",
+    );
+    let has_expired = || async {
+        cluster
+            .client(0)
+            .get("k/node")
+            .await
+            .unwrap()
+            .is_none()
+            .then_some(())
+    };
+    wait_for(PATIENCE, "the lease to expire", has_expired).await;
+    assert_has(&cli.ok(&format!("{} --yes", undo(900))).out, "Reverted 1 key");
+    let lease = leases.times(LEASE, true).await.unwrap();
+    assert_eq!((lease.granted_ttl, lease.keys.len()), (900, 1));
+}
+
+#[test]
+#[ignore = "gate"]
+async fn advice_at_the_quota_warns_that_compaction_ends_an_undo() {
+    let cluster = Cluster::start_with(1, &["--quota-backend-bytes=4MiB"]).await;
+    let cli = Cli::of(&cluster);
+    let mut client = cluster.client(0);
+    let value = "v".repeat(200_000);
+    client.put("k", &value).await.unwrap();
+    cli.ok("del k");
+    while client.put("filler", &value).await.is_ok() {}
+
+    assert_has(
+        &cli.fails("revert k --rev 2 --yes"),
+        "Do not compact past revision 2",
+    );
+    assert_has(&cli.ok("explain no-space").out, "undo");
+    let findings: Vec<Value> =
+        serde_json::from_slice(&cli.command("doctor -w json").output().unwrap().stdout).unwrap();
+    let advice = findings.iter().map(|finding| finding["next"].as_str().unwrap());
+    let compactions = Vec::from_iter(advice.filter(|next| next.contains("and compact")));
+    assert!(!compactions.is_empty(), "{findings:?}");
+    for next in compactions {
+        assert_has(next, "history that an undo needs");
+    }
+}
+
 /// Runs `revert --author`, and then only the commands that it suggests.
 struct CommandUndoer {
     cli: Cli,
@@ -636,7 +727,10 @@ impl Undoer for CommandUndoer {
     }
 
     async fn finish(&mut self) -> bool {
-        let applied = self.running.take().unwrap().succeeds();
+        let (is_success, applied) = self.running.take().unwrap().ends();
+        let is_all_skipped =
+            applied.out.contains("Reverted no keys") || applied.err.contains("no other key differs");
+        assert_eq!(is_success, !is_all_skipped, "{}", applied.err);
         self.follow(&applied.err, "To undo this revert")
     }
 }

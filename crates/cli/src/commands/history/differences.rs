@@ -28,17 +28,20 @@ pub struct Differences<'a> {
 
 impl Differences<'_> {
     pub async fn next(&mut self) -> Result<Option<Difference>, CommandError> {
-        loop {
-            let heads = [self.then.peek().await?, self.now.peek().await?];
-            let Some(key) = heads.into_iter().flatten().map(|pair| &pair.key).min().cloned() else {
-                return Ok(None);
-            };
+        while let Some(key) = self.next_key().await? {
             let then = self.then.take(&key).await?;
             let now = self.now.take(&key).await?;
             if let Some(difference) = Difference::between(key, then, now) {
                 return Ok(Some(difference));
             }
         }
+        Ok(None)
+    }
+
+    /// The smallest key of either state that has not been consumed.
+    pub async fn next_key(&mut self) -> Result<Option<Bytes>, CommandError> {
+        let heads = [self.then.peek().await?, self.now.peek().await?];
+        Ok(heads.into_iter().flatten().map(|pair| &pair.key).min().cloned())
     }
 }
 

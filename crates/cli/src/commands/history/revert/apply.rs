@@ -3,6 +3,7 @@
 //! The API does not report the server's limits on a transaction. So batches start within the default limits,
 //! and are halved whenever the server rejects one, which it does before writing anything.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use pontoon_proto::pb::etcdserverpb::TxnRequest;
 
 use super::plan::{Plan, Step};
 use super::policy::Action;
-use super::writer::{Failure, Limit, Write, Writer, exceeded_limit};
+use super::writer::{Committed, Failure, Limit, Write, Writer, exceeded_limit};
 use crate::commands::history::count_keys;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::quote;
@@ -36,13 +37,14 @@ pub struct Applied {
 }
 
 impl Applied {
-    fn add_transaction(&mut self, keys: usize, revision: i64) {
+    fn add_transaction(&mut self, keys: usize, committed: &Committed) {
         if self.transactions == 0 {
-            self.first_revision = revision;
+            self.first_revision = committed.revision;
         }
-        self.keys += keys;
-        self.transactions += 1;
-        self.revision = revision;
+        self.keys += keys - committed.raced.len();
+        self.skipped += committed.raced.len();
+        self.transactions += 1 + committed.corrections.len();
+        self.revision = *committed.corrections.last().unwrap_or(&committed.revision);
     }
 
     /// Whether other clients wrote between two transactions.
@@ -97,10 +99,12 @@ impl Batch {
         }
     }
 
-    pub async fn commit(&self, writer: &mut Writer<'_>) -> Result<Applied, Failure> {
+    /// Also returns the keys that were skipped.
+    pub async fn commit(&self, writer: &mut Writer<'_>) -> Result<(Applied, BTreeSet<Bytes>), Failure> {
+        let committed = writer.commit(&self.writes).await?;
         let mut applied = Applied::default();
-        applied.add_transaction(self.writes.len(), writer.commit(&self.writes).await?);
-        Ok(applied)
+        applied.add_transaction(self.writes.len(), &committed);
+        Ok((applied, committed.raced))
     }
 
     fn remove(&mut self, key: &[u8]) {
@@ -151,10 +155,11 @@ pub async fn in_batches(
         }
         let writes = first_that_fit(&pending.writes, max_writes, max_bytes);
         match writer.commit(writes).await {
-            Ok(revision) => {
+            Ok(committed) => {
                 let count = writes.len();
-                applied.add_transaction(count, revision);
+                applied.add_transaction(count, &committed);
                 pending.remove_first(count);
+                committed.raced.iter().try_for_each(|key| on_skip(key))?;
             }
             Err(Failure::TooLarge(Limit::Operations)) if writes.len() > 1 => max_writes = writes.len() / 2,
             Err(Failure::TooLarge(Limit::Bytes)) if writes.len() > 1 => {

@@ -1,30 +1,28 @@
-//! The reads of history that a revert needs. None of them transfers values.
+//! The reads of history that a revert needs.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 use pontoon_client::{Client, ClientError};
-use pontoon_proto::pb::mvccpb::KeyValue;
-use pontoon_proto::pb::pontoon::client::{ListHistoryRequest, Stamp};
+use pontoon_proto::pb::pontoon::client::{Change, ListHistoryRequest, Stamp};
 
 use crate::commands::KeyRange;
 use crate::commands::history::search::continue_after;
 use crate::commands::history::{is_unimplemented, key_span};
 
-/// Visits the retained changes of a range, newest first. Returns the compacted revision, or 0.
+/// Visits the retained changes of a range, newest first, each with the stamp of the caller. Returns the
+/// compacted revision, or 0.
 pub async fn for_each(
     client: &Client,
-    range: &KeyRange,
-    revisions: Range<i64>,
-    mut visit: impl FnMut(KeyValue, Stamp),
+    mut request: ListHistoryRequest,
+    mut visit: impl FnMut(Change, Option<&Stamp>),
 ) -> Result<i64, ClientError> {
-    let mut request = list_request(range, revisions);
     loop {
         let page = client.history(request.clone()).await?;
         for change in page.changes {
             continue_after(&mut request, &change);
-            visit(change.kv.unwrap_or_default(), change.stamp.unwrap_or_default());
+            visit(change, page.caller.as_ref());
         }
         if !page.more {
             return Ok(page.compact_revision);
@@ -46,8 +44,10 @@ pub async fn changed_among(
         return Ok(changed);
     };
     let range = key_span(first, last);
-    let collect = |pair: KeyValue, _| changed.extend(keys.take(&pair.key));
-    match for_each(client, &range, revisions, collect).await {
+    let collect = |change: Change, _: Option<&Stamp>| {
+        changed.extend(change.kv.and_then(|pair| keys.take(&pair.key)));
+    };
+    match for_each(client, list_request(&range, revisions), collect).await {
         Err(error) if !is_unimplemented(&error) => Err(error),
         _ => Ok(changed),
     }
@@ -62,7 +62,8 @@ pub async fn author_of(client: &Client, range: &KeyRange, revision: i64) -> Opti
     client.history(request).await.ok()?.changes.pop()?.stamp?.author()
 }
 
-fn list_request(range: &KeyRange, revisions: Range<i64>) -> ListHistoryRequest {
+/// A request for changes without their values.
+pub fn list_request(range: &KeyRange, revisions: Range<i64>) -> ListHistoryRequest {
     ListHistoryRequest {
         key: range.key.clone(),
         range_end: range.range_end.clone(),

@@ -20,9 +20,11 @@ mod writer;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use pontoon_proto::error::Error;
+
 use self::apply::{Applied, Batch, DEFAULT_REQUEST_BYTES};
 use self::command_line::CommandLines;
-use self::plan::{Current, Plan, Scope, Target};
+use self::plan::{Current, Plan, Scope, ShortLease, Target};
 use self::policy::Leases;
 use self::report::Totals;
 use self::writer::{Failure, Limit, Writer};
@@ -146,13 +148,16 @@ pub async fn run(
         }
         printed => printed?,
     };
-    print_lease_advice(&totals);
+    print_lease_advice(&totals, plan.short_lease.as_ref());
+    // Scripts rely on the exit code 0 of a revert that has neither option.
+    let must_restore = args.yes && (args.author.is_some() || args.regrant_leases.is_some());
+    let nothing_restored = ExitCode::from(if must_restore { exit::ERROR } else { 0 });
     if totals.writes() == 0 && totals.skip > 0 {
         let skipped = count_keys(totals.skip);
         output::error_line(format!(
             "Nothing was written: skipped {skipped}, and no other key differs."
         ));
-        return Ok(ExitCode::SUCCESS);
+        return Ok(nothing_restored);
     }
     if totals.writes() == 0 {
         output::error_line("Nothing to revert.");
@@ -176,7 +181,7 @@ pub async fn run(
         }
         apply_in_batches(context, &mut writer, &commands, plan, totals.writes()).await
     } else {
-        apply_at_once(&mut writer, &commands, whole_plan).await
+        apply_at_once(context, &mut writer, &commands, whole_plan).await
     };
     // Also after a failure, because earlier batches may have been written.
     if let Some(expiry) = writer.expiry {
@@ -185,24 +190,50 @@ pub async fn run(
              writes the keys again."
         ));
     }
-    let applied = applied?;
+    let applied = applied.map_err(|error| warn_against_compaction(error, &scope.target))?;
     let undo_revision = revisions.now.max(applied.first_revision - 1);
     report::print_applied(context, applied, undo_revision)?;
-    if applied.keys > 0 {
-        let author = changes::author_of(&context.client, &scope.range, applied.revision).await;
-        if applied.is_interleaved() {
-            output::error_line(match author {
-                Some(_) => "An undo includes writes between the batches that have your user and address.",
-                None => "An undo includes other clients' writes between the batches.",
-            });
-        }
-        let undo = commands.undo(undo_revision, applied.revision, author.as_deref());
-        output::error_line(format!("To undo this revert: {undo}"));
+    if applied.keys == 0 {
+        return Ok(nothing_restored);
     }
+    let author = changes::author_of(&context.client, &scope.range, applied.revision).await;
+    if applied.is_interleaved() {
+        output::error_line(match author {
+            Some(_) => "An undo includes writes between the batches that have your user and address.",
+            None => "An undo includes other clients' writes between the batches.",
+        });
+    }
+    let undo = commands.undo(undo_revision, applied.revision, author.as_deref());
+    output::error_line(format!("To undo this revert: {undo}"));
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_lease_advice(totals: &Totals) {
+/// The usual remedy for a full store would discard the values that the revert has yet to restore.
+fn warn_against_compaction(mut error: CommandError, target: &Target) -> CommandError {
+    if let Target::Revision(revision) = target
+        && error.message.contains(Error::NoSpace.text())
+    {
+        error.message += &format!(
+            "\nDo not compact past revision {revision}: that discards the values that this revert restores. \
+             Enlarge the quota or the disk, or compact only up to that revision."
+        );
+    }
+    error
+}
+
+fn print_lease_advice(totals: &Totals, short_lease: Option<&ShortLease>) {
+    if let Some(ShortLease {
+        id,
+        granted_ttl,
+        expiry,
+    }) = short_lease
+    {
+        output::error_line(format!(
+            "warning: lease {id:x} is still alive, so it keeps its TTL of {granted_ttl} s, and its keys expire \
+             at {expiry} unless a client renews it. To give them the longer TTL, run this command again once \
+             the lease has ended."
+        ));
+    }
     if totals.skips_live_leases {
         output::error_line("To restore skipped keys whose lease is still alive, add --with-leases.");
     }
@@ -267,6 +298,7 @@ async fn print_next_step(
 }
 
 async fn apply_at_once(
+    context: &Context,
     writer: &mut Writer<'_>,
     commands: &CommandLines,
     whole_plan: Option<Batch>,
@@ -275,7 +307,7 @@ async fn apply_at_once(
         Some(batch) => batch.commit(writer).await,
         None => Err(Failure::TooLarge(Limit::Bytes)),
     };
-    result.map_err(|failure| match failure {
+    let (applied, skipped) = result.map_err(|failure| match failure {
         Failure::TooLarge(_) => CommandError::other(format!(
             "the plan is too large for one transaction, so nothing was written\n\
              To apply it in batches, which is not atomic: {}",
@@ -293,7 +325,11 @@ async fn apply_at_once(
             error
         }
         Failure::Request(error) => error.into(),
-    })
+    })?;
+    for key in skipped {
+        report::print_conflict(context, &key)?;
+    }
+    Ok(applied)
 }
 
 async fn apply_in_batches(

@@ -1,12 +1,11 @@
 //! Finds the keys that a revert affects, and gathers the facts that the [`policy`] needs about each.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use pontoon_client::Client;
-use pontoon_proto::pb::etcdserverpb::LeaseTimeToLiveRequest;
+use pontoon_proto::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 
 use super::changes;
 use super::policy::{self, Action, Facts, Leases, Reason};
@@ -16,6 +15,7 @@ use crate::commands::history::key_span;
 use crate::commands::history::pairs::Pairs;
 use crate::commands::{KeyRange, LocalData};
 use crate::terminal::error::CommandError;
+use crate::terminal::time::Time;
 
 /// Steps are planned in groups, which end when they reach one of these sizes.
 const GROUP_STEPS: usize = 500;
@@ -69,8 +69,16 @@ pub struct Plan<'a> {
     selected: Option<BTreeMap<Bytes, Trace>>,
     group: VecDeque<Step>,
     leases: Leases,
-    /// Whether the leases of the current group have ended.
+    /// Whether the most recently seen leases have ended.
     ended_leases: HashMap<i64, bool>,
+    /// With `--regrant-leases`, the first to expire of the leases that are alive with a shorter TTL.
+    pub short_lease: Option<ShortLease>,
+}
+
+pub struct ShortLease {
+    pub id: i64,
+    pub granted_ttl: i64,
+    pub expiry: Time,
 }
 
 impl<'a> Plan<'a> {
@@ -107,20 +115,20 @@ impl<'a> Plan<'a> {
             })?),
             None => None,
         };
-        let last = scope.keep_after.unwrap_or(now.revision());
-        let selected = match &scope.author {
-            Some(author) => Some(selected_keys(client, range, author, then.revision(), last).await?),
-            None => None,
-        };
-        Ok(Plan {
+        let mut plan = Plan {
             client,
             differences: Differences { then, now },
             reviewed,
-            selected,
+            selected: None,
             group: VecDeque::new(),
             leases: scope.leases,
             ended_leases: HashMap::new(),
-        })
+            short_lease: None,
+        };
+        if let Some(author) = &scope.author {
+            plan.selected = Some(selected_keys(client, range, author, plan.revisions()).await?);
+        }
+        Ok(plan)
     }
 
     pub fn cluster_id(&self) -> u64 {
@@ -152,7 +160,6 @@ impl<'a> Plan<'a> {
     }
 
     async fn plan_group(&mut self) -> Result<(), CommandError> {
-        self.ended_leases.clear();
         let mut bytes = 0;
         while self.group.len() < GROUP_STEPS
             && bytes < GROUP_BYTES
@@ -160,27 +167,28 @@ impl<'a> Plan<'a> {
         {
             let pairs = difference.then.iter().chain(&difference.now);
             bytes += pairs.map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
+            let overwritten_at = trace.overwritten_at(self.client, &difference.key).await?;
+            let lease = difference.then.as_ref().map_or(0, |pair| pair.lease);
             let facts = Facts {
-                has_changed: self.has_changed(&difference).await?,
-                is_overwritten: trace.is_overwritten,
+                has_changed: match self.selected {
+                    Some(_) => overwritten_at > Some(self.revisions().keep_after),
+                    None => self.has_changed(&difference).await?,
+                },
+                is_overwritten: overwritten_at.is_some(),
                 is_by_author: self.selected.is_some(),
-                has_lease_ended: self.has_lease_ended(&difference).await?,
+                has_lease_ended: self.has_lease_ended(lease).await?,
             };
             let action = policy::decide(&difference, facts, self.leases);
             self.group.push_back(Step { action, difference });
         }
-        if self.reviewed.is_some() {
+        if self.reviewed.is_some() && self.selected.is_none() {
             self.skip_keys_deleted_again().await?;
         }
         Ok(())
     }
 
     async fn next_difference(&mut self) -> Result<Option<(Difference, Trace)>, CommandError> {
-        let Some(selected) = &mut self.selected else {
-            let next = self.differences.next().await?;
-            return Ok(next.map(|difference| (difference, Trace::default())));
-        };
-        while let Some((key, trace)) = selected.pop_first() {
+        while let Some((key, trace)) = self.next_key().await? {
             let then = match trace.base_revision {
                 Some(revision) => {
                     let mut base = Pairs::at(self.client, &key_span(&key, &key), revision).await?;
@@ -189,11 +197,28 @@ impl<'a> Plan<'a> {
                 None => self.differences.then.take(&key).await?,
             };
             let now = self.differences.now.take(&key).await?;
+            // A key that an earlier run restored is not in the plan, but its lease may be too short.
+            if let (Leases::Regrant(_), Some(then), Some(now)) = (self.leases, &then, &now)
+                && then.mod_revision != now.mod_revision
+            {
+                self.has_lease_ended(then.lease).await?;
+            }
             if let Some(difference) = Difference::between(key, then, now) {
                 return Ok(Some((difference, trace)));
             }
         }
         Ok(None)
+    }
+
+    async fn next_key(&mut self) -> Result<Option<(Bytes, Trace)>, CommandError> {
+        Ok(match &mut self.selected {
+            Some(selected) => selected.pop_first(),
+            None => self
+                .differences
+                .next_key()
+                .await?
+                .map(|key| (key, Trace::default())),
+        })
     }
 
     async fn has_changed(&mut self, difference: &Difference) -> Result<bool, CommandError> {
@@ -204,18 +229,38 @@ impl<'a> Plan<'a> {
         Ok(before.map(|pair| pair.mod_revision) != difference.now.as_ref().map(|pair| pair.mod_revision))
     }
 
-    async fn has_lease_ended(&mut self, difference: &Difference) -> Result<bool, CommandError> {
-        let id = difference.then.as_ref().map_or(0, |pair| pair.lease);
+    /// Also updates `short_lease`.
+    async fn has_lease_ended(&mut self, id: i64) -> Result<bool, CommandError> {
         if id == 0 {
             return Ok(false);
         }
-        Ok(match self.ended_leases.entry(id) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(unknown) => {
-                let request = LeaseTimeToLiveRequest { id, keys: false };
-                *unknown.insert(self.client.lease_time_to_live(request).await?.ttl < 0)
+        if let Some(has_ended) = self.ended_leases.get(&id) {
+            return Ok(*has_ended);
+        }
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let LeaseTimeToLiveResponse { ttl, granted_ttl, .. } =
+            self.client.lease_time_to_live(request).await?;
+        if matches!(self.leases, Leases::Regrant(wanted) if ttl >= 0 && granted_ttl < wanted) {
+            let expiry = Time {
+                millis: Time::now().millis + ttl * 1000,
+            };
+            if self
+                .short_lease
+                .as_ref()
+                .is_none_or(|known| expiry < known.expiry)
+            {
+                self.short_lease = Some(ShortLease {
+                    id,
+                    granted_ttl,
+                    expiry,
+                });
             }
-        })
+        }
+        if self.ended_leases.len() == GROUP_STEPS {
+            self.ended_leases.clear();
+        }
+        self.ended_leases.insert(id, ttl < 0);
+        Ok(ttl < 0)
     }
 
     /// A key that an interrupted run restored, and that a client then deleted, is absent at both revisions.

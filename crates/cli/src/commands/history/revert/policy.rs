@@ -3,6 +3,10 @@
 //! A key that changed after `--keep-after` was not in the plan that the user reviewed, so a later or resumed
 //! run leaves it alone. Writing a key that had or has a lease could resurrect a released lock, or remove a
 //! held one, so that needs an option. A restored key gets its former lease, and still expires with its owner.
+//! `--regrant-leases` never restores a lock, because a lease without an owner would block every waiter.
+
+use bytes::Bytes;
+use pontoon_proto::lock_queue::lease_key;
 
 use crate::commands::history::differences::Difference;
 
@@ -25,6 +29,8 @@ pub enum Reason {
     HasLease,
     HadLease,
     LeaseEnded,
+    /// The key was a place in the queue of a lock or an election.
+    Lock,
 }
 
 /// How a revert treats keys that had or have a lease.
@@ -50,13 +56,16 @@ pub struct Facts {
 pub fn decide(difference: &Difference, facts: Facts, leases: Leases) -> Action {
     let lease_then = difference.then.as_ref().map_or(0, |pair| pair.lease);
     let lease_now = difference.now.as_ref().map_or(0, |pair| pair.lease);
+    let regrants = matches!(leases, Leases::Regrant(_));
     if facts.has_changed {
         Action::Skip(Reason::Changed)
     } else if facts.is_overwritten {
         Action::Skip(Reason::Overwritten)
     } else if lease_now != 0 && lease_now != lease_then && !facts.is_by_author {
         Action::Skip(Reason::NewLease)
-    } else if facts.has_lease_ended && !matches!(leases, Leases::Regrant(_)) {
+    } else if (facts.has_lease_ended || regrants) && is_lock(&difference.key, lease_then) {
+        Action::Skip(Reason::Lock)
+    } else if facts.has_lease_ended && !regrants {
         Action::Skip(Reason::LeaseEnded)
     } else if lease_now != 0 && leases == Leases::Skip {
         Action::Skip(Reason::HasLease)
@@ -69,4 +78,9 @@ pub fn decide(difference: &Difference, facts: Facts, leases: Leases) -> Action {
             _ => Action::Update,
         }
     }
+}
+
+/// etcd's locks and elections name each key after its lease.
+fn is_lock(key: &[u8], lease: i64) -> bool {
+    lease != 0 && key.ends_with(&lease_key(&Bytes::from_static(b"/"), lease))
 }

@@ -3,6 +3,7 @@
 //! Each write is guarded by the mod revision that its key had in the plan, which is 0 for an absent key. Any
 //! put changes the mod revision, including one that creates the key or only attaches a lease. No guard can
 //! detect that an absent key was created and deleted again, so the history is checked just before the write.
+//! It is checked again afterwards, and a key that was created and deleted in between is deleted again.
 
 use std::collections::BTreeSet;
 
@@ -44,6 +45,15 @@ pub struct Write {
     pub expected_revision: i64,
 }
 
+/// A transaction that has been written.
+pub struct Committed {
+    pub revision: i64,
+    /// The keys that were restored although another client had just deleted them.
+    pub raced: BTreeSet<Bytes>,
+    /// The revisions that deleted those keys again.
+    pub corrections: Vec<i64>,
+}
+
 pub struct Writer<'a> {
     client: &'a Client,
     /// The revision at which the plan read the current state.
@@ -63,8 +73,36 @@ impl<'a> Writer<'a> {
         }
     }
 
+    pub async fn commit(&mut self, writes: &[Write]) -> Result<Committed, Failure> {
+        let revision = self.commit_with_leases(writes).await?;
+        self.correct(writes, revision).await.map_err(Failure::Request)
+    }
+
+    /// Deletes the keys that were created and deleted between the last history check and `revision`.
+    async fn correct(&self, writes: &[Write], revision: i64) -> Result<Committed, ClientError> {
+        let raced = self.created_keys(writes, revision).await?;
+        let mut corrections = Vec::new();
+        for key in &raced {
+            let delete = Write {
+                key: key.clone(),
+                value: None,
+                lease: 0,
+                expected_revision: revision,
+            };
+            let response = self.client.txn(transaction(&[delete])).await?;
+            if response.succeeded {
+                corrections.extend(response.header.map(|header| header.revision));
+            }
+        }
+        Ok(Committed {
+            revision,
+            raced,
+            corrections,
+        })
+    }
+
     /// Returns the revision of the transaction.
-    pub async fn commit(&mut self, writes: &[Write]) -> Result<i64, Failure> {
+    async fn commit_with_leases(&mut self, writes: &[Write]) -> Result<i64, Failure> {
         // A lease is granted only for a transaction that would otherwise have succeeded.
         match (self.try_commit(writes).await, self.leases) {
             (Err(Failure::Request(error)), Leases::Regrant(ttl))
@@ -83,7 +121,7 @@ impl<'a> Writer<'a> {
             success: writes.iter().map(Write::read).collect(),
             ..TxnRequest::default()
         };
-        let mut changed = self.created_keys(writes).await?;
+        let mut changed = self.created_keys(writes, i64::MAX).await?;
         if !changed.is_empty() {
             // The server has not accepted this many operations yet, and could reject the reads.
             return Ok(changed);
@@ -99,27 +137,25 @@ impl<'a> Writer<'a> {
     }
 
     async fn try_commit(&self, writes: &[Write]) -> Result<i64, Failure> {
-        let created = self.created_keys(writes).await.map_err(Failure::Request)?;
+        let created = self
+            .created_keys(writes, i64::MAX)
+            .await
+            .map_err(Failure::Request)?;
         if !created.is_empty() {
             return Err(Failure::Conflict);
         }
-        let request = TxnRequest {
-            compare: writes.iter().map(Write::guard).collect(),
-            success: writes.iter().map(Write::operation).collect(),
-            failure: Vec::new(),
-        };
-        match self.client.txn(request).await {
+        match self.client.txn(transaction(writes)).await {
             Ok(response) if response.succeeded => Ok(response.header.map_or(0, |header| header.revision)),
             Ok(_) => Err(Failure::Conflict),
             Err(error) => Err(exceeded_limit(&error).map_or(Failure::Request(error), Failure::TooLarge)),
         }
     }
 
-    /// Returns the keys that were absent in the plan, and have existed since.
-    async fn created_keys(&self, writes: &[Write]) -> Result<BTreeSet<Bytes>, ClientError> {
+    /// Returns the keys that were absent in the plan, and have existed since, before the revision `end`.
+    async fn created_keys(&self, writes: &[Write], end: i64) -> Result<BTreeSet<Bytes>, ClientError> {
         let absent = writes.iter().filter(|write| write.expected_revision == 0);
         let keys = absent.map(|write| write.key.clone()).collect();
-        changes::changed_among(self.client, keys, self.planned_at + 1..i64::MAX).await
+        changes::changed_among(self.client, keys, self.planned_at + 1..end).await
     }
 
     async fn regrant(&mut self, writes: &[Write], ttl: i64) -> Result<(), ClientError> {
@@ -135,6 +171,14 @@ impl<'a> Writer<'a> {
             }
         }
         Ok(())
+    }
+}
+
+fn transaction(writes: &[Write]) -> TxnRequest {
+    TxnRequest {
+        compare: writes.iter().map(Write::guard).collect(),
+        success: writes.iter().map(Write::operation).collect(),
+        failure: Vec::new(),
     }
 }
 
