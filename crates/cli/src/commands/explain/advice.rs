@@ -216,10 +216,11 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
         Error::NoSpace => (
             "The keys and their history have reached --quota-backend-bytes or their share of --memory-limit, \
              the disk is nearly full, or an operator has raised the NOSPACE alarm.",
-            "Delete keys and run pontoon compaction REVISION, or enlarge the quota or the disk. A running \
-             member clears its own alarm once it is below 90% of the quota. For any other alarm, or with \
-             --auto-recover-space=false, run pontoon defrag --cluster and pontoon alarm disarm. Then set \
-             --auto-compaction-retention.",
+            "Enlarge the quota or the disk, or delete keys and run pontoon compaction REVISION. Compaction \
+             discards the history that an undo needs: if you still have to revert a change, compact only up \
+             to a revision before it. A running member clears its own alarm once it is below 90% of the \
+             quota. For any other alarm, or with --auto-recover-space=false, run pontoon defrag --cluster \
+             and pontoon alarm disarm. Then set --auto-compaction-retention.",
         ),
         Error::TooManyRequests => (
             "Clients exceed the member's memory or write rate, or --max-in-flight. The member's log names the \

@@ -45,6 +45,7 @@ fn memory(status: &MemberStatus) -> Option<Finding> {
             ByteSize(limit)
         );
         Finding::warn("memory", found, "compact, delete keys, or raise the memory limit")
+            .with_compaction_warning()
     })
 }
 

@@ -230,11 +230,13 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
         .map(|error| error.as_str())
         .collect::<Vec<_>>()
         .join("; ");
-    let next = if found.contains("NOSPACE") {
-        "writes are refused: delete keys or compact history (--auto-compaction-retention), or enlarge the \
-         quota or the disk. A running member clears its own alarm below 90% of the quota; any other needs \
-         pontoon alarm disarm; see pontoon explain no-space"
-    } else if found.contains("CORRUPT") {
+    if found.contains("NOSPACE") {
+        let next = "writes are refused: enlarge the quota or the disk, or delete keys and compact. A running \
+                    member clears its own alarm below 90% of the quota; any other needs pontoon alarm disarm; \
+                    see pontoon explain no-space";
+        return Some(Finding::fail("alarms", found, next).with_compaction_warning());
+    }
+    let next = if found.contains("CORRUPT") {
         "the members' data differed: start all voters, and once no data check fails, run pontoon alarm disarm; \
          see pontoon explain corrupt"
     } else {
@@ -269,7 +271,7 @@ fn damaged_versions(cluster: &ClusterView) -> Option<Finding> {
     let found = reported(cluster, |status| &status.damaged)?;
     let next = "these versions cannot be read: start all members, as one may have a copy; if none has, \
                 overwrite or delete each key, and compact. The member's log names the keys";
-    Some(Finding::fail("damage", found, next))
+    Some(Finding::fail("damage", found, next).with_compaction_warning())
 }
 
 fn repairs(cluster: &ClusterView) -> Option<Finding> {
@@ -283,12 +285,7 @@ fn resources(cluster: &ClusterView) -> Option<Finding> {
     let state = cluster.state.as_ref()?;
     let warnings = &state.health.warnings;
     if !warnings.is_empty() {
-        return Some(Finding::warn(
-            "space",
-            warnings.join("; "),
-            "compact (--auto-compaction-retention), raise --quota-backend-bytes, or free disk space; to \
-             renew a certificate, replace its file, which is reloaded automatically",
-        ));
+        return Some(resource_warning(warnings));
     }
     let members = state.members.iter().filter_map(|member| {
         let status = member.figures.as_ref()?;
@@ -301,6 +298,24 @@ fn resources(cluster: &ClusterView) -> Option<Finding> {
     });
     let found: Vec<String> = members.collect();
     (!found.is_empty()).then(|| Finding::ok("space", found.join(", ")))
+}
+
+fn resource_warning(warnings: &[String]) -> Finding {
+    let is_certificate = |warning: &String| warning.contains(": its certificate ");
+    let is_short_of_space = !warnings.iter().all(is_certificate);
+    let mut next = Vec::new();
+    if warnings.iter().any(is_certificate) {
+        next.push("to renew a certificate, replace its file, which is reloaded automatically");
+    }
+    if is_short_of_space {
+        next.push("raise --quota-backend-bytes, free disk space, or compact (--auto-compaction-retention)");
+    }
+    let finding = Finding::warn("space", warnings.join("; "), next.join("; "));
+    if is_short_of_space {
+        finding.with_compaction_warning()
+    } else {
+        finding
+    }
 }
 
 fn versions(cluster: &ClusterView) -> Option<Finding> {
@@ -444,6 +459,20 @@ mod tests {
             last_election: None,
             state: None,
         }
+    }
+
+    #[test]
+    fn resource_advice_matches_the_warnings() {
+        let quota = resource_warning(&["a: 81% of the quota is used".to_string()]).next;
+        assert!(
+            quota.contains("undo") && !quota.contains("certificate"),
+            "{quota}"
+        );
+        let expiry = resource_warning(&["a: its certificate has expired".to_string()]).next;
+        assert!(
+            expiry.contains("renew") && !expiry.contains("compact"),
+            "{expiry}"
+        );
     }
 
     fn problems(cluster: &ClusterView) -> Vec<(&'static str, Verdict, String)> {

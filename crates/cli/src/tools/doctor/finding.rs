@@ -5,6 +5,10 @@ use serde_json::{Value, json};
 use crate::terminal::format::{Printable, table};
 use crate::terminal::shown::shown;
 
+/// A revert that fails at the quota leads the operator to `doctor`.
+const COMPACTION_WARNING: &str = "Compaction discards the history that an undo needs: if you still have to \
+                                      revert a change, compact only up to a revision before it";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     Ok,
@@ -43,6 +47,12 @@ impl Finding {
 
     pub fn fail(check: &'static str, found: impl Into<String>, next: impl Into<String>) -> Finding {
         Finding::new(check, Verdict::Fail, found, next)
+    }
+
+    /// Marks advice that includes a compaction.
+    pub fn with_compaction_warning(mut self) -> Finding {
+        self.next = format!("{}. {COMPACTION_WARNING}", self.next);
+        self
     }
 
     fn new(

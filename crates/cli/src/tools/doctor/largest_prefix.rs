@@ -86,5 +86,5 @@ fn describe(usage: &KeyUsage) -> Finding {
     } else {
         "delete the keys that are not needed, and compact; pontoon du lists all prefixes"
     };
-    Finding::warn(CHECK, found, next)
+    Finding::warn(CHECK, found, next).with_compaction_warning()
 }
