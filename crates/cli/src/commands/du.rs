@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
-use crate::terminal::format::{Printable, table};
+use crate::terminal::format::{Printable, Style, key_label, table};
 use crate::terminal::shown::shown_key;
 
 const HELP: &str = "\
@@ -45,7 +45,11 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     };
     let usage = context.client.usage(request).await;
     let usage = usage.map_err(|error| CommandError::of_extension(error, "du"))?;
-    let report = Report { prefix, usage };
+    let report = Report {
+        prefix,
+        usage,
+        style: context.style,
+    };
     context.print(report.lines().into_bytes(), &report)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -53,6 +57,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
 struct Report {
     prefix: Bytes,
     usage: UsageResponse,
+    style: Style,
 }
 
 impl Report {
@@ -60,16 +65,20 @@ impl Report {
         [&self.prefix[..], &child.name].concat()
     }
 
+    fn label(&self, child: &KeyUsage) -> String {
+        if self.style.hex {
+            key_label(&self.path(child), self.style)
+        } else {
+            shown_key(&self.path(child))
+        }
+    }
+
     fn rows(&self) -> impl Iterator<Item = [String; 5]> {
         let label = match self.usage.omitted {
             0 => "(total)".to_string(),
             omitted => format!("(total, with {omitted} smaller rows)"),
         };
-        let children = self
-            .usage
-            .children
-            .iter()
-            .map(|child| (child, shown_key(&self.path(child))));
+        let children = self.usage.children.iter().map(|child| (child, self.label(child)));
         children
             .chain(self.usage.total.iter().zip([label]))
             .map(|(usage, name)| {
