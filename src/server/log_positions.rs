@@ -3,6 +3,8 @@
 //! Each member is polled at a different time. Under load, the raw figures would show lag that does not exist, and
 //! commits that no follower has. So a follower's last index is the leader's match index for it, and only its
 //! number of unapplied entries comes from its own report.
+//!
+//! The last report of an unreachable member is only a lower bound, so it never limits the others' positions.
 
 use crate::journal::status::cluster::MemberSnapshot;
 use crate::journal::status::event::Role;
@@ -12,7 +14,7 @@ pub fn align(members: &mut [MemberSnapshot]) {
     let leader = leader(members).cloned();
     let leader = leader.as_ref();
     let voters = members.iter().filter(|member| member.voter);
-    let mut ends: Vec<u64> = voters.map(|voter| last_index(voter, leader)).collect();
+    let mut ends: Vec<u64> = voters.map(|voter| max_last_index(voter, leader)).collect();
     ends.sort_unstable();
     // Even the leader publishes its match indexes later than its commit index.
     let at_majority = ends.iter().rev().nth(ends.len() / 2).copied().unwrap_or(u64::MAX);
@@ -28,13 +30,16 @@ pub fn align(members: &mut [MemberSnapshot]) {
             status.last = last;
             status.committed = committed.min(last).min(at_majority);
             status.applied = status.committed.saturating_sub(unapplied);
+            if let Some(leader) = followed.filter(|_| unapplied == 0 && status.committed == committed) {
+                status.revision = leader.revision;
+            }
         });
     }
 }
 
-/// The last report of the latest leader, which may have stopped since.
+/// The latest of the leaders that respond.
 fn leader(members: &[MemberSnapshot]) -> Option<&MemberStatus> {
-    let statuses = members.iter().filter_map(|member| member.figures.as_deref());
+    let statuses = members.iter().filter_map(MemberSnapshot::running);
     statuses
         .filter(|status| status.role == Role::Leader)
         .max_by_key(|status| status.term)
@@ -51,6 +56,16 @@ fn is_following(member: &MemberSnapshot, leader: &MemberStatus) -> bool {
     member.running().is_some_and(follows) && match_index(member, leader).is_some()
 }
 
+/// Without a report from the member or from a leader, its log may have grown by any amount.
+fn max_last_index(member: &MemberSnapshot, leader: Option<&MemberStatus>) -> u64 {
+    let is_matched = leader.is_some_and(|leader| match_index(member, leader).is_some());
+    if is_matched || member.running().is_some() {
+        last_index(member, leader)
+    } else {
+        u64::MAX
+    }
+}
+
 /// An unknown log may contain anything.
 fn last_index(member: &MemberSnapshot, leader: Option<&MemberStatus>) -> u64 {
     let matched = leader.and_then(|leader| match_index(member, leader));
@@ -64,8 +79,8 @@ mod tests {
     use super::*;
     use crate::journal::Id;
 
-    /// Aligns each member's last, committed and applied index. The first member is the leader.
-    fn aligned(reported: [[u64; 3]; 3], matched: [u64; 2]) -> Vec<[u64; 3]> {
+    /// Members with these last, committed and applied indexes. The first member is the leader.
+    fn members(reported: [[u64; 3]; 3], matched: [u64; 2]) -> Vec<MemberSnapshot> {
         let member = |(id, [last, committed, applied]): (u64, [u64; 3])| {
             let status = MemberStatus {
                 role: if id == 0 { Role::Leader } else { Role::Follower },
@@ -74,6 +89,7 @@ mod tests {
                 last,
                 committed,
                 applied,
+                revision: applied as i64,
                 ..MemberStatus::default()
             };
             MemberSnapshot {
@@ -84,12 +100,40 @@ mod tests {
                 ..MemberSnapshot::default()
             }
         };
-        let mut members: Vec<_> = (0..).zip(reported).map(member).collect();
+        (0..).zip(reported).map(member).collect()
+    }
+
+    /// The aligned indexes of the running members.
+    fn positions(mut members: Vec<MemberSnapshot>) -> Vec<[u64; 3]> {
         align(&mut members);
         let statuses = members.iter().filter_map(MemberSnapshot::running);
         statuses
             .map(|status| [status.last, status.committed, status.applied])
             .collect()
+    }
+
+    fn aligned(reported: [[u64; 3]; 3], matched: [u64; 2]) -> Vec<[u64; 3]> {
+        positions(members(reported, matched))
+    }
+
+    #[test]
+    fn last_reports_of_unreachable_members_do_not_hide_applied_entries() {
+        let mut members = members([[60; 3], [55; 3], [101, 100, 100]], [60, 60]);
+        for member in &mut members[..2] {
+            member.age_ms = Some(60_000);
+        }
+        assert_eq!(positions(members), [[101, 100, 100]]);
+    }
+
+    #[test]
+    fn follower_without_lag_has_the_revision_of_the_leader() {
+        let mut members = members([[100; 3], [60; 3], [20; 3]], [100, 25]);
+        align(&mut members);
+        let statuses = members.iter().filter_map(MemberSnapshot::running);
+        assert_eq!(
+            Vec::from_iter(statuses.map(|status| status.revision)),
+            [100, 100, 20]
+        );
     }
 
     #[test]

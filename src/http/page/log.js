@@ -3,7 +3,15 @@
 import { $, el, setTermColour, setText, sync } from "./dom.js";
 
 const ROWS = 12;
-const STATES = ["not in its log", "in its log", "committed", "applied", "conflicting entry"];
+/** The description and the style of each state. */
+const STATES = [
+  ["not in its log", "m0"],
+  ["in its log", "m1"],
+  ["committed", "m2"],
+  ["applied", "m3"],
+  ["conflicting entry", "m0 other"],
+  ["unknown, as it does not respond", "m0 unknown"],
+];
 
 export class Log {
   draw(sample, leader) {
@@ -25,12 +33,12 @@ export class Log {
       (line, entry) => {
         sample.members.forEach((member, at) => {
           const mark = line.children[at + 2].firstChild;
-          const state = stateOf(entry, member);
-          const kind = `mark m${state === 4 ? 0 : state}${state === 4 ? " other" : ""}`;
+          const [state, style] = STATES[stateOf(entry, member)];
+          const kind = `mark ${style}`;
           if (mark.className === kind) return;
           mark.className = kind;
-          mark.title = `${member.name}: ${STATES[state]}`;
-          setText(mark.nextSibling, STATES[state]);
+          mark.title = `${member.name}: ${state}`;
+          setText(mark.nextSibling, state);
         });
       },
     );
@@ -55,7 +63,9 @@ function row(entry, members) {
 /** A member's progress on an entry: an index into STATES. */
 function stateOf(entry, member) {
   const figures = member.figures;
-  if (!figures || entry.i > figures.last) return 0;
+  // A member may have received and applied more after its last report.
+  if (!member.alive && !(entry.i <= figures?.applied)) return 5;
+  if (entry.i > figures.last) return 0;
   const own = figures.tail.find((other) => other.i === entry.i);
   if (own && own.t !== entry.t) return 4;
   if (entry.i <= figures.applied) return 3;

@@ -112,7 +112,8 @@ export class Members {
       facts[1],
       rttUs ? `${(rttUs / 1000).toFixed(rttUs < 10_000 ? 2 : 0)} ms round trip to the leader` : "",
     );
-    setText(facts[2], figures?.revision !== undefined ? `revision ${formatNumber(figures.revision)}` : "");
+    const revision = figures?.revision === undefined ? "" : `revision ${formatNumber(figures.revision)}`;
+    setText(facts[2], revision && !member.alive ? `last reported ${revision}` : revision);
     setText(
       facts[3],
       figures?.snapshot !== undefined ? `snapshot at entry ${formatNumber(figures.snapshot)}` : "",
@@ -153,8 +154,8 @@ function drawProblems(card, member, problems) {
 }
 
 export function lastContact(member) {
-  if (member.age_ms !== null) return `last contact ${formatDuration(member.age_ms)} ago`;
-  return member.downSince ? `down since ${formatMoment(member.downSince)}` : "no contact yet";
+  if (member.downSince) return `down since ${formatMoment(member.downSince)}`;
+  return member.age_ms === null ? "no contact yet" : `last contact ${formatDuration(member.age_ms)} ago`;
 }
 
 /** The position of member number `at` of `count` on the ring. */

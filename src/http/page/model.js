@@ -5,6 +5,8 @@ const MAX_SAMPLES = 2400;
 const MAX_RECORDS = 4000;
 /** A member whose last status is older than this counts as not responding. */
 export const STALE_MS = 1600;
+/** A link goes down at most this long after the last contact. An older status was not the last contact. */
+const DETECTION_MS = 3000;
 /** Samples that the clock offset is estimated from. */
 const SKEW_SAMPLES = 240;
 /** Clocks that differ by less are treated as equal. */
@@ -62,10 +64,13 @@ export class Model {
       member.alive = member.figures !== null && member.age_ms < STALE_MS && !this.hasCrashed(member, sample);
       member.rate = rate(member, known);
     }
-    const links = Model.leader(sample)?.figures.links ?? {};
+    // Members are polled only while a page is open. If one failed before that, its links show when.
+    const reporters = sample.members.filter((member) => member.alive);
     for (const member of sample.members) {
-      // If a member failed before the page was opened, the leader reports when.
-      if (links[member.id]?.up === false) member.downSince = links[member.id].since;
+      const links = reporters.map(({ figures }) => figures.links?.[member.id]);
+      const times = links.filter((link) => link?.up === false && link.since).map((link) => link.since);
+      const seenAt = member.age_ms === null ? 0 : sample.now - member.age_ms;
+      if (Math.max(...times) > seenAt + DETECTION_MS) member.downSince = Math.max(...times);
     }
     this.samples.push(sample);
     if (this.samples.length > MAX_SAMPLES) this.samples.shift();
@@ -149,7 +154,8 @@ export class Model {
       } else if (changes.at(-1)?.alive !== false) {
         // It failed at some time after its last status. If it was the leader, its followers recorded when.
         const lostAt = losses.map(lossTime).find((at) => at >= seenAt && at < seenAt + STALE_MS);
-        changes.push({ at: lostAt ?? Math.max(seenAt, changes.at(-1)?.at ?? 0), term, alive: false });
+        const at = lostAt ?? Math.max(member.downSince ?? seenAt, changes.at(-1)?.at ?? 0);
+        changes.push({ at, term, alive: false });
       }
     }
     const first = this.samples[0]?.now ?? Infinity;
