@@ -83,6 +83,7 @@ files! {
     "/ui/route.js", "route.js", SCRIPT;
     "/ui/selection.js", "selection.js", SCRIPT;
     "/ui/summaries.js", "summaries.js", SCRIPT;
+    "/ui/tabs.js", "tabs.js", SCRIPT;
     "/ui/timeline.js", "timeline.js", SCRIPT;
     "/ui/icon.svg", "icon.svg", IMAGE;
 }

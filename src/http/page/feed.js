@@ -2,6 +2,7 @@
 // The page stays with its first cluster: through a tunnel, a member's advertised URL can lead to another.
 
 import { readPermissions } from "./permissions.js";
+import { holdStream } from "./tabs.js";
 
 /** Switch members after this long without a message: a paused process keeps its connections open. */
 const SILENCE_TIMEOUT_MS = 2500;
@@ -18,7 +19,10 @@ export class Feed extends EventTarget {
     /** The URL of the member that was connected last. */
     this.base = home;
     this.cluster = null;
-    this.open();
+    holdStream((signal) => {
+      signal.addEventListener("abort", () => this.close());
+      this.open();
+    });
   }
 
   open() {
@@ -53,18 +57,22 @@ export class Feed extends EventTarget {
     this.watchdog = setTimeout(() => this.tryNextMember(), SILENCE_TIMEOUT_MS);
   }
 
+  close() {
+    clearTimeout(this.watchdog);
+    clearTimeout(this.retry);
+    this.source?.close();
+    this.source = null;
+  }
+
   /** Leaves the current member and connects to the next one. */
   tryNextMember() {
-    clearTimeout(this.watchdog);
-    this.source.close();
-    this.source = null;
+    this.close();
     if (this.isConnected) {
       this.isConnected = false;
       this.emit("lost", this.base);
     }
     this.at = (this.at + 1) % this.bases.length;
     this.attempts += 1;
-    clearTimeout(this.retry);
     this.retry = setTimeout(() => this.open(), this.attempts < this.bases.length ? 0 : RETRY_MS);
   }
 

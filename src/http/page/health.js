@@ -112,3 +112,6 @@ export const DISCONNECTED = {
     finding("bad", "No member responds to this page", "Check your network, and run", "pontoon doctor"),
   ],
 };
+
+/** The verdict while other tabs hold the streams (tabs.js). */
+export const PAUSED = { level: "warn", label: "Paused", summary: DISCONNECTED.summary, findings: [] };

@@ -8,6 +8,7 @@ import { KeySizes } from "./key-sizes.js";
 import { KeyTree } from "./key-tree.js";
 import { watchPrefix } from "./key-watch.js";
 import { href, navigate, remember } from "./route.js";
+import { holdStream } from "./tabs.js";
 
 const TYPING_PAUSE_MS = 300;
 /** Within these limits, a watch pauses between refreshes for PAUSE_FACTOR times as long as the last
@@ -160,10 +161,11 @@ export class KeysView {
     this.watching?.abort();
     if (!$("watch").checked) return;
     this.watching = new AbortController();
-    watchPrefix(this.gateway, this.tree.root, this.watching.signal, {
+    const handlers = {
       onChange: () => this.refreshSoon(),
       onError: (error) => say(`watch interrupted, resuming (${error.message})`),
-    });
+    };
+    holdStream((signal) => watchPrefix(this.gateway, this.tree.root, signal, handlers), this.watching.signal);
   }
 
   /** Refreshes once for any number of events. */

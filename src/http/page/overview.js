@@ -13,10 +13,11 @@ import {
   setChildren,
   setText,
 } from "./dom.js";
-import { DISCONNECTED, archives, assess, resolveArchives } from "./health.js";
+import { DISCONNECTED, PAUSED, archives, assess, resolveArchives } from "./health.js";
 import { roleText } from "./members.js";
 import { Model } from "./model.js";
 import { RecentChanges } from "./recent-changes.js";
+import { isPaused } from "./tabs.js";
 
 const DRAW_INTERVAL_MS = 500;
 const MEASURE_INTERVAL_MS = 2500;
@@ -59,7 +60,7 @@ export class Overview {
 
   measure() {
     const sample = this.model.samples.at(-1);
-    if (!sample || !this.isShown || document.hidden) return;
+    if (!sample || !this.isShown || document.hidden || isPaused()) return;
     this.charts.refresh();
     refreshClients(this.gateway);
     if (this.gateway.user) resolveArchives(this.gateway, sample);
@@ -67,6 +68,8 @@ export class Overview {
 
   draw() {
     const sample = this.model.samples.at(-1);
+    $("paused").hidden = !isPaused();
+    if (isPaused()) return drawHealth(PAUSED);
     if (!sample) return;
     // The header shows the verdict in every view.
     drawHealth(this.model.now() - sample.now > DISCONNECTED_AFTER_MS ? DISCONNECTED : assess(sample));
