@@ -1,31 +1,41 @@
 // Groups consecutive revisions, so that a script's 300 deletes are one row with one undo.
 //
-// The revisions of a group have the same author, kind and top-level folder.
-// Other authors' writes do not end a group. A pause does, and so does another kind of change by the same
-// author under the group's prefix, which an undo of the group would otherwise include.
+// The revisions of a group have the same author and kind, and either the same top-level folder or the same
+// name below it, as in tenant1/conf and tenant2/conf. A pause ends a group. Other authors' writes do not.
+//
+// An undo selects all of the author's changes under the group's prefix. So a group never grows in a way that
+// would make it cover a change by that author which belongs to another row.
 
 import { commonPrefix } from "./key-bytes.js";
 
 export const MAX_PAUSE_MS = 10_000;
 /** More deletes than a default transaction holds are a range delete, which must not join routine ones. */
 const BULK_DELETES = 128;
+/** With more groups of one author in progress, the least recently extended one ends. */
+const MAX_OPEN_GROUPS = 32;
 
-const kindOf = ({ stamp, puts, deletes, isCompacted }) =>
-  [stamp.cause, puts > 0, deletes > BULK_DELETES, isCompacted].join();
-
-const topFolder = (prefix) => prefix.match(/^\/*[^/]*\//)?.[0] ?? "";
+const causeOf = ({ stamp, deletes, isCompacted }) => [stamp.cause, deletes > BULK_DELETES, isCompacted].join();
+const spanOf = ({ firstKey, lastKey }) => `${firstKey}\0${lastKey}`;
+const topFolder = ({ prefix }) => prefix.match(/^\/*[^/]*\//)?.[0] ?? "";
+const nameBelow = (summary) => summary.firstKey.slice(topFolder(summary).length);
+const isNear = (time, other) => Math.abs(time - other) <= MAX_PAUSE_MS;
 
 export class Group {
   /** Starts a group with the summary of its newest revision. */
   constructor(newest) {
     const { firstKey, lastKey } = newest;
     Object.assign(this, { newest, firstKey, lastKey, revisions: 0, puts: 0, deletes: 0, keys: 0, peak: 0 });
-    this.spans = new Set();
+    /** The time of the oldest change to each span of keys. */
+    this.spans = new Map();
+    /** The spans that have had no heartbeat. */
+    this.quietSpans = new Set();
+    /** A prefix of this length or less would cover a change that is not in the group. */
+    this.barrier = -1;
     this.addOlder(newest);
   }
 
   addOlder(summary) {
-    const { firstKey, lastKey, puts, deletes } = summary;
+    const { firstKey, lastKey, puts, deletes, time } = summary;
     this.oldest = summary;
     this.revisions += 1;
     this.puts += puts;
@@ -33,10 +43,15 @@ export class Group {
     this.peak = Math.max(this.peak, puts + deletes);
     if (firstKey < this.firstKey) this.firstKey = firstKey;
     if (lastKey > this.lastKey) this.lastKey = lastKey;
-    // An estimate of the distinct keys, in which a heartbeat counts once.
-    const span = `${firstKey}\0${lastKey}`;
-    if (!this.spans.has(span)) this.keys += puts + deletes;
-    this.spans.add(span);
+    const span = spanOf(summary);
+    if (this.isHeartbeat(summary)) this.quietSpans.delete(span);
+    else this.activeTime = time;
+    if (!this.spans.has(span)) {
+      // An estimate of the distinct keys.
+      this.keys += puts + deletes;
+      this.quietSpans.add(span);
+    }
+    this.spans.set(span, time);
   }
 
   /** The longest prefix of all keys. */
@@ -50,39 +65,70 @@ export class Group {
 
   /** Whether a revision from this time is close enough to join the group. */
   reaches(time) {
-    return Math.abs(this.oldest.time - time) <= MAX_PAUSE_MS;
+    return isNear(this.oldest.time, time) && this.prefix.length > this.barrier;
+  }
+
+  isHeartbeat(summary) {
+    return isNear(this.spans.get(spanOf(summary)), summary.time);
+  }
+
+  /** Whether an older revision, which the group reaches, can join it. */
+  admits(summary) {
+    // A heartbeat does not bridge the pause between two deployments. It only continues other heartbeats.
+    const isContinuous =
+      isNear(this.activeTime, summary.time) || (this.isHeartbeat(summary) && this.quietSpans.size === 0);
+    const prefix = commonPrefix(this.prefix, commonPrefix(summary.firstKey, summary.lastKey));
+    return isContinuous && prefix.length > this.barrier && causeOf(summary) === causeOf(this.newest);
+  }
+
+  resembles(summary) {
+    const { newest, oldest } = this;
+    const isRelated = topFolder(summary) === topFolder(oldest) || nameBelow(summary) === nameBelow(oldest);
+    return isRelated && summary.puts > 0 === newest.puts > 0;
+  }
+
+  /** Records a change by the group's author that is not in the group. */
+  exclude({ firstKey, lastKey }) {
+    const key = this.firstKey;
+    const shared = [firstKey, lastKey].map((other) => commonPrefix(key, other).length);
+    this.barrier = firstKey <= key && key <= lastKey ? Infinity : Math.max(this.barrier, ...shared);
   }
 }
 
 /** Receives summaries newest first, and lists their groups in that order. */
 export class Grouping {
   groups = [];
-  /** The groups that can still grow: by author and top-level folder, and then by kind. */
-  lanes = new Map();
+  /** For each author, the groups that can still grow, most recently extended first. */
+  open = new Map();
 
   addOlder(summary) {
-    const lane = this.laneOf(summary);
-    const kind = kindOf(summary);
-    for (const [otherKind, { prefix }] of lane) {
-      const overlaps = summary.lastKey >= prefix && summary.firstKey.slice(0, prefix.length) <= prefix;
-      if (otherKind !== kind && overlaps) lane.delete(otherKind);
-    }
-    if (lane.get(kind)?.reaches(summary.time)) return lane.get(kind).addOlder(summary);
-    const group = new Group(summary);
-    this.groups.push(group);
-    lane.set(kind, group);
+    const open = this.openGroups(summary).filter((group) => group.reaches(summary.time));
+    const admitting = open.filter((group) => group.admits(summary));
+    // A script that deletes and puts each key in turn alternates between the kinds.
+    let group =
+      admitting.find((one) => one.resembles(summary)) ??
+      admitting.find((one) => spanOf(one.oldest) === spanOf(summary));
+    if (group) group.addOlder(summary);
+    else this.groups.push((group = new Group(summary)));
+    const others = open.filter((other) => other !== group);
+    // The group of all hidden authors has no undo.
+    if (!summary.isHidden) for (const other of others) other.exclude(summary);
+    // Without an author, only a single revision can be selected.
+    if (summary.author || summary.isHidden)
+      this.open.set(summary.author, [group, ...others].slice(0, MAX_OPEN_GROUPS));
+  }
+
+  /** Receives a summary that gets no row. */
+  omit(summary) {
+    if (summary.author) for (const group of this.openGroups(summary)) group.exclude(summary);
   }
 
   /** Whether a revision from this time could still join `group`. */
   canGrow(group, time) {
-    return group.reaches(time) && [...this.laneOf(group.newest).values()].includes(group);
+    return group.reaches(time) && this.openGroups(group.newest).includes(group);
   }
 
-  laneOf({ author, prefix }) {
-    // Without an author, only a single revision can be selected.
-    if (!author) return new Map();
-    const name = JSON.stringify([author, topFolder(prefix)]);
-    if (!this.lanes.has(name)) this.lanes.set(name, new Map());
-    return this.lanes.get(name);
+  openGroups({ author, isHidden }) {
+    return ((author || isHidden) && this.open.get(author)) || [];
   }
 }

@@ -2,6 +2,7 @@
 
 import { CANARY_PREFIX } from "./canary.js";
 import { Group, Grouping } from "./change-groups.js";
+import { clusterTime } from "./connection.js";
 import { $, el, formatMoment, localIso, setText } from "./dom.js";
 import { fromText, keyName, toText } from "./key-bytes.js";
 import { RevisionPanel } from "./revision.js";
@@ -19,7 +20,9 @@ const toLocal = (utc) => (Number.isNaN(Date.parse(utc)) ? "" : localIso(Date.par
 function addPage(list, { summaries, next, compacted }) {
   const { filters, grouping } = list;
   for (const summary of summaries) {
-    if (filters.prefix === "" && summary.prefix.startsWith(CANARY_PREFIX)) list.omitsCanary = true;
+    const isCanary = filters.prefix === "" && summary.prefix.startsWith(CANARY_PREFIX);
+    list.omitsCanary ||= isCanary;
+    if (isCanary) grouping.omit(summary);
     else if (filters.ungrouped) grouping.groups.push(new Group(summary));
     else grouping.addOlder(summary);
     list.oldestTime = summary.time;
@@ -27,6 +30,10 @@ function addPage(list, { summaries, next, compacted }) {
   list.request.before_revision = next;
   Object.assign(list, { compacted, isComplete: !next });
 }
+
+/** Groups are filtered by kind here, as their undo would include the changes that the member left out. */
+const matchingGroups = ({ grouping, filters: { kind } }) =>
+  grouping.groups.filter((group) => !kind || group[kind] > 0);
 
 const mayBeginEarlier = (list, group) => !list.isComplete && list.grouping.canGrow(group, list.oldestTime);
 
@@ -105,7 +112,7 @@ export class ChangesView {
 
   search() {
     const { filters } = this;
-    this.list = { filters, url: href("changes", filters), grouping: new Grouping(), searchedAt: Date.now() };
+    this.list = { filters, url: href("changes", filters), grouping: new Grouping() };
     $("changes").replaceChildren();
     $("changes-more").hidden = true;
     this.load(this.list);
@@ -117,12 +124,14 @@ export class ChangesView {
     list.isLoading = true;
     setText($("changes-says"), "Searching…");
     try {
+      list.searchedAt ??= await clusterTime();
       list.request ??= await this.firstRequest(list.filters);
       const deadline = performance.now() + PAGE_TIME_MS;
       const wanted = this.links().length + PAGE_ROWS;
-      const { groups } = list.grouping;
-      const needsMore = () =>
-        groups.length < wanted || groups.slice(0, wanted).some((group) => mayBeginEarlier(list, group));
+      const needsMore = () => {
+        const groups = matchingGroups(list).slice(0, wanted);
+        return groups.length < wanted || groups.some((group) => mayBeginEarlier(list, group));
+      };
       while (!list.isComplete && needsMore() && performance.now() < deadline) {
         const page = await readSummaries(this.gateway, list.filters.prefix, list.request);
         if (list !== this.list) return;
@@ -137,7 +146,7 @@ export class ChangesView {
   }
 
   draw(list, count) {
-    const { groups } = list.grouping;
+    const groups = matchingGroups(list);
     const row = (group) => {
       const link = groupLink(group, list.filters, mayBeginEarlier(list, group) && "may have begun earlier");
       return el("li", { "data-revision": group.newest.revision }, link);
@@ -148,9 +157,9 @@ export class ChangesView {
     setText($("changes-says"), this.notes(list));
   }
 
-  async firstRequest({ author, kind, since, until }) {
+  async firstRequest({ author, kind, since, until, ungrouped }) {
     if (!["", "puts", "deletes"].includes(kind)) throw new Error("the URL has an unknown kind of change");
-    const request = { author: toText(author) ?? author, kind: kind.toUpperCase() || "ALL" };
+    const request = { author: toText(author) ?? author, kind: (ungrouped && kind.toUpperCase()) || "ALL" };
     if (since) {
       const { revision, outcome } = await this.revisionAt(Date.parse(since) - 1);
       request.min_revision = outcome === "COMPACTED" ? revision : String(BigInt(revision) + 1n);

@@ -28,6 +28,11 @@ feed.addEventListener("members", ({ detail }) => {
   avoidIsolatedMember(detail, here);
 });
 
+const firstSample = new Promise((resolve) => feed.addEventListener("members", resolve, { once: true }));
+
+/** Resolves to the time by the member's clock, which stamps the changes. The browser's may be hours off. */
+export const clusterTime = () => firstSample.then(() => model.now());
+
 /** A member that cannot reach its peers cannot show them either, so the page tries another one, once. */
 function avoidIsolatedMember(sample, here) {
   const problems = reportedProblems(sample);

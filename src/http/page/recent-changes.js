@@ -2,13 +2,14 @@
 
 import { CANARY_PREFIX } from "./canary.js";
 import { Grouping, MAX_PAUSE_MS } from "./change-groups.js";
-import { $, el, formatMoment, setChildren, setText } from "./dom.js";
+import { clusterTime } from "./connection.js";
+import { $, el, formatCount, formatMoment, setChildren, setText } from "./dom.js";
 import { keyName } from "./key-bytes.js";
 import { startPrefix } from "./permissions.js";
 import { RecentHistory } from "./recent-history.js";
-import { hasNothingToUndo } from "./revert-plan.js";
+import { countOverwritten } from "./revert-plan.js";
 import { selectGroup } from "./selection.js";
-import { groupLink, historyError } from "./summaries.js";
+import { groupLink, historyError, readGroup, revisionsBetween } from "./summaries.js";
 
 /** Groups with nothing left to undo count only toward the second limit. */
 const SHOWN_GROUPS = 6;
@@ -21,7 +22,10 @@ const SMALL_GROUP_KEYS = 5000;
 /** Sorts groups by size. One that spans the whole period is routine, so only its largest revision counts. */
 function rank({ summaries, since }, now) {
   const grouping = new Grouping();
-  for (const summary of summaries) if (!summary.prefix.startsWith(CANARY_PREFIX)) grouping.addOlder(summary);
+  for (const summary of summaries) {
+    if (summary.prefix.startsWith(CANARY_PREFIX)) grouping.omit(summary);
+    else grouping.addOlder(summary);
+  }
   const isRoutine = ({ oldest, newest }) =>
     oldest.time < since + MAX_PAUSE_MS && newest.time > now - MAX_PAUSE_MS;
   const size = (group) => (isRoutine(group) ? group.peak : group.keys);
@@ -38,9 +42,16 @@ function describePeriod({ summaries, since, deletesSince, isComplete, compacted 
 /** Whether the `later` summaries may have undone a group. Checking a large group takes many requests, so its
  * last key must have changed, which an undo writes last. */
 function isWorthChecking({ oldest, newest, keys, firstKey, lastKey }, later) {
+  if (oldest !== newest && !newest.author) return false;
   if (newest.revision - oldest.revision > MAX_CHECKED_REVISIONS) return false;
   const from = keys <= SMALL_GROUP_KEYS ? firstKey : lastKey;
   return later.some((summary) => summary.firstKey <= lastKey && summary.lastKey >= from);
+}
+
+function describeRemainder(overwritten) {
+  if (overwritten === null) return null;
+  if (overwritten === 0) return "nothing left to undo";
+  return `an undo would skip ${formatCount(overwritten, "key")} that changed since`;
 }
 
 const idOf = ({ oldest, newest }) => `${oldest.revision}-${newest.revision}`;
@@ -49,7 +60,8 @@ export class RecentChanges {
   constructor(gateway) {
     this.gateway = gateway;
     this.history = new RecentHistory(gateway);
-    /** For each checked group, the store's revision at the check, and whether nothing was left to undo. */
+    /** For each checked group, the store's revision at the check, and the result of
+     * `countOverwritten`. */
     this.checks = new Map();
   }
 
@@ -66,11 +78,12 @@ export class RecentChanges {
 
   async refresh() {
     const turn = (this.turn = Symbol());
-    const now = Date.now();
     try {
-      const recent = await this.history.read();
+      const now = await clusterTime();
+      const recent = await this.history.read(now);
+      const groups = [];
+      for (const group of rank(recent, now)) groups.push(await this.complete(group, recent));
       if (turn !== this.turn) return;
-      const groups = rank(recent, now);
       const prefix = startPrefix(this.gateway);
       setText($("recent-says"), describePeriod(recent) + (prefix ? ` Only under ${keyName(prefix)}` : ""));
       this.checks = new Map(groups.map(idOf).map((id) => [id, this.checks.get(id)]));
@@ -88,14 +101,22 @@ export class RecentChanges {
     }
   }
 
+  /** Of the time before `since`, only the deletes have been read, but a row must count all that it undoes. */
+  async complete(group, { since }) {
+    const { oldest, newest, prefix } = group;
+    if (oldest === newest || oldest.time > since || !newest.author) return group;
+    const request = { ...revisionsBetween(oldest.revision, newest.revision), author: newest.author };
+    return (await readGroup(this.gateway, prefix, request)).group ?? group;
+  }
+
   /** Checks whether a group has anything left to undo, if its keys may have changed since the last check. */
   async check(group, summaries) {
     const last = this.checks.get(idOf(group)) ?? { revision: group.newest.revision };
     const later = summaries.filter(({ revision }) => revision > last.revision);
-    if (last.isSettled || !isWorthChecking(group, later)) return;
-    const check = { revision: later[0].revision };
+    if (!isWorthChecking(group, later)) return;
+    const check = { ...last, revision: later[0].revision };
     this.checks.set(idOf(group), check);
-    check.isSettled = await hasNothingToUndo(this.gateway, selectGroup(group));
+    check.overwritten = await countOverwritten(this.gateway, selectGroup(group));
   }
 
   draw(groups, { since, deletesSince = since }) {
@@ -103,9 +124,10 @@ export class RecentChanges {
     let open = 0;
     for (const group of groups) {
       if (open === SHOWN_GROUPS) break;
-      const isSettled = this.checks.get(idOf(group))?.isSettled;
-      const isPartial = group.reaches(group.puts > 0 ? since : deletesSince);
-      const remark = isPartial ? "may have begun earlier" : isSettled && "nothing left to undo";
+      const overwritten = this.checks.get(idOf(group))?.overwritten ?? null;
+      const isSettled = overwritten !== null && overwritten < group.keys / 2;
+      const isPartial = group.reaches(group.newest.puts > 0 ? since : deletesSince);
+      const remark = isPartial ? "may have begun earlier" : describeRemainder(overwritten);
       rows.push(el("li", { class: isSettled && !isPartial && "settled" }, groupLink(group, {}, remark)));
       if (!isSettled) open += 1;
     }

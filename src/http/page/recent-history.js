@@ -15,8 +15,8 @@ export class RecentHistory {
 
   /** Resolves to the `summaries` that can be undone, newest first. They include all changes from the time
    * `since`, and all deletes from `deletesSince`. */
-  async read() {
-    const start = Date.now() - PERIOD_MS;
+  async read(now) {
+    const start = now - PERIOD_MS;
     const { summaries, isComplete, compacted } = await this.update(start);
     if (isComplete) return { summaries, isComplete, compacted, since: start };
     // Deletes are rarer than puts, so the same effort finds much older ones.

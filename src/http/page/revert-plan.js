@@ -2,7 +2,7 @@
 // The browser downloads only the keys that changed, however large the prefix is.
 
 import { compareKeys, valueBytes } from "./key-reads.js";
-import { changedSince, selectedKeys } from "./selection.js";
+import { authorOf, changedSince, isOverwritten, selectedKeys } from "./selection.js";
 
 /** A plan is held in memory. Larger ones are left to the command line. */
 const MAX_CHANGES = 250_000;
@@ -11,49 +11,61 @@ const MAX_BYTES = 128 << 20;
 
 const differs = ({ older, newer }) => older?.value !== newer?.value || older?.lease !== newer?.lease;
 
+async function currentRevision(gateway, { range }) {
+  const { header } = await gateway.call("/v3/kv/range", { key: range.key, count_only: true });
+  return BigInt(header.revision);
+}
+
 /** The selected keys, with the changes after the selection taken into account, or null if too many. */
 async function candidates(gateway, selection, now) {
   if (selection.changeCount > MAX_CHANGES) return null;
   const traces = await selectedKeys(gateway, selection, MAX_HISTORY_PAGES);
   if (!traces) return null;
   const keys = traces.map(({ key }) => key);
-  const changed = await changedSince(gateway, keys, selection.keepAfter);
+  const changed = await changedSince(gateway, keys, selection.keepAfter, now + 1n);
   return traces.map((trace) => ({
     ...trace,
-    ...(changed.has(trace.key) && { isOverwritten: true, author: changed.get(trace.key) }),
+    later: changed.get(trace.key) ?? trace.later,
     newerRevision: now,
   }));
 }
 
 /** Adds `now` and `differences` to a selection. `differences` is null if the plan is too large. */
 export async function planRevert(gateway, selection, onProgress) {
-  const { header } = await gateway.call("/v3/kv/range", { key: selection.range.key, count_only: true });
-  const now = BigInt(header.revision);
+  const now = await currentRevision(gateway, selection);
   const plan = { keepAfter: now, ...selection, now, differences: null };
   const keys = await candidates(gateway, plan, now);
   if (!keys) return plan;
-  const compared = [];
-  let bytes = 0;
+  const differences = [];
+  let [bytes, compared] = [0, 0];
   for await (const item of compareKeys(gateway, keys)) {
     bytes += valueBytes([item.older, item.newer]);
     if (bytes > MAX_BYTES) return plan;
-    compared.push(item);
-    onProgress(compared.length, keys.length);
+    onProgress((compared += 1), keys.length);
+    if (!differs(item)) continue;
+    const author = authorOf((item.later ?? item.selected).stamp);
+    differences.push({ ...item, author, isOverwritten: await isOverwritten(gateway, plan, item) });
   }
-  return { ...plan, differences: compared.filter(differs) };
+  return { ...plan, differences };
 }
 
-/** Whether every selected change has been undone or overwritten. */
-export async function hasNothingToUndo(gateway, selection) {
-  const keys = await candidates(gateway, selection, selection.keepAfter);
-  if (!keys) return false;
-  const current = keys.filter((key) => !key.isOverwritten);
-  for await (const item of compareKeys(gateway, current)) if (differs(item)) return false;
-  return true;
+/** Resolves to the number of keys that an undo would skip, or to null if it has anything to restore. */
+export async function countOverwritten(gateway, selection) {
+  const keys = await candidates(gateway, selection, await currentRevision(gateway, selection));
+  if (!keys) return null;
+  let count = 0;
+  for await (const item of compareKeys(gateway, keys)) {
+    if (!differs(item)) continue;
+    if (!(await isOverwritten(gateway, selection, item))) return null;
+    count += 1;
+  }
+  return count;
 }
 
-function reasonToSkip({ older, newer, isOverwritten, author }, plan, withLeases) {
+function reasonToSkip({ key, older, newer, isOverwritten, author }, plan, withLeases) {
   if (isOverwritten) return `changed since${author && ` by ${author}`}`;
+  // etcd's locks and elections name each key after its lease.
+  if (older?.lease && key.endsWith(`/${BigInt(older.lease).toString(16)}`)) return "was a lock";
   // A new lease may be another client's, unless the selected author attached it.
   if (newer?.lease && !(withLeases && (plan.author || newer.lease === older?.lease))) return "has a lease";
   return older?.lease && !withLeases ? "had a lease" : null;

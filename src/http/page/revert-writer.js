@@ -1,5 +1,6 @@
 // Writes a plan with guarded transactions, as `pontoon revert` does (revert/apply.rs and revert/writer.rs).
 
+import { clusterTime } from "./connection.js";
 import { exceedsLimit, readKeys } from "./key-reads.js";
 import { changedSince } from "./selection.js";
 
@@ -20,6 +21,8 @@ const operation = ({ key, older }) =>
   older
     ? { request_put: { key: btoa(key), value: btoa(older.value), lease: older.lease } }
     : { request_delete_range: { key: btoa(key) } };
+
+const leasesOf = (writes) => [...new Set(writes.map(({ older }) => older?.lease).filter(Boolean))];
 
 /** The API does not report the member's limit, so this tests it with only the guards. */
 export async function hasTooManyOperations(gateway, writes) {
@@ -49,8 +52,8 @@ export class RevertWriter {
   skipped = [];
   /** The revision of each transaction. */
   revisions = [];
-  /** When the first lease that was granted again expires. */
-  expiry = null;
+  /** When each lease of the written keys expires. One that was still alive has kept its own TTL. */
+  expiries = new Map();
 
   constructor(gateway, plannedAt) {
     Object.assign(this, { gateway, plannedAt });
@@ -90,22 +93,39 @@ export class RevertWriter {
     const absent = writes.filter(({ newer }) => !newer).map(({ key }) => key);
     const created = await changedSince(this.gateway, absent, this.plannedAt);
     if (created.size > 0) return writes.filter(({ key }) => created.has(key));
-    const request = { compare: writes.map(guard), success: writes.map(operation) };
-    const { succeeded, header } = await this.gateway.call("/v3/kv/txn", request);
-    if (!succeeded) {
+    const revision = await this.transact(writes);
+    if (!revision) {
       const current = await readKeys(this.gateway, writes);
       return writes.filter(({ newer }, at) => current[at]?.modRevision !== newer?.modRevision);
     }
     this.written += writes.length;
-    this.revisions.push(BigInt(header.revision));
+    // A key that was created and deleted between the check above and the transaction is deleted again.
+    const raced = await changedSince(this.gateway, absent, this.plannedAt, revision);
+    for (const write of writes.filter(({ key }) => raced.has(key))) {
+      await this.transact([{ key: write.key, newer: { modRevision: String(revision) } }]);
+      this.written -= 1;
+      this.skipped.push(write);
+    }
+    for (const ID of leasesOf(writes).filter((ID) => !this.expiries.has(ID))) {
+      const { TTL = 0 } = await this.gateway.call("/v3/lease/timetolive", { ID });
+      this.expiries.set(ID, (await clusterTime()) + Math.max(0, TTL) * 1000);
+    }
     return null;
   }
 
+  /** Resolves to the revision, or to null if a guard failed. */
+  async transact(writes) {
+    const request = { compare: writes.map(guard), success: writes.map(operation) };
+    const { succeeded, header } = await this.gateway.call("/v3/kv/txn", request);
+    if (!succeeded) return null;
+    this.revisions.push(BigInt(header.revision));
+    return this.revisions.at(-1);
+  }
+
   async regrant(writes) {
-    for (const ID of new Set(writes.map(({ older }) => older?.lease).filter(Boolean))) {
+    for (const ID of leasesOf(writes)) {
       try {
         await this.gateway.call("/v3/lease/grant", { ID, TTL: REGRANT_SECONDS });
-        this.expiry ??= Date.now() + REGRANT_SECONDS * 1000;
       } catch (error) {
         if (!error.message.includes("lease already exists")) throw error;
       }

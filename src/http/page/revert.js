@@ -16,15 +16,15 @@ const BATCHES =
 const UNLESS_RENEWED = "unless a client renews the lease or writes them again";
 const LEASES =
   `A lease that has ended is granted again. Its keys expire after ${REGRANT_SECONDS / 60} minutes, ` +
-  `${UNLESS_RENEWED}. Do not restore locks.`;
+  `${UNLESS_RENEWED}. A lease that is alive keeps its TTL. Do not include keys that act as locks.`;
 /** After these errors, the transaction was certainly not applied. */
 const REFUSALS = /permission denied|not logged in|space exceeded|another cluster|too large/;
 
 const isWrite = (step) => step.action !== "skip";
 
 export class Revert {
-  constructor(gateway, title, plan, withLeases) {
-    Object.assign(this, { gateway, title, plan, withLeases });
+  constructor(gateway, title, plan) {
+    Object.assign(this, { gateway, title, plan, withLeases: false });
     this.writer = new RevertWriter(gateway, plan.now);
   }
 
@@ -50,7 +50,10 @@ export class Revert {
         return this.offer();
       }
       const outcome = REFUSALS.test(error.message) ? "refused" : "not acknowledged";
-      return this.result(steps, `A write was ${outcome}: ${errorText(error)}.`);
+      const advice = error.message.includes("space exceeded")
+        ? ` Do not compact past revision ${plan.target}: that discards the values that this revert restores.`
+        : "";
+      return this.result(steps, `A write was ${outcome}: ${errorText(error)}.${advice}`);
     }
   }
 
@@ -114,7 +117,8 @@ export class Revert {
   }
 
   result(steps, problem) {
-    const { written, revisions, expiry } = this.writer;
+    const { written, revisions, expiries } = this.writer;
+    const [expiry] = [...expiries.values()].sort((a, b) => a - b);
     const skipped = [
       ...this.writer.skipped.map((step) => ({ ...step, action: "skip", reason: "changed concurrently" })),
       ...steps.filter((step) => !isWrite(step)),
@@ -122,7 +126,7 @@ export class Revert {
     const how = revisions.length > 1 ? `in ${formatCount(revisions.length, "transaction")}, up to` : "at";
     const sentences = [
       written > 0 && `Reverted ${formatCount(written, "key")} ${how} revision ${revisions.at(-1)}.`,
-      expiry && `Keys whose lease had ended expire at ${formatMoment(expiry)}, ${UNLESS_RENEWED}.`,
+      expiry && `Keys with a lease begin to expire at ${formatMoment(expiry)}, ${UNLESS_RENEWED}.`,
       problem && `${problem} A new plan shows what remains.`,
       skipped.length > 0 && `Skipped ${formatCount(skipped.length, "key")}:`,
     ];

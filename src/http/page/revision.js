@@ -1,6 +1,5 @@
 // One revision or a group of them: the author, the diff of each change, and the ways to revert it.
 
-import { Group } from "./change-groups.js";
 import { $, el, formatCount, setText } from "./dom.js";
 import { errorText } from "./feed.js";
 import { keyName, prefixRange, toText } from "./key-bytes.js";
@@ -17,7 +16,8 @@ import {
   describeChange,
   describeRevisions,
   historyError,
-  readSummaries,
+  readGroup,
+  revisionsBetween,
   selectionHref,
 } from "./summaries.js";
 
@@ -26,25 +26,6 @@ const COMPACTED =
   "a backup of that point, which pontoon revert --from accepts.";
 
 const describePrefix = (prefix) => (prefix ? `keys starting with ${keyName(prefix)}` : "all keys");
-
-const between = (first, last) => ({
-  min_revision: String(first),
-  before_revision: String(BigInt(last) + 1n),
-});
-
-/** Resolves to the `group` of an author's revisions within `bounds`, if there are any. */
-async function readGroup(gateway, prefix, author, bounds) {
-  let group = null;
-  let page = { next: bounds.before_revision };
-  while (page.next) {
-    page = await readSummaries(gateway, prefix, { ...bounds, before_revision: page.next });
-    for (const summary of page.summaries.filter(({ stamp }) => isBy(stamp, author))) {
-      if (group) group.addOlder(summary);
-      else group = new Group(summary);
-    }
-  }
-  return { group, compacted: page.compacted };
-}
 
 function say(text, level = "") {
   $("revert-result").replaceChildren();
@@ -74,7 +55,8 @@ export class RevisionPanel {
   }
 
   /** Shows the changes of revision `rev` under the prefix `filter`, or nothing if `rev` is empty. A group
-   * also has its first revision (`from`), its author (`by`) and its own prefix (`under`). */
+   * also has its first revision (`from`), its author (`by`) unless that is hidden, and its own
+   * prefix (`under`). */
   async show({ rev: revision, from, by = "", under }, filter) {
     const shown = (this.shown = {});
     $("revision").hidden = !revision;
@@ -84,20 +66,24 @@ export class RevisionPanel {
     setText($("h-revision"), `Revision ${revision}`);
     $("h-revision").focus();
     say("");
-    const first = (by && from) || revision;
+    const first = from || revision;
     if (![first, revision].every((text) => /^0*[1-9]\d*$/.test(text)))
       return say("A revision must be a number above 0.", "bad");
     try {
-      const bounds = between(first, revision);
+      const bounds = revisionsBetween(first, revision);
       const author = toText(by) ?? by;
-      const { group, compacted } = await readGroup(this.gateway, under ?? filter, author, bounds);
+      // Hidden authors cannot be selected, so an undo of their group could discard anyone's writes.
+      const canUndo = Boolean(author) || first === revision;
+      const includes = ({ stamp, isHidden }) => (canUndo ? isBy(stamp, author) : isHidden);
+      const { group, compacted } = await readGroup(this.gateway, under ?? filter, bounds, includes);
       if (shown !== this.shown) return;
       if (group) this.drawHeading(group, filter);
       if (BigInt(first) <= compacted) return say(COMPACTED);
       if (!group) return say("This revision does not exist, or changed no keys under the prefix.");
       const selection = { ...selectGroup(group), ...(author && { author }) };
       const list = new ChangeList(this.gateway, { ...selection.range, ...bounds, keys_only: true });
-      Object.assign(shown, { group, selection, list, filter });
+      Object.assign(shown, { group, selection, list, filter, includes });
+      $("undo").hidden = !canUndo;
       shown.prefix = filter || group.folder || group.prefix;
       setText($("undo"), group.revisions > 1 ? "Undo these changes…" : "Undo this change…");
       setText($("restore-prefix"), `Restore ${describePrefix(shown.prefix)}, for all authors…`);
@@ -118,7 +104,7 @@ export class RevisionPanel {
   async loadDiffs(shown) {
     if (shown.isLoading) return;
     shown.isLoading = true;
-    const { list, group, selection } = shown;
+    const { list, group, includes } = shown;
     const drawn = $("diffs").childElementCount;
     try {
       let changes;
@@ -126,7 +112,7 @@ export class RevisionPanel {
         await list.loadPage();
         if (list.error) throw list.error;
         if (shown !== this.shown) return;
-        changes = list.changes.filter(({ stamp }) => isBy(stamp, selection.author));
+        changes = list.changes.filter(includes);
       } while (list.more && changes.length === drawn);
       const items = changes
         .slice(drawn)
@@ -147,8 +133,7 @@ export class RevisionPanel {
 
   undo() {
     const { group, selection } = this.shown;
-    // Every key of a revoked lease had a lease, so the plan would otherwise be empty.
-    this.revert(`Undo: ${describeChange(group)}`, selection, group.newest.stamp.cause === "LEASE_REVOKED");
+    this.revert(`Undo: ${describeChange(group)}`, selection);
   }
 
   restorePrefix() {
@@ -163,7 +148,7 @@ export class RevisionPanel {
     });
   }
 
-  async revert(title, selection, withLeases = false) {
+  async revert(title, selection) {
     const { shown } = this;
     if (shown.isReverting) return;
     shown.isReverting = true;
@@ -174,7 +159,7 @@ export class RevisionPanel {
       });
       if (shown !== this.shown || $("view-changes").hidden) return;
       say("");
-      const result = await new Revert(this.gateway, title, plan, withLeases).offer();
+      const result = await new Revert(this.gateway, title, plan).offer();
       if (!result) return;
       this.onWrite();
       await this.drawResult(result, plan.prefix, shown.filter);
@@ -191,7 +176,7 @@ export class RevisionPanel {
     if (revisions.length === 0) return;
     const [first, last] = [revisions[0], revisions.at(-1)];
     // The author includes this browser's address. A failure here must not replace the result.
-    const { group } = await readGroup(this.gateway, prefix, "", between(last, last)).catch(() => ({}));
+    const { group } = await readGroup(this.gateway, prefix, revisionsBetween(last, last)).catch(() => ({}));
     if (!group?.newest.author) return;
     const url = selectionHref({ prefix: filter }, { author: group.newest.author, prefix, first, last });
     $("revert-result").append(el("p", {}, el("a", { href: url }, "Review or undo this revert")));

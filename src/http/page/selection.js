@@ -2,7 +2,8 @@
 // the range after the revision `target`, up to `keepAfter`. An empty author selects everyone's changes.
 //
 // The rule is that of `pontoon revert --author` (revert/selection.rs): restore a key only if its latest
-// change is selected, and go back only as far as the last change that is not.
+// change is selected, and go back only as far as the last change that is not. The expiry of a lease, and
+// the user's own undo of later changes, do not count as changes.
 
 import { spanRange } from "./key-bytes.js";
 
@@ -21,48 +22,93 @@ export const selectGroup = ({ newest, oldest, prefix, firstKey, lastKey, puts, d
 });
 
 /** Reads one page of the changes after a revision, newest first. */
-async function readChanges(gateway, range, after, end = {}) {
-  const request = { ...range, ...end, min_revision: String(after + 1n), keys_only: true };
-  return { changes: [], ...(await gateway.call("/v3/history/list", request)) };
+async function readChanges(gateway, range, after, options = {}) {
+  const request = { ...range, min_revision: String(after + 1n), keys_only: true, ...options };
+  const { changes = [], caller, more, ...page } = await gateway.call("/v3/history/list", request);
+  const parse = ({ kv, deleted, stamp }) => {
+    const isExpiry = stamp?.cause === "LEASE_EXPIRED";
+    const isOwn = caller && stamp && stamp.user === caller.user && stamp.client === caller.client;
+    return { key: atob(kv.key), kv, deleted, stamp, isExpiry, isOthers: !isExpiry && !isOwn };
+  };
+  const last = changes.at(-1);
+  return {
+    changes: changes.map(parse),
+    next: more && { before_revision: last.kv.mod_revision, before_sub_revision: last.sub_revision },
+    compacted: BigInt(page.compact_revision ?? 0),
+  };
 }
 
-/** Resolves to {key, author, isOverwritten, olderRevision} for each selected key, in key order. `author` made
- * the key's last change in the interval. Resolves to null if that takes more than `maxPages` requests. */
+/** Yields the pages of all changes after a revision, up to `last`. */
+async function* readPages(gateway, range, after, last, options) {
+  for (let next = { before_revision: String(last + 1n) }; next; ) {
+    const page = await readChanges(gateway, range, after, { ...options, ...next });
+    if (page.compacted > after) throw new Error(`revision ${after} is compacted`);
+    yield page.changes;
+    next = page.next;
+  }
+}
+
+/** Resolves to {key, selected, later, olderRevision} for each selected key, in key order. `selected` is its
+ * last selected change, and `later` its last change in the interval if that is another one. Resolves to null
+ * if that takes more than `maxPages` requests. */
 export async function selectedKeys(gateway, { author, range, target, keepAfter }, maxPages) {
   const traces = new Map();
-  let end = { before_revision: String(keepAfter + 1n) };
-  for (let pages = 0; end; pages += 1) {
-    if (pages === maxPages) return null;
-    const page = await readChanges(gateway, range, target, end);
-    if (BigInt(page.compact_revision ?? 0) > target) throw new Error(`revision ${target} is compacted`);
-    for (const { kv, stamp } of page.changes) {
-      const key = atob(kv.key);
-      const trace = traces.get(key) ?? { key, author: authorOf(stamp) };
+  let pages = 0;
+  for await (const changes of readPages(gateway, range, target, keepAfter)) {
+    if ((pages += 1) > maxPages) return null;
+    for (const change of changes) {
+      const { key } = change;
+      const trace = traces.get(key) ?? { key };
       traces.set(key, trace);
-      if (isBy(stamp, author)) trace.isSelected = true;
-      else if (trace.isSelected) trace.olderRevision ??= kv.mod_revision;
-      else trace.isOverwritten = true;
+      if (trace.isBaseFinal) continue;
+      if (isBy(change.stamp, author)) {
+        trace.selected ??= change;
+        // An expiry belongs to the put before it.
+        trace.base = null;
+      } else if (trace.selected) {
+        trace.base ??= change.kv.mod_revision;
+        trace.isBaseFinal = !change.isExpiry;
+      } else trace.later ??= change;
     }
-    const last = page.changes.at(-1);
-    end = page.more && { before_revision: last.kv.mod_revision, before_sub_revision: last.sub_revision };
   }
   return [...traces.values()]
-    .filter((trace) => trace.isSelected)
-    .map((trace) => ({ olderRevision: target, ...trace }))
+    .filter((trace) => trace.selected)
+    .map(({ key, selected, later, base }) => ({ key, selected, later, olderRevision: base ?? target }))
     .sort((a, b) => (a.key < b.key ? -1 : 1));
 }
 
-/** Maps those of the sorted `keys` that changed after a revision to their last author. A read or a guard
- * would miss a key that was created and deleted again. */
-export async function changedSince(gateway, keys, after) {
+/** Whether restoring a key would discard another author's write. */
+export async function isOverwritten(gateway, { author }, { key, selected, later }) {
+  if (!later) return false;
+  if (!author || later.isOthers) return true;
+  const [first, last] = [selected, later].map(({ kv }) => BigInt(kv.mod_revision));
+  const stateOf = ({ deleted, kv }) => [deleted, kv.lease, kv.value].join();
+  let current;
+  let hasOnlyExpired = true;
+  const pages = readPages(gateway, { key: btoa(key) }, first - 1n, last, { keys_only: false });
+  for await (const changes of pages) {
+    for (const change of changes) {
+      const isCurrent = stateOf(change) === (current ??= stateOf(change));
+      if (BigInt(change.kv.mod_revision) === first) return !isCurrent && !hasOnlyExpired;
+      if (isCurrent && change.isOthers) return true;
+      hasOnlyExpired &&= change.isExpiry;
+    }
+  }
+  return true;
+}
+
+/** Maps those of the sorted `keys` that changed after a revision, and before `end` if that is set, to their
+ * last change. A read or a guard would miss a key that was created and deleted again. */
+export async function changedSince(gateway, keys, after, end = 0n) {
   if (keys.length === 0) return new Map();
-  const { changes, more } = await readChanges(gateway, spanRange(keys[0], keys.at(-1)), after);
-  const authors = new Map(changes.reverse().map(({ kv, stamp }) => [atob(kv.key), authorOf(stamp)]));
-  const changed = new Map(keys.filter((key) => authors.has(key)).map((key) => [key, authors.get(key)]));
-  if (!more) return changed;
+  const range = spanRange(keys[0], keys.at(-1));
+  const { changes, next } = await readChanges(gateway, range, after, { before_revision: String(end) });
+  const latest = new Map(changes.reverse().map((change) => [change.key, change]));
+  const changed = new Map(keys.filter((key) => latest.has(key)).map((key) => [key, latest.get(key)]));
+  if (!next) return changed;
   // Halving the range gets past a busy key sooner than reading all of its changes.
-  const rest = keys.filter((key) => !authors.has(key));
+  const rest = keys.filter((key) => !latest.has(key));
   const half = rest.length >> 1;
-  const first = await changedSince(gateway, rest.slice(0, half), after);
-  return new Map([...changed, ...first, ...(await changedSince(gateway, rest.slice(half), after))]);
+  const first = await changedSince(gateway, rest.slice(0, half), after, end);
+  return new Map([...changed, ...first, ...(await changedSince(gateway, rest.slice(half), after, end))]);
 }

@@ -1,5 +1,6 @@
 // Summaries of revisions, as `pontoon history --summary` prints them, and the rows for their groups.
 
+import { Group } from "./change-groups.js";
 import { el, formatCount, formatDuration, formatMoment, formatNumber } from "./dom.js";
 import { errorText } from "./feed.js";
 import { fromText, keyName, prefixRange } from "./key-bytes.js";
@@ -7,6 +8,15 @@ import { href } from "./route.js";
 import { authorOf } from "./selection.js";
 
 const CAUSES = { LEASE_REVOKED: " (lease revoked)", LEASE_EXPIRED: " (lease expired)" };
+/** A longer key loses its middle in a row. The diff has the whole key. */
+const MAX_NAME_CHARS = 80;
+
+function shortName(key) {
+  const chars = [...keyName(key)];
+  const half = MAX_NAME_CHARS / 2;
+  if (chars.length > MAX_NAME_CHARS) chars.splice(half, chars.length - MAX_NAME_CHARS, "…");
+  return chars.join("");
+}
 
 const parseSummary = (summary, compacted) => ({
   revision: BigInt(summary.revision),
@@ -33,6 +43,25 @@ export async function readSummaries(gateway, prefix, request) {
   };
 }
 
+export const revisionsBetween = (first, last) => ({
+  min_revision: String(first),
+  before_revision: String(BigInt(last) + 1n),
+});
+
+/** Resolves to the `group` of the requested revisions that `includes` accepts, if there are any. */
+export async function readGroup(gateway, prefix, request, includes = () => true) {
+  let group = null;
+  let page = { next: request.before_revision };
+  while (page.next) {
+    page = await readSummaries(gateway, prefix, { ...request, before_revision: page.next });
+    for (const summary of page.summaries.filter(includes)) {
+      if (group) group.addOlder(summary);
+      else group = new Group(summary);
+    }
+  }
+  return { group, compacted: page.compacted };
+}
+
 export function historyError(error) {
   const fix = error.message.includes("permission denied")
     ? " Filter the changes by a prefix that you may read."
@@ -45,9 +74,9 @@ export function describeChange({ puts, deletes, keys, firstKey, lastKey, folder,
   const cause = CAUSES[newest.stamp.cause] ?? "";
   const verb = puts ? "written" : "deleted";
   const changes = puts + deletes;
-  const under = folder && ` under ${keyName(folder)}`;
-  if (changes === 1) return `${keyName(firstKey)} ${verb}${cause}`;
-  if (firstKey === lastKey) return `${keyName(firstKey)} changed ${formatCount(changes, "time")}${cause}`;
+  const under = folder && ` under ${shortName(folder)}`;
+  if (changes === 1) return `${shortName(firstKey)} ${verb}${cause}`;
+  if (firstKey === lastKey) return `${shortName(firstKey)} changed ${formatCount(changes, "time")}${cause}`;
   if (keys < changes)
     return `${formatCount(changes, "change")} to ${formatCount(keys, "key")}${under}${cause}`;
   const others = puts && deletes ? ` and ${formatNumber(deletes)} deleted` : "";
@@ -55,8 +84,8 @@ export function describeChange({ puts, deletes, keys, firstKey, lastKey, folder,
 }
 
 /** Such as "by deploy from 10.0.0.7 at 09:14:03 UTC". */
-export function describeAuthor({ oldest: { stamp, isHidden, time }, newest }) {
-  const user = isHidden ? "another user" : stamp.user;
+export function describeAuthor({ oldest: { stamp, isHidden, time }, newest, revisions }) {
+  const user = isHidden ? (revisions > 1 ? "other users" : "another user") : stamp.user;
   const parts = [
     user && `by ${user}`,
     stamp.client && `from ${stamp.client}`,

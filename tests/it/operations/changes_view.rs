@@ -31,7 +31,7 @@ async fn run_shown_command(page: &Page) {
 async fn changes_are_filtered_and_reverted_with_guards() {
     let _machine = machine().await;
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4", "--max-txn-ops", "5"]).await;
-    let mut page = Page::start(&cluster, &["<i>eve</i>"]).await;
+    let mut page = Page::start(&cluster, &["<i>eve</i>", "worker"]).await;
     page.call("/v3/lease/grant", json!({"ID": "10", "TTL": "1000"}))
         .await;
     for key in ["%3Cb%3E", "gone", "lock?lease=a", "plain", "raced", "rewritten"] {
@@ -43,7 +43,9 @@ async fn changes_are_filtered_and_reverted_with_guards() {
     for key in ["app/rewritten", "app/gone", "app/new", "other"] {
         page.put(key, "new").await;
     }
+    page.act_as("worker").await;
     page.request("DELETE", "/kv/app/gone", b"").await;
+    page.act_as("root").await;
 
     filters_and_revision_are_in_the_url(&page).await;
     undo_keeps_later_changes(&page).await;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::page_driver::{ENTER, Page};
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::cluster::{Cluster, PATIENCE, machine};
 use crate::support::http::{self, Http};
 use crate::support::process::wait_for;
 use crate::support::rpc::enable_auth;
@@ -72,6 +72,10 @@ async fn du_counts_only_readable_keys_and_only_root_sees_clients() {
     assert_eq!(
         du("--user=ann:word").await,
         ["37 B 4 12 B 1 app/", "5 B 1 5 B 1 name", "42 B 5 17 B 2 (total)"]
+    );
+    assert_eq!(
+        du("name --hex --user=ann:word").await[0],
+        r"5 B 1 5 B 1 \x6e\x61\x6d\x65"
     );
     for (command, error) in [
         ("du app/s --user=ann:word", "permission denied"),
@@ -251,6 +255,12 @@ async fn limited_user_starts_at_a_readable_prefix_and_logs_out() {
     page.has("#readable a", 2).await;
     page.click("#tab-changes").await;
     page.shows("#changes", "app/a/").await;
+    page.shows("#changes", "app/a/2 changed 2 times by other users")
+        .await;
+    page.click("#changes a").await;
+    page.has("#diffs li", 2).await;
+    page.has("#undo[hidden]", 1).await;
+    page.pictures("hidden-authors").await;
     page.click("#tab-keys").await;
     page.shows("#keys", "app/a/1").await;
     page.pictures("limited-user").await;
@@ -266,4 +276,48 @@ async fn limited_user_starts_at_a_readable_prefix_and_logs_out() {
     page.click("#logout").await;
     page.shows("#login-open", "Log in").await;
     page.has("#keys li, #readable a", 0).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn raft_view_keeps_applied_entries_without_a_quorum() {
+    let _machine = machine().await;
+    let mut cluster = Cluster::start_with(3, &[FAST_LOGINS]).await;
+    // The first member polls the others only while it serves such a request.
+    http::get(&cluster.members[0].client_url, "/ui/state").await;
+    for _ in 0..20 {
+        cluster.client(0).put(&"key/".repeat(20), "v").await.unwrap();
+    }
+    let page = Page::start(&cluster, &[]).await;
+    cluster.kill(1);
+    cluster.kill(2);
+    page.visit("raft").await;
+    page.shows("#head-leader", "none").await;
+    page.has("#log td:nth-child(3) .m3", 12).await;
+    page.has("#log .unknown", 24).await;
+    page.pictures("no-quorum").await;
+    page.browser.resize(400, 2000).await;
+    let fits = "return [...document.querySelectorAll('#view-raft :is(section, .scroll, .member)')] \
+                .every((box) => box.scrollWidth <= box.clientWidth)";
+    page.browser.wait("nothing to be clipped", fits).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn many_tabs_and_visits_leave_connections_for_requests() {
+    let _machine = machine().await;
+    let cluster = Cluster::start_with(1, &[FAST_LOGINS]).await;
+    let page = Page::start(&cluster, &[]).await;
+    for visit in 0..7 {
+        page.browser.go(&format!("{}/?{visit}", page.url)).await;
+        page.shows("#count", "0").await;
+    }
+    for _ in 0..7 {
+        page.browser.run("(window.tabs ??= []).push(open('/'))").await;
+        let has_charts = "return tabs.at(-1).document.getElementById('count')?.textContent === '0'";
+        page.browser.wait("the new tab's charts", has_charts).await;
+    }
+    page.shows("#status", "Paused").await;
+    page.browser.run("for (const tab of tabs) tab.close()").await;
+    page.shows("#status", "Healthy").await;
 }

@@ -7,10 +7,11 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::{PutRequest, TxnRequest};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::page_driver::Page;
 use crate::support::author::Author;
+use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, machine};
 use crate::support::leases::Leases;
 use crate::support::rpc::{Request, op, put_request};
@@ -139,15 +140,12 @@ async fn write_until(app: &Author, is_done: &Cell<bool>) -> Vec<String> {
 }
 
 async fn undo_from_the_overview(page: &Page, prefix: &str, row: &str) {
-    // One script finds and clicks the row, because a refresh can replace it.
-    let click = format!(
-        "const row = [...document.querySelectorAll('#recent a')].find((a) => a.textContent.includes({})); \
-         row?.click(); return Boolean(row)",
-        json!(row)
-    );
-    page.browser.wait(row, &click).await;
+    page.open_row(row).await;
     page.shows("#diffs del", prefix).await;
     page.click("#undo").await;
+    if row.contains("lease revoked") {
+        page.click("#with-leases").await;
+    }
     page.shows("#confirm[open]", "Revert 299 keys").await;
     page.click("#confirm-ok").await;
     page.shows("#revision-says", "Reverted 299 keys in 3 transactions")
@@ -161,7 +159,121 @@ async fn undo_from_the_overview(page: &Page, prefix: &str, row: &str) {
     page.shows("#recent .settled", row).await;
 }
 
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn undos_stack_in_the_page_whatever_the_browsers_clock_shows() {
+    let _machine = machine().await;
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    fill(&cluster, "app/", 300, 0).await;
+    let page = Page::start(&cluster, &[]).await;
+    let root = Author::log_in(&page.url, "root").await;
+    let before = root.list("app/").await;
+    root.add_user("admin").await.write("app/?prefix", None).await;
+    let deploy = root.add_user("deploy").await;
+    for key in numbered("app/", 290) {
+        deploy.write(&key, Some("bad")).await;
+    }
+    root.write(&"long".repeat(500), Some("v")).await;
+    page.visit("overview").await;
+    page.browser
+        .run("const now = Date.now; Date.now = () => now() + 7_200_000")
+        .await;
+    page.log_in().await;
+    page.shows("#recent", "longlong…longlong").await;
+
+    for (row, count) in [
+        ("290 keys written under app/ by deploy", 290),
+        ("300 keys deleted", 300),
+    ] {
+        page.open_row(row).await;
+        assert!(page.open_plan().await);
+        page.click("#confirm-ok").await;
+        page.shows("#revision-says", &format!("Reverted {count} keys"))
+            .await;
+        page.click("#tab-overview").await;
+    }
+    assert_eq!(root.list("app/").await, before);
+    page.shows("#recent .settled", "300 keys deleted").await;
+    page.pictures("stacked-undos").await;
+    page.assert_no_script_errors().await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn page_restores_leased_keys_on_request_and_never_a_lock() {
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let page = Page::start(&cluster, &[]).await;
+    page.call("/v3/lease/grant", json!({"ID": 26, "TTL": 600})).await;
+    for key in ["app/lock/1a", "app/node"] {
+        page.put(&format!("{key}?lease=1a"), "v").await;
+    }
+    page.call("/v3/lease/revoke", json!({"ID": 26})).await;
+    page.visit("overview").await;
+    page.log_in().await;
+    page.open_row("lease revoked").await;
+    assert!(!page.open_plan().await);
+    page.click("#undo").await;
+    page.click("#with-leases").await;
+    page.shows("#confirm-details", "app/lock/1awas a lock").await;
+    page.pictures("leases").await;
+    page.click("#confirm-ok").await;
+    page.shows("#revision-says", "expire at").await;
+    assert_eq!(page.value("app/?prefix").await, b"app/node\tv\n");
+}
+
+/// Groups one author's changes, which are given oldest first as a second, `+` or `-`, and a key.
+/// Returns the number of changes in each row, newest first.
+async fn rows(browser: &Browser, changes: &str) -> Value {
+    let script = format!(
+        "return import('/ui/change-groups.js').then(({{Grouping}}) => {{
+            const grouping = new Grouping();
+            for (const [second, kind, key] of {}.reverse().map((change) => change.split(' '))) {{
+                grouping.addOlder({{
+                    author: 'ann', stamp: {{}}, time: 1000 * second, puts: +(kind === '+'), deletes: +(kind === '-'),
+                    firstKey: key, lastKey: key, prefix: key.slice(0, key.lastIndexOf('/') + 1),
+                }});
+            }}
+            return grouping.groups.map((group) => group.revisions);
+        }})",
+        json!(Vec::from_iter(changes.split(", ")))
+    );
+    browser.run(&script).await
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn row_groups_one_activity_and_covers_no_other_change() {
+    let cluster = Cluster::start(1).await;
+    let browser = Browser::open(1200, 800).await;
+    browser.go(&cluster.members[0].client_url).await;
+    for (changes, expected) in [
+        ("0 + a, 1 + m/1, 1 + m/2, 2 + z", json!([1, 2, 1])),
+        ("0 + k/a, 1 - k/m, 2 + k/z", json!([1, 1, 1])),
+        ("0 - k/1, 0 + k/1, 1 - k/2, 1 + k/2", json!([4])),
+        ("0 - k/1, 0 - k/2, 1 + k/1, 1 + k/2", json!([2, 2])),
+        ("0 + tenant1/conf, 1 + jobs/1, 1 + tenant2/conf", json!([2, 1])),
+        ("0 + k/beat, 8 + k/beat, 16 + k/beat, 24 + k/beat", json!([4])),
+        (
+            "0 + k/1, 0 + k/2, 6 + k/beat, 12 + k/beat, 18 + k/beat, 24 + k/1, 24 + k/2",
+            json!([4, 3]),
+        ),
+    ] {
+        assert_eq!(rows(&browser, changes).await, expected, "{changes}");
+    }
+}
+
 impl Page {
+    /// One script finds and clicks a row of the Overview, because a refresh can replace it.
+    async fn open_row(&self, row: &str) {
+        let click = format!(
+            "const row = [...document.querySelectorAll('#recent a')].find((a) => a.textContent.includes({})); \
+             row?.click(); return Boolean(row)",
+            json!(row)
+        );
+        self.browser.wait(row, &click).await;
+        self.shows("#h-revision", row.split(" by ").next().unwrap()).await;
+    }
+
     /// Opens the plan for the shown changes, and closes it again unless it has writes.
     async fn open_plan(&self) -> bool {
         self.click("#undo").await;
@@ -186,6 +298,9 @@ impl Undoer for Page {
             first,
             last,
         } = selection;
+        // The previous selection has the same prefix in its heading.
+        self.visit("changes").await;
+        self.has("#revision[hidden]", 1).await;
         self.visit(&format!(
             "changes?rev={last}&from={first}&by={author}&under={prefix}"
         ))
