@@ -83,7 +83,9 @@ fn value_after<'a>(stack: &[(i64, &'a Change)], undone: &[&Selection]) -> Option
             continue;
         };
         let has_later_source = (0..depth).any(|above| value_at(above) == value && !stack[above].1.is_expired);
-        if depth == 0 || (!is_written_by_user && value == value_at(depth) && !has_later_source) {
+        // An expired put left a value, so the key is no longer in that state.
+        let has_returned = value == value_at(depth) && !stack[depth].1.is_expired;
+        if depth == 0 || (!is_written_by_user && has_returned && !has_later_source) {
             let count = stack[depth..]
                 .iter()
                 .take_while(|change| is_selected(change))
