@@ -1,8 +1,8 @@
 //! Distinguishes Ctrl-C from `kill -INT`.
 //!
 //! The terminal signals the whole process group, so the job has already received the signal. `kill` signals
-//! only this process. Reading a signal's sender needs unsafe code, and being in the terminal's foreground does
-//! not rule out `kill`. So an idle shell in the same group reports whether it has received the signal too.
+//! only this process. Reading a signal's sender needs unsafe code, and being in the terminal's foreground
+//! does not rule out `kill`. So an idle shell in the same group reports whether it has received the signal.
 
 use std::process::Stdio;
 
