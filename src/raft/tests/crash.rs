@@ -281,7 +281,7 @@ fn value_files_created_during_a_build_are_not_linked() {
             last_log_id: Some(new_log_id(1, 1, index)),
             ..SnapshotMeta::default()
         };
-        let built = store.build(meta, source).unwrap();
+        let built = store.build(meta, source, Need::Required).unwrap();
         let name = built.snapshot.name();
         let stem = name.strip_suffix(".snapshot").unwrap();
         let mut names = RealFs.list(&dir).unwrap();
