@@ -4,6 +4,8 @@
 //! in [`commands`], larger ones in [`pontoon_cli::tools`], and the code they share in
 //! [`pontoon_cli::terminal`].
 
+#[cfg(target_os = "linux")]
+mod allocator;
 mod archive;
 mod docs;
 mod entry_point;
@@ -86,6 +88,12 @@ pub fn run() -> ExitCode {
             return ExitCode::from(usage_code(&error));
         }
     };
+    #[cfg(target_os = "linux")]
+    if matches!(invocation, Invocation::Serve(_))
+        && let Err(error) = allocator::exec_with_short_purge_delay()
+    {
+        return cannot_start(error);
+    }
     abort_on_panic();
     runtime::run(dispatch(invocation)).unwrap_or_else(cannot_start)
 }
