@@ -387,7 +387,7 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if !self.address.is_empty() {
+        if !self.address.is_empty() && self.tally.is_active() {
             self.admission
                 .closed
                 .lock()

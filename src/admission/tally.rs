@@ -20,6 +20,19 @@ pub struct Tally {
 }
 
 impl Tally {
+    /// Whether there is anything to report. The account of a TLS handshake usually has nothing.
+    pub(super) fn is_active(&self) -> bool {
+        let counts = [
+            &self.requests,
+            &self.received_bytes,
+            &self.sent_bytes,
+            &self.read_us,
+            &self.waits,
+            &self.refusals,
+        ];
+        counts.iter().any(|count| count.0.load(Relaxed) > 0)
+    }
+
     /// Returns the counts since the last call.
     pub(super) fn take(&self) -> ClientActivity {
         ClientActivity {

@@ -1,7 +1,9 @@
-//! Counts a connection's bytes, and charges it for HTTP/2 header blocks that span several frames.
+//! Counts a connection's bytes, and charges it for the buffers that a request fills before it has a ticket.
 //!
-//! h2 buffers such a block until its last frame, so the request has no ticket yet. A client that stops in the
-//! middle holds that memory like any other stalled sender, and can be evicted for it.
+//! h2 buffers a header block that spans several frames until its last frame. A client that stops in the middle
+//! holds that memory like any other stalled sender, and can be evicted for it.
+//!
+//! hyper grows the read buffer of an HTTP/1 connection for a long head or body, and keeps it.
 
 use std::io;
 use std::pin::Pin;
@@ -16,12 +18,19 @@ const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 0x4;
 /// The memory for each byte of a block: a buffer that grows by doubling, and the decoded fields.
 const EXPANSION: u64 = 4;
+/// hyper's initial read buffer holds an HTTP/1 request of this size.
+const SMALL_HTTP1_BYTES: usize = 8 << 10;
+/// What the buffers of an HTTP/1 connection grow by for a larger request.
+const HTTP1_BUFFER_BYTES: u64 = 80 << 10;
 
 pub(super) struct Meter<S> {
     inner: S,
     account: Account,
     scanner: Scanner,
     block: Option<(Permit, Transfer)>,
+    /// The bytes that an HTTP/1 client has sent since the last write to it.
+    request_bytes: usize,
+    http1_buffers: Option<Permit>,
 }
 
 impl<S> Meter<S> {
@@ -32,12 +41,17 @@ impl<S> Meter<S> {
             account,
             scanner: Scanner::default(),
             block: None,
+            request_bytes: 0,
+            http1_buffers: None,
         }
     }
 
     fn charge(&mut self, received: &[u8]) -> io::Result<()> {
         self.account.tally().received_bytes.add(received.len() as u64);
         let needed = self.scanner.scan(received) * EXPANSION;
+        if self.scanner.is_http1 {
+            return self.charge_http1(received.len());
+        }
         if needed == 0 {
             self.block = None;
             return Ok(());
@@ -53,6 +67,15 @@ impl<S> Meter<S> {
                 .overdraw(needed - permit.amount())
                 .map_err(io::Error::other)?,
         );
+        Ok(())
+    }
+
+    fn charge_http1(&mut self, received: usize) -> io::Result<()> {
+        self.request_bytes = self.request_bytes.saturating_add(received);
+        if self.request_bytes > SMALL_HTTP1_BYTES && self.http1_buffers.is_none() {
+            let permit = self.account.overdraw(HTTP1_BUFFER_BYTES);
+            self.http1_buffers = Some(permit.map_err(io::Error::other)?);
+        }
         Ok(())
     }
 }
@@ -133,6 +156,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Meter<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Meter<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let count = ready!(Pin::new(&mut self.inner).poll_write(cx, buf))?;
+        self.request_bytes = 0;
         self.account.tally().sent_bytes.add(count as u64);
         Poll::Ready(Ok(count))
     }

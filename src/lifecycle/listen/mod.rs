@@ -6,7 +6,8 @@
 //! * A connection that sends nothing times out after [`IDLE_TIMEOUT`]. HTTP has further limits
 //!   ([`protocol`]), and the services limit bodies.
 //! * The number of connections is limited. Further clients wait to be accepted.
-//! * Each connection has an [`Account`], which pays for its memory, and can have it closed.
+//! * Each connection has an [`Account`], which pays for its memory, and can have it closed. That includes
+//!   the TLS [`handshake`](mod@handshake) and unfinished requests ([`meter`]).
 //! * TCP keepalive detects connections whose peer has disappeared.
 //!
 //! [`bind`] opens the sockets ([`socket`]), [`certificates`] sets up TLS, and [`authority`] works around a
@@ -17,6 +18,7 @@ mod authority;
 pub mod bind;
 pub mod certificates;
 pub mod grpc_only;
+mod handshake;
 mod meter;
 mod protocol;
 mod socket;
@@ -26,7 +28,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::header;
@@ -47,9 +49,10 @@ use tokio_util::either::Either;
 
 use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
+use self::handshake::handshake;
 use self::meter::Meter;
 use self::warnings::Warnings;
-use crate::admission::{Account, Admission, Permit, Ticket};
+use crate::admission::{Account, Admission, Ticket};
 use crate::config::Connections;
 
 /// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
@@ -60,8 +63,6 @@ const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The memory of a connection's buffers and task, and what TLS adds to it.
 const CONNECTION_BYTES: u64 = 32 << 10;
 const TLS_BYTES: u64 = 16 << 10;
-/// What an HTTP/1 connection keeps in addition, once it has received more than a small body.
-const HTTP1_BODY_BYTES: u64 = 48 << 10;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
 /// The delay after a failed accept, which usually means that the process is out of file descriptors.
@@ -98,8 +99,6 @@ struct WithConnection<S> {
     encrypted: Option<Encrypted>,
     name: Option<CommonName>,
     account: Account,
-    /// See [`HTTP1_BODY_BYTES`].
-    body_buffers: Arc<OnceLock<Option<Permit>>>,
     after_upgrade: AfterUpgrade,
 }
 
@@ -118,16 +117,6 @@ impl<S: Service<http::Request<Incoming>>> Service<http::Request<Incoming>> for W
         request.extensions_mut().insert(Ticket::new(self.account.clone()));
         if request.version() < http::Version::HTTP_2 && request.headers().contains_key(header::UPGRADE) {
             request.extensions_mut().insert(self.after_upgrade.clone());
-        }
-        let is_large = |body: &Incoming| {
-            body.size_hint()
-                .exact()
-                .is_none_or(|len| len > Ticket::BASE_BYTES)
-        };
-        if request.version() < http::Version::HTTP_2 && is_large(request.body()) {
-            // A failed overdraft closes the connection.
-            self.body_buffers
-                .get_or_init(|| self.account.overdraw(HTTP1_BODY_BYTES).ok());
         }
         self.inner.call(request)
     }
@@ -202,7 +191,8 @@ async fn accept_connections<B>(
                     let warnings = warnings.clone();
                     connections.spawn(async move {
                         let _permit = permit;
-                        let opened = open_in_time(stream, &encryption, &warnings, &mut connection_stopping).await;
+                        let opened =
+                            open_in_time(stream, &encryption, &admission, &warnings, &mut connection_stopping).await;
                         if let Some(opened) = opened {
                             admit_connection(opened, limits, &admission, service, &mut connection_stopping).await;
                         }
@@ -250,13 +240,14 @@ struct Opened {
 async fn open_in_time(
     stream: Stream,
     encryption: &Encryption,
+    admission: &Arc<Admission>,
     warnings: &Warnings,
     stopping: &mut watch::Receiver<bool>,
 ) -> Option<Opened> {
     set_options(&stream);
     let remote = remote(&stream).ok()?;
     let opened = tokio::select! {
-        opened = tokio::time::timeout(IDLE_TIMEOUT, open(stream, remote, encryption)) => opened.ok()?,
+        opened = tokio::time::timeout(IDLE_TIMEOUT, open(stream, remote, encryption, admission)) => opened.ok()?,
         () = stopped(stopping) => return None,
     };
     match opened {
@@ -293,7 +284,12 @@ fn set_options(stream: &Stream) {
         .and_then(|()| set_tcp_keepintvl(stream, TCP_KEEPALIVE_INTERVAL));
 }
 
-async fn open(stream: Stream, remote: SocketAddr, encryption: &Encryption) -> io::Result<Opened> {
+async fn open(
+    stream: Stream,
+    remote: SocketAddr,
+    encryption: &Encryption,
+    admission: &Arc<Admission>,
+) -> io::Result<Opened> {
     match &stream {
         Either::Left(stream) => stream.readable().await?,
         Either::Right(stream) => stream.readable().await?,
@@ -309,7 +305,7 @@ async fn open(stream: Stream, remote: SocketAddr, encryption: &Encryption) -> io
     };
     match tls {
         Some(tls) => {
-            let (stream, name) = tls.handshake(stream, remote).await?;
+            let (stream, name) = handshake(tls, stream, remote, Account::open(admission, &address)).await?;
             let stream = Either::Right(stream);
             Ok(Opened {
                 stream,
@@ -385,7 +381,6 @@ async fn serve_connection<B>(
     let after_upgrade = AfterUpgrade::default();
     let service = WithConnection {
         after_upgrade: after_upgrade.clone(),
-        body_buffers: Arc::default(),
         inner: service,
         encrypted: matches!(stream, Either::Right(_)).then_some(Encrypted),
         name,

@@ -15,17 +15,23 @@ use tonic::{Code, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::{self, Http};
-use crate::support::process::wait_for;
+use crate::support::process::{free_port, wait_for};
 use crate::support::rpc::{channel, everything, op, put_request};
 
 const MIB: usize = 1 << 20;
+const SMALL_MEMORY: &[&str] = &["--memory-limit=128MiB", "--cache-bytes=64MiB"];
 const USED: &str = r#"pontoon_admission_used{pool="memory"}"#;
 const WAITS: &str = r#"pontoon_admission_waits_total{pool="memory"}"#;
 const EVICTIONS: &str = "pontoon_admission_evictions_total";
 
 /// A member with about 25 MiB for requests, and this many values of 1 MiB.
 async fn small_member(values: usize) -> Cluster {
-    let cluster = Cluster::start_with(1, &["--memory-limit=128MiB", "--cache-bytes=64MiB"]).await;
+    let cluster = Cluster::start_with(1, SMALL_MEMORY).await;
+    fill(&cluster, values).await;
+    cluster
+}
+
+async fn fill(cluster: &Cluster, values: usize) {
     for number in 0..values {
         cluster
             .client(0)
@@ -33,7 +39,6 @@ async fn small_member(values: usize) -> Cluster {
             .await
             .unwrap();
     }
-    cluster
 }
 
 fn kv(cluster: &Cluster) -> KvClient<Channel> {
@@ -318,6 +323,46 @@ async fn unfinished_metadata_is_charged_and_evicted() {
         frames.extend(frame(CONTINUATION, 0, 1, part));
     }
     let _stalled = join_all((0..7).map(|_| send_frames(&cluster, &frames))).await;
+    await_used(&cluster, |used| used > 20 * MIB).await;
+    assert_eq!(list(&cluster, 0).await.unwrap(), 10);
+    assert!(cluster.metric(0, EVICTIONS).await > 0);
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn unfinished_http1_heads_are_charged() {
+    let cluster = small_member(0).await;
+    let mut stalled = Vec::new();
+    for _ in 0..100 {
+        let mut client = Http::connect(&cluster.members[0].client_url).await;
+        client.send(format!("GET /kv/{}", "k".repeat(60_000))).await;
+        stalled.push(client);
+    }
+    await_used(&cluster, |used| used > 10 * MIB).await;
+    drop(stalled);
+    await_used(&cluster, |used| used < MIB).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn unfinished_tls_handshakes_are_charged_and_evicted() {
+    let address = format!("127.0.0.1:{}", free_port());
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    let urls = format!(
+        "--listen-client-urls={},https://{address}",
+        cluster.members[0].client_url
+    );
+    cluster.set_flags(&[SMALL_MEMORY, &[&urls, "--auto-tls"]].concat());
+    cluster.spawn(0);
+    cluster.await_ready().await;
+    fill(&cluster, 10).await;
+    let mut stalled = Vec::new();
+    for _ in 0..180 {
+        let mut client = TcpStream::connect(&address).await.unwrap();
+        // The start of a record with a ClientHello.
+        client.write_all(b"\x16\x03\x01\x10\x00\x01").await.unwrap();
+        stalled.push(client);
+    }
     await_used(&cluster, |used| used > 20 * MIB).await;
     assert_eq!(list(&cluster, 0).await.unwrap(), 10);
     assert!(cluster.metric(0, EVICTIONS).await > 0);
