@@ -62,10 +62,13 @@ export async function countOverwritten(gateway, selection) {
   return count;
 }
 
+/** etcd's locks and elections name each key after its lease. */
+const isLock = (key, state) => state?.lease && key.endsWith(`/${BigInt(state.lease).toString(16)}`);
+
 function reasonToSkip({ key, older, newer, isOverwritten, author }, plan, withLeases) {
   if (isOverwritten) return `changed since${author && ` by ${author}`}`;
-  // etcd's locks and elections name each key after its lease.
-  if (older?.lease && key.endsWith(`/${BigInt(older.lease).toString(16)}`)) return "was a lock";
+  if (isLock(key, newer)) return "is a lock";
+  if (isLock(key, older)) return "was a lock";
   // A new lease may be another client's, unless the selected author attached it.
   if (newer?.lease && !(withLeases && (plan.author || newer.lease === older?.lease))) return "has a lease";
   return older?.lease && !withLeases ? "had a lease" : null;

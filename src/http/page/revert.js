@@ -18,7 +18,7 @@ const LEASES =
   `A lease that has ended is granted again. Its keys expire after ${REGRANT_SECONDS / 60} minutes, ` +
   `${UNLESS_RENEWED}. A lease that is alive keeps its TTL. Do not include keys that act as locks.`;
 /** After these errors, the transaction was certainly not applied. */
-const REFUSALS = /permission denied|not logged in|space exceeded|another cluster|too large/;
+const REFUSALS = /permission denied|not logged in|space exceeded|another cluster|too large|is compacted/;
 
 const isWrite = (step) => step.action !== "skip";
 

@@ -83,6 +83,8 @@ export async function isOverwritten(gateway, { author }, { key, selected, later 
   if (!author || later.isOthers) return true;
   const [first, last] = [selected, later].map(({ kv }) => BigInt(kv.mod_revision));
   const stateOf = ({ deleted, kv }) => [deleted, kv.lease, kv.value].join();
+  // The author's own undo of another write looks like a repetition of the selected change.
+  const isRepeated = isBy(later.stamp, author);
   let current;
   let hasOnlyExpired = true;
   const pages = readPages(gateway, { key: btoa(key) }, first - 1n, last, { keys_only: false });
@@ -90,7 +92,7 @@ export async function isOverwritten(gateway, { author }, { key, selected, later 
     for (const change of changes) {
       const isCurrent = stateOf(change) === (current ??= stateOf(change));
       if (BigInt(change.kv.mod_revision) === first) return !isCurrent && !hasOnlyExpired;
-      if (isCurrent && change.isOthers) return true;
+      if (change.isOthers && (isCurrent || isRepeated)) return true;
       hasOnlyExpired &&= change.isExpiry;
     }
   }
@@ -98,11 +100,14 @@ export async function isOverwritten(gateway, { author }, { key, selected, later 
 }
 
 /** Maps those of the sorted `keys` that changed after a revision, and before `end` if that is set, to their
- * last change. A read or a guard would miss a key that was created and deleted again. */
+ * last change. A read or a guard would miss a key that was created and deleted again. Without an `end`, a
+ * write depends on the result, so compacted history is an error. */
 export async function changedSince(gateway, keys, after, end = 0n) {
   if (keys.length === 0) return new Map();
   const range = spanRange(keys[0], keys.at(-1));
-  const { changes, next } = await readChanges(gateway, range, after, { before_revision: String(end) });
+  const options = { before_revision: String(end) };
+  const { changes, next, compacted } = await readChanges(gateway, range, after, options);
+  if (!end && compacted > after) throw new Error(`revision ${after} is compacted`);
   const latest = new Map(changes.reverse().map((change) => [change.key, change]));
   const changed = new Map(keys.filter((key) => latest.has(key)).map((key) => [key, latest.get(key)]));
   if (!next) return changed;

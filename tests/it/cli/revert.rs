@@ -620,6 +620,41 @@ async fn undos_stack_unless_another_author_returned_the_key() {
 }
 
 #[test]
+#[ignore = "gate"]
+async fn repeated_delete_by_the_caller_is_not_taken_for_an_undo() {
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let cli = Cli::of(&cluster);
+    enable_auth(&cli.endpoint, "word").await;
+    let root = Author::log_in(&cli.endpoint, "root").await;
+    let app = root.add_user("app").await;
+    for value in ["old", "new"] {
+        app.write("k", Some(value)).await;
+        root.write("k", None).await;
+    }
+    let undo = "revert k --rev 2 --keep-after 3 --author root --yes --user root:word";
+    assert_has(&cli.fails(undo), "Nothing was written: skipped 1 key");
+    assert_eq!(root.list("k").await, "");
+}
+
+#[test]
+#[ignore = "gate"]
+async fn undo_by_author_keeps_the_authors_lock() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    let mut client = cluster.client(0);
+    Leases::new(&cli.endpoint).grant(LEASE, 600).await.unwrap();
+    for key in ["k/node", "k/lock/7"] {
+        client.call(Request::Put(attach(key, LEASE))).await.unwrap();
+    }
+    let undone = cli.ok("revert k/ --prefix --rev 1 --author 127.0.0.1 --with-leases --yes");
+    assert_has(&undone.out, "k/lock/7  is a lock");
+    assert_eq!(
+        Vec::from_iter(read(&mut client, 0).await.into_keys()),
+        ["k/lock/7"]
+    );
+}
+
+#[test]
 #[ignore = "timing"]
 async fn short_regranted_lease_is_reported_and_its_expiry_is_no_author() {
     let cluster = Cluster::start(1).await;

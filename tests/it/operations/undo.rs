@@ -221,6 +221,29 @@ async fn page_restores_leased_keys_on_request_and_never_a_lock() {
     assert_eq!(page.value("app/?prefix").await, b"app/node\tv\n");
 }
 
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn page_refuses_a_plan_whose_later_history_is_compacted() {
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    fill(&cluster, "jobs/", 3, 0).await;
+    let page = Page::start(&cluster, &[]).await;
+    let root = Author::log_in(&page.url, "root").await;
+    root.add_user("admin").await.write("jobs/?prefix", None).await;
+    page.visit("overview").await;
+    page.log_in().await;
+    page.open_row("3 keys deleted").await;
+    assert!(page.open_plan().await);
+
+    root.write("jobs/00001", Some("again")).await;
+    root.write("jobs/00001", None).await;
+    let revision = root.write("other", Some("v")).await;
+    root.call("/v3/kv/compaction", json!({"revision": revision}))
+        .await;
+    page.click("#confirm-ok").await;
+    page.shows("#revision-says", "is compacted").await;
+    assert_eq!(root.list("jobs/").await, "");
+}
+
 /// Groups one author's changes, which are given oldest first as a second, `+` or `-`, and a key.
 /// Returns the number of changes in each row, newest first.
 async fn rows(browser: &Browser, changes: &str) -> Value {

@@ -4,6 +4,7 @@
 //! run leaves it alone. Writing a key that had or has a lease could resurrect a released lock, or remove a
 //! held one, so that needs an option. A restored key gets its former lease, and still expires with its owner.
 //! `--regrant-leases` never restores a lock, because a lease without an owner would block every waiter.
+//! No option deletes a lock that was acquired after the target, because its holder would keep working.
 
 use bytes::Bytes;
 use pontoon_proto::lock_queue::lease_key;
@@ -31,6 +32,8 @@ pub enum Reason {
     LeaseEnded,
     /// The key was a place in the queue of a lock or an election.
     Lock,
+    /// The key has become such a place.
+    HeldLock,
 }
 
 /// How a revert treats keys that had or have a lease.
@@ -63,6 +66,8 @@ pub fn decide(difference: &Difference, facts: Facts, leases: Leases) -> Action {
         Action::Skip(Reason::Overwritten)
     } else if lease_now != 0 && lease_now != lease_then && !facts.is_by_author {
         Action::Skip(Reason::NewLease)
+    } else if lease_now != lease_then && is_lock(&difference.key, lease_now) {
+        Action::Skip(Reason::HeldLock)
     } else if (facts.has_lease_ended || regrants) && is_lock(&difference.key, lease_then) {
         Action::Skip(Reason::Lock)
     } else if facts.has_lease_ended && !regrants {

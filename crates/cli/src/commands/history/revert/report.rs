@@ -84,6 +84,7 @@ pub fn add_step(
         Action::Skip(Reason::HasLease | Reason::NewLease) => ("skip", "has a lease".to_string()),
         Action::Skip(Reason::HadLease) => ("skip", "had a lease".to_string()),
         Action::Skip(Reason::LeaseEnded) => ("skip", "its lease has ended".to_string()),
+        Action::Skip(Reason::HeldLock) => ("skip", "is a lock".to_string()),
         Action::Skip(Reason::Lock) => ("skip", "was a lock".to_string()),
         Action::Skip(Reason::Changed) => ("skip", format!("changed after revision {}", revisions.keep_after)),
     };

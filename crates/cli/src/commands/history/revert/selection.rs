@@ -13,7 +13,8 @@
 //! | `a1`, and the expiry of its lease | the state before the interval |
 //!
 //! The history does not mark undos. If another author returns a key to an earlier state, that may be a write
-//! which must be kept, such as the delete of a finished job. So only the caller's own undos stack.
+//! which must be kept, such as the delete of a finished job. So only the caller's own undos stack. If
+//! the caller is `a`, an undo of `b2` looks like a repetition of `a1`, so the key is skipped.
 //!
 //! The keys come from the history. A comparison of two states would miss a key that `b` created and `a`
 //! deleted. The web page follows the same rule, in `selection.js`.
@@ -57,25 +58,28 @@ pub struct Trace {
     last_selected: Option<i64>,
     /// The revision and origin of the latest change, unless that is selected.
     later: Option<(i64, Origin)>,
+    /// Whether the selected author also made that change.
+    is_later_by_author: bool,
     /// The revision to restore, unless that is the target.
     pub base_revision: Option<i64>,
     is_base_final: bool,
 }
 
 impl Trace {
-    fn add_older(&mut self, revision: i64, origin: Origin, is_selected: bool) {
+    fn add_older(&mut self, revision: i64, origin: Origin, is_by_author: bool, keep_after: i64) {
         if self.is_base_final {
             return;
         }
-        if is_selected {
+        if is_by_author && revision <= keep_after {
             self.last_selected.get_or_insert(revision);
             // An expiry belongs to the put before it.
             self.base_revision = None;
         } else if self.last_selected.is_some() {
             self.base_revision.get_or_insert(revision);
             self.is_base_final = origin != Origin::Expiry;
-        } else {
-            self.later.get_or_insert((revision, origin));
+        } else if self.later.is_none() {
+            self.later = Some((revision, origin));
+            self.is_later_by_author = is_by_author;
         }
     }
 
@@ -95,7 +99,7 @@ impl Trace {
         let mut current = None;
         let mut has_only_expired = true;
         let mut has_returned = false;
-        let mut is_others_state = false;
+        let mut has_write_to_keep = false;
         let compare = |change: Change, caller: Option<&Stamp>| {
             let origin = Origin::of(&change, caller);
             let pair = change.kv.unwrap_or_default();
@@ -105,13 +109,13 @@ impl Trace {
                 has_returned |= is_current;
             } else {
                 has_only_expired &= origin == Origin::Expiry;
-                is_others_state |= is_current && origin == Origin::Other;
+                has_write_to_keep |= origin == Origin::Other && (is_current || self.is_later_by_author);
             }
         };
         if changes::for_each(client, request, compare).await? >= selected {
             return Err(compacted_error(selected - 1));
         }
-        let is_undone = has_only_expired || (has_returned && !is_others_state);
+        let is_undone = has_only_expired || (has_returned && !has_write_to_keep);
         Ok((!is_undone).then_some(latest))
     }
 }
@@ -127,11 +131,10 @@ pub async fn selected_keys(
     let add = |change: Change, caller: Option<&Stamp>| {
         let origin = Origin::of(&change, caller);
         let pair = change.kv.unwrap_or_default();
-        let is_selected = pair.mod_revision <= revisions.keep_after
-            && change.stamp.is_some_and(|stamp| stamp.is_by(author));
+        let is_by_author = change.stamp.is_some_and(|stamp| stamp.is_by(author));
         // Copies, because a slice would keep its whole page in memory.
         let trace = traces.entry(Bytes::copy_from_slice(&pair.key)).or_default();
-        trace.add_older(pair.mod_revision, origin, is_selected);
+        trace.add_older(pair.mod_revision, origin, is_by_author, revisions.keep_after);
     };
     let request = changes::list_request(range, revisions.target + 1..revisions.now + 1);
     let compacted = changes::for_each(client, request, add).await;
