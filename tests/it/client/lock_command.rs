@@ -39,6 +39,10 @@ impl Holder {
         command.args(["--endpoints", &cluster.members[0].client_url]);
         command.args(["lock", "job", "--ttl", "60", "--", "sh", "-c", script]);
         let process = spawn_logged(command.current_dir(dir), &dir.join("log"));
+        Holder::await_worker(process, dir).await
+    }
+
+    async fn await_worker(process: Child, dir: &Path) -> Holder {
         let worker = wait_for(PATIENCE, "the worker", || async {
             std::fs::read_to_string(dir.join("pid")).ok()?.trim().parse().ok()
         });
@@ -153,6 +157,25 @@ async fn job_that_ignores_sigterm_is_killed_by_a_lost_lock_or_a_second_signal() 
     signal(&holder.process, "INT");
     holder.exit_code().await;
     assert!(!holder.is_working());
+}
+
+#[test]
+#[ignore = "gate"]
+async fn lost_lock_stops_the_job_while_stderr_is_blocked() {
+    let (cluster, client) = start().await;
+    let dir = cluster.dir();
+    // `yes` fills the pipe, which is never read.
+    let script = "timeout 1 yes >&2; echo $$ > pid; exec sleep 600";
+    let mut command = Command::new(BINARY);
+    command.args(["--endpoints", &cluster.members[0].client_url]);
+    command.args(["lock", "job", "--", "sh", "-c", script]);
+    let process = command.current_dir(dir).stderr(Stdio::piped()).spawn().unwrap();
+    let holder = Holder::await_worker(process, dir).await;
+    client.delete_prefix("job/").await.unwrap();
+    wait_for(PATIENCE, "the job to end", || async {
+        (!holder.is_working()).then_some(())
+    })
+    .await;
 }
 
 #[test]

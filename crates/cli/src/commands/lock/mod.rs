@@ -196,10 +196,11 @@ async fn run_command(
         status = supervise(&mut job, signals, witness) => return exit_code(status),
         () = guard.lost() => {}
     }
-    output::error_line("Error: session expired: the lock was lost, terminating the command");
     if tokio::time::timeout(GRACE_PERIOD, job.terminate()).await.is_err() {
         exit_code(job.kill().await)?;
     }
+    // Printing blocks on a full pipe or a paused terminal, so it must not come before the job is stopped.
+    output::error_line("Error: session expired: the lock was lost, so the command was terminated");
     // Ignore the command's exit code: part of its work was done without the lock.
     Ok(ExitCode::from(exit::ERROR))
 }
