@@ -14,7 +14,7 @@ async fn main() -> Result<(), Error> {
     client.set("examples/config/workers", "4").await?;
 
     let mut config = client.cache("examples/config/").await?;
-    print("loaded", &config.snapshot());
+    print("loaded", &config.snapshot()?);
 
     // In a real system, an operator makes these changes, and the service calls `changed` in a loop.
     client.set("examples/config/log-level", "debug").await?;

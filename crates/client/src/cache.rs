@@ -31,6 +31,9 @@ impl Client {
 ///
 /// The cache may lag behind the cluster, but it never shows part of a transaction. During an outage, it keeps
 /// its contents. Clones share the copy, and each tracks which changes it has seen.
+///
+/// A permanent error, such as a revoked permission, stops the updates. All methods then return that error
+/// instead of stale contents.
 #[derive(Debug, Clone)]
 pub struct Cache {
     snapshots: watch::Receiver<Snapshot>,
@@ -41,27 +44,26 @@ pub struct Cache {
 
 impl Cache {
     /// Looks up a key, which includes the prefix.
-    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<KeyValue> {
-        self.snapshots.borrow().get(key).cloned()
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>, Error> {
+        Ok(self.snapshot()?.get(key).cloned())
     }
 
     /// The current contents.
-    pub fn snapshot(&self) -> Snapshot {
-        self.snapshots.borrow().clone()
+    pub fn snapshot(&self) -> Result<Snapshot, Error> {
+        self.snapshots.has_changed().map_err(|_| self.reason())?;
+        Ok(self.snapshots.borrow().clone())
     }
 
     /// Waits for an update since the last call, or since the cache was created, and returns the newest
     /// contents. Cancel-safe.
-    ///
-    /// An error is permanent, such as a revoked permission. The cache is then no longer updated.
     pub async fn changed(&mut self) -> Result<Snapshot, Error> {
-        if self.snapshots.changed().await.is_err() {
-            return Err(self
-                .error
-                .get_or_init(|| ClientError::runtime_stopped().into())
-                .clone());
-        }
+        self.snapshots.changed().await.map_err(|_| self.reason())?;
         Ok(self.snapshots.borrow_and_update().clone())
+    }
+
+    fn reason(&self) -> Error {
+        let stopped = || ClientError::runtime_stopped().into();
+        self.error.get_or_init(stopped).clone()
     }
 }
 

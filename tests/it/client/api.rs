@@ -159,7 +159,7 @@ async fn cache_recovers_from_a_compaction(client: &Client, url: &str) {
     let (proxy, endpoint) = proxy_to(url).await;
     client.set("c/old", "1").await.unwrap();
     let mut cache = endpoint.parse::<Client>().unwrap().cache("c/").await.unwrap();
-    let before = cache.snapshot();
+    let before = cache.snapshot().unwrap();
     proxy.set(Link::Cut);
     client.delete("c/old").await.unwrap();
     let revision = client.set("c/new", "2").await.unwrap();
@@ -169,6 +169,7 @@ async fn cache_recovers_from_a_compaction(client: &Client, url: &str) {
     assert!(
         cache
             .snapshot()
+            .unwrap()
             .iter()
             .eq(&client.get_prefix("c/").await.unwrap())
     );
@@ -241,6 +242,11 @@ async fn watches_and_waiters_log_in_again_while_their_password_is_valid() {
     set_password("changed").await.unwrap();
     let ended = expect("the end of the watch", watch.next()).await.unwrap();
     assert!(matches!(ended, Err(Error::Rejected(ApiError::AuthFailed))));
+    while expect("the end of the cache", cache.changed()).await.is_ok() {}
+    assert!(matches!(
+        cache.get("a"),
+        Err(Error::Rejected(ApiError::AuthFailed))
+    ));
 }
 
 #[test]

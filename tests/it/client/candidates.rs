@@ -48,7 +48,10 @@ async fn candidates_survive_random_kills_and_pauses() {
         }
         for cache in &mut caches {
             await_revision(cache, revision).await;
-            assert_eq!(cache.get("config/round").unwrap().value, round.to_string());
+            assert_eq!(
+                cache.get("config/round").unwrap().unwrap().value,
+                round.to_string()
+            );
         }
         sleep(Duration::from_millis(rng.random_range(0..1500))).await;
         if is_kill {

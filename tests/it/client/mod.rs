@@ -28,7 +28,7 @@ async fn await_queue(client: &Client, name: &str, length: usize) {
 }
 
 async fn await_revision(cache: &mut Cache, revision: i64) {
-    while cache.snapshot().revision() < revision {
+    while cache.snapshot().unwrap().revision() < revision {
         expect("an update of the cache", cache.changed()).await.unwrap();
     }
 }

@@ -84,7 +84,7 @@ async fn check_rollback(rollback: Rollback, later_writes: usize) {
     let waited = expect("the waiter to miss its key", waiter).await.unwrap();
     assert!(matches!(waited, Err(Error::LockLost)), "{waited:?}");
     await_revision(&mut cache, direct.set("c/next", "").await.unwrap()).await;
-    assert!(cache.get("c/next").is_some());
+    assert!(cache.get("c/next").unwrap().is_some());
 }
 
 #[test]
