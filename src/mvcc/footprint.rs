@@ -17,9 +17,14 @@ use super::{Inner, Store};
 /// leader, and the copies that a snapshot and a new leader make.
 pub const RECORD_BYTES: usize = 512;
 
-/// The footprint of a record. Users and roles are also held in decoded form.
-pub(super) fn of_record(value: Option<&Bytes>) -> usize {
-    value.map_or(0, |value| RECORD_BYTES + 2 * value.len())
+/// [`RECORD_BYTES`] includes a key of this size.
+const SMALL_RECORD_KEY_BYTES: usize = 16;
+
+/// The footprint of a record. Users and roles are also held in decoded form. Their keys contain their names,
+/// and the engine keeps further copies of those in its index.
+pub(super) fn of_record(key_len: usize, value: Option<&Bytes>) -> usize {
+    let key_bytes = 3 * key_len.saturating_sub(SMALL_RECORD_KEY_BYTES);
+    value.map_or(0, |value| RECORD_BYTES + key_bytes + 2 * value.len())
 }
 
 /// The tombstones at the compacted revision, as the last garbage collection found them.
@@ -92,6 +97,18 @@ mod tests {
 
     fn put_all(lease: i64) -> impl Fn(&mut Write<'_>) {
         move |write| (0..1000).for_each(|n| write.put(format!("k{n:04}{:90}", "").into(), "v".into(), lease))
+    }
+
+    #[test]
+    fn long_name_counts_in_the_key_and_in_the_value() {
+        let store = Store::open(Arc::new(MemoryEngine::default()), Options::default())
+            .unwrap()
+            .0;
+        let name = "n".repeat(32_000);
+        let set = |value: Option<Bytes>| apply(&store, |write| write.set_record(keys::role(&name), value));
+        let empty = set(None);
+        assert!(set(Some(name.clone().into())) > empty + 4 * 32_000);
+        assert_eq!(set(None), empty);
     }
 
     #[test]

@@ -318,9 +318,10 @@ impl Inner {
 
     /// Sets or removes a record, and returns its previous value.
     fn set_record(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
-        self.record_bytes += footprint::of_record(value.as_ref());
+        let key_len = key.len();
+        self.record_bytes += footprint::of_record(key_len, value.as_ref());
         let before = write::set_entry(&mut self.records, key, value);
-        self.record_bytes -= footprint::of_record(before.as_ref());
+        self.record_bytes -= footprint::of_record(key_len, before.as_ref());
         before
     }
 

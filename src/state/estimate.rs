@@ -27,8 +27,9 @@ const MAX_LEASE_KEYS: usize = 100_000;
 const QUICK_LOADS: usize = 4;
 /// A transaction that reads its own puts is charged for them only above this size.
 const SMALL_VALUE_BYTES: usize = 1 << 10;
-/// A user or role exists as a record and in decoded form, both before and after its change.
-const AUTH_COPIES: usize = 4;
+/// A user or role exists as a record and in decoded form, both before and after its change. Its name is
+/// also in the record's key.
+const AUTH_COPIES: usize = 5;
 /// A stored tombstone with a typical stamp, and the part of its key that the request does not show.
 const TOMBSTONE_BYTES: u64 = 80;
 /// The average footprint of a version, without its key.
