@@ -162,6 +162,8 @@ fn is_grpc<B>(request: &Request<B>) -> bool {
 impl Http {
     async fn respond(&self, request: Request<RequestBody>) -> Response<Body> {
         let origin = request.headers().get(header::ORIGIN).cloned();
+        // A metrics port allows few connections, so idle ones would block the probes.
+        let is_last = self.kv.is_none() && request.version() < http::Version::HTTP_2;
         let mut response = match is_host_allowed(&self.options, &request) {
             false => text_response(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED),
             true if request.method() == Method::OPTIONS => Response::new(Body::empty()),
@@ -175,6 +177,10 @@ impl Http {
             .is_some_and(|origin| self.is_member_origin(origin));
         add_cors_headers(&self.options, origin, is_ours, response.headers_mut());
         add_date_header(response.headers_mut());
+        if is_last {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
+        }
         response
     }
 

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::admission::Admission;
+use crate::admission::{Admission, Resource};
 use crate::config::Config;
 use crate::http::{PortService, StartupResponder};
 use crate::lifecycle::listen;
@@ -26,6 +26,9 @@ use crate::server::resources::fd_limit;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum concurrent connections to the metrics ports.
 pub const MAX_METRICS_CONNECTIONS: usize = 64;
+/// The memory for those connections and their requests, and the number of scrapes that are rendered at once.
+const METRICS_MEMORY_BYTES: u64 = 16 << 20;
+const MAX_SCRAPES: u64 = 2;
 
 /// All ports except the peer ports.
 pub struct Ports {
@@ -75,6 +78,16 @@ impl Port {
     }
 }
 
+/// The metrics ports have their own pools, so that probes and scrapes never wait for clients.
+fn metrics_admission() -> Arc<Admission> {
+    let admission = Admission::default();
+    admission
+        .pool(Resource::Memory)
+        .set_capacity(METRICS_MEMORY_BYTES);
+    admission.pool(Resource::Reads).set_capacity(MAX_SCRAPES);
+    Arc::new(admission)
+}
+
 impl Ports {
     /// Opens the ports at startup.
     pub fn open(
@@ -108,8 +121,7 @@ impl Ports {
                 metrics,
                 MAX_METRICS_CONNECTIONS,
                 config,
-                // Unlimited, so that probes and scrapes never wait for clients.
-                Arc::default(),
+                metrics_admission(),
                 for_metrics,
                 std::future::ready(()),
             ),

@@ -270,7 +270,14 @@ const CONTINUATION: u8 = 9;
 
 /// Opens an HTTP/2 connection, and sends these frames together with its preface.
 async fn send_frames(cluster: &Cluster, frames: &[u8]) -> TcpStream {
-    let address = cluster.members[0].client_url.trim_start_matches("http://");
+    send_frames_to(
+        cluster.members[0].client_url.trim_start_matches("http://"),
+        frames,
+    )
+    .await
+}
+
+async fn send_frames_to(address: &str, frames: &[u8]) -> TcpStream {
     let mut socket = TcpStream::connect(address).await.unwrap();
     let sent = [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
@@ -366,6 +373,28 @@ async fn unfinished_tls_handshakes_are_charged_and_evicted() {
     await_used(&cluster, |used| used > 20 * MIB).await;
     assert_eq!(list(&cluster, 0).await.unwrap(), 10);
     assert!(cluster.metric(0, EVICTIONS).await > 0);
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn metrics_port_bounds_unread_scrapes_and_keeps_no_idle_connections() {
+    let address = format!("127.0.0.1:{}", free_port());
+    let url = format!("http://{address}");
+    let cluster = Cluster::start_with(1, &["--listen-metrics-urls", &url]).await;
+    let mut idle = Vec::new();
+    for _ in 0..100 {
+        let mut client = Http::connect(&url).await;
+        client.ask("GET", "/livez", &[], b"").await;
+        assert_eq!(client.head().await.unwrap().status, 200);
+        idle.push(client);
+    }
+
+    // `GET /metrics`, in HPACK.
+    let scrape = |stream| frame(HEADERS, 5, stream, b"\x82\x86\x04\x08/metrics\x01\x09localhost");
+    let frames = Vec::from_iter((1..2000).step_by(2).flat_map(scrape));
+    let _unread = send_frames_to(&address, &frames).await;
+    cluster.await_logged(0, "closed a client connection").await;
+    assert_eq!(http::get(&url, "/metrics").await.status, 200);
 }
 
 #[test(multi_thread)]
