@@ -3,7 +3,8 @@
 //! h2 buffers a header block that spans several frames until its last frame. A client that stops in the middle
 //! holds that memory like any other stalled sender, and can be evicted for it.
 //!
-//! hyper grows the read buffer of an HTTP/1 connection for a long head or body, and keeps it.
+//! Two buffers never shrink, so a connection pays for them until it closes. h2 queues all frames of a burst
+//! before any request reads one, and hyper grows the read buffer of HTTP/1 for a long head or body.
 
 use std::io;
 use std::pin::Pin;
@@ -18,6 +19,10 @@ const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 0x4;
 /// The memory for each byte of a block: a buffer that grows by doubling, and the decoded fields.
 const EXPANSION: u64 = 4;
+/// The queue of h2 for each frame of a burst: a slot, and another in case a new stream misses one turn.
+const FRAME_BYTES: u64 = 512;
+/// Bursts are charged in multiples of this many frames. The connection itself covers a smaller one.
+const FRAME_STEP: u64 = 32;
 /// hyper's initial read buffer holds an HTTP/1 request of this size.
 const SMALL_HTTP1_BYTES: usize = 8 << 10;
 /// What the buffers of an HTTP/1 connection grow by for a larger request.
@@ -30,7 +35,8 @@ pub(super) struct Meter<S> {
     block: Option<(Permit, Transfer)>,
     /// The bytes that an HTTP/1 client has sent since the last write to it.
     request_bytes: usize,
-    http1_buffers: Option<Permit>,
+    /// The buffers that the connection keeps.
+    buffers: Permit,
 }
 
 impl<S> Meter<S> {
@@ -38,11 +44,11 @@ impl<S> Meter<S> {
     pub fn new(inner: S, account: Account) -> Self {
         Meter {
             inner,
+            buffers: account.no_memory(),
             account,
             scanner: Scanner::default(),
             block: None,
             request_bytes: 0,
-            http1_buffers: None,
         }
     }
 
@@ -50,8 +56,11 @@ impl<S> Meter<S> {
         self.account.tally().received_bytes.add(received.len() as u64);
         let needed = self.scanner.scan(received) * EXPANSION;
         if self.scanner.is_http1 {
-            return self.charge_http1(received.len());
+            self.request_bytes = self.request_bytes.saturating_add(received.len());
+            let is_large = self.request_bytes > SMALL_HTTP1_BYTES;
+            return self.charge_buffers(if is_large { HTTP1_BUFFER_BYTES } else { 0 });
         }
+        self.charge_buffers(self.scanner.burst / FRAME_STEP * FRAME_STEP * FRAME_BYTES)?;
         if needed == 0 {
             self.block = None;
             return Ok(());
@@ -70,11 +79,10 @@ impl<S> Meter<S> {
         Ok(())
     }
 
-    fn charge_http1(&mut self, received: usize) -> io::Result<()> {
-        self.request_bytes = self.request_bytes.saturating_add(received);
-        if self.request_bytes > SMALL_HTTP1_BYTES && self.http1_buffers.is_none() {
-            let permit = self.account.overdraw(HTTP1_BUFFER_BYTES);
-            self.http1_buffers = Some(permit.map_err(io::Error::other)?);
+    fn charge_buffers(&mut self, bytes: u64) -> io::Result<()> {
+        if bytes > self.buffers.amount() {
+            let more = self.account.overdraw(bytes - self.buffers.amount());
+            self.buffers.merge(more.map_err(io::Error::other)?);
         }
         Ok(())
     }
@@ -94,6 +102,8 @@ struct Scanner {
     block_bytes: u64,
     /// Whether another frame of the block must follow the current one.
     is_continued: bool,
+    /// The frames since the last read that had to wait.
+    burst: u64,
 }
 
 impl Scanner {
@@ -118,6 +128,7 @@ impl Scanner {
             let Some([high, middle, low, kind, flags, ..]) = self.next_header(&mut data) else {
                 return self.block_bytes;
             };
+            self.burst += 1;
             self.left = u32::from_be_bytes([0, high, middle, low]) as usize;
             self.is_continued = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
             if self.is_continued {
@@ -148,7 +159,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Meter<S> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
+        if Pin::new(&mut self.inner).poll_read(cx, buf)?.is_pending() {
+            self.scanner.burst = 0;
+            return Poll::Pending;
+        }
         Poll::Ready(self.charge(&buf.filled()[before..]))
     }
 }

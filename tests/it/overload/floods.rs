@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use http::Method;
+use pontoon::pb::etcdserverpb::LeaseKeepAliveRequest;
 
 use super::bystander::NO_SPACE;
 use super::call::{Call, Protocol};
@@ -167,6 +168,20 @@ async fn half_sent_bodies_without_a_length_stay_within_memory() {
     };
     let site = Site::start(1, 1024, 1280).await;
     site.withstand(flood.run(site.url(0))).await;
+    site.assert_room_for_caches();
+    site.await_permits_returned().await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn bursts_of_tiny_frames_stay_within_memory() {
+    let renewal = Call::grpc(
+        "/etcdserverpb.Lease/LeaseKeepAlive",
+        &[LeaseKeepAliveRequest { id: 1 }],
+    );
+    let site = Site::start(1, 1024, 1280).await;
+    site.withstand(Flood::of(400, renewal.repeated(6000)).run(site.url(0)))
+        .await;
     site.assert_room_for_caches();
     site.await_permits_returned().await;
 }
