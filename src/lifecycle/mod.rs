@@ -110,6 +110,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     let Components {
         server,
         primary_lessor,
+        lease_runtime,
         lease_expiry,
         membership_requests,
     } = tokio::select! {
@@ -126,6 +127,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         bootstrap.peer_info.clone(),
         membership_requests,
         primary_lessor,
+        lease_runtime.handle().clone(),
         member_status::reply,
     );
     serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;

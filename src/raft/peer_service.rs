@@ -113,6 +113,8 @@ pub struct PeerService {
     info: PeerInfo,
     membership_requests: mpsc::Sender<MembershipRequest>,
     lease_clock: Arc<dyn LeaseClock>,
+    /// Runs the lease clock's queries, which must not wait for client connections.
+    lease_runtime: Handle,
     status_reply: StatusReply,
     /// Runs state reads and slow work, because this service shares a runtime with votes and heartbeats.
     background: Handle,
@@ -125,6 +127,7 @@ impl PeerService {
         info: PeerInfo,
         membership_requests: mpsc::Sender<MembershipRequest>,
         lease_clock: Arc<dyn LeaseClock>,
+        lease_runtime: Handle,
         status_reply: StatusReply,
     ) -> PeerServer<PeerService> {
         let service = PeerService {
@@ -133,6 +136,7 @@ impl PeerService {
             info,
             membership_requests,
             lease_clock,
+            lease_runtime,
             status_reply,
             background: Handle::current(),
         };
@@ -426,8 +430,10 @@ impl Peer for PeerService {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
         let lease_clock = self.lease_clock.clone();
-        let reply = self.run_in_background(async move { lease_clock.respond(request).await });
-        Ok(Response::new(reply.await?))
+        let reply = self
+            .lease_runtime
+            .spawn(async move { lease_clock.respond(request).await });
+        Ok(Response::new(reply.await.map_err(stopping)?))
     }
 
     async fn checksum(

@@ -21,7 +21,7 @@ use super::proposals::{Limits, Proposer};
 use super::read_barrier::ReadBarrier;
 use super::resources::memory_plan::MemoryPlan;
 use super::resources::quota::{QuotaConfig, QuotaGuard};
-use super::runtimes::LongWork;
+use super::runtimes::{LeaseRuntime, LongWork};
 use super::watches::{self, Watches};
 use super::{GRPC_OVERHEAD_BYTES, PresentedCertificates, Server, SingleCluster};
 use crate::admission::{Admission, Resource};
@@ -49,6 +49,8 @@ pub struct Inputs {
 pub struct Components {
     pub server: Server,
     pub primary_lessor: Arc<PrimaryLessor>,
+    /// Must be kept for as long as the member runs.
+    pub lease_runtime: LeaseRuntime,
     /// Revokes expired leases while this member is the leader.
     pub lease_expiry: JoinHandle<()>,
     /// Membership change requests from other members.
@@ -64,7 +66,8 @@ impl Components {
             inputs.lease_clock,
             config.lease_checkpoint_interval,
         ));
-        let lease_expiry = tokio::spawn(primary_lessor.clone().run());
+        let lease_runtime = LeaseRuntime::start().context("cannot start a thread")?;
+        let lease_expiry = lease_runtime.handle().spawn(primary_lessor.clone().run());
         let timeout = Duration::from_secs(5) + 2 * config.election_timeout;
         let barrier = ReadBarrier::new(replica.clone(), timeout, metrics.clone());
         let (membership_requests, queue) = members::request_queue();
@@ -75,7 +78,7 @@ impl Components {
         let proposer = Proposer::new(replica.clone(), proposal_limits(config, timeout), metrics.clone());
         let quota_guard = QuotaGuard::new(replica.clone(), proposer.clone(), barrier.clone(), inputs.quota);
         let server = Server {
-            lessor: Lessor::new(replica.clone(), primary_lessor.clone(), timeout),
+            lessor: Lessor::new(replica.clone(), primary_lessor.clone(), &lease_runtime, timeout),
             proposer,
             barrier,
             authenticator: Authenticator::new(
@@ -108,6 +111,7 @@ impl Components {
         Ok(Components {
             server,
             primary_lessor,
+            lease_runtime,
             lease_expiry,
             membership_requests,
         })

@@ -112,6 +112,7 @@ async fn member_without_cluster(
         peer_info,
         requests,
         Arc::new(NoClock),
+        tokio::runtime::Handle::current(),
         member_status::reply,
     );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -26,6 +26,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use self::primary::PrimaryLessor;
+use super::runtimes::LeaseRuntime;
 use crate::raft::health::Interrupted;
 use crate::raft::peer_service::LeaseClock;
 use crate::raft::replica::{LeaderBackoff, Replica};
@@ -61,7 +62,13 @@ pub struct Lessor {
 impl Lessor {
     /// Starts the tasks that send queries, which end when the last clone is dropped. Each query times out
     /// after `timeout`.
-    pub fn new(replica: Replica, primary: Arc<PrimaryLessor>, timeout: Duration) -> Self {
+    pub fn new(
+        replica: Replica,
+        primary: Arc<PrimaryLessor>,
+        runtime: &LeaseRuntime,
+        timeout: Duration,
+    ) -> Self {
+        let _on_lease_thread = runtime.handle().enter();
         let start = || {
             let primary = primary.clone();
             let peers = replica.peers().clone();

@@ -1,12 +1,13 @@
 //! The runtimes of a member, which isolate latency-sensitive work from slow work.
 //!
 //! A runtime schedules its tasks cooperatively, so each task waits while the others run, and a client's
-//! request determines how long its task runs. There are therefore four runtimes, in addition to the threads
+//! request determines how long its task runs. There are therefore five runtimes, in addition to the threads
 //! that write the log, apply entries and send events:
 //!
 //! | runtime | runs | must not wait for |
 //! |---|---|---|
 //! | [`ConsensusRuntime`] | openraft, and the connections between members | anything that a client sends |
+//! | [`LeaseRuntime`] | batches of lease renewals, the lease clock and expiry | client connections |
 //! | the main runtime | client connections, small requests, and the member's own tasks | long reads |
 //! | [`LongWork`] | long reads, and the conversion of their results | bulk reads |
 //! | `LongWork`'s bulk runtime | bulk reads, which cover a large part of the store ([`ReadSize`]) | |
@@ -47,6 +48,12 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs votes, heartbeats and replication on a dedicated thread. Dropping it cancels its tasks.
 pub struct ConsensusRuntime(OwnedRuntime);
+
+/// Renews and expires leases on a dedicated thread. Dropping it cancels its tasks.
+///
+/// The leader must respond to a renewal within an election timeout of confirming its leadership. On a
+/// flooded main runtime, each step of that exchange would wait for every connection.
+pub struct LeaseRuntime(OwnedRuntime);
 
 /// Runs long-running client work. Cheap to clone.
 #[derive(Clone)]
@@ -122,6 +129,18 @@ impl ConsensusRuntime {
                 metrics.consensus_delays.observe(due.elapsed());
             }
         });
+    }
+}
+
+impl LeaseRuntime {
+    /// Starts the lease thread.
+    pub fn start() -> io::Result<Self> {
+        OwnedRuntime::start("leases", 1).map(LeaseRuntime)
+    }
+
+    /// The handle for spawning tasks on this runtime.
+    pub fn handle(&self) -> &Handle {
+        &self.0.handle
     }
 }
 
