@@ -34,7 +34,7 @@ fn origin() -> Origin {
 }
 
 fn store() -> Arc<Store> {
-    Store::open(Arc::new(MemoryEngine::default()), Options::default())
+    Store::open(Arc::new(MemoryEngine::default()), Options::small())
         .unwrap()
         .0
 }
@@ -104,7 +104,7 @@ fn restore(backup: &Backup) -> anyhow::Result<Arc<Store>> {
     let (revision, _) = backup.revision()?;
     let unversioned = backup.unversioned_records()?;
     let records = snapshot_records(revision, backup.compacted()?, unversioned, backup.versions()?);
-    Ok(Store::restore(Arc::new(MemoryEngine::default()), Options::default(), records)?.0)
+    Ok(Store::restore(Arc::new(MemoryEngine::default()), Options::small(), records)?.0)
 }
 
 fn restored(backup: &Backup) -> Arc<Store> {

@@ -30,7 +30,7 @@ pub struct Environment {
     pub wal: WalOptions,
     /// The memory limit, and its shares.
     pub memory: MemoryPlan,
-    /// The sizes of the store's caches.
+    /// The sizes of the store's caches and slices.
     pub store: state::Options,
     /// How much of the log is retained after a snapshot.
     pub purge_limits: purge::Limits,

@@ -127,6 +127,7 @@ fn replica_options(
             dir: data_dir.join("state"),
             open_tree: environment.open_tree.clone(),
             budget,
+            sizes: environment.store.sizes,
         },
         wal: WalOptions {
             segment_bytes: budget.segment_bytes,

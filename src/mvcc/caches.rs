@@ -4,8 +4,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Store;
 use super::persist::VERSIONS_PER_LOCK;
+use crate::storage::Sizes;
 
-/// Sizes of the caches.
+/// Sizes of the caches, and of the store's slices.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Bytes of versions to keep in memory after they are persisted, because the newest versions are read
@@ -15,6 +16,7 @@ pub struct Options {
     pub cache_bytes: usize,
     /// Bytes of encoded ranges to cache.
     pub encoded_range_bytes: usize,
+    pub sizes: Sizes,
 }
 
 impl Default for Options {
@@ -23,6 +25,17 @@ impl Default for Options {
             recent_bytes: 64 << 20,
             cache_bytes: 32 << 20,
             encoded_range_bytes: 32 << 20,
+            sizes: Sizes::REAL,
+        }
+    }
+}
+
+impl Options {
+    /// The default caches, with the small sizes that tests use.
+    pub fn small() -> Options {
+        Options {
+            sizes: Sizes::SMALL,
+            ..Options::default()
         }
     }
 }

@@ -197,6 +197,7 @@ mod tests {
             recent_bytes: 3000,
             cache_bytes: 2000,
             encoded_range_bytes: 2000,
+            ..Options::small()
         }
     }
 

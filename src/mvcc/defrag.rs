@@ -23,8 +23,6 @@ use pontoon_proto::poison::IgnorePoison;
 use super::{Persister, Store};
 use crate::storage::{Batch, Engine, Result, keys};
 
-/// Bytes copied per slice. Small in tests, so that even a small state takes many slices.
-const SLICE_BYTES: usize = if cfg!(test) { 500 } else { 1 << 20 };
 /// Bounds the memory of a slice of small records.
 const SLICE_KEYS: usize = (4 << 20) / Batch::CHANGE_OVERHEAD;
 
@@ -63,7 +61,7 @@ impl DefragCopy {
     }
 
     /// Copies the next slice. Returns `true` when nothing is left.
-    fn step(&mut self, engine: &dyn Engine) -> Result<bool> {
+    fn step(&mut self, engine: &dyn Engine, slice_bytes: usize) -> Result<bool> {
         let mut batch = Batch::default();
         let mut bytes = 0;
         let mut last = None;
@@ -74,7 +72,7 @@ impl DefragCopy {
             if !is_meta(&key) {
                 batch.put(key, value);
             }
-            if bytes >= SLICE_BYTES {
+            if bytes >= slice_bytes {
                 break;
             }
         }
@@ -124,7 +122,7 @@ impl Persister {
         let Some(copy) = defrag.as_mut() else {
             return Ok(None);
         };
-        if !copy.step(&*self.store.engine())? {
+        if !copy.step(&*self.store.engine(), self.store.sizes().defrag_slice_bytes)? {
             return Ok(None);
         }
         replace_engine(&self.store, copy)?;

@@ -85,7 +85,7 @@ mod tests {
     use crate::storage::MemoryEngine;
 
     fn digest(changes: &[&dyn Fn(&mut Write<'_>)]) -> u64 {
-        let (store, _) = Store::open(Arc::new(MemoryEngine::default()), Options::default()).unwrap();
+        let (store, _) = Store::open(Arc::new(MemoryEngine::default()), Options::small()).unwrap();
         for change in changes {
             let mut write = store.write();
             change(&mut write);

@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn long_name_counts_in_the_key_and_in_the_value() {
-        let store = Store::open(Arc::new(MemoryEngine::default()), Options::default())
+        let store = Store::open(Arc::new(MemoryEngine::default()), Options::small())
             .unwrap()
             .0;
         let name = "n".repeat(32_000);
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn footprint_follows_keys_versions_and_leases() {
         let engine = Arc::new(MemoryEngine::default());
-        let open = || Store::open(engine.clone(), Options::default()).unwrap().0;
+        let open = || Store::open(engine.clone(), Options::small()).unwrap().0;
         let store = open();
         let keys = apply(&store, put_all(0));
         assert!(keys > 1000 * (48 + 90));

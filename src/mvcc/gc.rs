@@ -26,7 +26,7 @@ use super::versions::block::{self, Block};
 use super::versions::entry::Entry;
 use super::view::KEYS_PER_LOCK;
 use super::{Inner, Persister, Revision, Store};
-use crate::storage::{Batch, Error, GcScope, Result, keys};
+use crate::storage::{Batch, Error, GcScope, Result, Sizes, keys};
 
 /// How much garbage collection may slow down other work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,9 +42,6 @@ pub enum GcPace {
 
 /// Above this much garbage in the engine's files, collection runs at full pace.
 const MAX_GARBAGE_BYTES: u64 = 256 << 20;
-
-/// A smaller store is collected after every compaction.
-const MIN_DEFERRING_BYTES: u64 = if cfg!(test) { 4 << 20 } else { 64 << 20 };
 
 /// Blocks rewritten per step.
 const BLOCKS_PER_STEP: usize = 64;
@@ -81,8 +78,8 @@ impl GcTask {
 
 impl Inner {
     /// Only a collection removes the placeholder of a lost version, so a damaged store does not wait.
-    fn may_defer_gc(&self) -> bool {
-        self.bytes >= MIN_DEFERRING_BYTES
+    fn may_defer_gc(&self, sizes: &Sizes) -> bool {
+        self.bytes >= sizes.gc_deferring_bytes
             && self.gc_required <= self.gc_revision
             && !self.damage.has_placeholders()
     }
@@ -224,7 +221,7 @@ impl Persister {
         let compacted = compacted.min(saved);
         if compacted <= inner.gc_revision {
             None
-        } else if inner.may_defer_gc() {
+        } else if inner.may_defer_gc(self.store.sizes()) {
             (compacted > inner.gc_deferred).then(|| GcTask::Survey(Survey::new(compacted)))
         } else {
             Some(GcTask::collect(compacted))
@@ -232,7 +229,7 @@ impl Persister {
     }
 
     fn gc_survey(&self, mut survey: Survey, keys: usize) -> Option<GcTask> {
-        if !self.store.read().may_defer_gc() {
+        if !self.store.read().may_defer_gc(self.store.sizes()) {
             return self.start_gc();
         }
         if survey.step(&self.store.read().index, keys) {
@@ -411,7 +408,7 @@ mod tests {
 
     #[test]
     fn collected_versions_are_evicted_incrementally() {
-        let (store, _) = Store::open(Arc::new(MemoryEngine::default()), Options::default()).unwrap();
+        let (store, _) = Store::open(Arc::new(MemoryEngine::default()), Options::small()).unwrap();
         let persister = store.persister();
         let apply = |change: &dyn Fn(&mut Write<'_>)| {
             let mut write = store.write();
@@ -448,7 +445,7 @@ mod tests {
 
         fn new() -> Large {
             let engine = Arc::new(MemoryEngine::default());
-            let large = Large(Store::open(engine, Options::default()).unwrap().0.persister());
+            let large = Large(Store::open(engine, Options::small()).unwrap().0.persister());
             large.put(0..Large::KEYS, 1000);
             large
         }

@@ -106,7 +106,7 @@ pub use self::versions::version::Version;
 pub use self::view::View;
 pub use self::write::Write;
 pub use self::write_budget::WriteBudget;
-use crate::storage::{Engine, Result, Usage};
+use crate::storage::{Engine, Result, Sizes, Usage};
 
 /// A callback that receives each key of a range and may stop the scan.
 pub type KeyVisitor<'a> = &'a mut dyn FnMut(SplitKey<'_>, &VersionMeta) -> ControlFlow<()>;
@@ -256,13 +256,13 @@ struct PublishedState {
 }
 
 impl Inner {
-    fn new() -> Self {
+    fn new(sizes: &Sizes) -> Self {
         Inner {
-            index: Index::default(),
+            index: Index::new(sizes),
             lease_keys: LeaseKeyIndex::default(),
             live_keys: 0,
             terms: Terms::default(),
-            recent: RecentVersions::default(),
+            recent: RecentVersions::new(sizes),
             saved: Revision::default(),
             evicted: Revision::default(),
             unsaved_bytes: 0,
@@ -358,6 +358,10 @@ impl Store {
 
     fn encoded_ranges(&self) -> MutexGuard<'_, ClockCache<EncodedSegment>> {
         self.encoded_ranges.lock().ignore_poison()
+    }
+
+    fn sizes(&self) -> &Sizes {
+        &self.options.sizes
     }
 
     fn engine(&self) -> Arc<dyn Engine> {

@@ -21,16 +21,16 @@ use super::versions::cache::ClockCache;
 use super::versions::encoded_range_cache;
 use super::versions::entry::Placeholder;
 use super::{Inner, Options, PublishedState, Store};
-use crate::storage::{Engine, Error, Result, keys};
+use crate::storage::{Engine, Error, Result, Sizes, keys};
 use crate::tasks::progress::Progress;
 
 impl Store {
     /// Opens the store in `engine`. Also returns Raft's metadata, if any state was persisted.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> Result<(Arc<Store>, Option<Bytes>)> {
-        let mut inner = Inner::new();
+        let mut inner = Inner::new(&options.sizes);
         let raft_meta = engine.get(keys::RAFT_META)?;
         if let Some(raft_meta) = &raft_meta {
-            load_engine(&*engine, raft_meta, &mut inner)?;
+            load_engine(&*engine, raft_meta, &options.sizes, &mut inner)?;
         }
         Ok((Store::from_parts(inner, engine, options), raft_meta))
     }
@@ -54,7 +54,7 @@ impl Store {
     }
 }
 
-fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, inner: &mut Inner) -> Result<()> {
+fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, sizes: &Sizes, inner: &mut Inner) -> Result<()> {
     let store_meta = engine
         .get(keys::STORE_META)?
         .ok_or_else(|| corrupt("the store's metadata is missing"))?;
@@ -67,7 +67,7 @@ fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, inner: &mut Inner) -> Res
         raft_meta: raft_meta.clone(),
         unsaved: false,
     };
-    let mut builder = IndexBuilder::default();
+    let mut builder = IndexBuilder::new(sizes);
     let progress = Progress::start("building the index", engine.usage().live_bytes());
     for block in engine.scan(keys::blocks()) {
         let (_, bytes) = block?;

@@ -37,7 +37,7 @@ struct Runner {
 fn open(engine: Arc<dyn Engine>) -> Arc<Store> {
     let options = Options {
         recent_bytes: 0,
-        ..Options::default()
+        ..Options::small()
     };
     Store::open(engine, options).unwrap().0
 }

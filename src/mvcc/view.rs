@@ -22,8 +22,6 @@ use crate::storage::{Error, Result};
 
 /// Keys visited per lock acquisition, so that a large range does not block the writer.
 pub(super) const KEYS_PER_LOCK: usize = 1000;
-/// Index leaves counted per lock acquisition.
-const LEAVES_PER_LOCK: usize = if cfg!(test) { 2 } else { 256 };
 /// Counting this many keys holds the lock for about a millisecond.
 const MAX_SIZE_HINT: usize = 500_000;
 
@@ -129,7 +127,9 @@ impl Versions for View {
         let mut total = 0;
         while let Some(bounds) = rest.bounds() {
             let inner = self.store.read();
-            let (count, last) = inner.index.count_existing(bounds, upto, LEAVES_PER_LOCK);
+            let (count, last) = inner
+                .index
+                .count_existing(bounds, upto, self.store.sizes().leaves_per_lock);
             total += count;
             let Some(last) = last else { break };
             rest = rest.rest_after(last);

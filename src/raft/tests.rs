@@ -40,6 +40,7 @@ use super::replica::next_change;
 use super::snapshot::SnapshotStore;
 use super::{CommandBytes, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Options, State, TokenChange};
+use crate::storage::Sizes;
 use crate::storage::fs::{Fs, SimFs};
 use crate::storage::wal::{Wal, WalOptions};
 use crate::storage::{Engine, EngineDirs, MemoryEngine};
@@ -50,12 +51,13 @@ fn memory() -> Arc<dyn Engine> {
 
 /// Opens engines in memory.
 fn defragmenter() -> Defragmenter {
-    Defragmenter::new(EngineDirs::on_sled("/nowhere".into()), Arc::new(|| Ok(memory())))
+    Defragmenter::new(EngineDirs::small("/nowhere".into()), Arc::new(|| Ok(memory())))
 }
 
 pub(super) fn empty_log() -> LogStore {
     let options = WalOptions {
         segment_bytes: 4096,
+        sizes: Sizes::SMALL,
         ..WalOptions::default()
     };
     LogStore::new(Wal::open(Arc::new(SimFs::default()), &PathBuf::from("/wal"), options).unwrap())
@@ -66,7 +68,7 @@ fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
         log: empty_log(),
         snapshots,
         defragmenter: defragmenter(),
-        options: Options::default(),
+        options: Options::small(),
         applied: watch::channel(0).0,
         digests: Default::default(),
         lease_sink: Arc::new(|_| {}),
@@ -83,7 +85,7 @@ fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
 
 fn state_machine(fs: Arc<dyn Fs>) -> StateMachine {
     let snapshots = SnapshotStore::open(fs, &PathBuf::from("/snapshots")).unwrap();
-    let (state, _) = State::open(memory(), Options::default()).unwrap();
+    let (state, _) = State::open(memory(), Options::small()).unwrap();
     StateMachine::new(state, AppliedMeta::default(), context(Arc::new(snapshots)))
 }
 
@@ -139,6 +141,7 @@ impl StoreBuilder<Types, LogStore, Gapless> for Builder {
         let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
         let options = WalOptions {
             segment_bytes: 1 << 16,
+            sizes: Sizes::SMALL,
             ..WalOptions::default()
         };
         let wal = Wal::open(fs.clone(), &PathBuf::from("/wal"), options).unwrap();
@@ -217,7 +220,7 @@ async fn installed_snapshot_reproduces_the_state() {
         }),
         ..context(Arc::new(snapshots))
     };
-    let (state, _) = State::open(memory(), Options::default()).unwrap();
+    let (state, _) = State::open(memory(), Options::small()).unwrap();
     let mut to = StateMachine::new(state, AppliedMeta::default(), context);
     let reader = to.reader();
     apply(&mut to, (0..50).map(|at| put(at, 0))).await;
@@ -255,10 +258,10 @@ async fn preloaded_snapshot_is_installed_without_reloading() {
         Ok(memory())
     };
     let context = StateMachineContext {
-        defragmenter: Defragmenter::new(EngineDirs::on_sled("/nowhere".into()), Arc::new(fresh_engine)),
+        defragmenter: Defragmenter::new(EngineDirs::small("/nowhere".into()), Arc::new(fresh_engine)),
         ..context(snapshots.clone())
     };
-    let (state, _) = State::open(memory(), Options::default()).unwrap();
+    let (state, _) = State::open(memory(), Options::small()).unwrap();
     let mut to = StateMachine::new(state, AppliedMeta::default(), context);
     let loader = to.loader();
     let ahead = loader

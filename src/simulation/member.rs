@@ -22,6 +22,7 @@ use crate::server::resources::memory_plan::MemoryPlan;
 use crate::server::runtimes::ConsensusRuntime;
 use crate::state::FEATURE_LEVEL;
 use crate::storage::DiskBudget;
+use crate::storage::Sizes;
 use crate::storage::fs::SimFs;
 use crate::storage::wal::WalOptions;
 use crate::tasks::threads::simulated;
@@ -63,6 +64,7 @@ impl Member {
             config: settings(number, plan),
             wal: WalOptions {
                 cache_bytes: plan.segment_bytes as usize,
+                sizes: Sizes::SMALL,
                 ..WalOptions::default()
             },
             disk_budget: DiskBudget {
@@ -140,7 +142,7 @@ impl Member {
                 disk_budget: Some(disk_budget),
                 wal,
                 memory: MemoryPlan::new(4 << 30, None),
-                store: Default::default(),
+                store: crate::state::Options::small(),
                 purge_limits,
                 feature_level,
                 consensus: ConsensusRuntime::start()?,

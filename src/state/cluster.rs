@@ -197,7 +197,7 @@ mod tests {
 
     impl Cluster {
         fn new() -> Cluster {
-            let (state, _) = State::open(Arc::new(MemoryEngine::default()), Options::default()).unwrap();
+            let (state, _) = State::open(Arc::new(MemoryEngine::default()), Options::small()).unwrap();
             Cluster {
                 reader: state.reader(),
                 state,

@@ -10,8 +10,7 @@
 
 use std::collections::VecDeque;
 
-/// Elements in a full chunk. Small in tests, so that there are many chunks.
-const CHUNK_LEN: usize = if cfg!(test) { 4 } else { 512 };
+use super::Sizes;
 
 /// A queue with constant-time access by position.
 #[derive(Debug)]
@@ -19,18 +18,19 @@ pub struct ChunkedDeque<T> {
     /// No chunk is empty.
     chunks: VecDeque<VecDeque<T>>,
     len: usize,
-}
-
-impl<T> Default for ChunkedDeque<T> {
-    fn default() -> Self {
-        ChunkedDeque {
-            chunks: VecDeque::new(),
-            len: 0,
-        }
-    }
+    /// A full chunk has `1 << chunk_shift` elements.
+    chunk_shift: u32,
 }
 
 impl<T> ChunkedDeque<T> {
+    pub fn new(sizes: &Sizes) -> Self {
+        ChunkedDeque {
+            chunks: VecDeque::new(),
+            len: 0,
+            chunk_shift: sizes.chunk_len.ilog2(),
+        }
+    }
+
     pub fn len(&self) -> usize {
         self.len
     }
@@ -40,10 +40,11 @@ impl<T> ChunkedDeque<T> {
     }
 
     pub fn push_back(&mut self, item: T) {
+        let chunk_len = 1 << self.chunk_shift;
         match self.chunks.back_mut() {
-            Some(last) if last.len() < CHUNK_LEN => last.push_back(item),
+            Some(last) if last.len() < chunk_len => last.push_back(item),
             _ => {
-                let mut chunk = VecDeque::with_capacity(CHUNK_LEN);
+                let mut chunk = VecDeque::with_capacity(chunk_len);
                 chunk.push_back(item);
                 self.chunks.push_back(chunk);
             }
@@ -102,7 +103,7 @@ impl<T> ChunkedDeque<T> {
     fn locate(&self, position: usize) -> Option<(usize, usize)> {
         Some(match position.checked_sub(self.chunks.front()?.len()) {
             None => (0, position),
-            Some(rest) => (1 + rest / CHUNK_LEN, rest % CHUNK_LEN),
+            Some(rest) => (1 + (rest >> self.chunk_shift), rest % (1 << self.chunk_shift)),
         })
     }
 }
@@ -119,7 +120,7 @@ mod tests {
         let seed = 5;
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut deque = ChunkedDeque::default();
+        let mut deque = ChunkedDeque::new(&Sizes::SMALL);
         let mut model = VecDeque::new();
         for step in 0..10_000 {
             let is_growing = step / 100 % 2 == 0;
@@ -131,20 +132,20 @@ mod tests {
             } else {
                 assert_eq!(deque.pop_back(), model.pop_back());
             }
-            let position = rng.random_range(0..model.len() + 2 * CHUNK_LEN);
+            let position = rng.random_range(0..model.len() + 2 * Sizes::SMALL.chunk_len);
             assert_eq!(deque.get(position), model.get(position));
             assert_eq!(deque.get_mut(position), model.get_mut(position));
             assert_eq!((deque.front(), deque.back()), (model.front(), model.back()));
             assert_eq!((deque.len(), deque.is_empty()), (model.len(), model.is_empty()));
             assert!(deque.iter().rev().eq(model.iter().rev()));
             assert!(deque.iter_from(position).eq(model.iter().skip(position)));
-            assert!(deque.chunks.len() <= model.len() / CHUNK_LEN + 2);
+            assert!(deque.chunks.len() <= model.len() / Sizes::SMALL.chunk_len + 2);
         }
     }
 
     #[test]
     fn growth_does_not_move_elements() {
-        let mut deque = ChunkedDeque::default();
+        let mut deque = ChunkedDeque::new(&Sizes::SMALL);
         let mut addresses = Vec::new();
         for number in 0..10_000 {
             deque.push_back(number);

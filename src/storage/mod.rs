@@ -11,6 +11,7 @@
 //! | [`keys`] | the engine's key layout |
 //! | [`fs`] | file operations, and a simulated disk for tests |
 //! | `disk_budget` | sizes of files and reserves, scaled to the volume and the quota |
+//! | `sizes` | sizes of chunks, slices and steps, which are small in tests |
 //! | `chunked_deque` | a queue that grows without moving its elements |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -19,6 +20,7 @@ mod disk_budget;
 pub mod engine;
 pub mod fs;
 pub mod keys;
+mod sizes;
 pub mod wal;
 
 use std::ops::Range;
@@ -30,10 +32,12 @@ use bytes::Bytes;
 pub use self::chunked_deque::ChunkedDeque;
 pub use self::disk_budget::DiskBudget;
 pub use self::engine::dirs::EngineDirs;
+use self::engine::disk::DiskEngine;
 pub use self::engine::memory::MemoryEngine;
 pub use self::engine::sled::sled_trees;
 pub use self::engine::tree::OpenTree;
 pub use self::engine::value_pointer::ValuePointer;
+pub use self::sizes::Sizes;
 
 /// A local failure: a disk error or unusable data. It never decides the result of a command, and it stops the
 /// member unless the variant's description allows otherwise.
@@ -243,15 +247,21 @@ impl Batch {
 
 /// Opens the engine in `dir` with a cache of `cache` bytes, creating it if it does not exist.
 pub fn open_engine(dir: &Path, cache: u64) -> Result<Arc<dyn Engine>> {
-    // Small in tests, so that there are many files.
-    let value_file_bytes = if cfg!(test) {
-        2 << 10
-    } else {
-        DiskBudget::default().value_file_bytes
-    };
-    let fs = Arc::new(fs::RealFs);
-    let engine = engine::disk::DiskEngine::open(fs, dir, &sled_trees(cache), value_file_bytes)?;
+    let file_bytes = DiskBudget::default().value_file_bytes;
+    let engine = DiskEngine::open(
+        Arc::new(fs::RealFs),
+        dir,
+        &sled_trees(cache),
+        file_bytes,
+        Sizes::REAL,
+    )?;
     Ok(Arc::new(engine))
+}
+
+/// Like [`open_engine`], with the small sizes and value files that tests use.
+pub fn open_small_engine(dir: &Path) -> Result<Arc<dyn Engine>> {
+    let small = EngineDirs::small(PathBuf::new());
+    small.open_at(dir)
 }
 
 #[cfg(test)]
@@ -269,7 +279,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(seed);
         let dir = tempfile::tempdir().unwrap();
         let memory = MemoryEngine::default();
-        let mut sled = open_engine(dir.path(), 1 << 20).unwrap();
+        let mut sled = open_small_engine(dir.path()).unwrap();
         for round in 0..60 {
             for engine in [&memory as &dyn Engine, &*sled] {
                 let mut same = StdRng::seed_from_u64(round);
@@ -286,7 +296,7 @@ mod tests {
             }
             if rng.random_bool(0.1) {
                 drop(sled);
-                sled = open_engine(dir.path(), 1 << 20).unwrap();
+                sled = open_small_engine(dir.path()).unwrap();
             }
             let whole = || Bytes::from_static(b"k")..Bytes::from_static(b"l");
             let pairs = |engine: &dyn Engine| engine.scan(whole()).collect::<Result<Vec<_>>>().unwrap();
@@ -312,7 +322,7 @@ mod tests {
     #[test]
     fn reads_succeed_during_garbage_collection() {
         let dir = tempfile::tempdir().unwrap();
-        let engine = open_engine(dir.path(), 1 << 20).unwrap();
+        let engine = open_small_engine(dir.path()).unwrap();
         let keys: Vec<Bytes> = (0..20).map(|number| Bytes::from(vec![b'k', number])).collect();
         let write = |keys: &[Bytes], round: u8| {
             let mut batch = Batch::default();
@@ -349,7 +359,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let links = dir.path().join("beside");
         std::fs::create_dir(&links).unwrap();
-        let sled = open_engine(&dir.path().join("engine"), 1 << 20).unwrap();
+        let sled = open_small_engine(&dir.path().join("engine")).unwrap();
         let write = |engine: &dyn Engine, round: u8| {
             let mut batch = Batch::default();
             for number in 0..60 {
@@ -392,7 +402,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let links = dir.path().join("beside");
         std::fs::create_dir(&links).unwrap();
-        let open = |name: &str| open_engine(&dir.path().join(name), 1 << 20).unwrap();
+        let open = |name: &str| open_small_engine(&dir.path().join(name)).unwrap();
         let from = open("one");
         let mut batch = Batch::default();
         (0..90).for_each(|number| batch.put(vec![b'k', number].into(), vec![number; 200].into()));
@@ -446,7 +456,7 @@ mod tests {
     #[test]
     fn garbage_is_collected_without_writes() {
         let dir = tempfile::tempdir().unwrap();
-        let engine = open_engine(dir.path(), 1 << 20).unwrap();
+        let engine = open_small_engine(dir.path()).unwrap();
         let mut batch = Batch::default();
         (0..90).for_each(|number| batch.put(vec![b'k', number].into(), vec![number; 200].into()));
         engine.commit(batch).unwrap();
@@ -481,7 +491,7 @@ mod tests {
     #[test]
     fn eager_collection_reclaims_files_that_are_mostly_live() {
         let dir = tempfile::tempdir().unwrap();
-        let engine = open_engine(dir.path(), 1 << 20).unwrap();
+        let engine = open_small_engine(dir.path()).unwrap();
         let mut batch = Batch::default();
         (0..200).for_each(|number| batch.put(vec![b'k', number].into(), vec![number; 100].into()));
         engine.commit(batch).unwrap();
@@ -501,6 +511,6 @@ mod tests {
         assert_eq!(after.live_bytes(), before.live_bytes());
         engine.flush().unwrap();
         drop(engine);
-        assert_eq!(open_engine(dir.path(), 1 << 20).unwrap().usage(), after);
+        assert_eq!(open_small_engine(dir.path()).unwrap().usage(), after);
     }
 }

@@ -26,7 +26,7 @@ use crate::raft::force_new_cluster::{
     LogSummary, MemberStorage, force_single_voter, inspect, snapshot_state, unusable_snapshot,
 };
 use crate::storage::fs::{Fs, ReadOnlyFs, RealFs};
-use crate::storage::{DiskBudget, EngineDirs, sled_trees};
+use crate::storage::{DiskBudget, EngineDirs, Sizes, sled_trees};
 
 const CANNOT_RECOVER: &str = "cannot recover from this member's log";
 /// The cache for reading the applied state once.
@@ -213,6 +213,7 @@ fn preserve_state(dir: &Path) -> anyhow::Result<()> {
         dir: dir.join("state"),
         open_tree: sled_trees(CACHE_BYTES),
         budget: DiskBudget::default(),
+        sizes: Sizes::REAL,
     };
     snapshot_state(&disk(dir, Arc::new(RealFs))?, &engines).context(CANNOT_RECOVER)
 }

@@ -12,19 +12,18 @@
 
 use super::Index;
 use super::key_versions::{KeyVersions, VersionMeta};
+use crate::storage::Sizes;
 
-/// The memory for the keys and the metadata of one run.
-const RUN_BYTES: usize = if cfg!(test) { 16 << 10 } else { 16 << 20 };
 /// Number of key bytes that are compared as one integer.
 const WORD: usize = size_of::<u64>();
 /// Slices of up to this many versions are sorted by comparing whole keys.
 const SMALL_SORT_LEN: usize = 16;
-const LONG: usize = if cfg!(test) { 2 * WORD } else { 32 * WORD };
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct IndexBuilder {
     index: Index,
     run: Run,
+    sizes: Sizes,
 }
 
 /// The versions that are not in the index yet.
@@ -40,18 +39,26 @@ struct Run {
 type Item = (u64, usize);
 
 impl IndexBuilder {
+    pub fn new(sizes: &Sizes) -> IndexBuilder {
+        IndexBuilder {
+            index: Index::new(sizes),
+            run: Run::default(),
+            sizes: *sizes,
+        }
+    }
+
     pub fn add(&mut self, key: &[u8], meta: VersionMeta) {
         let run = &mut self.run;
         run.keys.extend_from_slice(key);
         run.ends.push(run.keys.len());
         run.metas.push(meta);
-        if run.keys.len() + size_of_val(&run.metas[..]) >= RUN_BYTES {
-            run.drain_into(&mut self.index);
+        if run.keys.len() + size_of_val(&run.metas[..]) >= self.sizes.index_run_bytes {
+            run.drain_into(&mut self.index, &self.sizes);
         }
     }
 
     pub fn build(mut self) -> Index {
-        self.run.drain_into(&mut self.index);
+        self.run.drain_into(&mut self.index, &self.sizes);
         self.index
     }
 }
@@ -62,9 +69,9 @@ impl Run {
         &self.keys[start..self.ends[number]]
     }
 
-    fn drain_into(&mut self, index: &mut Index) {
+    fn drain_into(&mut self, index: &mut Index, sizes: &Sizes) {
         let mut order: Vec<Item> = (0..self.metas.len()).map(|number| (0, number)).collect();
-        self.sort(&mut order, 0);
+        self.sort(&mut order, 0, sizes);
         for (_, number) in order {
             let meta = self.metas[number];
             index.update(self.key(number), |found| match found {
@@ -81,9 +88,10 @@ impl Run {
     }
 
     /// Sorts versions whose keys share their first `common` bytes: by key, then by revision.
-    fn sort(&self, items: &mut [Item], common: usize) {
+    fn sort(&self, items: &mut [Item], common: usize, sizes: &Sizes) {
         let rest = |number: usize| self.key(number).get(common..).unwrap_or_default();
-        let keys_end = common == LONG || items.iter().all(|(_, number)| rest(*number).is_empty());
+        let keys_end = common == sizes.index_sort_words * WORD
+            || items.iter().all(|(_, number)| rest(*number).is_empty());
         if keys_end || items.len() <= SMALL_SORT_LEN {
             return items.sort_unstable_by(|(_, one), (_, other)| {
                 let keys = self.key(*one).cmp(self.key(*other));
@@ -96,7 +104,7 @@ impl Run {
         items.sort_unstable();
         for equal in items.chunk_by_mut(|(one, _), (other, _)| one == other) {
             if equal.len() > 1 {
-                self.sort(equal, common + WORD);
+                self.sort(equal, common + WORD, sizes);
             }
         }
     }
@@ -148,13 +156,13 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(seed);
         for count in [0, 1, 5, 300, 20_000] {
             let (mut builder, mut model) = (
-                IndexBuilder::default(),
+                IndexBuilder::new(&Sizes::SMALL),
                 BTreeMap::<Vec<u8>, Vec<VersionMeta>>::new(),
             );
             for main in 2..2 + count {
                 let key = key(&mut rng);
                 builder.add(&key, meta(main));
-                assert!(size_of_val(&builder.run.metas[..]) < RUN_BYTES);
+                assert!(size_of_val(&builder.run.metas[..]) < Sizes::SMALL.index_run_bytes);
                 model.entry(key).or_default().push(meta(main));
             }
             let index = builder.build();

@@ -18,8 +18,6 @@ use super::key_versions::KeyVersions;
 use super::split_key::{Key, SplitKey};
 use crate::mvcc::revision::Revision;
 
-/// Number of keys in a full leaf. Small in tests, so that there are many leaves.
-pub(crate) const LEAF_KEYS: usize = if cfg!(test) { 4 } else { 64 };
 /// A leaf's capacity grows by this many keys.
 const GROWTH: usize = 8;
 
@@ -118,10 +116,16 @@ impl IndexLeaf {
         items.map(|(rest, versions)| (SplitKey::new(prefix, rest), versions))
     }
 
-    /// Inserts a key at position `at`. If the leaf is full, it is split and the new right-hand leaf is
-    /// returned.
-    pub(crate) fn insert(&mut self, at: usize, key: &[u8], versions: KeyVersions) -> Option<IndexLeaf> {
-        if self.items.len() == LEAF_KEYS && at == LEAF_KEYS {
+    /// Inserts a key at position `at`. If the leaf already has `max_keys`, it is split and the new
+    /// right-hand leaf is returned.
+    pub(crate) fn insert(
+        &mut self,
+        at: usize,
+        key: &[u8],
+        versions: KeyVersions,
+        max_keys: usize,
+    ) -> Option<IndexLeaf> {
+        if self.items.len() == max_keys && at == max_keys {
             return Some(IndexLeaf::with_key(key, versions));
         }
         self.summary.take();
@@ -129,20 +133,20 @@ impl IndexLeaf {
             *self = IndexLeaf::with_key(key, versions);
             return None;
         }
-        let mut right = (self.items.len() == LEAF_KEYS).then(|| self.split());
-        match (at.checked_sub(LEAF_KEYS / 2), &mut right) {
-            (Some(at), Some(right)) => right.insert_at(at, key, versions),
-            _ => self.insert_at(at, key, versions),
+        let mut right = (self.items.len() == max_keys).then(|| self.split());
+        match (at.checked_sub(max_keys / 2), &mut right) {
+            (Some(at), Some(right)) => right.insert_at(at, key, versions, max_keys),
+            _ => self.insert_at(at, key, versions, max_keys),
         }
         right
     }
 
-    fn insert_at(&mut self, at: usize, key: &[u8], versions: KeyVersions) {
+    fn insert_at(&mut self, at: usize, key: &[u8], versions: KeyVersions, max_keys: usize) {
         self.shorten_prefix(common_prefix_len(&self.prefix, key));
         if self.items.len() == self.items.capacity() {
             let capacity = (self.items.len() / GROWTH + 1) * GROWTH;
             self.items
-                .reserve_exact(capacity.min(LEAF_KEYS) - self.items.len());
+                .reserve_exact(capacity.min(max_keys) - self.items.len());
         }
         let rest = Key::from(&key[self.prefix.len()..]);
         self.suffix_bytes += rest.footprint();
@@ -151,13 +155,14 @@ impl IndexLeaf {
 
     /// Moves the second half to a new leaf.
     fn split(&mut self) -> IndexLeaf {
+        let half = self.items.len() / 2;
         let mut right = IndexLeaf {
             prefix: self.prefix.clone(),
-            items: self.items.split_off(LEAF_KEYS / 2),
+            items: self.items.split_off(half),
             suffix_bytes: 0,
             summary: OnceLock::new(),
         };
-        self.items.shrink_to(LEAF_KEYS / 2 + GROWTH);
+        self.items.shrink_to(half + GROWTH);
         self.extend_prefix();
         right.extend_prefix();
         right

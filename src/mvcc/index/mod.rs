@@ -1,7 +1,7 @@
 //! The index: every key in order, with the metadata of its versions.
 //!
 //! The index is the largest structure in memory, so its nodes are kept full. Each [`leaf`] is a sorted array
-//! of up to [`leaf::LEAF_KEYS`] keys. A map locates a leaf by its lower bound:
+//! of up to [`Sizes::leaf_keys`] keys. A map locates a leaf by its lower bound:
 //!
 //! ```text
 //! map      ""            "c"              "k"
@@ -27,6 +27,7 @@ use self::key_versions::KeyVersions;
 use self::leaf::IndexLeaf;
 use self::split_key::{LeafBound, SplitKey};
 use super::revision::Revision;
+use crate::storage::Sizes;
 
 /// The bounds of a range query on a map.
 pub type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -37,19 +38,19 @@ pub struct Index {
     leaves: BTreeMap<LeafBound, IndexLeaf>,
     len: usize,
     footprint: usize,
+    leaf_keys: usize,
 }
 
-impl Default for Index {
-    fn default() -> Self {
+impl Index {
+    pub fn new(sizes: &Sizes) -> Index {
         Index {
             leaves: BTreeMap::from([(LeafBound::default(), IndexLeaf::default())]),
             len: 0,
             footprint: 0,
+            leaf_keys: sizes.leaf_keys,
         }
     }
-}
 
-impl Index {
     /// The number of keys, including deleted keys that have not been collected.
     pub fn len(&self) -> usize {
         self.len
@@ -87,6 +88,7 @@ impl Index {
         key: &[u8],
         change: impl FnOnce(Option<&mut KeyVersions>) -> Option<KeyVersions>,
     ) {
+        let leaf_keys = self.leaf_keys;
         let leaf = self.leaf_mut(key);
         match leaf.search(key) {
             Ok(at) => {
@@ -99,7 +101,7 @@ impl Index {
                 let Some(versions) = change(None) else { return };
                 let before = leaf.footprint();
                 let added = versions.footprint();
-                let new_leaf = leaf.insert(at, key, versions);
+                let new_leaf = leaf.insert(at, key, versions, leaf_keys);
                 self.footprint = leaf.footprint() + added + self.footprint - before;
                 self.len += 1;
                 if let Some(new_leaf) = new_leaf
@@ -276,9 +278,10 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::key_versions::VersionMeta;
-    use super::leaf::LEAF_KEYS;
     use super::split_key::Key;
     use super::*;
+
+    const LEAF_KEYS: usize = Sizes::SMALL.leaf_keys;
 
     fn versions(main: i64) -> KeyVersions {
         KeyVersions::new(VersionMeta {
@@ -340,7 +343,7 @@ mod tests {
                 .leak(),
             })
             .collect();
-        let (mut index, mut model) = (Index::default(), BTreeMap::<Key, i64>::new());
+        let (mut index, mut model) = (Index::new(&Sizes::SMALL), BTreeMap::<Key, i64>::new());
         for step in 1..6000 {
             let key = keys[rng.random_range(0..keys.len())];
             if rng.random_bool(if step / 1000 % 2 == 0 { 0.8 } else { 0.2 }) {
@@ -384,7 +387,7 @@ mod tests {
 
     #[test]
     fn inserts_in_order_fill_leaves_and_removals_free_them() {
-        let mut index = Index::default();
+        let mut index = Index::new(&Sizes::SMALL);
         let key = |number: usize| format!("{number:04}").into_bytes();
         for number in 0..100 * LEAF_KEYS {
             add(&mut index, &key(number), 1);

@@ -10,7 +10,7 @@ use super::{UnopenedStore, encode_copies};
 use crate::mvcc::versions::block::{self, Block, BlockBuilder};
 use crate::mvcc::versions::entry::Entry;
 use crate::mvcc::{EncodedStamp, KeyRange, Options, Revision, Store, Version, Versions, Write};
-use crate::storage::{DamagedBlock, Engine, Error, Result, open_engine};
+use crate::storage::{DamagedBlock, Engine, Error, Result, open_small_engine};
 
 fn versions() -> Vec<Version> {
     let version = |main: i64| {
@@ -131,6 +131,7 @@ fn open(engine: &Arc<dyn Engine>) -> Result<Arc<Store>> {
         recent_bytes: 0,
         cache_bytes: 0,
         encoded_range_bytes: 0,
+        ..Options::small()
     };
     Ok(Store::open(engine.clone(), options)?.0)
 }
@@ -139,7 +140,7 @@ impl Member {
     /// Puts the keys `k2` to `k13` at those revisions, with `per_block` of them in each block.
     fn new(per_block: i64) -> Member {
         let dir = tempfile::tempdir().unwrap();
-        let engine = open_engine(dir.path(), 1 << 20).unwrap();
+        let engine = open_small_engine(dir.path()).unwrap();
         let store = open(&engine).unwrap();
         let member = Member { store, engine, dir };
         for main in 2..14 {

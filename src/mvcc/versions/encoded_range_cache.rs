@@ -3,7 +3,7 @@
 //! Adjacent keys are usually written at different times, so their key-value pairs are scattered in memory and
 //! a long range read takes a CPU cache miss for each. A repeated read copies a few encoded segments instead.
 //! Segment boundaries must not depend on where a range starts, or shift when a key is inserted or deleted. So
-//! they are content-defined: one in [`SEGMENT_VERSIONS`] versions starts a segment, chosen by the hash of its
+//! they are content-defined: one in `segment_versions` versions starts a segment, chosen by the hash of its
 //! revision (as in A. Muthitacharoen et al., "A low-bandwidth network file system", 2001, 3.1).
 //!
 //! ```text
@@ -24,8 +24,6 @@ use crate::mvcc::read_budget::in_slices;
 use crate::mvcc::{Revision, Versions, View};
 use crate::storage::{Error, Result};
 
-/// Average number of versions in a segment. Small in tests, so that there are many segments.
-const SEGMENT_VERSIONS: u64 = if cfg!(test) { 4 } else { 32 };
 /// Typical size of a segment in bytes.
 const SEGMENT_BYTES: usize = 4 << 10;
 /// Maximum number of bytes to reserve in advance. Unused capacity costs nothing, whereas growing the buffer
@@ -48,11 +46,13 @@ pub(crate) fn cache(capacity: usize) -> ClockCache<EncodedSegment> {
     ClockCache::new(capacity, SEGMENT_BYTES)
 }
 
-fn begins_segment(revision: &Revision) -> bool {
-    revision.fibonacci_hash() < u64::MAX / SEGMENT_VERSIONS
-}
-
 impl View {
+    /// Returns the test of whether a version begins a segment.
+    fn segment_starts(&self) -> impl Fn(&Revision) -> bool + use<> {
+        let threshold = u64::MAX / self.store.sizes().segment_versions;
+        move |revision| revision.fibonacci_hash() < threshold
+    }
+
     /// Encodes the key-value pairs of revisions returned by `find`, in the same order, as the `kvs` field of
     /// a `RangeResponse`. A normal read appends them to `out`. A bulk read returns them in pieces instead.
     ///
@@ -78,6 +78,7 @@ impl View {
 
     /// Appends one piece of a range that has `total` key-value pairs.
     fn encode_piece(&self, revisions: &[Revision], total: usize, out: &mut BytesMut) -> Result<()> {
+        let begins_segment = self.segment_starts();
         let mut at = 0;
         let mut encoded = 0;
         for segment in revisions.chunk_by(|_, next| !begins_segment(next)) {
@@ -101,6 +102,7 @@ impl View {
 
     /// The cached encoding of a segment.
     fn cached(&self, segment: &[Revision]) -> Option<Bytes> {
+        let begins_segment = self.segment_starts();
         let first = segment.first().filter(|first| begins_segment(first))?;
         let mut segments = self.store.encoded_ranges();
         let entry = segments
@@ -117,6 +119,7 @@ impl View {
         total: usize,
         out: &mut BytesMut,
     ) -> Result<()> {
+        let begins_segment = self.segment_starts();
         let mut starts = Vec::new();
         let mut at = range.start;
         self.load_each(&revisions[range.clone()], &mut |pair| {
@@ -204,6 +207,7 @@ mod tests {
 
     /// Number of complete segments in a range, and how many of them are cached.
     fn segments(view: &View, revisions: &[Revision]) -> (usize, usize) {
+        let begins_segment = view.segment_starts();
         let mut segments: Vec<_> = revisions.chunk_by(|_, next| !begins_segment(next)).collect();
         segments.pop();
         segments.retain(|segment| begins_segment(&segment[0]));
@@ -220,7 +224,7 @@ mod tests {
     fn encoded_range_is_independent_of_cache_contents() {
         for (seed, encoded_range_bytes) in [(1, 1 << 20), (2, 20_000), (3, 0)] {
             let mut rng = StdRng::seed_from_u64(seed);
-            let options = Options::default();
+            let options = Options::small();
             let store = store(Options {
                 encoded_range_bytes,
                 ..options
@@ -241,7 +245,7 @@ mod tests {
 
     #[test]
     fn put_invalidates_at_most_two_segments() {
-        let store = store(Options::default());
+        let store = store(Options::small());
         (0..200).for_each(|number| put(&store, number * 7 % 200, 9));
         let view = store.view();
         let all = find(&view, 0..200, view.revision());
@@ -261,7 +265,7 @@ mod tests {
 
     #[test]
     fn ranges_with_different_starts_share_segments() {
-        let store = store(Options::default());
+        let store = store(Options::small());
         (0..200).for_each(|number| put(&store, number * 7 % 200, 9));
         let view = store.view();
         encoded(&view, &find(&view, 0..200, view.revision()));

@@ -15,14 +15,13 @@
 use super::packed_tombstones::PackedTombstones;
 use super::version::Version;
 use crate::mvcc::revision::Revision;
-use crate::storage::ChunkedDeque;
+use crate::storage::{ChunkedDeque, Sizes};
 
 /// Memory overhead of a version: its slot in the queue, and the approximate overhead of the buffer that holds
 /// its key and value.
 pub const OVERHEAD: usize = size_of::<Version>() + 100;
 
 /// A queue of versions.
-#[derive(Default)]
 pub struct RecentVersions {
     slots: ChunkedDeque<Slot>,
     /// For each main revision, the number of slots before it, modulo 2^32.
@@ -85,6 +84,16 @@ impl Slot {
 }
 
 impl RecentVersions {
+    pub fn new(sizes: &Sizes) -> RecentVersions {
+        RecentVersions {
+            slots: ChunkedDeque::new(sizes),
+            starts: ChunkedDeque::new(sizes),
+            first_main: 0,
+            evicted: 0,
+            bytes: 0,
+        }
+    }
+
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -230,7 +239,7 @@ mod tests {
     /// Lookups return the same results as an ordered map, for commands with one to three changes.
     #[test]
     fn lookups_match_an_ordered_map() {
-        let mut recent = RecentVersions::default();
+        let mut recent = RecentVersions::new(&Sizes::SMALL);
         let mut model = BTreeMap::new();
         let changes = |main: i64| 1 + (main * 7 % 5 % 3) as u32;
         let all = (10..60).flat_map(|main| (0..changes(main)).map(move |sub| revision(main, sub)));

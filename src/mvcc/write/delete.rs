@@ -14,13 +14,10 @@ use crate::mvcc::index::split_key::Key;
 use crate::mvcc::versions::packed_tombstones::PackedTombstones;
 use crate::mvcc::versions::recent_versions::Slot;
 use crate::mvcc::{KeyRange, Revision, Version};
+use crate::storage::Sizes;
 
-/// The keys that one slice visits. Small in tests, so that there are many slices.
-const SLICE_KEYS: usize = if cfg!(test) { 5 } else { 1000 };
 /// A slice of long keys ends at this size.
 const SLICE_BYTES: usize = 1 << 20;
-/// A command with fewer changes packs nothing, so that it shares a block with other commands.
-const MIN_PACKING_CHANGES: u32 = if cfg!(test) { 3 } else { 256 };
 
 /// Keys that have a tombstone in the index, but no version yet.
 #[derive(Default)]
@@ -31,8 +28,8 @@ struct Slice {
 }
 
 impl Slice {
-    fn is_full(&self) -> bool {
-        self.visited >= SLICE_KEYS || self.key_bytes >= SLICE_BYTES
+    fn is_full(&self, sizes: &Sizes) -> bool {
+        self.visited >= sizes.delete_slice_keys || self.key_bytes >= SLICE_BYTES
     }
 }
 
@@ -76,7 +73,7 @@ impl Write<'_> {
                 self.sub > before || self.budget.is_exhausted(),
                 "a key of lease {lease:x} does not exist"
             );
-            if slice.is_full() {
+            if slice.is_full(self.store.sizes()) {
                 self.add_tombstones(std::mem::take(&mut slice));
             }
         }
@@ -120,7 +117,7 @@ impl Write<'_> {
                 slice.deleted.push((revision, key));
             }
             slice.visited += 1;
-            if !slice.is_full() {
+            if !slice.is_full(self.store.sizes()) {
                 return ControlFlow::Continue(());
             }
             rest = Some(range.rest_after(key));
@@ -130,8 +127,8 @@ impl Write<'_> {
     }
 
     fn add_tombstones(&mut self, slice: Slice) {
-        let is_large = slice.deleted.len() > 1 && self.sub >= MIN_PACKING_CHANGES;
-        let has_more = slice.is_full();
+        let is_large = slice.deleted.len() > 1 && self.sub >= self.store.sizes().min_packing_changes;
+        let has_more = slice.is_full(self.store.sizes());
         let stamp = &self.stamp;
         let deleted = slice.deleted.into_iter();
         let tombstones = deleted.map(|(revision, key)| Version::tombstone(revision, key, stamp.clone()));
@@ -165,7 +162,7 @@ mod tests {
     }
 
     fn filled(engine: Arc<MemoryEngine>) -> Arc<Store> {
-        let (store, _) = Store::open(engine, Options::default()).unwrap();
+        let (store, _) = Store::open(engine, Options::small()).unwrap();
         let mut write = store.write();
         (0..23).for_each(|number| write.put(format!("k{number:02}").into(), "v".into(), LEASE));
         write.finish();
@@ -200,14 +197,11 @@ mod tests {
         }
         let snapshot = store.snapshot();
         let records = snapshot.records().map(|record| Ok(record.unwrap()));
-        let restored = Store::restore(Arc::new(MemoryEngine::default()), Options::default(), records);
+        let restored = Store::restore(Arc::new(MemoryEngine::default()), Options::small(), records);
         assert_eq!(read(&restored.unwrap().0), versions);
         store.persister().save().unwrap();
         assert_eq!(store.unsaved_bytes(), 0);
-        assert_eq!(
-            read(&Store::open(engine, Options::default()).unwrap().0),
-            versions
-        );
+        assert_eq!(read(&Store::open(engine, Options::small()).unwrap().0), versions);
     }
 
     #[test]

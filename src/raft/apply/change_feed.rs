@@ -247,7 +247,7 @@ mod tests {
 
     impl World {
         fn new() -> World {
-            let (state, _) = State::open(Arc::new(MemoryEngine::default()), Options::default()).unwrap();
+            let (state, _) = State::open(Arc::new(MemoryEngine::default()), Options::small()).unwrap();
             let feed = ChangeFeed::default();
             World { state, feed }
         }

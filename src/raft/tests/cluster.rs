@@ -25,6 +25,7 @@ use crate::raft::replica::open::rebuild;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{CommandBytes, LogId, Node, Raft, Timing};
 use crate::state::Reader;
+use crate::storage::Sizes;
 use crate::storage::fs::{DiskOp, Fs, SimFs};
 use crate::storage::wal::{Wal, WalOptions};
 
@@ -94,6 +95,7 @@ impl Cluster {
         let options = WalOptions {
             segment_bytes: 1 << 14,
             log_id: id,
+            sizes: Sizes::SMALL,
             ..WalOptions::default()
         };
         let wal = Wal::open(fs.clone(), &PathBuf::from("/wal"), options).unwrap();

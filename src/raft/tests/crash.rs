@@ -18,13 +18,15 @@ use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::{Need, SnapshotStore};
 use crate::raft::{Entry, LogId, Snapshot, SnapshotMeta};
 use crate::state::{EntryPosition, Options, State};
+use crate::storage::Sizes;
 use crate::storage::fs::{Disk, Fs, RealFs, SimFs, crash_states};
-use crate::storage::open_engine;
+use crate::storage::open_small_engine;
 use crate::storage::wal::{Wal, WalOptions};
 
 fn open_wal(fs: &SimFs) -> Wal {
     let options = WalOptions {
         segment_bytes: 2048,
+        sizes: Sizes::SMALL,
         ..WalOptions::default()
     };
     Wal::open(Arc::new(fs.clone()), &PathBuf::from("/wal"), options).unwrap()
@@ -207,7 +209,7 @@ fn snapshot_always_has_its_value_files() {
     fs.record();
     let open = |fs: &SimFs| SnapshotStore::open(Arc::new(fs.clone()), &dir).unwrap();
     let store = open(&fs);
-    let (mut state, _) = State::open(super::memory(), Options::default()).unwrap();
+    let (mut state, _) = State::open(super::memory(), Options::small()).unwrap();
     let persister = state.persister();
     let mut sizes = Vec::new();
     let mut readers = Vec::new();
@@ -242,7 +244,7 @@ fn snapshot_always_has_its_value_files() {
         let Some(current) = current else { return };
         let records = current.snapshot.records().unwrap();
         let records = records.map(|record| record.unwrap());
-        let (restored, mark) = State::restore(super::memory(), Options::default(), records.map(Ok)).unwrap();
+        let (restored, mark) = State::restore(super::memory(), Options::small(), records.map(Ok)).unwrap();
         assert_eq!(mark, vec![index as u8; 3]);
         assert_eq!(restored.reader().revision(), 1 + 5 * index as i64);
         // A copy has all records inline, and the size that was reported.
@@ -263,8 +265,8 @@ fn value_files_created_during_a_build_are_not_linked() {
     let engine = root.path().join("engine");
     let dir = root.path().join("snapshots");
     let store = SnapshotStore::open(Arc::new(RealFs), &dir).unwrap();
-    let engine = open_engine(&engine, 1 << 20).unwrap();
-    let (mut state, _) = State::open(engine, Options::default()).unwrap();
+    let engine = open_small_engine(&engine).unwrap();
+    let (mut state, _) = State::open(engine, Options::small()).unwrap();
     let persister = state.persister();
     let mut sources = Vec::new();
     for index in 1..=8 {

@@ -37,9 +37,9 @@ async fn single_member(dir: &Path) -> Replica {
         wal_dir: "/wal".into(),
         has_log: false,
         snapshot_dir: "/snapshots".into(),
-        engines: EngineDirs::on_sled(dir.join("state")),
+        engines: EngineDirs::small(dir.join("state")),
         wal: WalOptions::default(),
-        store: Default::default(),
+        store: crate::state::Options::small(),
         purge_limits: Default::default(),
         fs: Arc::new(SimFs::default()),
         trust_state: true,
@@ -100,7 +100,7 @@ async fn non_consecutive_entry_stops_the_member() {
         failure: failure.clone(),
         ..super::context(Arc::new(snapshots))
     };
-    let (state, _) = State::open(super::memory(), crate::state::Options::default()).unwrap();
+    let (state, _) = State::open(super::memory(), crate::state::Options::small()).unwrap();
     let mut machine = StateMachine::new(state, AppliedMeta::default(), context);
     for index in [0, 1, 3] {
         let payload = EntryPayload::Normal(super::command(super::put(1, 1)));

@@ -30,6 +30,7 @@ impl CacheBudget {
                 recent_bytes: share(14),
                 cache_bytes: share(8),
                 encoded_range_bytes: share(8),
+                ..state::Options::default()
             },
         }
     }

@@ -50,6 +50,7 @@ fn small() -> state::Options {
         recent_bytes: 3000,
         cache_bytes: 2000,
         encoded_range_bytes: 2000,
+        ..state::Options::small()
     }
 }
 

@@ -187,11 +187,11 @@ fn open(records: Option<&[Bytes]>) -> State {
     let engine = Arc::new(MemoryEngine::default());
     let mut state = match records {
         Some(records) => {
-            State::restore(engine, Options::default(), records.iter().cloned().map(Ok))
+            State::restore(engine, Options::small(), records.iter().cloned().map(Ok))
                 .unwrap()
                 .0
         }
-        None => State::open(engine, Options::default()).unwrap().0,
+        None => State::open(engine, Options::small()).unwrap().0,
     };
     let raise = Command {
         header: None,

@@ -23,7 +23,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Fixture {
-        let (state, _) = State::open(Arc::new(MemoryEngine::default()), Options::default()).unwrap();
+        let (state, _) = State::open(Arc::new(MemoryEngine::default()), Options::small()).unwrap();
         Fixture { state, index: 0 }
     }
 
@@ -123,7 +123,7 @@ fn with_users() -> Fixture {
 #[test]
 fn revoked_key_invalidates_commands_in_flight_after_a_restart_or_snapshot_too() {
     let engine = Arc::new(MemoryEngine::default());
-    let (state, _) = State::open(engine.clone(), Options::default()).unwrap();
+    let (state, _) = State::open(engine.clone(), Options::small()).unwrap();
     let mut fixture = Fixture { state, index: 0 };
     fixture.user("root").unwrap();
     fixture.grant_role("root", "root").unwrap();
@@ -148,12 +148,12 @@ fn revoked_key_invalidates_commands_in_flight_after_a_restart_or_snapshot_too() 
     fixture.role("unrelated").unwrap();
 
     fixture.state.persister().save().unwrap();
-    let (restarted, _) = State::open(engine, Options::default()).unwrap();
+    let (restarted, _) = State::open(engine, Options::small()).unwrap();
     let snapshot = fixture.state.snapshot();
     let empty = Arc::new(MemoryEngine::default());
     let (installed, _) = State::restore(
         empty,
-        Options::default(),
+        Options::small(),
         snapshot.records().map(|record| Ok(record.unwrap())),
     )
     .unwrap();
@@ -171,7 +171,7 @@ fn revoked_key_invalidates_commands_in_flight_after_a_restart_or_snapshot_too() 
 #[test]
 fn users_and_roles_are_restored_from_the_engine() {
     let engine = Arc::new(MemoryEngine::default());
-    let (state, _) = State::open(engine.clone(), Options::default()).unwrap();
+    let (state, _) = State::open(engine.clone(), Options::small()).unwrap();
     let mut fixture = Fixture { state, index: 0 };
     fixture.user("root").unwrap();
     fixture.grant_role("root", "root").unwrap();
@@ -185,7 +185,7 @@ fn users_and_roles_are_restored_from_the_engine() {
     fixture.enable().unwrap();
     fixture.state.persister().save().unwrap();
     let before = fixture.state.reader().auth();
-    let (state, _) = State::open(engine, Options::default()).unwrap();
+    let (state, _) = State::open(engine, Options::small()).unwrap();
     let after = state.reader().auth();
     assert_eq!(
         (after.enabled(), after.revision()),

@@ -147,6 +147,7 @@ fn options() -> Options {
         recent_bytes: 1000,
         cache_bytes: 2000,
         encoded_range_bytes: 20_000,
+        ..Options::small()
     }
 }
 

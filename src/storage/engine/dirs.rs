@@ -2,13 +2,13 @@
 //! state is being defragmented. Engines are numbered, and the newest complete engine is the current one.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::disk::DiskEngine;
 use super::tree::OpenTree;
-use crate::storage::fs::Fs;
-use crate::storage::{DiskBudget, Engine, Result};
+use crate::storage::fs::{Fs, RealFs};
+use crate::storage::{DiskBudget, Engine, Result, Sizes, sled_trees};
 
 /// Engines in numbered directories.
 #[derive(Clone)]
@@ -17,20 +17,22 @@ pub struct EngineDirs {
     pub dir: PathBuf,
     pub open_tree: OpenTree,
     pub budget: DiskBudget,
+    pub sizes: Sizes,
 }
 
 impl EngineDirs {
-    /// Creates engine directories that use sled, the real file system and small value files.
-    #[cfg(test)]
-    pub fn on_sled(dir: PathBuf) -> EngineDirs {
+    /// Creates engine directories that use sled, the real file system, and the small sizes and value files
+    /// that tests use.
+    pub fn small(dir: PathBuf) -> EngineDirs {
         EngineDirs {
-            fs: Arc::new(crate::storage::fs::RealFs),
+            fs: Arc::new(RealFs),
             dir,
-            open_tree: crate::storage::sled_trees(1 << 20),
+            open_tree: sled_trees(1 << 20),
             budget: DiskBudget {
                 value_file_bytes: 2 << 10,
                 ..DiskBudget::default()
             },
+            sizes: Sizes::SMALL,
         }
     }
 
@@ -49,12 +51,16 @@ impl EngineDirs {
 
     /// Opens an engine, creating it if it does not exist.
     pub fn open(&self, number: u64) -> Result<Arc<dyn Engine>> {
-        let dir = self.path(number);
+        self.open_at(&self.path(number))
+    }
+
+    pub(in crate::storage) fn open_at(&self, dir: &Path) -> Result<Arc<dyn Engine>> {
         let engine = DiskEngine::open(
             self.fs.clone(),
-            &dir,
+            dir,
             &self.open_tree,
             self.budget.value_file_bytes,
+            self.sizes,
         )?;
         Ok(Arc::new(engine))
     }

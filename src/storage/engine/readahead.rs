@@ -16,9 +16,6 @@ use bytes::Bytes;
 use super::value_pointer::ValuePointer;
 use crate::storage::fs::File;
 
-/// Maximum size of the readahead window. A larger value is still read in full.
-const MAX_READ: usize = if cfg!(test) { 1 << 10 } else { 256 << 10 };
-
 /// The bytes most recently read from a file. Files are append-only, so the buffer never becomes stale.
 #[derive(Default)]
 pub(crate) struct ReadAhead {
@@ -37,9 +34,15 @@ impl ReadAhead {
     }
 
     /// Reads a value, and reads ahead if the access is sequential. `length` is the length of the file.
-    pub(crate) fn read(&mut self, pointer: &ValuePointer, file: &dyn File, length: u64) -> io::Result<Bytes> {
+    pub(crate) fn read(
+        &mut self,
+        pointer: &ValuePointer,
+        file: &dyn File,
+        length: u64,
+        max_window: usize,
+    ) -> io::Result<Bytes> {
         let wanted = if self.is_sequential(pointer) {
-            MAX_READ.min(2 * self.bytes.len())
+            max_window.min(2 * self.bytes.len())
         } else {
             0
         };

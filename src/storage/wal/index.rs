@@ -13,8 +13,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::record::LogPosition;
-use crate::storage::ChunkedDeque;
 use crate::storage::fs::File;
+use crate::storage::{ChunkedDeque, Sizes};
 
 /// The contents of the log. Entries are `first..=last`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -66,7 +66,6 @@ pub(super) struct Extent {
 }
 
 /// The in-memory state of the log.
-#[derive(Default)]
 pub(super) struct Index {
     pub(super) vote: Option<Bytes>,
     pub(super) committed: Option<Bytes>,
@@ -91,6 +90,26 @@ pub(super) struct Index {
 }
 
 impl Index {
+    pub(super) fn new(sizes: &Sizes) -> Index {
+        Index {
+            vote: None,
+            committed: None,
+            purged: None,
+            first: 0,
+            slots: ChunkedDeque::new(sizes),
+            prefixes: BTreeMap::new(),
+            appends: 0,
+            unsaved_committed: None,
+            cached: ChunkedDeque::new(sizes),
+            cached_bytes: 0,
+            files: BTreeMap::new(),
+            extents: BTreeMap::new(),
+            bytes_written: 0,
+            durable_end: LogPosition::default(),
+            entry_bytes: 0,
+        }
+    }
+
     pub(super) fn next(&self) -> u64 {
         self.first + self.slots.len() as u64
     }

@@ -79,6 +79,7 @@ pub use self::record::LogPosition;
 use self::record::Record;
 pub use self::salvage::{Part, Replacement, Salvage};
 use super::fs::Fs;
+use crate::storage::Sizes;
 use crate::tasks::threads::{Sender, Thread, channel};
 
 /// Called once with the result, on the I/O thread.
@@ -103,6 +104,7 @@ pub struct WalOptions {
     /// Whether the first vote is later than the second, which is empty if there is none.
     pub is_later_vote: fn(&[u8], &[u8]) -> bool,
     pub stop: Option<OnFailure>,
+    pub sizes: Sizes,
 }
 
 impl Default for WalOptions {
@@ -115,6 +117,7 @@ impl Default for WalOptions {
             must_exist: false,
             is_later_vote: |_, _| false,
             stop: None,
+            sizes: Sizes::REAL,
         }
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         fs: fs.clone(),
         dir: dir.to_path_buf(),
         closed,
-        index: Index::default(),
+        index: Index::new(&options.sizes),
         carried: CarriedState::default(),
         missing_before: None,
         cache_bytes: options.cache_bytes,

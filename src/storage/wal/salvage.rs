@@ -28,6 +28,7 @@ use super::segment_files::{
 };
 use super::vote_file::VoteCopy;
 use super::{WalError, WalOptions};
+use crate::storage::Sizes;
 use crate::storage::fs::{File, Fs, unless_damaged};
 
 /// Bytes of entries that are in memory at once.
@@ -88,7 +89,7 @@ impl Salvage {
     pub fn read(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<Salvage, WalError> {
         let names = fs.list(dir)?;
         let segments: Vec<u64> = names.iter().filter_map(|name| parse_segment_name(name)).collect();
-        let mut scan = Scan::new(options.log_id);
+        let mut scan = Scan::new(options.log_id, options.sizes);
         let mut files = BTreeMap::new();
         for number in &segments {
             let path = dir.join(segment_name(*number));
@@ -260,9 +261,9 @@ impl Entries {
 }
 
 /// Replays segments across gaps.
-#[derive(Default)]
 struct Scan {
     log: u64,
+    sizes: Sizes,
     /// The position after the last readable record of the last segment, and the checksum chain there.
     end: LogPosition,
     chain: Option<u32>,
@@ -280,12 +281,19 @@ struct Scan {
 }
 
 impl Scan {
-    fn new(log: u64) -> Scan {
+    fn new(log: u64, sizes: Sizes) -> Scan {
         Scan {
             log,
+            sizes,
+            end: LogPosition::default(),
+            chain: None,
+            is_last_segment_whole: false,
+            before: None,
+            between: Vec::new(),
+            index: Index::new(&sizes),
             has_position: true,
             has_vote: true,
-            ..Scan::default()
+            vote: None,
         }
     }
 
@@ -333,7 +341,7 @@ impl Scan {
     }
 
     fn skip_gap(&mut self) {
-        let entries = std::mem::take(&mut self.index);
+        let entries = std::mem::replace(&mut self.index, Index::new(&self.sizes));
         match self.before {
             None => self.before = Some(entries),
             Some(_) => self.between.push(entries),

@@ -24,6 +24,7 @@ fn options() -> WalOptions {
     WalOptions {
         segment_bytes: 2048,
         cache_bytes: 1 << 20,
+        sizes: Sizes::SMALL,
         ..WalOptions::default()
     }
 }
@@ -619,7 +620,7 @@ fn missing_log_is_not_recreated() {
 
 #[test]
 fn committed_log_id_is_written_after_its_entries() {
-    let mut index = Index::default();
+    let mut index = Index::new(&Sizes::SMALL);
     let append = index.push(1, Bytes::from_static(b"entry"));
     let marker = Bytes::from_static(b"1 is committed");
     index.unsaved_committed = Some((marker.clone(), append));
@@ -634,7 +635,7 @@ fn committed_log_id_is_written_after_its_entries() {
 
 #[test]
 fn newest_segments_fit_into_the_limit() {
-    let mut index = Index::default();
+    let mut index = Index::new(&Sizes::SMALL);
     for entry in 1..=30 {
         index.push(entry, Bytes::new());
     }

@@ -11,10 +11,6 @@ use super::{DiskEngine, Stored};
 use crate::storage::engine::readahead::ReadAhead;
 use crate::storage::{Batch, GcScope, Result, keys};
 
-/// Limits for one step: the tree entries visited and the bytes moved.
-const ENTRIES_PER_STEP: usize = if cfg!(test) { 16 } else { 4096 };
-const BYTES_PER_STEP: usize = if cfg!(test) { 256 } else { 2 << 20 };
-
 /// A file that is being collected, and the next key of the tree to visit.
 pub(super) struct GcCursor {
     file: u32,
@@ -56,7 +52,7 @@ impl DiskEngine {
         let mut next = None;
         for (visited, pair) in self.tree.scan(from..keys::END).enumerate() {
             let (key, stored) = pair?;
-            if visited == ENTRIES_PER_STEP || bytes >= BYTES_PER_STEP {
+            if visited == self.sizes.gc_step_entries || bytes >= self.sizes.gc_step_bytes {
                 next = Some(key);
                 break;
             }

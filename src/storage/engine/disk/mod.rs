@@ -30,13 +30,12 @@ use super::value_log::ValueLog;
 use super::value_pointer::ValuePointer;
 use crate::storage::fs::Fs;
 use crate::storage::{
-    Batch, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair, Result, Usage, keys,
+    Batch, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair, Result, Sizes, Usage,
+    keys,
 };
 
 /// Subdirectory of the value log.
 const VALUES: &str = "values";
-/// Values of at least this size are stored in the value log.
-const LARGE_VALUE: usize = if cfg!(test) { 20 } else { 512 };
 
 const INLINE: u8 = 0;
 const POINTER: u8 = 1;
@@ -47,6 +46,7 @@ pub struct DiskEngine {
     /// The size of the keys and values in the tree.
     tree_bytes: AtomicU64,
     values: ValueLog,
+    sizes: Sizes,
     /// Progress of garbage collection. Every write to the engine holds this lock.
     gc: Mutex<Option<GcCursor>>,
     damage: OnceLock<String>,
@@ -80,10 +80,16 @@ impl Drop for Directory {
 impl DiskEngine {
     /// Opens the engine in `dir`, creating it if it does not exist. `value_file_bytes` is the size of a full
     /// value file.
-    pub fn open(fs: Arc<dyn Fs>, dir: &Path, open_tree: &OpenTree, value_file_bytes: u64) -> Result<Self> {
+    pub fn open(
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+        open_tree: &OpenTree,
+        value_file_bytes: u64,
+        sizes: Sizes,
+    ) -> Result<Self> {
         fs.create_dir_all(dir)?;
         let tree = open_tree(dir)?;
-        let values = ValueLog::open(fs.clone(), &dir.join(VALUES), value_file_bytes)?;
+        let values = ValueLog::open(fs.clone(), &dir.join(VALUES), value_file_bytes, sizes)?;
         let mut tree_bytes = 0;
         for pair in tree.scan(Bytes::new()..keys::END) {
             let (key, stored) = pair?;
@@ -96,6 +102,7 @@ impl DiskEngine {
             tree,
             tree_bytes: AtomicU64::new(tree_bytes),
             values,
+            sizes,
             gc: Mutex::default(),
             damage: OnceLock::new(),
             damaged_blocks: Mutex::default(),
@@ -308,7 +315,7 @@ impl Engine for DiskEngine {
                 }
             }
             match value {
-                Some(value) if value.len() >= LARGE_VALUE => large.push((key, value)),
+                Some(value) if value.len() >= self.sizes.large_value_bytes => large.push((key, value)),
                 Some(value) => changes.put(key, Stored::Inline(value).encode()),
                 None => changes.delete(key),
             }

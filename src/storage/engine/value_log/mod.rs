@@ -35,14 +35,12 @@ use pontoon_proto::poison::IgnorePoison;
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, length};
 use crate::storage::fs::{File, Fs, is_damage};
-use crate::storage::{DamagedBlock, Error, GcScope, LinkTargets, Pair, Result, Usage, keys};
+use crate::storage::{DamagedBlock, Error, GcScope, LinkTargets, Pair, Result, Sizes, Usage, keys};
 
 /// A write that crosses a multiple of this offset syncs the file. Correctness does not depend on it. A
 /// snapshot syncs whole files, and a large backlog of unsynced data would then delay the syncs of the Raft
 /// log on all members at once.
 const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
-/// Approximate bytes of records per write.
-const WRITE_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// Length of the record header, which precedes the key.
 const HEADER_LEN: usize = 8;
 /// A file that is smaller than a full file by this factor is merged into the newest file. Every restart
@@ -77,6 +75,7 @@ pub(crate) struct ValueLog {
     dir: PathBuf,
     /// Size of a full file.
     file_bytes: u64,
+    sizes: Sizes,
     files: RwLock<Files>,
     /// Locked during a sync. Linux reports a lost write to only one sync, so after a failure all later syncs
     /// must fail too.
@@ -85,12 +84,13 @@ pub(crate) struct ValueLog {
 
 impl ValueLog {
     /// Opens the files in `dir`. The caller must then register all live values with [`ValueLog::add_live`].
-    pub(crate) fn open(fs: Arc<dyn Fs>, dir: &Path, file_bytes: u64) -> io::Result<ValueLog> {
+    pub(crate) fn open(fs: Arc<dyn Fs>, dir: &Path, file_bytes: u64, sizes: Sizes) -> io::Result<ValueLog> {
         fs.create_dir_all(dir)?;
         let values = ValueLog {
             fs,
             dir: dir.to_path_buf(),
             file_bytes,
+            sizes,
             files: RwLock::default(),
             has_sync_failed: Mutex::default(),
         };
@@ -164,7 +164,8 @@ impl ValueLog {
         let lengths = pairs
             .iter()
             .map(|(key, value)| HEADER_LEN + key.len() + value.len());
-        let mut records = BytesMut::with_capacity(lengths.sum::<usize>().min(2 * WRITE_BYTES));
+        let mut records =
+            BytesMut::with_capacity(lengths.sum::<usize>().min(2 * self.sizes.value_write_bytes));
         let (mut file, mut at) = self.newest();
         for (key, value) in pairs {
             let value_offset = at + (records.len() + HEADER_LEN + key.len()) as u64;
@@ -175,7 +176,7 @@ impl ValueLog {
             let pointer = ValuePointer::new(file, value_offset as u32, value)?;
             pointers.push(pointer);
             let is_full = pointer.end() >= self.file_bytes;
-            if is_full || records.len() >= WRITE_BYTES || pointers.len() == pairs.len() {
+            if is_full || records.len() >= self.sizes.value_write_bytes || pointers.len() == pairs.len() {
                 self.write(file, at, &records)?;
                 records.clear();
                 // Rotate immediately, because the newest file is never collected.
@@ -230,7 +231,7 @@ impl ValueLog {
     ) -> Result<Option<Bytes>> {
         let value = readahead.get(pointer).or_else(|| {
             let (file, length) = self.file(pointer.file)?;
-            Some(readahead.read(pointer, &*file, length))
+            Some(readahead.read(pointer, &*file, length, self.sizes.readahead_bytes))
         });
         value.transpose().or_else(|error| match self.file(pointer.file) {
             Some((file, _)) => Err(self.read_error(key, pointer, &*file, error)),
@@ -268,7 +269,8 @@ impl ValueLog {
         let other = (targets.of)(number);
         match targets.fs.link(&self.path(number), &other) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                copy(&*file, length, &*targets.fs.create(&other)?)?;
+                let to = targets.fs.create(&other)?;
+                copy(&*file, length, &*to, self.sizes.value_write_bytes)?;
             }
             linked => linked?,
         }
@@ -385,10 +387,10 @@ fn record_bytes(key: &[u8], pointer: &ValuePointer) -> u64 {
 }
 
 /// Copies the first `length` bytes of a file, durably.
-fn copy(from: &dyn File, length: u64, to: &dyn File) -> io::Result<()> {
+fn copy(from: &dyn File, length: u64, to: &dyn File, write_bytes: usize) -> io::Result<()> {
     let mut at = 0;
     while at < length {
-        let chunk = (length - at).min(WRITE_BYTES as u64);
+        let chunk = (length - at).min(write_bytes as u64);
         to.write_at(at, &from.read_at(at, chunk as usize)?)?;
         at += chunk;
     }

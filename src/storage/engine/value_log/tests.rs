@@ -34,7 +34,13 @@ impl ValueLog {
 }
 
 fn open(fs: &SimFs) -> ValueLog {
-    ValueLog::open(Arc::new(fs.clone()), Path::new("/values"), FILE_BYTES).unwrap()
+    ValueLog::open(
+        Arc::new(fs.clone()),
+        Path::new("/values"),
+        FILE_BYTES,
+        Sizes::SMALL,
+    )
+    .unwrap()
 }
 
 fn pair(number: u8, length: usize) -> Pair {
