@@ -3,7 +3,7 @@
 //! A [`Thread`] runs one future, which may block indefinitely between await points. [`spawn_blocking`] and
 //! [`block_in_place`] run a single blocking closure.
 //!
-//! Simulated members (`crate::simulation`) share one thread, so that runs are deterministic. In a simulation,
+//! The simulator's members share one thread, so that runs are deterministic. In a simulation,
 //! a [`Thread`] is a task, and blocking work is interleaved with everything else. Only this file
 //! distinguishes the two modes.
 
@@ -27,14 +27,12 @@ enum Kind<T> {
         thread: JoinHandle<Option<T>>,
         stop: Arc<Notify>,
     },
-    #[cfg(any(test, feature = "count"))]
     Simulated(simulated::Task<T>),
 }
 
 impl<T: Send + 'static> Thread<T> {
     /// Spawns a thread that runs `work`.
     pub fn start(name: &str, work: impl Future<Output = T> + Send + 'static) -> io::Result<Thread<T>> {
-        #[cfg(any(test, feature = "count"))]
         if simulated::is_enabled() {
             return Ok(Thread(Kind::Simulated(simulated::Task::spawn(name, work))));
         }
@@ -58,7 +56,6 @@ impl<T: Send + 'static> Thread<T> {
     pub fn has_ended(&self) -> bool {
         match &self.0 {
             Kind::Own { thread, .. } => thread.is_finished(),
-            #[cfg(any(test, feature = "count"))]
             Kind::Simulated(task) => task.has_ended(),
         }
     }
@@ -67,7 +64,6 @@ impl<T: Send + 'static> Thread<T> {
     pub fn join(self) -> Option<T> {
         match self.0 {
             Kind::Own { thread, .. } => thread.join().ok().flatten(),
-            #[cfg(any(test, feature = "count"))]
             Kind::Simulated(task) => task.join(),
         }
     }
@@ -80,7 +76,6 @@ impl<T: Send + 'static> Thread<T> {
                 // A panic on that thread would already have aborted the process.
                 let _ = thread.join();
             }
-            #[cfg(any(test, feature = "count"))]
             Kind::Simulated(task) => task.stop(),
         }
     }
@@ -89,7 +84,6 @@ impl<T: Send + 'static> Thread<T> {
     pub fn abandon(self) {
         match self.0 {
             Kind::Own { stop, .. } => stop.notify_one(),
-            #[cfg(any(test, feature = "count"))]
             Kind::Simulated(task) => task.stop(),
         }
     }
@@ -99,7 +93,6 @@ impl<T: Send + 'static> Thread<T> {
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {
-    #[cfg(any(test, feature = "count"))]
     if simulated::is_enabled() {
         return tokio::spawn(async move {
             simulated::take_disk_time().await;
@@ -118,7 +111,6 @@ pub fn drop_in_background(value: impl Send + 'static) {
 
 /// Runs blocking work in the current task without blocking other tasks.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
-    #[cfg(any(test, feature = "count"))]
     if simulated::is_enabled() {
         return simulated::run_as(simulated::Runner::Blocking, work);
     }
@@ -127,7 +119,6 @@ pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
 
 /// Runs work on the state from a task of the consensus runtime. A simulation fails if it reads the disk.
 pub fn without_disk_reads<T>(work: impl FnOnce() -> T) -> T {
-    #[cfg(any(test, feature = "count"))]
     if simulated::is_enabled() {
         return simulated::run_as(simulated::Runner::Consensus, work);
     }
@@ -136,15 +127,11 @@ pub fn without_disk_reads<T>(work: impl FnOnce() -> T) -> T {
 
 /// Whether everything must run on the current thread, in which case no runtime may start its own threads.
 pub fn is_single_threaded() -> bool {
-    #[cfg(any(test, feature = "count"))]
-    return simulated::is_enabled();
-    #[cfg(not(any(test, feature = "count")))]
-    false
+    simulated::is_enabled()
 }
 
-#[cfg(any(test, feature = "count"))]
 pub mod simulated {
-    //! Simulates threads as tasks of the current runtime.
+    //! Simulates threads as tasks of the current runtime. Has no effect until [`enable`] is called.
 
     use std::cell::Cell;
     use std::future::{Future, poll_fn};
@@ -181,7 +168,6 @@ pub mod simulated {
 
     /// Panics if a read of the log or a snapshot could block the consensus runtime. The runtimes cannot be
     /// distinguished, so no task may read these files. Startup and the checkers run outside tasks.
-    #[cfg(test)]
     pub fn check_raft_read() {
         let may_block = RUNNER.get() == Runner::Blocking || tokio::task::try_id().is_none();
         assert!(
@@ -191,7 +177,6 @@ pub mod simulated {
     }
 
     /// Panics if a read of the applied state blocks the consensus runtime. Client requests may read it.
-    #[cfg(test)]
     pub fn check_state_read() {
         assert!(
             RUNNER.get() != Runner::Consensus,
@@ -207,13 +192,13 @@ pub mod simulated {
         IS_ON.set(true);
     }
 
+    #[inline]
     pub fn is_enabled() -> bool {
         IS_ON.get()
     }
 
     /// Sets the disk latency of the member that is currently running. Its WAL thread and its blocking work
     /// are delayed by this much.
-    #[cfg(test)]
     pub fn set_disk_delay(delay: Duration) {
         DISK_DELAY.set(delay);
     }

@@ -1,14 +1,15 @@
 //! Injected bugs: bugs that this project, openraft, etcd or sled once had, or that are easy to introduce.
-//! Tests inject one at a time and require the simulator (`crate::simulation`) to find it, which shows that a
-//! passing run is meaningful.
+//! Tests inject one at a time and require the simulator to find it, which shows that a passing run
+//! is meaningful.
 //!
-//! Outside tests no bug is ever injected, and the compiler removes the branches.
+//! No setting or request injects a bug: only a test calls [`inject`]. In a release build, the compiler removes
+//! the branches.
+
+use std::sync::OnceLock;
+
+static INJECTED: OnceLock<InjectedBug> = OnceLock::new();
 
 /// A bug that tests can inject.
-#[cfg_attr(
-    not(test),
-    allow(dead_code, reason = "some variants are used only by the simulator")
-)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
     /// A read takes the read index of a round that was in flight when the read arrived.
@@ -69,64 +70,49 @@ pub enum InjectedBug {
     StampFromOwnClock,
 }
 
-#[cfg(not(test))]
-pub const fn is_injected(_: InjectedBug) -> bool {
-    false
+impl InjectedBug {
+    pub const ALL: [InjectedBug; 28] = [
+        InjectedBug::ReadFromEarlierRound,
+        InjectedBug::ReadWithoutQuorum,
+        InjectedBug::ReadFromFollower,
+        InjectedBug::ReadBeforeApply,
+        InjectedBug::VoteNotSaved,
+        InjectedBug::AppendBeforeDisk,
+        InjectedBug::WriteRepeated,
+        InjectedBug::LeaseForgotten,
+        InjectedBug::LeaseCutShort,
+        InjectedBug::WatchSkipsSnapshot,
+        InjectedBug::WatchSkipsGap,
+        InjectedBug::LockForAll,
+        InjectedBug::WriteForAll,
+        InjectedBug::DamageIsEnd,
+        InjectedBug::DirNotSynced,
+        InjectedBug::LogNotSynced,
+        InjectedBug::SyncErrorIgnored,
+        InjectedBug::SnapshotNotSynced,
+        InjectedBug::IndexAfterData,
+        InjectedBug::StateTrusted,
+        InjectedBug::IdReused,
+        InjectedBug::GcTrustsRecordKeys,
+        InjectedBug::GcReadsDeadRecords,
+        InjectedBug::UnusedStateLeaks,
+        InjectedBug::LogPurgedInTransit,
+        InjectedBug::SickLeaderStays,
+        InjectedBug::MovesWithoutBackoff,
+        InjectedBug::StampFromOwnClock,
+    ];
 }
 
-#[cfg(test)]
-pub use self::inject::{inject, is_injected};
+/// Injects the bug for the rest of this process's lifetime.
+pub fn inject(bug: InjectedBug) {
+    assert!(
+        INJECTED.set(bug).is_ok(),
+        "only one bug can be injected per process"
+    );
+    assert!(is_injected(bug), "bugs can be injected only in a debug build");
+}
 
-#[cfg(test)]
-mod inject {
-    use std::sync::OnceLock;
-
-    use super::InjectedBug;
-
-    static INJECTED: OnceLock<InjectedBug> = OnceLock::new();
-
-    /// Injects the bug for the rest of this process's lifetime.
-    pub fn inject(bug: InjectedBug) {
-        assert!(
-            INJECTED.set(bug).is_ok(),
-            "only one bug can be injected per process"
-        );
-    }
-
-    pub fn is_injected(bug: InjectedBug) -> bool {
-        INJECTED.get() == Some(&bug)
-    }
-
-    impl InjectedBug {
-        pub const ALL: [InjectedBug; 28] = [
-            InjectedBug::ReadFromEarlierRound,
-            InjectedBug::ReadWithoutQuorum,
-            InjectedBug::ReadFromFollower,
-            InjectedBug::ReadBeforeApply,
-            InjectedBug::VoteNotSaved,
-            InjectedBug::AppendBeforeDisk,
-            InjectedBug::WriteRepeated,
-            InjectedBug::LeaseForgotten,
-            InjectedBug::LeaseCutShort,
-            InjectedBug::WatchSkipsSnapshot,
-            InjectedBug::WatchSkipsGap,
-            InjectedBug::LockForAll,
-            InjectedBug::WriteForAll,
-            InjectedBug::DamageIsEnd,
-            InjectedBug::DirNotSynced,
-            InjectedBug::LogNotSynced,
-            InjectedBug::SyncErrorIgnored,
-            InjectedBug::SnapshotNotSynced,
-            InjectedBug::IndexAfterData,
-            InjectedBug::StateTrusted,
-            InjectedBug::IdReused,
-            InjectedBug::GcTrustsRecordKeys,
-            InjectedBug::GcReadsDeadRecords,
-            InjectedBug::UnusedStateLeaks,
-            InjectedBug::LogPurgedInTransit,
-            InjectedBug::SickLeaderStays,
-            InjectedBug::MovesWithoutBackoff,
-            InjectedBug::StampFromOwnClock,
-        ];
-    }
+#[inline]
+pub fn is_injected(bug: InjectedBug) -> bool {
+    cfg!(debug_assertions) && INJECTED.get() == Some(&bug)
 }

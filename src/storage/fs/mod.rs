@@ -3,11 +3,10 @@
 //!
 //! A disk gives few guarantees. Data is durable once [`File::sync_data`] has returned, and a file name is
 //! durable once [`Fs::sync_dir`] has returned for its directory. A crash may keep or lose any part of
-//! everything else. `SimFs` (tests only) models this.
+//! everything else. [`SimFs`] models this for tests.
 
 mod read_failure;
 mod read_only;
-#[cfg(test)]
 mod sim;
 
 use std::fs::{FileType, OpenOptions};
@@ -17,11 +16,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
-#[cfg(test)]
-pub use sim::{Disk, Op as DiskOp, SimFs, crash_states};
 
 pub use self::read_failure::{ReadFailure, in_file, is_damage, unless_damaged};
 pub use self::read_only::ReadOnlyFs;
+pub use self::sim::{Disk, Op as DiskOp, SimFs, crash_states};
 
 pub trait Fs: Send + Sync {
     /// Creates a directory and its parents, durably.

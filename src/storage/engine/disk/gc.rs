@@ -60,7 +60,6 @@ impl DiskEngine {
                 Stored::Pointer(pointer) if pointer.file() == file => pointer,
                 _ => continue,
             };
-            #[cfg(test)]
             if self.values.is_missed_by_injected_bug(&key, &pointer) {
                 continue;
             }

@@ -20,6 +20,7 @@
 //! **Crashes.** A value is written before its pointer, so all pointers are valid after a process crash. A
 //! file may end with a partial record that has no pointer, so a new file is created at every startup.
 
+mod injected_bugs;
 #[cfg(test)]
 mod tests;
 
