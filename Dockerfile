@@ -7,9 +7,11 @@ ARG RUNTIME=debian:bookworm-slim
 FROM scratch AS manifests
 LABEL pontoon.stage=build
 COPY Cargo.toml Cargo.lock /
+COPY crates/archive/Cargo.toml /crates/archive/
 COPY crates/cli/Cargo.toml /crates/cli/
 COPY crates/client/Cargo.toml /crates/client/
 COPY crates/proto/Cargo.toml /crates/proto/
+COPY crates/store/Cargo.toml /crates/store/
 COPY crates/test/Cargo.toml /crates/test/
 COPY crates/test-macro/Cargo.toml /crates/test-macro/
 COPY crates/transport/Cargo.toml /crates/transport/
@@ -27,8 +29,7 @@ RUN for crate in . crates/*; do mkdir -p $crate/src && touch $crate/src/lib.rs; 
 # .dockerignore selects the sources.
 COPY . .
 # The `dev` profile builds into `debug`.
-RUN touch crates/proto/build.rs crates/cli/src/lib.rs crates/client/src/lib.rs crates/proto/src/lib.rs \
-        crates/transport/src/lib.rs src/lib.rs src/main.rs \
+RUN touch crates/proto/build.rs crates/*/src/lib.rs src/lib.rs src/main.rs \
     && mkdir -p /out \
     && if [ ${PGO} = 1 ]; then \
         { ! command -v rustup >/dev/null || rustup component add llvm-tools; } \

@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-libraries=(pontoon-{cli,client,proto,transport})
+libraries=(pontoon-{archive,cli,client,proto,store,transport})
 # Below the ports of the other tests. From port 10000 on, the next members are 10 and 20 ports higher.
 base_port=11900
 

@@ -14,11 +14,12 @@
 //!    `server::proposals::forwarder` sends it to the leader.
 //! 4. On the leader, [`ProposalBatcher::propose`](raft::proposals::batcher::ProposalBatcher::propose) passes
 //!    it to openraft. openraft writes it with [`LogStore`](raft::log::log_store::LogStore) to the write-ahead
-//!    log ([`Wal::append`](storage::wal::Wal::append)), and replicates it through [`raft::network`].
+//!    log ([`Wal::append`](pontoon_store::storage::wal::Wal::append)), and replicates it through [`raft::network`].
 //! 5. Once a majority has the entry on disk, it is committed. Every member then applies it:
 //!    [`StateMachine`](raft::apply::state_machine::StateMachine) passes it to `Applier::apply`. That calls
-//!    [`State::try_apply`](state::State::try_apply), which writes a new revision to [`mvcc`], and later
-//!    [`State::publish`](state::State::publish), which makes it visible.
+//!    [`State::try_apply`](pontoon_store::state::State::try_apply), which writes a new revision to [`mvcc`](pontoon_store::mvcc),
+//!    and later
+//!    [`State::publish`](pontoon_store::state::State::publish), which makes it visible.
 //! 6. The member that received the request returns the response after it has applied the entry itself.
 //! 7. Later, `raft::apply::persist_thread` writes the changes and the applied index to the storage engine.
 //!
@@ -30,7 +31,7 @@
 //!    ([`ReadIndexBatcher::read_index`](raft::read_index::ReadIndexBatcher::read_index)), and waits until
 //!    this member has applied that entry. All waiting reads share one read index request.
 //! 3. [`Server::read_as`](server::Server::read_as) checks the permissions, and
-//!    [`Reader::encoded_range`](state::Reader::encoded_range) reads a [`View`](mvcc::View) of the store,
+//!    [`Reader::encoded_range`](pontoon_store::state::Reader::encoded_range) reads a [`View`](pontoon_store::mvcc::View) of the store,
 //!    without a lock. A serializable read skips the barrier and starts here.
 //!
 //! **A watch event**, after step 5 of the put:
@@ -51,6 +52,8 @@
 //! | [`pontoon_proto`] | protobuf messages ([`pb`]), API errors, lock keys, login proofs, status JSON |
 //! | [`pontoon_transport`] | HTTP/2, [`tls`], DNS |
 //! | [`pontoon_client`] | a [`client`] for any etcd endpoint |
+//! | [`pontoon_store`] | the write-ahead log, the revisions of keys, and the deterministic state machine |
+//! | [`pontoon_archive`] | backups, and the client that copies all changes to a directory or a bucket |
 //! | [`pontoon_cli`] | etcdctl's subcommands; benchmark, fault injection, diagnosis and migration tools |
 //!
 //! # Modules
@@ -59,15 +62,10 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`testing`], [`tasks`] | injected bugs and fuzzing; dedicated threads and batching |
+//! | [`tasks`] | batching of queued requests |
 //! | [`config`], [`journal`] | settings; notable events |
 //! | [`traces`], [`metrics`] | slow request warnings and distributed tracing; counters |
 //! | [`admission`] | fair shares of memory, read threads and the write window for clients |
-//! | [`storage`] | write-ahead log, storage engine, file system |
-//! | [`mvcc`] | revisions of keys, on top of a storage engine |
-//! | [`state`] | the replicated state machine: deterministic, without clock or network |
-//! | [`backup`] | backups, in the format of `etcdctl snapshot save` |
-//! | [`archive`] | the continuous archive: a client that copies all changes to a directory or a bucket |
 //! | [`raft`] | openraft with our log, state machine and network |
 //! | [`server`] | a running member: proposals, reads, leases, watches, authentication, membership |
 //! | [`api`] | etcd's gRPC services |
@@ -86,8 +84,6 @@ extern crate pontoon_test;
 
 mod admission;
 mod api;
-mod archive;
-mod backup;
 pub mod cli;
 mod config;
 #[cfg(feature = "count")]
@@ -96,15 +92,11 @@ mod http;
 mod journal;
 mod lifecycle;
 mod metrics;
-mod mvcc;
 mod raft;
 mod server;
 #[cfg(test)]
 mod simulation;
-mod state;
-mod storage;
 mod tasks;
-mod testing;
 mod traces;
 
 pub use pontoon_client as client;
@@ -118,13 +110,14 @@ extern crate self as pontoon;
 /// Internal API for `benches/` and the integration tests. It may change at any time.
 #[doc(hidden)]
 pub mod internals {
-    pub use crate::backup::Backup;
+    pub use pontoon_archive::backup::Backup;
+    pub use pontoon_store::state::{EntryPosition, Options, Persister, State};
+    pub use pontoon_store::storage::fs::{RealFs, free_bytes};
+    pub use pontoon_store::storage::wal::{Wal, WalOptions};
+    pub use pontoon_store::storage::{Batch, MemoryEngine, keys, open_engine};
+
     #[cfg(feature = "count")]
     pub use crate::count::run as count;
     pub use crate::raft::entry::new_log_id;
     pub use crate::raft::{CommandBytes, Entry};
-    pub use crate::state::{EntryPosition, Options, Persister, State};
-    pub use crate::storage::fs::{RealFs, free_bytes};
-    pub use crate::storage::wal::{Wal, WalOptions};
-    pub use crate::storage::{Batch, MemoryEngine, keys, open_engine};
 }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use pontoon_proto::error::Error;
+use pontoon_test::script::{self, Args};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::fair_queue::{Demand, FairQueue, Grant, Owner, Place};
 use super::*;
-use crate::testing::script::{self, Args};
 
 /// Runs `acquire NAME COST [parked=N]`, `release NAME` and `capacity N`. The name `a2x` is request `x` on
 /// connection `2` of client `a`.

@@ -4,12 +4,12 @@ use pontoon_proto::pb::pontoon::client::diagnostics_server::Diagnostics as Servi
 use pontoon_proto::pb::pontoon::client::{
     ArchivesRequest, ArchivesResponse, ClientsRequest, ClientsResponse, UsageRequest, UsageResponse,
 };
+use pontoon_store::state::{ReadSize, UsageScan};
 use tonic::{Request, Response, Status};
 
 use super::{Api, credentials, header, read_error, status};
 use crate::metrics::archives::alias;
 use crate::server::activity;
-use crate::state::{ReadSize, UsageScan};
 
 const MAX_CHILDREN: u32 = 1000;
 /// The memory of a scan, which then holds its response. More memory means fewer passes over the store.

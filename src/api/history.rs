@@ -7,12 +7,12 @@ use pontoon_proto::pb::pontoon::client::{
     FollowRequest, ListHistoryRequest, ListHistoryResponse, RevisionAtRequest, RevisionAtResponse, Stamp,
     SummarizeRequest, SummarizeResponse,
 };
+use pontoon_store::state::auth::{Access, Auth, Principal};
+use pontoon_store::state::{ReadError, ReadSize, Reader};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Api, credentials, history_follow, read_error, status};
 use crate::server::auth::Credentials;
-use crate::state::auth::{Access, Auth, Principal};
-use crate::state::{ReadError, ReadSize, Reader};
 
 impl Api {
     /// Runs a linearizable read away from small requests, as it may scan many keys or wait for the disk.

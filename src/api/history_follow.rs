@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, StreamStart};
+use pontoon_store::state::ChangeCursor;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,7 +23,6 @@ use super::{header, read_error, status};
 use crate::server::Server;
 use crate::server::auth::Credentials;
 use crate::server::runtimes::bulk_throttle::timed;
-use crate::state::ChangeCursor;
 
 /// How long a client may read nothing, or stay behind the compacted revision.
 const MAX_STALL: Duration = Duration::from_secs(60);

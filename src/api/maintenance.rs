@@ -18,6 +18,8 @@ use pontoon_proto::pb::etcdserverpb::{
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply;
 use pontoon_proto::{ETCD_VERSION, SKIP_DAMAGED};
+use pontoon_store::state::ReadError;
+use pontoon_store::threads;
 use tonic::{Request, Response, Status};
 
 use super::stall_timeout::with_stall_timeout;
@@ -26,8 +28,6 @@ use crate::admission::Resource;
 use crate::raft::apply::defragmenter::DefragmentError;
 use crate::server::auth::Credentials;
 use crate::server::maintenance::backup::{BackupError, SpooledBackup};
-use crate::state::ReadError;
-use crate::tasks::threads;
 
 /// How long a client may hold a backup without reading. The archiver pauses while it uploads a part.
 const MAX_BACKUP_STALL: Duration = Duration::from_secs(600);

@@ -59,6 +59,7 @@ use pontoon_proto::pb::pontoon::client::history_server::HistoryServer;
 use pontoon_proto::pb::pontoon::client::user_keys_server::UserKeysServer;
 use pontoon_proto::pb::v3electionpb::election_server::ElectionServer;
 use pontoon_proto::pb::v3lockpb::lock_server::LockServer;
+use pontoon_store::state::ReadError;
 use pontoon_transport::tls::CommonName;
 pub use require_leader::{RequireLeader, RequireLeaderService};
 pub use services::Services;
@@ -71,7 +72,6 @@ use tonic_health::server::HealthReporter;
 
 use crate::server::auth::Credentials;
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
-use crate::state::ReadError;
 
 /// The pending response of a gRPC call.
 pub type ResponseFuture =

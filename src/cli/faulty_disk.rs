@@ -15,9 +15,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pontoon_cli::tools::cluster::playground::{DiskMode, DiskState};
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::storage::fs::{File, Fs, RealFs};
 use rustix::process::{Signal, getpid, kill_process};
-
-use crate::storage::fs::{File, Fs, RealFs};
 
 /// Puts this process, a member, under the control of its supervisor. Returns the file system to run on.
 ///

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
+use pontoon_archive::backup::{Backup, OpenError};
+use pontoon_archive::coverage::Coverage;
+use pontoon_archive::files::READ_PATIENCE;
+use pontoon_archive::read::Query;
 use pontoon_cli::commands::{ArchiveQuery, BackupPairs, KeyRange, LocalData};
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::output;
 use pontoon_cli::terminal::time::format_time;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Change;
+use pontoon_store::mvcc;
 
 use super::archive;
-use crate::archive::coverage::Coverage;
-use crate::archive::files::READ_PATIENCE;
-use crate::archive::read::Query;
-use crate::backup::{Backup, OpenError};
-use crate::mvcc;
 
 pub struct Files;
 

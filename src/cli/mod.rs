@@ -34,6 +34,7 @@ use pontoon_cli::terminal::output;
 use pontoon_cli::terminal::time::Time;
 use pontoon_cli::tools::cluster;
 use pontoon_cli::tools::cluster::playground::{self, Playground};
+use pontoon_store::progress::Reporter;
 use rustix::fs::Mode;
 
 use self::local_data::Files;
@@ -41,7 +42,6 @@ use crate::config::{self, Values};
 use crate::lifecycle::environment::Environment;
 use crate::server::resources::memory;
 use crate::server::resources::memory_plan::MemoryPlan;
-use crate::tasks::progress::Reporter;
 use crate::traces::Tracer;
 
 /// Invoked under this name, the binary runs `serve` without a subcommand, as etcd manifests expect.

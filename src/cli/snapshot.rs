@@ -5,18 +5,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
+use pontoon_archive::backup::{Backup, OpenError};
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::time::format_time;
 use pontoon_cli::terminal::{format, output};
+use pontoon_store::progress::{self, Progress};
+use pontoon_store::storage::fs::PacedWriter;
 use serde_json::Value;
 
 use super::partial_file::PartialFile;
-use crate::backup::{Backup, OpenError};
 use crate::config;
 use crate::lifecycle::data_dir::restore::Restore;
-use crate::storage::fs::PacedWriter;
-use crate::tasks::progress::{self, Progress};
 
 /// Timeout for the next message of the stream. The wait for the stream itself has none, because the member
 /// writes the whole backup to a file first.

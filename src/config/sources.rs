@@ -322,7 +322,7 @@ mod tests {
             "feature-gates=InitialCorruptCheck=true\ntls-min-version=TLS1.3\nlog-level=warn",
             "enable-log-rotation=yes\nlog-outputs=a\nlog-rotation-config-json={\"maxsize\":1,\"maxage\":2}",
         ];
-        crate::testing::fuzz::fuzz(&samples, |bytes| {
+        pontoon_test::fuzz::fuzz(&samples, |bytes| {
             let text = String::from_utf8_lossy(bytes);
             let given: BTreeMap<&str, &str> = text.lines().filter_map(|line| line.split_once('=')).collect();
             let values = Values::parse(

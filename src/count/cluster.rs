@@ -10,6 +10,7 @@ use clap::Command;
 use futures::StreamExt;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
+use pontoon_store::storage::DiskBudget;
 use tokio::net::UnixListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -20,7 +21,6 @@ use super::network::proxy;
 use crate::config::{self, Config, Values};
 use crate::lifecycle::environment::Environment;
 use crate::server::resources::memory_plan::MemoryPlan;
-use crate::storage::DiskBudget;
 
 pub const MEMBERS: usize = 3;
 /// The time that a message takes. A lone put then takes about a millisecond, as on a fast disk.

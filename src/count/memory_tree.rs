@@ -3,9 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-
-use crate::storage::engine::tree::Tree;
-use crate::storage::{Batch, Engine, MemoryEngine, Pair, Result};
+use pontoon_store::storage::{Batch, Engine, MemoryEngine, Pair, Result, Tree};
 
 #[derive(Default)]
 pub struct MemoryTree(MemoryEngine);

@@ -13,9 +13,10 @@ mod workloads;
 
 use std::hint::black_box;
 
+use pontoon_store::threads::simulated;
+
 use self::cluster::Cluster;
 use self::workloads::{Clients, WORKLOADS};
-use crate::tasks::threads::simulated;
 
 /// Runs all workloads with the members' files in the current directory, and prints a line of JSON for each.
 pub fn run() -> anyhow::Result<()> {

@@ -12,6 +12,8 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{AlarmType, RangeRequest};
+use pontoon_store::progress;
+use pontoon_store::state::ReadError;
 use serde_json::json;
 use tonic::body::Body;
 
@@ -19,8 +21,6 @@ use super::query::Query;
 use super::response::{json_response, text_response};
 use crate::config::EtcdVersion;
 use crate::server::Server;
-use crate::state::ReadError;
-use crate::tasks::progress;
 
 /// How long a starting member counts as alive after its last progress. It may have to wait for slower members
 /// next, so this matches the chart's startup probe.

@@ -47,6 +47,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
+use pontoon_store::state::ReadSize;
 use tonic::body::Body;
 use tower::Service as _;
 
@@ -65,7 +66,6 @@ use crate::admission::Ticket;
 use crate::api;
 use crate::config::HttpOptions;
 use crate::server::Server;
-use crate::state::ReadSize;
 
 /// The service of a client port or of a metrics port. Cheap to clone.
 #[derive(Clone)]

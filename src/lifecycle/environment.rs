@@ -3,6 +3,10 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
+use pontoon_store::state::{self, FEATURE_LEVEL};
+use pontoon_store::storage::fs::{Fs, RealFs};
+use pontoon_store::storage::wal::WalOptions;
+use pontoon_store::storage::{DiskBudget, OpenTree, sled_trees};
 use tokio::sync::watch;
 
 use super::Restart;
@@ -12,10 +16,6 @@ use crate::raft::replica::Replica;
 use crate::server::resources::cache_budget::CacheBudget;
 use crate::server::resources::memory_plan::MemoryPlan;
 use crate::server::runtimes::ConsensusRuntime;
-use crate::state::{self, FEATURE_LEVEL};
-use crate::storage::fs::{Fs, RealFs};
-use crate::storage::wal::WalOptions;
-use crate::storage::{DiskBudget, OpenTree, sled_trees};
 use crate::traces::Tracer;
 
 /// The file system, threads and shutdown trigger of a member.

@@ -385,7 +385,7 @@ async fn serve(
     server
         .metrics()
         .serving_since_ms
-        .get_or_init(crate::archive::now_ms);
+        .get_or_init(pontoon_archive::now_ms);
     ports.serve(&server, config)?;
     server.metrics().journal.record(Event::Serving {});
     background.extend(service_manager::ready());
@@ -443,7 +443,7 @@ async fn prepare_to_serve(
     if let Some(password) = root_password {
         password.enable_authentication(server).await;
     }
-    if let Some(warning) = server.reader().restore_warning(crate::archive::now_ms()) {
+    if let Some(warning) = server.reader().restore_warning(pontoon_archive::now_ms()) {
         tracing::warn!("{warning}: check that no newer archive or backup exists");
     }
     let checker = |check| Checker::new(server.clone(), check, config.on_divergence);

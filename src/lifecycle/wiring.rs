@@ -5,6 +5,9 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use pontoon_proto::pb::pontoon::command::SetMember;
 use pontoon_proto::pb::pontoon::peer::LogId;
+use pontoon_store::storage::fs::volume_bytes;
+use pontoon_store::storage::wal::WalOptions;
+use pontoon_store::storage::{DiskBudget, EngineDirs};
 use pontoon_transport::tls::ClientTls;
 
 use super::bootstrap::BootstrapConfig;
@@ -31,9 +34,6 @@ use crate::server::lessor::primary::LeaseClockHandle;
 use crate::server::resources::instrumented_fs::InstrumentedFs;
 use crate::server::resources::memory;
 use crate::server::resources::quota::QuotaConfig;
-use crate::storage::fs::volume_bytes;
-use crate::storage::wal::WalOptions;
-use crate::storage::{DiskBudget, EngineDirs};
 use crate::traces::Traces;
 
 /// Opens the replica, which replays its log, and starts the components that depend on it.

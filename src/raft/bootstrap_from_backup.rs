@@ -24,6 +24,10 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use pontoon_archive::backup::RESTORED_LOG_INDEX;
+use pontoon_store::state;
+use pontoon_store::storage::fs::Fs;
+use pontoon_store::threads;
 use sha2::{Digest, Sha256};
 
 use super::apply::applied_meta::AppliedMeta;
@@ -32,10 +36,6 @@ use super::membership::member_specs;
 use super::replica::Replica;
 use super::snapshot::{self, SnapshotFile};
 use super::{Node, Role, SnapshotMeta, StoredMembership, Vote};
-use crate::backup::RESTORED_LOG_INDEX;
-use crate::state;
-use crate::storage::fs::Fs;
-use crate::tasks::threads;
 
 /// The term of the snapshot.
 const TERM: u64 = 1;

@@ -12,8 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use pontoon_proto::pb::pontoon::peer::ProbeReply;
 use pontoon_proto::poison::IgnorePoison;
-
-use crate::state::{GcPace, Reader};
+use pontoon_store::state::{GcPace, Reader};
 
 /// A member's fixed buffers cover an entry with this effect.
 const MIN_EFFECT: u64 = 4 << 20;

@@ -21,9 +21,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_store::storage::wal::EntryPrefix;
 use prost::Message;
-
-use crate::storage::wal::EntryPrefix;
 
 /// A term and its leader.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
@@ -559,7 +558,7 @@ mod tests {
             encode_stored_membership(&stored),
             encode_vote(&Vote::new(4, 9)),
         ];
-        crate::testing::fuzz::fuzz(&samples, |bytes| {
+        pontoon_test::fuzz::fuzz(&samples, |bytes| {
             let _ = (decode_vote(bytes), decode_log_id(bytes));
             let bytes = Bytes::copy_from_slice(bytes);
             let _ = decode_stored_membership(bytes.clone());

@@ -27,6 +27,9 @@ use std::sync::{Arc, mpsc};
 
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
+use pontoon_store::storage::EngineDirs;
+use pontoon_store::storage::fs::Fs;
+use pontoon_store::storage::wal::{Part, Salvage, Wal, WalError, WalOptions};
 
 use super::entry::{encode_vote, new_log_id};
 use super::log::damaged::DamagedLog;
@@ -35,9 +38,6 @@ use super::replica::OpenError;
 use super::replica::repair::{snapshot_own_state, would_restore_any};
 use super::snapshot::SnapshotStore;
 use super::{Entry, LogId, Node, Role, Vote};
-use crate::storage::EngineDirs;
-use crate::storage::fs::Fs;
-use crate::storage::wal::{Part, Salvage, Wal, WalError, WalOptions};
 
 /// Where a member keeps its log and snapshots.
 pub struct MemberStorage {
@@ -303,10 +303,11 @@ fn summarize(
 
 #[cfg(test)]
 mod tests {
+    use pontoon_store::storage::fs::SimFs;
+
     use super::*;
     use crate::raft::entry::encode_log_id;
     use crate::raft::{SnapshotMeta, StoredMembership};
-    use crate::storage::fs::SimFs;
 
     fn storage(fs: &Arc<dyn Fs>) -> MemberStorage {
         MemberStorage {

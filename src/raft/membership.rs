@@ -34,9 +34,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use pontoon_store::state::MemberSpec;
+
 use super::entry::new_membership;
 use super::{Node, Role};
-use crate::state::MemberSpec;
 
 /// Voter sets (two while joint) and members.
 pub type Membership = openraft::Membership<u64, Node>;

@@ -14,7 +14,7 @@
 //! | [`entry`] | entries, votes and memberships, with their encodings |
 //! | [`log`] | openraft's log storage |
 //! | [`proposals`] | proposes commands, locally or through the leader |
-//! | [`apply`] | applies committed entries to [`state`](crate::state), and persists the result in the background |
+//! | [`apply`] | applies committed entries to [`state`](pontoon_store::state), and persists the result in the background |
 //! | [`snapshot`] | snapshot files and the snapshot policy, which allow the log to be purged |
 //! | [`network`] | the client side of the RPCs between members |
 //! | [`peer_service`] | the server side |

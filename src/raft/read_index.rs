@@ -45,6 +45,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pontoon_proto::pb::pontoon::peer::ConfirmVoteRequest;
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::sync::{mpsc, oneshot};
 
 use super::entry::from_wire_vote;
@@ -52,7 +53,6 @@ use super::network::{ChannelKind, Peers, with_timeout};
 use super::quorum::is_quorum;
 use super::{LogId, Node, Raft, Vote};
 use crate::tasks::rounds;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Why this member cannot provide a read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

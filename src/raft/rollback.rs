@@ -251,11 +251,11 @@ mod tests {
     use std::sync::Arc;
 
     use openraft::storage::RaftLogStorage;
+    use pontoon_store::storage::fs::SimFs;
+    use pontoon_store::storage::wal::{Wal, WalOptions};
 
     use super::*;
     use crate::raft::entry::new_log_id;
-    use crate::storage::fs::SimFs;
-    use crate::storage::wal::{Wal, WalOptions};
 
     fn open(fs: SimFs) -> RollbackCheck {
         let options = WalOptions {

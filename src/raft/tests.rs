@@ -26,6 +26,11 @@ use openraft::{OptionalSend, RaftSnapshotBuilder, StorageError};
 use pontoon_proto::pb::etcdserverpb::{CompactionRequest, PutRequest};
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::state::{Options, State, TokenChange};
+use pontoon_store::storage::Sizes;
+use pontoon_store::storage::fs::{Fs, SimFs};
+use pontoon_store::storage::wal::{Wal, WalOptions};
+use pontoon_store::storage::{Engine, EngineDirs, MemoryEngine};
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
@@ -39,11 +44,6 @@ use super::log::log_store::LogStore;
 use super::replica::next_change;
 use super::snapshot::SnapshotStore;
 use super::{CommandBytes, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
-use crate::state::{Options, State, TokenChange};
-use crate::storage::Sizes;
-use crate::storage::fs::{Fs, SimFs};
-use crate::storage::wal::{Wal, WalOptions};
-use crate::storage::{Engine, EngineDirs, MemoryEngine};
 
 fn memory() -> Arc<dyn Engine> {
     Arc::new(MemoryEngine::default())

@@ -42,6 +42,8 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_store::state::auth::{Auth, Principal};
+use pontoon_store::state::{Estimate, ReadSize, Reader};
 use pontoon_transport::tls::ServerTls;
 
 use self::auth::{Authenticator, Caller, Credentials};
@@ -61,8 +63,6 @@ use crate::admission::{Account, Admission, Ticket};
 use crate::config::EtcdVersion;
 use crate::metrics::Metrics;
 use crate::raft::replica::Replica;
-use crate::state::auth::{Auth, Principal};
-use crate::state::{Estimate, ReadSize, Reader};
 
 /// The allowance that etcd adds to `--max-request-bytes` for gRPC overhead.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;

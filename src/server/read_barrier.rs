@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_proto::error::Error;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -19,7 +20,6 @@ use crate::metrics::Metrics;
 use crate::raft::health::Interrupted;
 use crate::raft::replica::{LeaderBackoff, Replica};
 use crate::tasks::rounds;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 use crate::traces::{Phase, phase_at};
 
 /// Delivers the read index to a waiting read.

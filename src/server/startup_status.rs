@@ -1,8 +1,7 @@
 //! What a starting member is waiting for, as health checks and clients see it.
 
+use pontoon_store::progress;
 use tokio::sync::watch;
-
-use crate::tasks::progress;
 
 /// A description of what a starting member is waiting for. Cheap to clone.
 #[derive(Clone, Default)]

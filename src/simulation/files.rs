@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_store::storage::fs::Fs;
 use prost::Message;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -13,7 +14,6 @@ use crate::journal::{Event, Record};
 use crate::raft::Role;
 use crate::raft::replica::Replica;
 use crate::server::member_status::ReportStatus;
-use crate::storage::fs::Fs;
 
 /// The size of the two length fields at the start of a value file record.
 const RECORD_HEADER_LEN: usize = 8;

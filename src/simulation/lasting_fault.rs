@@ -28,7 +28,9 @@ impl World {
     /// Injects the fault, mostly into the leader, and checks that the healthy members serve while it lasts.
     pub(super) fn check_progress_during(&mut self, fault: LastingFault) -> Result<(), String> {
         let mut replicas = self.members.iter().filter_map(|member| member.replica());
-        if replicas.any(|replica| replica.reader().feature_level() < crate::state::USER_REVISION_LEVEL) {
+        if replicas
+            .any(|replica| replica.reader().feature_level() < pontoon_store::state::USER_REVISION_LEVEL)
+        {
             self.clients.freeze_roles();
         }
         let members = self.members.len();

@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
+use pontoon_store::mvcc::EncodedStamp;
+use pontoon_store::state::View;
 
-use crate::mvcc::EncodedStamp;
 use crate::raft::LogId;
 use crate::raft::replica::Replica;
-use crate::state::View;
 
 /// How far a member has been checked.
 #[derive(Debug, Clone, Copy, Default)]

@@ -6,6 +6,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::Command;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
+use pontoon_store::state::FEATURE_LEVEL;
+use pontoon_store::storage::DiskBudget;
+use pontoon_store::storage::Sizes;
+use pontoon_store::storage::fs::SimFs;
+use pontoon_store::storage::wal::WalOptions;
+use pontoon_store::threads::simulated;
 use rand::rngs::StdRng;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -20,13 +27,6 @@ use crate::raft::log::purge;
 use crate::raft::replica::Replica;
 use crate::server::resources::memory_plan::MemoryPlan;
 use crate::server::runtimes::ConsensusRuntime;
-use crate::state::FEATURE_LEVEL;
-use crate::storage::DiskBudget;
-use crate::storage::Sizes;
-use crate::storage::fs::SimFs;
-use crate::storage::wal::WalOptions;
-use crate::tasks::threads::simulated;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 pub struct Member {
     number: usize,
@@ -142,7 +142,7 @@ impl Member {
                 disk_budget: Some(disk_budget),
                 wal,
                 memory: MemoryPlan::new(4 << 30, None),
-                store: crate::state::Options::small(),
+                store: pontoon_store::state::Options::small(),
                 purge_limits,
                 feature_level,
                 consensus: ConsensusRuntime::start()?,

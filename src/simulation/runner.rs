@@ -4,7 +4,6 @@
 //! `docs/internals/simulation.md` explains how to select the runs.
 
 // The built-in attribute, because each run has its own time limits and no real clock.
-use core::prelude::v1::test;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::os::unix::process::ExitStatusExt;
@@ -13,12 +12,13 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use core::prelude::v1::test;
+use pontoon_store::injected_bugs::{InjectedBug, inject};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use tempfile::TempDir;
 
 use super::plan::{Clients, Omissions, Plan};
 use super::world::World;
-use crate::testing::injected_bugs::{InjectedBug, inject};
 
 /// Regression seeds, each with the bug that it found. `just test-simulator` runs them. Add each seed that
 /// fails in `just simulate`.

@@ -10,12 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use pontoon_store::storage::fs::{Fs, SimFs};
+use pontoon_store::storage::{Batch, Engine, MemoryEngine, OpenTree, Pair, Result, Tree, keys};
 use rand::Rng;
 use rand::rngs::StdRng;
-
-use crate::storage::engine::tree::Tree;
-use crate::storage::fs::{Fs, SimFs};
-use crate::storage::{Batch, Engine, MemoryEngine, OpenTree, Pair, Result, keys};
 
 /// Batches that a kill may lose.
 const MAX_UNFLUSHED: usize = 4;
@@ -38,7 +36,7 @@ impl SimTrees {
 
     pub fn opener(&self, disk: SimFs) -> OpenTree {
         let trees = self.clone();
-        Arc::new(move |dir| Ok(Box::new(trees.open(&disk, dir)?)))
+        Arc::new(move |dir| Ok(Box::new(OpenSimTree(trees.open(&disk, dir)?))))
     }
 
     /// An empty file represents the tree on the disk, so that the tree is removed with its directory.
@@ -61,7 +59,7 @@ impl SimTrees {
     pub fn after_power_cut(&self, rng: &mut StdRng) -> SimTrees {
         self.reopen(|tree| {
             let mut lost = Batch::default();
-            for (key, _) in tree.scan(Bytes::new()..keys::END).flatten() {
+            for (key, _) in tree.current.scan(Bytes::new()..keys::END).flatten() {
                 if ![keys::STORE_META, keys::RAFT_META].contains(&&key[..]) && rng.random_ratio(1, 3) {
                     lost.delete(key);
                 }
@@ -96,28 +94,31 @@ impl SimTree {
     }
 }
 
-impl Tree for Arc<SimTree> {
+/// A process's handle on a tree.
+struct OpenSimTree(Arc<SimTree>);
+
+impl Tree for OpenSimTree {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.current.get(key)
+        self.0.current.get(key)
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
-        crate::tasks::threads::simulated::check_state_read();
-        self.current.floor(from, key)
+        pontoon_store::threads::simulated::check_state_read();
+        self.0.current.floor(from, key)
     }
 
     fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
-        self.current.scan(range)
+        self.0.current.scan(range)
     }
 
     fn apply(&self, batch: Batch) -> Result<()> {
-        self.current.commit(batch.clone())?;
-        self.unflushed.lock().unwrap().push_back(batch);
-        self.flush_all_but(MAX_UNFLUSHED)
+        self.0.current.commit(batch.clone())?;
+        self.0.unflushed.lock().unwrap().push_back(batch);
+        self.0.flush_all_but(MAX_UNFLUSHED)
     }
 
     fn flush(&self) -> Result<()> {
-        self.flush_all_but(0)
+        self.0.flush_all_but(0)
     }
 
     fn sync(&self) -> Result<()> {
@@ -125,6 +126,6 @@ impl Tree for Arc<SimTree> {
     }
 
     fn size_on_disk(&self) -> Result<u64> {
-        self.current.size_on_disk()
+        self.0.current.size_on_disk()
     }
 }

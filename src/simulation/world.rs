@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use pontoon_store::threads;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::runtime::{Builder, Runtime};
@@ -19,7 +20,6 @@ use super::trace::Trace;
 use crate::journal::Event;
 use crate::lifecycle::Removed;
 use crate::lifecycle::Restart;
-use crate::tasks::threads;
 
 /// How long the cluster may take to serve again once the faults are over.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);

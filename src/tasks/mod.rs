@@ -1,6 +1,4 @@
-//! Building blocks for background work: dedicated threads, batching of queued items, and progress reports.
+//! Batching of queued items, for the tasks that serve them.
 
 pub mod batch;
-pub mod progress;
 pub mod rounds;
-pub mod threads;

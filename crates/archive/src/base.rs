@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use flate2::Compression;
 use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
+use pontoon_store::threads;
 use ring::digest;
 
 use super::Archive;
@@ -15,7 +16,6 @@ use super::damage::Damage;
 use super::envelope::Privacy;
 use super::names::{BaseName, TimelineId};
 use crate::backup::CHECKSUM;
-use crate::tasks::threads;
 
 /// Uncompressed bytes per part. The writer holds two copies of one part in memory.
 const PART_BYTES: usize = 16 << 20;

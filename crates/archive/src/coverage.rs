@@ -307,8 +307,8 @@ fn predecessor(segment: SegmentName, by_position: &[SegmentName]) -> Link {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::archive::names::{ClusterId, TimelineId};
-    use crate::archive::records::Manifest;
+    use crate::names::{ClusterId, TimelineId};
+    use crate::records::Manifest;
 
     /// Builds a timeline whose times equal its revisions.
     pub struct Builder(pub Timeline);

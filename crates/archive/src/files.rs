@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::threads;
 use tokio::time::{Instant, sleep};
 
 use super::damage::Damage;
 use super::envelope::{self, File, Key, Privacy};
 use super::storage::{self, Storage, Transient};
-use crate::tasks::threads;
 
 /// How long a reader outlasts an outage of the bucket.
 pub const READ_PATIENCE: Duration = Duration::from_secs(120);

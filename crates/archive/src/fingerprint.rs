@@ -5,10 +5,9 @@
 //! show that all earlier revisions are equal too.
 
 use pontoon_proto::pb::pontoon::client::Change;
+use pontoon_store::mvcc::Revision;
 use prost::Message;
 use ring::digest::{Context, SHA256};
-
-use crate::mvcc::Revision;
 
 pub type Digest = [u8; 32];
 

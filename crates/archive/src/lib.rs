@@ -1,4 +1,4 @@
-//! The continuous archive: every revision of a store, in a directory or an S3 bucket.
+//! Pontoon's backups, and its continuous archive: every revision of a store, in a directory or an S3 bucket.
 //!
 //! A *timeline* is one history of one cluster. It consists of *bases*, which are ordinary backups, and
 //! *segments*, which hold the changes of consecutive revisions. Each segment names its predecessor, and each
@@ -21,6 +21,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | [`backup`] | one revision of a store in etcd's snapshot format; also used without an archive |
 //! | [`storage`], [`files`] | a directory or a bucket; reads with retries, and their errors |
 //! | [`envelope`] | the checksum and encryption of a file |
 //! | [`names`], [`segment`], [`base`], [`records`] | the names and contents of the files |
@@ -31,7 +32,15 @@
 //! | [`read`] | extraction, verification and history |
 //!
 //! `docs/internals/archive-format.md` specifies the files.
+// The documentation of a module also links to its private items.
+#![allow(rustdoc::private_intra_doc_links)]
 
+// Gives every `#[test]` a time limit.
+#[cfg(test)]
+#[macro_use]
+extern crate pontoon_test;
+
+pub mod backup;
 mod base;
 pub mod coverage;
 pub mod damage;

@@ -1,4 +1,4 @@
-//! A mutation fuzzer for the parsers of this crate.
+//! A mutation fuzzer for parsers.
 //!
 //! A unit test supplies valid samples for its parser. The parser is called with copies in which bytes are
 //! changed, moved, removed or duplicated. It must return a result or an error, and must not panic or hang.

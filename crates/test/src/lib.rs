@@ -9,8 +9,12 @@
 //!
 //! An async test is canceled by a panic, so its destructors stop its processes and print their logs. A test
 //! that blocks its thread cannot be canceled. That thread is abandoned, together with its processes.
+//!
+//! This crate also has the helpers that the tests of several crates share: [`fuzz`] and [`script`].
 
+pub mod fuzz;
 pub mod runtime;
+pub mod script;
 
 use std::pin::Pin;
 use std::sync::mpsc::{self, RecvTimeoutError};

@@ -18,16 +18,16 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::path::Path;
 use std::str::FromStr;
 
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 
-/// Runs every script in `dir`, each on a new runner. `execute` returns the output of one command.
+/// Runs every script in `dir`, which is relative to the root of the test's package, each on a new runner.
+/// `execute` returns the output of one command.
 pub fn run_all<R>(dir: &str, new: fn() -> R, execute: fn(&mut R, &mut Args) -> String) {
-    for entry in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(dir)).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         println!("running {}", path.display());
         let mut runner = new();

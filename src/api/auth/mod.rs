@@ -8,12 +8,12 @@ use pontoon_proto::pb::etcdserverpb::*;
 use pontoon_proto::pb::pontoon::command::AuthChange;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::state;
+use pontoon_store::state::auth::MAX_NAME_BYTES;
 use tonic::{Request, Response, Status};
 
 use super::{Api, credentials, status};
 use crate::server::auth::Credentials;
-use crate::state;
-use crate::state::auth::MAX_NAME_BYTES;
 
 impl Api {
     async fn change_auth(

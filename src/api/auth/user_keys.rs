@@ -10,11 +10,11 @@ use pontoon_proto::pb::pontoon::client::{
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{AuthChange, UserKey};
+use pontoon_store::state::USER_KEYS_LEVEL;
 use tonic::{Request, Response, Status};
 
 use crate::api::{Api, credentials, status};
 use crate::server::auth::{Credentials, key_login};
-use crate::state::USER_KEYS_LEVEL;
 
 impl Api {
     async fn change_keys(

@@ -18,6 +18,7 @@ use pontoon_proto::pb::etcdserverpb::{
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 use pontoon_proto::pb::v3electionpb::LeaderResponse;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
@@ -27,7 +28,6 @@ use super::{not_leader, refused};
 use crate::api::{Api, credentials, header, status};
 use crate::server::auth::VerifiedUser;
 use crate::server::watches::Responses;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// The TTL of the lease for callers without one, in seconds.
 const SESSION_TTL: i64 = 60;

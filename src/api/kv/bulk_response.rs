@@ -6,12 +6,12 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
+use pontoon_store::state::SLICE_BYTES;
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::api::status;
 use crate::server::runtimes::LongWork;
-use crate::state::SLICE_BYTES;
 
 /// The approximate time to write [`SLICE_BYTES`] to a connection. The write happens elsewhere, so it is not
 /// measured.

@@ -15,12 +15,12 @@ use pontoon_proto::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
 use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_store::state::{ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs};
 use prost::Message;
 
 use super::read_memory::{Output, ReadMemory};
 use crate::admission::{Account, Ticket};
 use crate::server::Server;
-use crate::state::{ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs};
 use crate::traces::{Phase, phase};
 
 /// The deferred reads of a transaction.

@@ -28,6 +28,8 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply;
+use pontoon_store::state::auth::{Auth, Principal};
+use pontoon_store::state::{self, EncodedRange, GcPace, OpCounts, ReadError, ReadSize, Reader};
 use prost::Message;
 use tonic::{Request, Response, Status};
 
@@ -37,8 +39,6 @@ use self::read_memory::{Output, ReadMemory};
 use super::{Api, credentials, learner_filter, read_error, status, unexpected};
 use crate::server::auth::Credentials;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
-use crate::state::auth::{Auth, Principal};
-use crate::state::{self, EncodedRange, GcPace, OpCounts, ReadError, ReadSize, Reader};
 use crate::traces::{Phase, phase};
 
 /// How often a physical compaction checks whether the space is reclaimed.

@@ -6,12 +6,12 @@
 
 use bytes::{Bytes, BytesMut};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+use pontoon_store::state::{EncodedRange, OpCounts, Reader};
 use pontoon_transport::grpc_frame::{PREFIX_LEN, write_prefix_before};
 use prost::Message;
 use tonic::Status;
 
 use super::Counted;
-use crate::state::{EncodedRange, OpCounts, Reader};
 
 /// The response for one key usually fits without a reallocation.
 const INITIAL_CAPACITY: usize = 512;
@@ -68,11 +68,11 @@ mod tests {
     use http_body_util::Full;
     use pontoon_proto::codec::ProtobufCodec;
     use pontoon_proto::pb::mvccpb::KeyValue;
+    use pontoon_store::mvcc::encode_in_range;
     use tonic::Streaming;
     use tonic::codec::{Codec, Decoder};
 
     use super::*;
-    use crate::mvcc::versions::pair;
 
     #[test]
     async fn encoded_response_decodes_with_tonic() {
@@ -97,7 +97,7 @@ mod tests {
             };
             let mut encoded = BytesMut::zeroed(PREFIX_LEN);
             for pair in &whole.kvs {
-                pair::encode_in_range(pair, &mut encoded);
+                encode_in_range(pair, &mut encoded);
             }
             let range = EncodedRange {
                 kvs: encoded,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::Stream;
 use pontoon_proto::pb::etcdserverpb::RangeStreamResponse;
+use pontoon_store::state::RangeChunks;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
@@ -16,7 +17,6 @@ use crate::api::{header, read_error, status};
 use crate::server::Server;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
 use crate::server::runtimes::bulk_throttle::timed;
-use crate::state::RangeChunks;
 
 /// How long a client may stall without reading a message.
 const MAX_STALL: Duration = Duration::from_secs(60);

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex};
 
 use pontoon_proto::error::Error;
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::state::{MemoryMeter, ReadSize};
 
 use crate::admission::{Account, Permit, Ticket};
-use crate::state::{MemoryMeter, ReadSize};
 
 /// What a read produces.
 #[derive(Clone, Copy)]

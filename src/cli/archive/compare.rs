@@ -2,6 +2,15 @@
 //! from each endpoint.
 
 use anyhow::{Context as _, Result};
+use pontoon_archive::Archive;
+use pontoon_archive::backup::Backup;
+use pontoon_archive::coverage::Coverage;
+use pontoon_archive::location::Location;
+use pontoon_archive::names::Selector;
+use pontoon_archive::read::verify::{Kind, Problem};
+use pontoon_archive::read::{Digests, Request, Target, digest_of, live_keys};
+use pontoon_archive::run::cluster::{Cluster, Endpoints};
+use pontoon_archive::run::is_error;
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::time::Time;
 use pontoon_client::{Client, KeyPager};
@@ -9,15 +18,6 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
 use super::read;
-use crate::archive::Archive;
-use crate::archive::coverage::Coverage;
-use crate::archive::location::Location;
-use crate::archive::names::Selector;
-use crate::archive::read::verify::{Kind, Problem};
-use crate::archive::read::{Digests, Request, Target, digest_of, live_keys};
-use crate::archive::run::cluster::{Cluster, Endpoints};
-use crate::archive::run::is_error;
-use crate::backup::Backup;
 
 /// Returns a note or a problem for each endpoint.
 pub async fn run(

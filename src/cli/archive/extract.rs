@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use pontoon_archive::files::READ_PATIENCE;
+use pontoon_archive::read::{Output, Request, Target};
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::time::{Time, format_time};
@@ -10,8 +12,6 @@ use pontoon_cli::terminal::{format, output};
 use serde_json::json;
 
 use super::{ReadArgs, failure, is_json, load, open, read, selector};
-use crate::archive::files::READ_PATIENCE;
-use crate::archive::read::{Output, Request, Target};
 
 #[derive(clap::Args)]
 #[group(skip)]

@@ -11,21 +11,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pontoon_archive::Archive;
+use pontoon_archive::location::Location;
+use pontoon_archive::names::Selector;
+use pontoon_archive::read::Reader;
+use pontoon_archive::run::cluster::{Endpoints, register};
+use pontoon_archive::run::{Archiver, Settings};
 use pontoon_cli::commands::ArchiveOptions;
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::format::OutputFormat;
 use pontoon_cli::terminal::output;
+use pontoon_store::threads;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-
-use crate::archive::Archive;
-use crate::archive::location::Location;
-use crate::archive::names::Selector;
-use crate::archive::read::Reader;
-use crate::archive::run::cluster::{Endpoints, register};
-use crate::archive::run::{Archiver, Settings};
-use crate::tasks::threads;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -1,13 +1,12 @@
 //! `archive retire`. Each member keeps its own list of locations, so the command contacts all of them.
 
 use anyhow::Result;
+use pontoon_archive::run::cluster::send_report;
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::output;
 use pontoon_client::Client;
 use pontoon_proto::pb::pontoon::client::ArchiveReport;
-
-use crate::archive::run::cluster::send_report;
 
 pub async fn run(context: &Context, location: String) -> Result<(), CommandError> {
     let listed = context.client.member_list().await?;

@@ -3,6 +3,11 @@
 
 use std::time::Duration;
 
+use pontoon_archive::coverage::{Coverage, Period};
+use pontoon_archive::location::Location;
+use pontoon_archive::records::{Cause, Origin};
+use pontoon_archive::run::cluster::{Cluster, Endpoints};
+use pontoon_archive::timeline::Timeline;
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::time::{Time, format_time};
@@ -11,11 +16,6 @@ use pontoon_proto::pb::etcdserverpb::ResponseHeader;
 use serde_json::{Value, json};
 
 use super::{ReadArgs, failure, is_json, load, open, selector};
-use crate::archive::coverage::{Coverage, Period};
-use crate::archive::location::Location;
-use crate::archive::records::{Cause, Origin};
-use crate::archive::run::cluster::{Cluster, Endpoints};
-use crate::archive::timeline::Timeline;
 
 /// The cluster may be down, which is when the status is needed most.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+use pontoon_archive::files::READ_PATIENCE;
+use pontoon_archive::read::checkpoint::Checkpoint;
+use pontoon_archive::read::verify::{Kind, Problem, Verified};
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::{CommandError, exit};
 use pontoon_cli::terminal::time::Time;
@@ -9,9 +12,6 @@ use pontoon_cli::terminal::{format, output};
 use serde_json::{Value, json};
 
 use super::{ReadArgs, compare, failure, is_json, load, open, read, selector};
-use crate::archive::files::READ_PATIENCE;
-use crate::archive::read::checkpoint::Checkpoint;
-use crate::archive::read::verify::{Kind, Problem, Verified};
 
 #[derive(clap::Args)]
 #[group(skip)]

@@ -334,7 +334,7 @@ fn fuzzed_files_do_not_panic() {
         "name = \"n1\"\nlisten-client-urls = [\"http://a:1\", 'http://b:1']\nheartbeat-interval = \"100ms\"\n",
         "{\"name\": \"n1\", \"client-transport-security\": {\"cert-file\": \"a\", \"auto-tls\": true}}",
     ];
-    crate::testing::fuzz::fuzz(&samples, |bytes| {
+    pontoon_test::fuzz::fuzz(&samples, |bytes| {
         let Ok(text) = super::decode_text(bytes) else {
             return;
         };

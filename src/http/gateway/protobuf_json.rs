@@ -278,7 +278,7 @@ mod tests {
             r#"{"compare":[{"target":"CREATE","key":"Zm9v","create_revision":"0"}],"success":[{"request_put":{"key":"Zm9v"}}]}"#,
             r#" {"failure":[{"requestRange":{"key":"Zm9v","limit":5,"sortOrder":"DESCEND"}}]} {"a":"\\u00e4"}"#,
         ];
-        crate::testing::fuzz::fuzz(&samples, |bytes| {
+        pontoon_test::fuzz::fuzz(&samples, |bytes| {
             let mut objects = JsonObjectSplitter::default();
             objects.push(bytes);
             while let Some(object) = objects.pop() {

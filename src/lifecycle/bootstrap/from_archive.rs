@@ -9,16 +9,16 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use pontoon_archive::files::READ_PATIENCE;
+use pontoon_archive::location::Location;
+use pontoon_archive::names::{Selector, TimelineId};
+use pontoon_archive::read::{Output, Reader, Request, Target};
+use pontoon_archive::timeline::Timeline;
+use pontoon_archive::{Archive, format_time, now_ms};
+use pontoon_store::threads;
 
-use crate::archive::files::READ_PATIENCE;
-use crate::archive::location::Location;
-use crate::archive::names::{Selector, TimelineId};
-use crate::archive::read::{Output, Reader, Request, Target};
-use crate::archive::timeline::Timeline;
-use crate::archive::{Archive, format_time, now_ms};
 use crate::config::ArchiveSource;
 use crate::lifecycle::data_dir::DataDir;
-use crate::tasks::threads;
 
 /// Extracts the archive into the data directory, and returns the file with the initial state.
 pub(super) async fn extract(source: &ArchiveSource, data_dir: &DataDir) -> anyhow::Result<PathBuf> {

@@ -20,6 +20,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use pontoon_archive::backup::etcd_members::EtcdMember;
 use pontoon_proto::pb::pontoon::peer::takeover_client::TakeoverClient;
 use pontoon_proto::pb::pontoon::peer::takeover_server::{self, TakeoverServer};
 use pontoon_proto::pb::pontoon::peer::{DescribeReply, DescribeRequest};
@@ -29,7 +30,6 @@ use tonic::{Code, Request, Response, Status};
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use super::new_cluster::bootstrap_with;
 use super::survey::identify;
-use crate::backup::etcd_members::EtcdMember;
 use crate::lifecycle::data_dir::takeover_record::{Hex, Takeover};
 use crate::raft::identity::Identity;
 use crate::raft::network::{ChannelKind, with_timeout};

@@ -6,6 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_store::state::FEATURE_LEVEL;
+use pontoon_store::storage::EngineDirs;
+use pontoon_store::storage::fs::RealFs;
+use pontoon_store::storage::wal::WalOptions;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
@@ -20,10 +24,6 @@ use crate::raft::identity::Identity;
 use crate::raft::peer_service::{LeaseClock, MembershipRequest, PeerInfo, PeerService};
 use crate::raft::replica::{Options, Replica};
 use crate::server::{StartupStatus, member_status};
-use crate::state::FEATURE_LEVEL;
-use crate::storage::EngineDirs;
-use crate::storage::fs::RealFs;
-use crate::storage::wal::WalOptions;
 
 const ME: u64 = 7;
 
@@ -82,7 +82,7 @@ async fn member_without_cluster(
         snapshot_dir: dir.join(name).join("snapshots"),
         engines: EngineDirs::small(dir.join(name).join("state")),
         wal: WalOptions::default(),
-        store: crate::state::Options::small(),
+        store: pontoon_store::state::Options::small(),
         purge_limits: Default::default(),
         fs: Arc::new(RealFs),
         trust_state: true,

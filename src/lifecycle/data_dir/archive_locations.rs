@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::client::ArchiveReport;
+use pontoon_store::threads;
 
 use super::durable_fs::{ignore_missing, replace_file};
 use crate::metrics::Metrics;
-use crate::tasks::threads;
 
 pub(super) const FILE: &str = "archives.json";
 const RETRY_DELAY: Duration = Duration::from_secs(10);

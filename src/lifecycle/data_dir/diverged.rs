@@ -5,10 +5,10 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Context;
+use pontoon_store::storage::fs::free_bytes;
 
 use super::durable_fs::{ignore_missing, remove_dir, replace_file, sync_dir};
 use crate::raft::replica::Divergence;
-use crate::storage::fs::free_bytes;
 
 const MARKER: &str = "diverged";
 const KEPT_STATE: &str = "diverged-state";

@@ -13,10 +13,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use pontoon_archive::backup::etcd_wal;
 use pontoon_proto::poison::IgnorePoison;
 
 use super::durable_fs::{ignore_missing, sync_dir};
-use crate::backup::etcd_wal;
 
 // Relative to `--data-dir`.
 pub(super) const SNAP_DIR: &str = "member/snap";

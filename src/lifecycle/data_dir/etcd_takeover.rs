@@ -15,6 +15,9 @@ use std::fs::{File, TryLockError};
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use pontoon_archive::backup::Backup;
+use pontoon_archive::backup::etcd_members;
+use pontoon_archive::backup::etcd_wal::{self, EtcdWal};
 
 use super::DataDir;
 use super::durable_fs::cannot_write;
@@ -22,9 +25,6 @@ use super::etcd_fence::{DATABASE, EtcdFence, SNAP_DIR, WAL_DIR};
 use super::initial_state::{RestoreSummary, write_state};
 use super::member_file::{MemberFile, RestoreOrigin};
 use super::takeover_record::{Hex, Takeover};
-use crate::backup::Backup;
-use crate::backup::etcd_members;
-use crate::backup::etcd_wal::{self, EtcdWal};
 use crate::config::Config;
 
 /// Creates a member in the empty directory `own` from etcd's data in `root`. Returns the fence, which is not

@@ -16,17 +16,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use pontoon_archive::names::ClusterId;
+use pontoon_store::storage::fs::{Fs, ReadOnlyFs, RealFs};
+use pontoon_store::storage::{DiskBudget, EngineDirs, Sizes, sled_trees};
 
 use super::aside::OldMember;
 use super::durable_fs::{remove_dir, sync_dir};
 use super::member_file::{MemberFile, parse_id};
 use super::{DataDir, Recovery, aside, diverged, history_id, running_marker};
-use crate::archive::names::ClusterId;
 use crate::raft::force_new_cluster::{
     LogSummary, MemberStorage, force_single_voter, inspect, snapshot_state, unusable_snapshot,
 };
-use crate::storage::fs::{Fs, ReadOnlyFs, RealFs};
-use crate::storage::{DiskBudget, EngineDirs, Sizes, sled_trees};
 
 const CANNOT_RECOVER: &str = "cannot recover from this member's log";
 /// The cache for reading the applied state once.

@@ -5,15 +5,15 @@ use std::path::Path;
 
 use anyhow::Context;
 use bytes::Bytes;
+use pontoon_archive::backup::Backup;
 use pontoon_proto::pb::pontoon::client::Parent;
+use pontoon_store::state::{FIRST_LEVEL, HISTORY_LEVEL, feature_level, snapshot_records};
+use pontoon_store::storage::fs::RealFs;
+use pontoon_store::storage::keys;
 use prost::Message;
 
 use super::RESTORED_SNAPSHOT;
-use crate::backup::Backup;
 use crate::raft::bootstrap_from_backup;
-use crate::state::{FIRST_LEVEL, HISTORY_LEVEL, feature_level, snapshot_records};
-use crate::storage::fs::RealFs;
-use crate::storage::keys;
 
 /// A summary of the restored state.
 #[derive(Debug, Clone, Copy)]

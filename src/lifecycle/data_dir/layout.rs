@@ -19,6 +19,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use pontoon_archive::backup::Backup;
 
 use super::durable_fs::{DirLock, cannot_write, create_dir_durably};
 use super::etcd_fence::{self, has_etcd_data};
@@ -26,7 +27,6 @@ use super::member_file::{MemberFile, log_without_member};
 use super::migration::{self, TopLevel};
 use super::own_files::{OWN_DIR, discard};
 use super::{RESTORE_MARKER, initial_state, wal_dir};
-use crate::backup::Backup;
 
 /// Returns the directory of the member's own files, and creates it if necessary. If unfenced etcd data
 /// remains afterwards, that directory is empty. The caller must hold the [`DirLock`].

@@ -7,12 +7,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use pontoon_store::state::{EFFECT_LEVEL, HISTORY_LEVEL, USER_REVISION_LEVEL};
 use serde::{Deserialize, Serialize};
 
 use super::durable_fs::{cannot_write, ignore_missing, replace_file};
 use super::takeover_record::Takeover;
 use crate::raft::identity::random_id;
-use crate::state::{EFFECT_LEVEL, HISTORY_LEVEL, USER_REVISION_LEVEL};
 
 /// The format of a new directory. It stays at this format while the member can still be downgraded.
 const FIRST_FORMAT: u32 = 1;

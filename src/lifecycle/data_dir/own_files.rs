@@ -3,10 +3,11 @@
 use std::io;
 use std::path::Path;
 
+use pontoon_archive::backup::etcd_wal;
+
 use super::durable_fs::{ignore_missing, remove_dir, sync_dir};
 use super::member_file::{COPY, MemberFile};
 use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, archive_locations};
-use crate::backup::etcd_wal;
 
 /// The directory of the member's own files, relative to `--data-dir`.
 pub(super) const OWN_DIR: &str = "member/pontoon";

@@ -7,14 +7,14 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use pontoon_archive::backup::Backup;
+use pontoon_archive::backup::etcd_wal::{self, EtcdWal};
 
 use super::durable_fs::{DirLock, create_dir_durably, sync_dir};
 use super::etcd_fence::EtcdFence;
 use super::initial_state::{RestoreSummary, write_state};
 use super::member_file::{MemberFile, RestoreOrigin};
 use super::{DataDir, RESTORE_MARKER, RESTORED_SNAPSHOT, layout, migration, wal_dir};
-use crate::backup::Backup;
-use crate::backup::etcd_wal::{self, EtcdWal};
 
 /// Entries that a file system or `--auto-tls` may leave in a data directory that has no member.
 const LEFTOVERS: [&str; 3] = ["lost+found", "fixtures", "tls"];

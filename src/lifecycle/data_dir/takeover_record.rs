@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use pontoon_archive::backup::etcd_members::EtcdMember;
 use serde::{Deserialize, Serialize};
-
-use crate::backup::etcd_members::EtcdMember;
 
 /// The etcd member whose data was taken over.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -18,7 +17,7 @@ pub struct Takeover {
     pub index: u64,
     /// The revision of the database.
     pub revision: i64,
-    /// See [`Backup::digest`](crate::backup::Backup::digest).
+    /// See [`Backup::digest`](pontoon_archive::backup::Backup::digest).
     pub digest: Hex,
     /// `--initial-advertise-peer-urls` at the time of the takeover.
     pub peer_urls_setting: Option<Vec<String>>,

@@ -11,11 +11,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use pontoon_archive::backup::etcd_wal;
 
 use super::aside;
 use super::duplicate::is_duplicate;
 use super::durable_fs::{cannot_write, create_dir_durably, sync_dir};
-use crate::backup::etcd_wal;
 use crate::raft::identity::random_id;
 
 const SUBDIRECTORY: &str = "pontoon";

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_store::threads;
 use tokio::time::sleep;
 
 use super::Pod;
@@ -14,7 +15,6 @@ use crate::lifecycle::data_dir::{aside, force_new_cluster};
 use crate::lifecycle::decision::{Aside, may_delete};
 use crate::raft::log::log_store::LogStore;
 use crate::server::Server;
-use crate::tasks::threads;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Only one in this many failures to record the cluster is logged.

@@ -427,7 +427,7 @@ mod tests {
         let request = frame(HEADERS, 4, &request(&plain("http://a:1")));
         let sample = [PREFACE, &frame(4, 0, &[]), &request, &frame(0, 1, b"data")].concat();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        crate::testing::fuzz::fuzz(&[sample], |bytes| {
+        pontoon_test::fuzz::fuzz(&[sample], |bytes| {
             let read = runtime.block_on(received(bytes, bytes.len().max(1)));
             assert_eq!(
                 runtime.block_on(received(bytes, 7)),

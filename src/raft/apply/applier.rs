@@ -33,6 +33,12 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Command, Done};
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
+use pontoon_store::state::{
+    ApplyOutcome, EntryPosition, LeaseChange, LeaseChanges, OpCounts, SnapshotSource, State, TokenChange,
+    WriteBudget,
+};
+use pontoon_store::storage;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -49,12 +55,6 @@ use crate::raft::log::log_store::LogStore;
 use crate::raft::proposals::forwarded::ForwardedProposals;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Reply, StoredMembership, Types};
-use crate::state::{
-    ApplyOutcome, EntryPosition, LeaseChange, LeaseChanges, OpCounts, SnapshotSource, State, TokenChange,
-    WriteBudget,
-};
-use crate::storage;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Apply waits while more than this many applied bytes have not been written to the engine. A member that
 /// replays or catches up always reaches this limit, and a commit briefly holds a second copy of the bytes.
@@ -88,7 +88,7 @@ pub struct StateMachineContext {
     /// Defragments, and opens engines for installed snapshots.
     pub defragmenter: Defragmenter,
     /// The options for opening the state.
-    pub options: crate::state::Options,
+    pub options: pontoon_store::state::Options,
     /// Receives lease changes.
     pub lease_sink: LeaseSink,
     /// The applied index.

@@ -15,9 +15,8 @@
 
 use std::time::{Duration, Instant};
 
+use pontoon_store::state::GcPace;
 use rustix::time::{ClockId, clock_gettime};
-
-use crate::state::GcPace;
 
 /// The pause after a slice, as a multiple of the slice's duration: during the first [`STEP`], during the
 /// second, and after that.

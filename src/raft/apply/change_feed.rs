@@ -17,9 +17,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use pontoon_proto::pb::mvccpb::Event;
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::state::{Changes, View};
 use tokio::sync::Notify;
-
-use crate::state::{Changes, View};
 
 /// The approximate size limit of the queued events, in bytes. Keys and values are shared with the store, so
 /// the queue itself costs only the per-event overhead.
@@ -227,10 +226,10 @@ mod tests {
     use pontoon_proto::pb::etcdserverpb::PutRequest;
     use pontoon_proto::pb::pontoon::command::Command;
     use pontoon_proto::pb::pontoon::command::command::Op;
+    use pontoon_store::state::{EntryPosition, Options, State};
+    use pontoon_store::storage::MemoryEngine;
 
     use super::*;
-    use crate::state::{EntryPosition, Options, State};
-    use crate::storage::MemoryEngine;
 
     /// A state whose puts are published to a feed.
     struct World {

@@ -11,10 +11,9 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::state::{DefragResult, Persister};
+use pontoon_store::storage::{Engine, EngineDirs};
 use tokio::sync::oneshot;
-
-use crate::state::{DefragResult, Persister};
-use crate::storage::{Engine, EngineDirs};
 
 /// Why the state was not defragmented. Nothing has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -78,7 +77,7 @@ impl Defragmenter {
     }
 
     /// Copies one slice, if a defragmentation is requested. Returns whether there is more to copy.
-    pub(super) fn step(&self, persister: &Persister) -> Result<bool, crate::storage::Error> {
+    pub(super) fn step(&self, persister: &Persister) -> Result<bool, pontoon_store::storage::Error> {
         if persister.is_defragmenting() {
             let step = persister.defragment_step();
             if step.as_ref().is_err_and(|error| error.is_repairable()) {

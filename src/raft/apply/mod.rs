@@ -12,7 +12,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`state_machine`] | the state machine that openraft drives |
-//! | `applier` | applies entries to [`state`](crate::state), on a dedicated thread |
+//! | `applier` | applies entries to [`state`](pontoon_store::state), on a dedicated thread |
 //! | [`applied_meta`] | the last applied entry and membership, stored with the state |
 //! | [`snapshot_loader`] | loads a received snapshot alongside the state in use |
 //! | [`change_feed`] | the changes of each batch, for the watch hub |

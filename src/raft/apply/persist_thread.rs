@@ -8,14 +8,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pontoon_store::state::{GcPace, Persister};
+use pontoon_store::threads::{Thread, timeout};
 use tokio::sync::Notify;
 
 use super::background_throttle::BackgroundThrottle;
 use super::defragmenter::Defragmenter;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
-use crate::state::{GcPace, Persister};
-use crate::tasks::threads::{Thread, timeout};
 
 /// Pause between two commits, so that one transaction covers many entries.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
@@ -94,7 +94,7 @@ impl PersistThread {
     }
 }
 
-fn report(failure: &FatalErrorSignal, error: &crate::storage::Error) {
+fn report(failure: &FatalErrorSignal, error: &pontoon_store::storage::Error) {
     failure.report(format!("cannot persist the applied state: {error}"));
 }
 
@@ -103,7 +103,7 @@ async fn run(
     defragmenter: &Defragmenter,
     metrics: &Metrics,
     wake: &Notify,
-) -> Result<(), crate::storage::Error> {
+) -> Result<(), pontoon_store::storage::Error> {
     let mut throttle = BackgroundThrottle::new();
     let store = persister.store();
     let mut collected = (store.gc_revision(), Instant::now());
@@ -148,7 +148,7 @@ async fn run(
 fn collect_before_defragmenting(
     persister: &Persister,
     defragmenter: &Defragmenter,
-) -> Result<bool, crate::storage::Error> {
+) -> Result<bool, pontoon_store::storage::Error> {
     if !defragmenter.is_requested() || persister.is_defragmenting() {
         return Ok(false);
     }
@@ -162,7 +162,7 @@ fn collect_garbage_slice(
     persister: &Persister,
     metrics: &Metrics,
     throttle: &mut BackgroundThrottle,
-) -> Result<bool, crate::storage::Error> {
+) -> Result<bool, pontoon_store::storage::Error> {
     let began = Instant::now();
     // Collect both versions and engine files. Otherwise the engine would keep growing until a long collection
     // ends.

@@ -8,12 +8,13 @@
 use std::io;
 use std::sync::Arc;
 
+use pontoon_store::progress::Progress;
+use pontoon_store::state::{Options, Reader, State};
+use pontoon_store::threads;
+
 use super::defragmenter::Defragmenter;
 use crate::raft::Snapshot;
 use crate::raft::snapshot::{LoadedState, Need, SnapshotFile, SnapshotStore};
-use crate::state::{Options, Reader, State};
-use crate::tasks::progress::Progress;
-use crate::tasks::threads;
 
 /// Loads snapshots. See the module documentation.
 #[derive(Clone)]

@@ -27,6 +27,9 @@ use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::state::{Reader, SnapshotSource, State};
+use pontoon_store::storage::fs::ReadFailure;
+use pontoon_store::threads::{self, Thread};
 use tokio::sync::{mpsc, oneshot};
 
 use super::applied_meta::AppliedMeta;
@@ -40,9 +43,6 @@ use crate::raft::log::deferred::EntryLoader;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::{Need, SnapshotFile, SnapshotStore};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
-use crate::state::{Reader, SnapshotSource, State};
-use crate::storage::fs::ReadFailure;
-use crate::tasks::threads::{self, Thread};
 
 /// The maximum number of entries in a batch. It bounds how long the first entry waits for the last.
 const MAX_BATCH: usize = 256;

@@ -18,6 +18,7 @@
 
 use std::time::Duration;
 
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::time::Instant;
 
 use super::cluster::Successor;
@@ -25,7 +26,6 @@ use super::{Action, Machine};
 use crate::journal::event::{LeaderLossReason, TransferReason};
 use crate::raft::Timing;
 use crate::raft::entry::LeaderId;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// The backoff after each successive move, in units of [`Timing::patience`].
 const BACKOFF: [u32; 4] = [15, 60, 300, 900];

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use openraft::raft::VoteResponse;
+use pontoon_test::script::{Args, outline, run_all};
 use tokio::time::Instant;
 
 use super::{Action, Event, Leader, LinkEvent, Local, Machine};
@@ -25,7 +26,6 @@ use crate::raft::entry::{LeaderId, leader_id, new_log_id};
 use crate::raft::log::log_store::VoteWrite;
 use crate::raft::quorum::is_quorum;
 use crate::raft::{Timing, Vote};
-use crate::testing::script::{Args, outline, run_all};
 
 const MS: Duration = Duration::from_millis(1);
 

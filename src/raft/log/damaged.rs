@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use pontoon_store::storage::wal::{Part, Replacement, Salvage};
 
 use crate::raft::entry::{decode_vote, encode_log_id, encode_vote, log_id_from_prefix};
 use crate::raft::{Entry, LogId, Vote};
-use crate::storage::wal::{Part, Replacement, Salvage};
 
 /// Copies of lost entries are held in memory. A larger gap needs a snapshot.
 const MAX_COPIED_BYTES: usize = 256 << 20;

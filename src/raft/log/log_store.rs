@@ -26,6 +26,9 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
+use pontoon_store::storage::wal::Wal;
+use pontoon_store::threads;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -33,9 +36,6 @@ use super::backlog::Backlog;
 use crate::raft::entry::{decode_log_id, decode_vote, encode_log_id, encode_vote, log_id_from_prefix};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Types, Vote};
-use crate::storage::wal::Wal;
-use crate::tasks::threads;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Maximum bytes that one read returns to replication or apply: below the peer message limit, but large
 /// enough that catch-up is not bound by round trips.

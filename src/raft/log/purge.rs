@@ -20,9 +20,9 @@
 //!   1                9000                       15000          19000
 //! ```
 
-use crate::storage::DiskBudget;
-use crate::storage::wal::Wal;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
+use pontoon_store::storage::DiskBudget;
+use pontoon_store::storage::wal::Wal;
 
 /// The most log that is retained because the state is large.
 const MAX_SCALED_BYTES: u64 = 2 << 30;

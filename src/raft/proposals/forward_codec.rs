@@ -13,11 +13,11 @@ use bytes::Bytes;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::command::{self, reply};
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_store::state::has_deferred_prev_kvs;
 use prost::Message;
 
 use crate::raft::ProposeError;
 use crate::raft::Reply;
-use crate::state::has_deferred_prev_kvs;
 
 /// The largest reply that is sent. A full batch of them is encoded within milliseconds, and fits into one
 /// message.

@@ -40,12 +40,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::sync::oneshot;
 
 use crate::raft::ProposeError;
 use crate::raft::Reply;
 use crate::raft::entry::{LeaderId, LogId};
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// The reply from apply, or the reason why there is none.
 pub type ProposalOutcome = Result<Reply, ProposeError>;

@@ -10,6 +10,9 @@ use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::peer::ConfirmVoteRequest;
+use pontoon_store::state;
+use pontoon_store::storage::DiskBudget;
+use pontoon_store::storage::wal::Wal;
 use prost::Message;
 use tokio::sync::watch;
 
@@ -17,9 +20,6 @@ use crate::raft::log::log_store::LogStore;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::quorum::is_quorum;
 use crate::raft::{Entry, Node, Raft, Timing};
-use crate::state;
-use crate::storage::DiskBudget;
-use crate::storage::wal::Wal;
 
 /// The level of free disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
+use pontoon_store::state::{GcPace, Reader};
+use pontoon_store::storage::DiskBudget;
+use pontoon_store::storage::wal::Wal;
 use tokio::sync::{Notify, watch};
 
 use super::disk_space::{DiskSpace, Headroom};
@@ -20,9 +23,6 @@ use crate::raft::network::Peers;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::snapshot::policy::{Observation, SnapshotPolicy};
 use crate::raft::{Raft, Types};
-use crate::state::{GcPace, Reader};
-use crate::storage::DiskBudget;
-use crate::storage::wal::Wal;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

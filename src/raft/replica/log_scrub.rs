@@ -6,6 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_store::state::Reader;
+use pontoon_store::storage::wal::{Wal, WalError};
+use pontoon_store::threads;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -15,9 +18,6 @@ use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
 use crate::raft::snapshot::SnapshotStore;
-use crate::state::Reader;
-use crate::storage::wal::{Wal, WalError};
-use crate::tasks::threads;
 
 /// Delay between passes, so that a short log is not read all the time.
 const PASS_INTERVAL: Duration = Duration::from_secs(10);

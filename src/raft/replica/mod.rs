@@ -68,6 +68,12 @@ pub use self::leader_backoff::LeaderBackoff;
 use self::open::{Recovered, recover};
 use self::parts::{Handles, Parts};
 pub(in crate::raft) use self::probes::InboundProbes;
+use pontoon_store::state::{self, DefragResult, Reader, SnapshotSource};
+use pontoon_store::storage::EngineDirs;
+use pontoon_store::storage::fs::Fs;
+use pontoon_store::storage::wal::{Wal, WalError, WalOptions};
+use pontoon_store::threads;
+
 pub use self::repair::{Damage, DamageKind, OnlineRepair};
 pub use self::rollback::RollbackGuard;
 pub use self::scrub::Scrubber;
@@ -99,11 +105,6 @@ use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
 use crate::journal::status::member::Resources;
 use crate::metrics::Metrics;
 use crate::raft::capacity::Capacity;
-use crate::state::{self, DefragResult, Reader, SnapshotSource};
-use crate::storage::EngineDirs;
-use crate::storage::fs::Fs;
-use crate::storage::wal::{Wal, WalError, WalOptions};
-use crate::tasks::threads;
 
 /// Returns the current resources.
 pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
@@ -302,7 +303,7 @@ impl Replica {
             .timing
             .config()
             .map_err(|error| OpenError::Timing(error.to_string()))?;
-        let replay = crate::tasks::progress::Progress::start("replaying the log", 0);
+        let replay = pontoon_store::progress::Progress::start("replaying the log", 0);
         let raft = options.consensus.spawn(Raft::new(
             options.identity.member_id(),
             Arc::new(config),

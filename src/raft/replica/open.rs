@@ -31,6 +31,11 @@
 use std::io;
 use std::sync::Arc;
 
+use pontoon_store::state::{self, State};
+use pontoon_store::storage::EngineDirs;
+use pontoon_store::storage::fs::ReadFailure;
+use pontoon_store::storage::wal::{Wal, WalError, WalOptions};
+
 use super::repair::snapshot_state;
 use super::{FatalErrorSignal, OpenError, Options};
 use crate::raft::apply::applied_meta::AppliedMeta;
@@ -40,10 +45,6 @@ use crate::raft::entry::is_later_vote;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{LogId, Snapshot};
-use crate::state::{self, State};
-use crate::storage::EngineDirs;
-use crate::storage::fs::ReadFailure;
-use crate::storage::wal::{Wal, WalError, WalOptions};
 
 /// The data recovered from disk.
 pub(crate) struct Recovered {

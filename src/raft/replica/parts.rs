@@ -3,6 +3,9 @@
 
 use std::sync::Arc;
 
+use pontoon_store::state::Reader;
+use pontoon_store::storage::DiskBudget;
+use pontoon_store::storage::wal::Wal;
 use tokio::sync::watch;
 
 use super::agreement::Agreement;
@@ -28,9 +31,6 @@ use crate::raft::proposals::batcher::ProposalBatcher;
 use crate::raft::rollback::RollbackCheck;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Raft, Timing};
-use crate::state::Reader;
-use crate::storage::DiskBudget;
-use crate::storage::wal::Wal;
 
 /// The handles that are distributed to the parts.
 pub(super) struct Handles<'a> {

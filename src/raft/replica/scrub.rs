@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_store::state::Reader;
+use pontoon_store::storage::fs::unless_damaged;
+use pontoon_store::threads;
 use tokio::time::sleep;
 
 use super::log_scrub::LogScrubber;
 use crate::metrics::Metrics;
 use crate::raft::snapshot::SnapshotStore;
-use crate::state::Reader;
-use crate::storage::fs::unless_damaged;
-use crate::tasks::threads;
 
 /// Delay between slices.
 const SLICE_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
+use pontoon_store::state::Reader;
+use pontoon_store::threads;
 use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
@@ -31,8 +33,6 @@ use crate::raft::network::wire_vote;
 use crate::raft::peer_service::stopping;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Raft, Snapshot, Vote};
-use crate::state::Reader;
-use crate::tasks::threads;
 
 /// Installs the leader's snapshots, one at a time.
 pub struct SnapshotInstaller {

@@ -8,6 +8,11 @@ use std::sync::{Arc, Mutex, OnceLock};
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead, Target};
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::progress::Progress;
+use pontoon_store::state::StoredRecord;
+use pontoon_store::storage::ValuePointer;
+use pontoon_store::storage::fs::{Fs, is_damage};
+use pontoon_store::threads::Thread;
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -16,11 +21,6 @@ use super::loaded::LoadedState;
 use super::names::ReservedNames;
 use crate::raft::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
 use crate::raft::{Snapshot, Vote};
-use crate::state::StoredRecord;
-use crate::storage::ValuePointer;
-use crate::storage::fs::{Fs, is_damage};
-use crate::tasks::progress::Progress;
-use crate::tasks::threads::Thread;
 
 /// The size of one message to a peer, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -304,11 +304,12 @@ pub(super) fn open_despite_damage(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<S
 
 #[cfg(test)]
 mod tests {
+    use pontoon_store::storage::fs::SimFs;
+
     use super::super::format::SnapshotWriter;
     use super::*;
     use crate::raft::SnapshotMeta;
     use crate::raft::entry::new_log_id;
-    use crate::storage::fs::SimFs;
 
     fn written(frames: &[&[u8]]) -> (SimFs, PathBuf) {
         let fs = SimFs::default();
@@ -367,7 +368,7 @@ mod tests {
         let (fs, path) = written(&[b"some records", b"", &[7; 100]]);
         let disk = fs.disk();
         let whole = disk.of(&path).unwrap().to_vec();
-        crate::testing::fuzz::fuzz(std::slice::from_ref(&whole), |bytes| {
+        pontoon_test::fuzz::fuzz(std::slice::from_ref(&whole), |bytes| {
             let mut damaged = disk.clone();
             let file = damaged.names[&path];
             damaged.files.insert(file, Arc::new(bytes.to_vec()));

@@ -20,13 +20,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use pontoon_store::state::{EFFECT_LEVEL, HISTORY_LEVEL, StoredRecord, USER_REVISION_LEVEL};
+use pontoon_store::storage::fs::{File, Fs, in_file, is_damage, write_paced};
+use pontoon_store::storage::{DamagedBlock, ValuePointer};
 
 use super::names::value_file_name;
 use crate::raft::SnapshotMeta;
 use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
-use crate::state::{EFFECT_LEVEL, HISTORY_LEVEL, StoredRecord, USER_REVISION_LEVEL};
-use crate::storage::fs::{File, Fs, in_file, is_damage, write_paced};
-use crate::storage::{DamagedBlock, ValuePointer};
 
 const MAGIC: &[u8; 8] = b"PONTOON\x02";
 /// The newest format. Its content is that of format 4, but the log after it must be applied with effect limits.

@@ -1,10 +1,9 @@
 //! The state of a snapshot that is not installed yet.
 
 use bytes::Bytes;
-
-use crate::state::State;
-use crate::tasks::threads;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
+use pontoon_store::state::State;
+use pontoon_store::threads;
 
 /// Owns the state's engine until the state is installed. An install can be abandoned at any point: the
 /// member shuts down, a write fails, or Raft no longer needs the snapshot. In each case this

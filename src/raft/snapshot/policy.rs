@@ -16,8 +16,9 @@
 //!
 //! `raft/replica/housekeeping.rs` polls the policy, and purges the log after a snapshot.
 
+use pontoon_store::storage::DiskBudget;
+
 use crate::raft::LogId;
-use crate::storage::DiskBudget;
 
 /// Garbage collection is considered finished when the snapshot's stale bytes have not changed for this many
 /// polls. A value file is dropped when its last value is collected, and on a busy member the next file may

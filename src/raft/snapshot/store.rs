@@ -9,6 +9,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::progress::Progress;
+use pontoon_store::state::feature_level;
+use pontoon_store::state::{SnapshotRecord, SnapshotSource};
+use pontoon_store::storage::fs::{Fs, ReadFailure, unless_damaged, write_paced};
+use pontoon_store::storage::{DiskBudget, LinkTargets};
+use pontoon_store::threads::block_in_place;
 use tonic::{Status, Streaming};
 
 use super::file::{SnapshotFile, TempFile, open_despite_damage, verify};
@@ -19,12 +25,6 @@ use super::names::{
 };
 use crate::raft::entry::{decode_stored_membership, from_wire_log_id};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
-use crate::state::feature_level;
-use crate::state::{SnapshotRecord, SnapshotSource};
-use crate::storage::fs::{Fs, ReadFailure, unless_damaged, write_paced};
-use crate::storage::{DiskBudget, LinkTargets};
-use crate::tasks::progress::Progress;
-use crate::tasks::threads::block_in_place;
 
 /// This member's snapshots. At most one is current; the others are being written or received.
 pub struct SnapshotStore {
@@ -541,8 +541,9 @@ fn format_of(source: &SnapshotSource) -> Format {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_store::storage::fs::{RealFs, SimFs};
+
     use super::*;
-    use crate::storage::fs::{RealFs, SimFs};
 
     #[test]
     fn has_space_checks_free_space_and_defaults_to_true() {

@@ -12,6 +12,10 @@ use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::state::Reader;
+use pontoon_store::storage::Sizes;
+use pontoon_store::storage::fs::{DiskOp, Fs, SimFs};
+use pontoon_store::storage::wal::{Wal, WalOptions};
 use prost::Message;
 
 use super::context;
@@ -24,10 +28,6 @@ use crate::raft::read_index::ReadIndexBatcher;
 use crate::raft::replica::open::rebuild;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{CommandBytes, LogId, Node, Raft, Timing};
-use crate::state::Reader;
-use crate::storage::Sizes;
-use crate::storage::fs::{DiskOp, Fs, SimFs};
-use crate::storage::wal::{Wal, WalOptions};
 
 /// Timeout for each wait. It is generous because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -9,6 +9,11 @@ use openraft::entry::RaftEntry;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use pontoon_proto::pb::pontoon::command::Command;
+use pontoon_store::state::{EntryPosition, Options, State};
+use pontoon_store::storage::Sizes;
+use pontoon_store::storage::fs::{Disk, Fs, RealFs, SimFs, crash_states};
+use pontoon_store::storage::open_small_engine;
+use pontoon_store::storage::wal::{Wal, WalOptions};
 use prost::Message;
 
 use super::{put, state_machine};
@@ -17,11 +22,6 @@ use crate::raft::entry::{encode_log_id, new_log_id};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::{Need, SnapshotStore};
 use crate::raft::{Entry, LogId, Snapshot, SnapshotMeta};
-use crate::state::{EntryPosition, Options, State};
-use crate::storage::Sizes;
-use crate::storage::fs::{Disk, Fs, RealFs, SimFs, crash_states};
-use crate::storage::open_small_engine;
-use crate::storage::wal::{Wal, WalOptions};
 
 fn open_wal(fs: &SimFs) -> Wal {
     let options = WalOptions {

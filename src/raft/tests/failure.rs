@@ -13,6 +13,10 @@ use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use pontoon_proto::pb::etcdserverpb::PutRequest;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::state::State;
+use pontoon_store::storage::EngineDirs;
+use pontoon_store::storage::fs::SimFs;
+use pontoon_store::storage::wal::WalOptions;
 
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::state_machine::{StateMachine, StateMachineContext};
@@ -22,10 +26,6 @@ use crate::raft::identity::Identity;
 use crate::raft::replica::{Options, ProposeError, Replica};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, Node, Timing};
-use crate::state::State;
-use crate::storage::EngineDirs;
-use crate::storage::fs::SimFs;
-use crate::storage::wal::WalOptions;
 
 /// Timeout for each wait. It is generous because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ async fn single_member(dir: &Path) -> Replica {
         snapshot_dir: "/snapshots".into(),
         engines: EngineDirs::small(dir.join("state")),
         wal: WalOptions::default(),
-        store: crate::state::Options::small(),
+        store: pontoon_store::state::Options::small(),
         purge_limits: Default::default(),
         fs: Arc::new(SimFs::default()),
         trust_state: true,
@@ -100,7 +100,7 @@ async fn non_consecutive_entry_stops_the_member() {
         failure: failure.clone(),
         ..super::context(Arc::new(snapshots))
     };
-    let (state, _) = State::open(super::memory(), crate::state::Options::small()).unwrap();
+    let (state, _) = State::open(super::memory(), pontoon_store::state::Options::small()).unwrap();
     let mut machine = StateMachine::new(state, AppliedMeta::default(), context);
     for index in [0, 1, 3] {
         let payload = EntryPayload::Normal(super::command(super::put(1, 1)));

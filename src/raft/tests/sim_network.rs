@@ -14,13 +14,13 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable}
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
+use pontoon_store::storage::fs::{Fs, SimFs};
 use tokio::sync::{oneshot, watch};
 
 use crate::raft::log::log_store::LogStore;
 use crate::raft::read_index::VoteClient;
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::{LogId, Node, Raft, Snapshot, Types, Vote};
-use crate::storage::fs::{Fs, SimFs};
 
 /// The requests that are acknowledged without being delivered. All other entries are lost.
 #[derive(Clone, Copy)]

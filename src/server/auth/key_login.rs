@@ -5,11 +5,10 @@ use pontoon_proto::error::Error;
 use pontoon_proto::login_proof::{LoginProof, NAMESPACE, statement};
 use pontoon_proto::pb::authpb::PublicKey;
 use pontoon_proto::pb::pontoon::command::KeyLogin;
+use pontoon_store::state::auth::Auth;
 use ring::signature::{ECDSA_P256_SHA256_FIXED, ED25519, UnparsedPublicKey};
 use ssh_key::public::{EcdsaPublicKey, KeyData};
 use ssh_key::{Algorithm, EcdsaCurve, SshSig};
-
-use crate::state::auth::Auth;
 
 /// How long a proof is valid, in microseconds.
 const MAX_AGE: i64 = 60_000_000;

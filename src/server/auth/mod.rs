@@ -12,7 +12,7 @@
 //!
 //! A user with a public key sends a [`LoginProof`] in place of the password ([`key_login`]).
 //!
-//! Authorization is implemented in [`state::auth`](crate::state::auth).
+//! Authorization is implemented in [`state::auth`](pontoon_store::state::auth).
 
 pub mod jwt;
 pub mod key_login;
@@ -28,15 +28,15 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Authenticate, KeyLogin};
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::state::auth::{Auth, LoginCredentials, Principal};
+use pontoon_store::state::{Reader, TokenChange};
+use pontoon_store::threads;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::jwt::{Claims, Jwt};
 use super::proposals::Proposer;
 use crate::admission::{Account, Admission, Resource, Ticket};
-use crate::state::auth::{Auth, LoginCredentials, Principal};
-use crate::state::{Reader, TokenChange};
-use crate::tasks::threads;
 use crate::traces::{Phase, phase};
 
 /// The number of random letters in a token, as in etcd. 16 letters from an alphabet of 52 give more than 90

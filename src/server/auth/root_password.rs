@@ -9,11 +9,11 @@ use pontoon_proto::pb::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, Aut
 use pontoon_proto::pb::pontoon::command::AuthChange;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::state::auth::ROOT;
 
 use crate::admission::Account;
 use crate::config::read_password;
 use crate::server::Server;
-use crate::state::auth::ROOT;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 

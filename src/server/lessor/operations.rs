@@ -9,14 +9,14 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_store::state::auth::{Access, Auth, Principal};
+use pontoon_store::state::{ReadSize, Reader};
 
 use super::reply::UNDECIDED;
 use super::{LeaseQuery, LeaseTtl};
 use crate::admission::Ticket;
 use crate::server::Server;
 use crate::server::auth::Credentials;
-use crate::state::auth::{Access, Auth, Principal};
-use crate::state::{ReadSize, Reader};
 
 /// How often an undecided renewal is retried.
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -11,21 +11,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use pontoon_archive::backup::{self, Origin};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::{Parent, RestoreDetails};
+use pontoon_store::storage;
+use pontoon_store::storage::fs::PacedWriter;
+use pontoon_store::threads;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::damaged_versions::DamagedVersions;
-use crate::backup::{self, Origin};
 use crate::raft::identity::random_id;
 use crate::raft::replica::Replica;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
-use crate::storage;
-use crate::storage::fs::PacedWriter;
-use crate::tasks::threads;
 
 /// The maximum number of concurrent backups, each of which takes as much disk space as the store. Further
 /// requests are rejected.

@@ -22,12 +22,12 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::CompactionRequest;
 use pontoon_proto::pb::pontoon::client::revision_at_response::Outcome;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::state::Reader;
+use pontoon_store::threads;
 use tokio::time::Instant;
 
 use crate::config::Retention;
 use crate::server::Server;
-use crate::state::Reader;
-use crate::tasks::threads;
 
 /// The maximum interval between compactions, even if the retention period is longer.
 const MAX_COMPACTION_INTERVAL: Duration = Duration::from_secs(3600);

@@ -1,8 +1,7 @@
 //! Names damaged versions for an operator.
 
-use crate::mvcc::Revision;
-use crate::mvcc::versions::entry::Placeholder;
-use crate::state::Reader;
+use pontoon_store::mvcc::{Placeholder, Revision};
+use pontoon_store::state::Reader;
 
 /// Further versions are only counted. The member's log names them.
 const MAX_NAMED: usize = 10;

@@ -1,17 +1,17 @@
-//! Raises the cluster's [feature level](crate::state::FEATURE_LEVEL) once all members have been upgraded.
+//! Raises the cluster's [feature level](pontoon_store::state::FEATURE_LEVEL) once all members have been upgraded.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::peer::IdentifyRequest;
+use pontoon_store::state::FIRST_LEVEL;
+use pontoon_store::state::feature_level::raise_command;
 
 use crate::raft::Node;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::server::Server;
-use crate::state::FIRST_LEVEL;
-use crate::state::feature_level::raise_command;
 
 /// The interval between checks while the level could be higher.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

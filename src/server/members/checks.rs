@@ -4,10 +4,10 @@
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::command::MemberRecord;
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_store::state::feature_level::READ_REPLICA_LEVEL;
 
 use super::Rules;
 use crate::raft::membership::MembershipStatus;
-use crate::state::feature_level::READ_REPLICA_LEVEL;
 
 /// The information about a member that the checks need.
 pub(super) struct MemberEntry {

@@ -29,6 +29,8 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Command, Header};
 use pontoon_proto::pb::pontoon::peer::Shortage;
+use pontoon_store::state::auth::Principal;
+use pontoon_store::state::{self, Estimate};
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -41,8 +43,6 @@ use crate::raft::Reply;
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
 use crate::raft::proposals::space::Growth;
 use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
-use crate::state::auth::Principal;
-use crate::state::{self, Estimate};
 use crate::traces::{Phase, phase, phase_at};
 
 /// The maximum nesting depth of transactions. The protobuf decoder rejects messages nested more than 100

@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
+use pontoon_store::state::Estimate;
+
 use crate::admission::Permit;
 use crate::raft::replica::Replica;
-use crate::state::Estimate;
 
 /// The unit of work is one stored byte. This much takes some tens of milliseconds.
 pub const WINDOW_BYTES: u64 = 4 << 20;

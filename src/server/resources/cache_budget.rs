@@ -3,7 +3,7 @@
 //! The shares are fixed. A cache allocates memory only as it fills, so a share that a workload does not use
 //! costs nothing.
 
-use crate::state;
+use pontoon_store::state;
 
 /// sled cannot run without a cache.
 const MIN_ENGINE_BYTES: u64 = 256 << 10;

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::storage::fs::{File, Fs};
 use tokio::time::Instant;
 
 use crate::journal::event::SyncTarget;
 use crate::journal::{Event, Journal};
 use crate::metrics::{Histogram, Metrics};
-use crate::storage::fs::{File, Fs};
 
 /// An fsync that takes this long is recorded in the journal. It is a tenth of the default election timeout.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
@@ -180,8 +180,9 @@ impl File for TimedFile {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_store::storage::fs::RealFs;
+
     use super::*;
-    use crate::storage::fs::RealFs;
 
     #[test]
     fn wal_and_snapshot_fsyncs_are_counted_separately() {

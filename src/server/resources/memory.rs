@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::tasks::threads;
+use pontoon_store::threads;
 
 /// The limit if neither a cgroup nor the operating system reports one.
 pub const UNLIMITED: u64 = 1 << 60;

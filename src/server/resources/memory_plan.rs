@@ -8,7 +8,7 @@
 //!
 //! The margin is for the allocator and the page cache. The buffers are the process itself, the log's backlog,
 //! unpersisted versions, the change feed, and snapshots that are being written. The pool has no fixed shares:
-//! memory that the state's [footprint](crate::state::Reader::footprint) does not take is available to requests.
+//! memory that the state's [footprint](pontoon_store::state::Reader::footprint) does not take is available to requests.
 //! A response that needs even more borrows the memory of the caches.
 
 const MIB: u64 = 1 << 20;

@@ -30,6 +30,8 @@ use std::time::Duration;
 
 use futures::{Stream, stream};
 use pontoon_proto::error::Error;
+use pontoon_store::state::{MemoryMeter, ReadBudget, ReadSize};
+use pontoon_store::threads;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -37,8 +39,6 @@ use tokio::time::Instant;
 use self::bulk_throttle::{BulkThrottle, timed};
 use crate::admission::{Account, Admission, Resource};
 use crate::metrics::Metrics;
-use crate::state::{MemoryMeter, ReadBudget, ReadSize};
-use crate::tasks::threads;
 
 /// Converting and sending a larger response counts as bulk work.
 pub const BULK_RESPONSE_BYTES: usize = ReadSize::Long.max_bytes() as usize;

@@ -14,11 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
+use pontoon_store::storage;
 use smallvec::SmallVec;
 
 use super::interval_tree::WatcherIntervalTree;
 use super::message::{EncodedEvent, Events};
-use crate::storage;
 
 /// Events of several revisions are packed into one message up to about this size, which is below the default
 /// message size limit of clients.

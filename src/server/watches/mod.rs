@@ -58,6 +58,9 @@ pub use message::{EncodedHeader, Message};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use pontoon_store::state::Reader;
+use pontoon_store::storage;
+use pontoon_store::threads::Thread;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -68,9 +71,6 @@ use crate::metrics::Metrics;
 use crate::raft::apply::change_feed::ChangeFeed;
 use crate::raft::replica::FatalErrorSignal;
 use crate::server::auth::Caller;
-use crate::state::Reader;
-use crate::storage;
-use crate::tasks::threads::Thread;
 
 /// How often idle watchers are checked, per progress interval.
 const TICKS_PER_INTERVAL: u32 = 10;

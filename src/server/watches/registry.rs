@@ -7,6 +7,8 @@ use std::sync::Arc;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::WatchCreateRequest;
 use pontoon_proto::pb::etcdserverpb::watch_create_request::FilterType;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
+use pontoon_store::state::auth::{Access, Auth, Principal};
 use tokio::time::Instant;
 
 use super::fan_out::{Deferred, WatchFilter};
@@ -16,8 +18,6 @@ use super::send_queue::SendQueue;
 use super::sweep::{self, Position};
 use crate::admission::{OpenWatch, Permit};
 use crate::server::auth::Caller;
-use crate::state::auth::{Access, Auth, Principal};
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// The most watchers that one read serves. Their events are queued under the hub's lock.
 const MAX_GROUP: usize = 16_384;

@@ -19,6 +19,8 @@ use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::state::{self, Changes, EntryPosition, Persister, State, View};
+use pontoon_store::storage::{Engine, MemoryEngine};
 use tokio::time::Instant;
 
 use super::hub::{Hub, Options, Owner};
@@ -26,8 +28,6 @@ use super::send_queue::{Messages, SendQueue};
 use crate::admission::{Account, Admission, Ticket};
 use crate::raft::apply::change_feed::{ChangeFeed, FeedItem};
 use crate::server::auth::Caller;
-use crate::state::{self, Changes, EntryPosition, Persister, State, View};
-use crate::storage::{Engine, MemoryEngine};
 
 const PROGRESS: Duration = Duration::from_secs(600);
 const FRAGMENT: usize = 2000;

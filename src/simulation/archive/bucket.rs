@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use pontoon_archive::storage::{ListedFile, Storage, Transient};
 use tokio::time::{Instant, sleep, sleep_until};
-
-use crate::archive::storage::{ListedFile, Storage, Transient};
 
 pub type Files = BTreeMap<String, Bytes>;
 

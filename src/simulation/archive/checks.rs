@@ -5,22 +5,22 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
+use pontoon_archive::Archive;
+use pontoon_archive::backup::Backup;
+use pontoon_archive::coverage::Coverage;
+use pontoon_archive::location::Location;
+use pontoon_archive::names::Selector;
+use pontoon_archive::names::TimelineId;
+use pontoon_archive::read::checkpoint::Checkpoint;
+use pontoon_archive::read::verify::Kind;
+use pontoon_archive::read::{Reader, Request, Target, Users};
 use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_store::storage::keys;
 use rand::Rng;
 use rand::rngs::StdRng;
 
 use super::bucket::Bucket;
 use super::store::Held;
-use crate::archive::Archive;
-use crate::archive::coverage::Coverage;
-use crate::archive::location::Location;
-use crate::archive::names::Selector;
-use crate::archive::names::TimelineId;
-use crate::archive::read::checkpoint::Checkpoint;
-use crate::archive::read::verify::Kind;
-use crate::archive::read::{Reader, Request, Target, Users};
-use crate::backup::Backup;
-use crate::storage::keys;
 
 /// The archive and the truth at one moment.
 pub struct Frozen {

@@ -8,10 +8,14 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use pontoon_archive::backup::{Origin, save};
+use pontoon_archive::run::cluster::{Cluster, Member};
+use pontoon_archive::run::lock::Lock;
 use pontoon_client::ClientError;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{ResponseHeader, SnapshotResponse};
 use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, Parent, StreamStart};
+use pontoon_store::state::{ChangeCursor, ReadError};
 use rand::Rng;
 use rand::rngs::StdRng;
 use sha2::{Digest, Sha256};
@@ -19,10 +23,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::store::Store;
-use crate::archive::run::cluster::{Cluster, Member};
-use crate::archive::run::lock::Lock;
-use crate::backup::{Origin, save};
-use crate::state::{ChangeCursor, ReadError};
 
 pub const LOCATION: &str = "model";
 const LATENCY: Duration = Duration::from_millis(3);

@@ -20,12 +20,20 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use pontoon_archive::Archive;
+use pontoon_archive::coverage::Coverage;
+use pontoon_archive::names::{Selector, TimelineId};
+use pontoon_archive::read::Target;
+use pontoon_archive::read::checkpoint::Checkpoint;
+use pontoon_archive::run::ownership::Refusal;
+use pontoon_archive::run::{Archiver, Settings};
 use pontoon_proto::pb::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleDeleteRequest, CompactionRequest, DeleteRangeRequest, PutRequest,
 };
 use pontoon_proto::pb::pontoon::command::AuthChange;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::threads::simulated;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{Rng, SeedableRng};
@@ -38,14 +46,6 @@ use self::checks::{Frozen, pin};
 use self::endpoints::{Endpoints, LOCATION};
 use self::store::Store;
 use super::runner::{filter_map_in_parallel, number};
-use crate::archive::Archive;
-use crate::archive::coverage::Coverage;
-use crate::archive::names::{Selector, TimelineId};
-use crate::archive::read::Target;
-use crate::archive::read::checkpoint::Checkpoint;
-use crate::archive::run::ownership::Refusal;
-use crate::archive::run::{Archiver, Settings};
-use crate::tasks::threads::simulated;
 
 const SETTINGS: Settings = Settings {
     interval: Duration::from_secs(1),

@@ -4,17 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_archive::backup::Backup;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::{FollowRequest, Parent, RestoreDetails};
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{Command, Header};
+use pontoon_store::state::{EntryPosition, FEATURE_LEVEL, Options, State, feature_level, snapshot_records};
+use pontoon_store::storage::{MemoryEngine, keys};
 use prost::Message;
 use tokio::time::Instant;
-
-use crate::backup::Backup;
-use crate::state::{EntryPosition, FEATURE_LEVEL, Options, State, feature_level, snapshot_records};
-use crate::storage::{MemoryEngine, keys};
 
 /// The true time at the start of a run.
 const START_MS: i64 = 1_800_000_000_000;

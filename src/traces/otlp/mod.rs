@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn damaged_trace_contexts_do_not_panic() {
-        crate::testing::fuzz::fuzz(&[&format!("{PARENT}\na=1,b@c=2")], |bytes| {
+        pontoon_test::fuzz::fuzz(&[&format!("{PARENT}\na=1,b@c=2")], |bytes| {
             let text = String::from_utf8_lossy(bytes);
             let (parent, state) = text.split_once('\n').unwrap_or((&text, ""));
             remote_context(parent, Some(state));

@@ -32,10 +32,10 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Modules that any module may import.
-const COMMON: [&str; 2] = ["tasks", "testing"];
+const COMMON: [&str; 4] = ["tasks", "threads", "progress", "injected_bugs"];
 
 /// The modules that each module may import, in addition to `COMMON` and itself.
-const IMPORTS: [(&str, &[&str]); 15] = [
+const IMPORTS: [(&str, &[&str]); 13] = [
     ("journal", &[]),
     ("traces", &["config"]),
     ("metrics", &["journal", "traces"]),
@@ -44,8 +44,6 @@ const IMPORTS: [(&str, &[&str]); 15] = [
     ("storage", &[]),
     ("mvcc", &["storage"]),
     ("state", &["mvcc", "storage"]),
-    ("backup", &["mvcc", "storage"]),
-    ("archive", &["backup", "mvcc", "storage"]),
     (
         "raft",
         &["backup", "state", "storage", "journal", "metrics", "traces"],
@@ -102,10 +100,19 @@ const IMPORTS: [(&str, &[&str]); 15] = [
     ),
 ];
 
-/// Returns the modules of this crate that a file refers to.
+/// The sources of the server and of the store. Their modules have different names.
+fn layer_sources() -> impl Iterator<Item = (PathBuf, String)> {
+    ["src", "crates/store/src"].into_iter().flat_map(sources)
+}
+
+/// Returns the modules of the server, the store and the archive that a file refers to.
 fn imports(text: &str) -> Vec<String> {
     let mut modules = Vec::new();
     for line in code(text) {
+        let line = line
+            .replace("pontoon_store::", "crate::")
+            .replace("pontoon_archive::backup", "crate::backup")
+            .replace("pontoon_archive::", "crate::archive::");
         for part in line.split("crate::").skip(1) {
             let module: String = part
                 .chars()
@@ -120,7 +127,7 @@ fn imports(text: &str) -> Vec<String> {
 #[test]
 fn imports_point_one_way() {
     let mut wrong = Vec::new();
-    for (file, text) in sources("src") {
+    for (file, text) in layer_sources() {
         let module = file.iter().next().unwrap().to_string_lossy().replace(".rs", "");
         // The CLI starts every component, and the simulator inspects every component.
         if ["cli", "count", "lib", "main", "simulation"].contains(&&module[..]) {
@@ -135,7 +142,7 @@ fn imports_point_one_way() {
         for other in imports(&text) {
             let is_allowed = other == module || COMMON.contains(&&other[..]) || allowed.contains(&&other[..]);
             if !is_allowed {
-                wrong.push(format!("{} imports crate::{other}", file.display()));
+                wrong.push(format!("{} imports {other}", file.display()));
             }
         }
     }
@@ -145,7 +152,7 @@ fn imports_point_one_way() {
 #[test]
 fn libraries_are_used_only_in_permitted_modules() {
     let mut wrong = Vec::new();
-    for (file, text) in sources("src") {
+    for (file, text) in layer_sources() {
         let name = file.to_string_lossy().into_owned();
         let pure = ["storage", "mvcc", "state"]
             .iter()
@@ -167,7 +174,7 @@ fn libraries_are_used_only_in_permitted_modules() {
                     line.contains(&format!("tokio::task::{word}")) || line.contains(&format!("std::{word}"))
                 });
             let blocks = blocks
-                && !["tasks/threads.rs", "cli", "simulation"]
+                && !["threads.rs", "cli", "simulation"]
                     .iter()
                     .any(|own| name.starts_with(own));
             let tools = has("pontoon_cli::")

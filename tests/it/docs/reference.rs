@@ -241,12 +241,12 @@ fn configurable_limits_are_documented_with_their_defaults() {
 const CONSTANTS: [(&str, &str, &str); 21] = [
     (
         "Size of a response",
-        "state/range/read_size.rs",
+        "crates/store/src/state/range/read_size.rs",
         "MAX_RESPONSE_GIB",
     ),
     ("Message from a client", "server/mod.rs", "GRPC_OVERHEAD_BYTES"),
     ("Transactions inside", "server/proposals/mod.rs", "MAX_TXN_DEPTH"),
-    ("Time to live", "state/lease.rs", "MAX_TTL"),
+    ("Time to live", "crates/store/src/state/lease.rs", "MAX_TTL"),
     ("Stall timeout", "api/kv/range_stream.rs", "MAX_STALL"),
     (
         "Writes that a member",
@@ -294,13 +294,14 @@ const CONSTANTS: [(&str, &str, &str); 21] = [
     ("Time until the head", "lifecycle/listen/mod.rs", "IDLE_TIMEOUT"),
     ("Time to send the body", "http/response.rs", "BODY_TIMEOUT"),
     ("Time that a request waits", "http/startup.rs", "MAX_WAIT"),
-    ("Public keys", "state/auth/login.rs", "MAX_KEYS"),
-    ("Name of a user", "storage/keys.rs", "MAX_NAME_BYTES"),
+    ("Public keys", "crates/store/src/state/auth/login.rs", "MAX_KEYS"),
+    ("Name of a user", "crates/store/src/storage/keys.rs", "MAX_NAME_BYTES"),
 ];
 
 /// Evaluates a constant in a source file, such as `64 << 10`, `512 * 1024` or `Duration::from_secs(60)`.
 fn constant(file: &str, name: &str) -> u64 {
-    let text = read(&format!("src/{file}"));
+    let root = if file.starts_with("crates/") { "" } else { "src/" };
+    let text = read(&format!("{root}{file}"));
     let head = format!("const {name}: ");
     let (_, rest) = text
         .split_once(&head)

@@ -217,7 +217,7 @@ mod tests {
             id: 1,
             context: r#"{"id":1,"peerURLs":["http://a"],"name":"n1"}"#.into(),
         };
-        crate::testing::fuzz::fuzz(&[change.encode_to_vec()], |bytes| {
+        pontoon_test::fuzz::fuzz(&[change.encode_to_vec()], |bytes| {
             let bytes = Bytes::copy_from_slice(bytes);
             let _ = Change::from_conf_change(bytes.clone());
             let _ = Change::from_request(bytes.clone());

@@ -393,7 +393,7 @@ mod tests {
 
     #[test]
     fn damaged_segment_does_not_panic() {
-        crate::testing::fuzz::fuzz(&[segment(&[entry(5, RANGE), entry(6, PUT)])], |bytes| {
+        pontoon_test::fuzz::fuzz(&[segment(&[entry(5, RANGE), entry(6, PUT)])], |bytes| {
             let _ = EtcdWal::default().read_segment(Bytes::copy_from_slice(bytes), true);
         });
     }

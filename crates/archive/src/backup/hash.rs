@@ -5,11 +5,11 @@ use std::io;
 
 use bytes::Bytes;
 use pontoon_proto::error::Error;
+use pontoon_store::mvcc::{VersionMeta, readable};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::Backup;
-use crate::mvcc::index::key_versions::{VersionMeta, readable};
 
 /// The HashKV response of a member that has the same data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

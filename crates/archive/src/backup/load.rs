@@ -10,6 +10,9 @@ use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Parent;
 use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
+use pontoon_store::mvcc::{EncodedStamp, NEVER_COMPACTED, Revision, Version};
+use pontoon_store::progress::Progress;
+use pontoon_store::storage::keys;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -18,9 +21,6 @@ use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CHECKSUM, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, META, ROLES,
     SCHEDULED, SECTOR, SOURCE, STAMPS, USERS, corrupt, parse_revision_key,
 };
-use crate::mvcc::{EncodedStamp, NEVER_COMPACTED, Revision, Version};
-use crate::storage::keys;
-use crate::tasks::progress::Progress;
 
 type Pair = (Bytes, Bytes);
 

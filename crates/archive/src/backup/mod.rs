@@ -7,7 +7,7 @@
 //!
 //! `docs/internals/formats.md` describes the file layout, the buckets, and which of them a restore uses.
 
-pub mod bolt;
+mod bolt;
 mod etcd_member_change;
 pub mod etcd_members;
 pub mod etcd_wal;
@@ -21,9 +21,8 @@ use std::io;
 
 use bytes::{BufMut, Bytes, BytesMut};
 pub use load::{Backup, OpenError, RESTORED_LOG_INDEX};
+use pontoon_store::mvcc::Revision;
 pub use save::{BackupWriter, Origin, save, save_skipping_damaged};
-
-use crate::mvcc::Revision;
 
 const KEY: &str = "key";
 const LEASE: &str = "lease";

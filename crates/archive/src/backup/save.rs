@@ -7,6 +7,8 @@ use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_proto::pb::pontoon::client::Parent;
 use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
+use pontoon_store::mvcc::{EncodedStamp, Entry, Placeholder, Revision, SnapshotSource, Version, VersionMeta};
+use pontoon_store::storage::{self, keys};
 use prost::Message;
 use serde_json::json;
 
@@ -15,10 +17,6 @@ use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, MEMBERS, META, ROLES,
     SCHEDULED, SOURCE, STAMPS, TOMBSTONE, USERS, revision_key, text,
 };
-use crate::mvcc::index::key_versions::VersionMeta;
-use crate::mvcc::versions::entry::{Entry, Placeholder};
-use crate::mvcc::{EncodedStamp, Revision, SnapshotSource, Version};
-use crate::storage::{self, keys};
 
 /// The etcd version whose format is written.
 const CLUSTER_VERSION: &str = "3.5.0";

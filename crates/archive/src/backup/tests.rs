@@ -8,14 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
+use pontoon_store::mvcc::{Options, Store, Version, snapshot_records};
+use pontoon_store::storage::{MemoryEngine, keys};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sha2::{Digest, Sha256};
 
 use super::*;
-use crate::mvcc::{Options, Store, Version, snapshot_records};
-use crate::storage::{MemoryEngine, keys};
 
 fn origin() -> Origin {
     let member = |id, is_learner| Member {
@@ -126,7 +126,7 @@ fn restored_store_equals_the_original() {
         let again = restored(&backup);
         let view = store.view();
         let other = again.view();
-        use crate::mvcc::Versions;
+        use pontoon_store::mvcc::Versions;
         assert_eq!(
             (view.revision(), view.compacted()),
             (other.revision(), other.compacted())
@@ -264,7 +264,7 @@ fn damaged_backups_are_rejected_or_readable_after_restore() {
     compaction.finish();
     store.publish(Bytes::new());
     write(&store, file.path());
-    crate::testing::fuzz::fuzz(&[std::fs::read(file.path()).unwrap()], |bytes| {
+    pontoon_test::fuzz::fuzz(&[std::fs::read(file.path()).unwrap()], |bytes| {
         file.as_file().write_all_at(bytes, 0).unwrap();
         file.as_file().set_len(bytes.len() as u64).unwrap();
         let Ok(backup) = Backup::open(file.path(), true) else {

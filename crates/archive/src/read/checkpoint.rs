@@ -18,12 +18,12 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::verify::{Kind, Problem, Verified};
-use crate::archive::coverage::Coverage;
-use crate::archive::fingerprint::{new_hash, to_digest};
-use crate::archive::format_time;
-use crate::archive::location::Location;
-use crate::archive::names::{BaseFile, BaseName, SegmentName, TimelineId};
-use crate::archive::timeline::Timeline;
+use crate::coverage::Coverage;
+use crate::fingerprint::{new_hash, to_digest};
+use crate::format_time;
+use crate::location::Location;
+use crate::names::{BaseFile, BaseName, SegmentName, TimelineId};
+use crate::timeline::Timeline;
 
 const FORMAT: u32 = 1;
 /// The default of `--keep`, for an archive that has no mark.

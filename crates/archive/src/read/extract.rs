@@ -10,20 +10,20 @@ use std::fs::File;
 use anyhow::{Context, Result, ensure};
 use pontoon_proto::pb::pontoon::client::{Change, Parent, RestoreDetails};
 use pontoon_proto::pb::pontoon::command::LeaseRecord;
+use pontoon_store::mvcc::{EncodedStamp, Revision, Version};
+use pontoon_store::storage::{Pair, keys};
 use prost::Message;
 
 use super::output::{Kept, write_database};
 use super::users::{self, Users};
 use super::{Reader, Target, TimelineReader};
-use crate::archive::damage::Damage;
-use crate::archive::files::Unreadable;
-use crate::archive::fingerprint::revision_of;
-use crate::archive::format_time;
-use crate::archive::names::{SegmentName, Selector, TimelineId};
-use crate::archive::storage::Transient;
 use crate::backup::Backup;
-use crate::mvcc::{EncodedStamp, Revision, Version};
-use crate::storage::{Pair, keys};
+use crate::damage::Damage;
+use crate::files::Unreadable;
+use crate::fingerprint::revision_of;
+use crate::format_time;
+use crate::names::{SegmentName, Selector, TimelineId};
+use crate::storage::Transient;
 
 pub struct Request<'a> {
     pub target: Target,

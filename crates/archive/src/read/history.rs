@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::client::Change;
+use pontoon_store::mvcc::{KeyRange, Revision};
 
 use super::{Reader, TimelineReader};
-use crate::archive::fingerprint::revision_of;
-use crate::archive::names::SegmentName;
-use crate::archive::timeline::Timeline;
-use crate::mvcc::{KeyRange, Revision};
+use crate::fingerprint::revision_of;
+use crate::names::SegmentName;
+use crate::timeline::Timeline;
 
 pub struct Query<'a> {
     pub range: KeyRange,

@@ -26,7 +26,6 @@ pub use self::history::Query;
 pub use self::output::Output;
 pub use self::replay::{Digests, digest_of, live_keys};
 pub use self::target::Target;
-#[cfg(test)]
 pub use self::users::Users;
 use super::base::BaseReader;
 use super::coverage::Coverage;

@@ -13,13 +13,13 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::client::Parent;
 use pontoon_proto::pb::pontoon::command::LeaseRecord;
+use pontoon_store::mvcc::{EncodedStamp, NEVER_COMPACTED, Version};
+use pontoon_store::storage::{Pair, keys};
 use prost::Message;
 use ring::digest;
 
 use super::temporary_file;
 use crate::backup::{Backup, BackupWriter, CHECKSUM, Origin, SECTOR};
-use crate::mvcc::{EncodedStamp, NEVER_COMPACTED, Version};
-use crate::storage::{Pair, keys};
 
 /// The TTL in seconds of a lease that had ended before the archiver could read its TTL.
 const UNKNOWN_LEASE_TTL: i64 = 60;

@@ -16,9 +16,9 @@ use prost::Message;
 use ring::digest::Context;
 
 use super::users;
-use crate::archive::coverage::Span;
-use crate::archive::fingerprint::{Digest, Fingerprinter, new_hash, revision_of, to_digest};
 use crate::backup::Backup;
+use crate::coverage::Span;
+use crate::fingerprint::{Digest, Fingerprinter, new_hash, revision_of, to_digest};
 
 /// A hash of each live key-value pair, by key.
 pub type Digests = HashMap<Box<[u8]>, Digest>;

@@ -3,14 +3,14 @@
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use super::{Reader, TimelineReader};
-use crate::archive::coverage::{Coverage, Span};
-use crate::archive::damage::Damage;
-use crate::archive::fingerprint::revision_of;
-use crate::archive::format_time;
-use crate::archive::location::describe;
-use crate::archive::names::SegmentName;
-use crate::archive::records::Cause;
-use crate::archive::timeline::Timeline;
+use crate::coverage::{Coverage, Span};
+use crate::damage::Damage;
+use crate::fingerprint::revision_of;
+use crate::format_time;
+use crate::location::describe;
+use crate::names::SegmentName;
+use crate::records::Cause;
+use crate::timeline::Timeline;
 
 /// A stamp that is this far ahead of the local clock was written by a leader whose clock was wrong.
 const MAX_CLOCK_SKEW_MS: i64 = 60_000;

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use pontoon_proto::pb::authpb::{Role, User};
 use pontoon_proto::pb::pontoon::client::AuthState;
 use pontoon_proto::pb::pontoon::command::AuthStatus;
+use pontoon_store::storage::{Pair, keys};
 use prost::Message;
 
 use super::TimelineReader;
-use crate::archive::coverage::Span;
-use crate::archive::names::{SegmentName, auth_version};
-use crate::archive::segment::Batch;
-use crate::storage::{Pair, keys};
+use crate::coverage::Span;
+use crate::names::{SegmentName, auth_version};
+use crate::segment::Batch;
 
 /// How the users and roles of an extract relate to its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,14 +7,14 @@ use anyhow::{Result, ensure};
 
 use super::replay::{Comparison, Replay};
 use super::{Reader, TimelineReader};
-use crate::archive::KeyMismatch;
-use crate::archive::coverage::Span;
-use crate::archive::damage::Damage;
-use crate::archive::fingerprint::{Digest, revision_of};
-use crate::archive::location::Location;
-use crate::archive::names::{BaseName, SegmentName};
-use crate::archive::segment::StoredSegment;
-use crate::archive::timeline::Timeline;
+use crate::KeyMismatch;
+use crate::coverage::Span;
+use crate::damage::Damage;
+use crate::fingerprint::{Digest, revision_of};
+use crate::location::Location;
+use crate::names::{BaseName, SegmentName};
+use crate::segment::StoredSegment;
+use crate::timeline::Timeline;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {

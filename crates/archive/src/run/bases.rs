@@ -17,15 +17,15 @@ use super::cluster::{Changes, read_current};
 use super::ids::id_path;
 use super::session::Session;
 use super::{Settings, expiry, millis};
-use crate::archive::base::{BaseWriter, read_through};
-use crate::archive::coverage::Coverage;
-use crate::archive::files::READ_PATIENCE;
-use crate::archive::fingerprint::Digest;
-use crate::archive::names::{BaseName, SegmentName, auth_version, revision_prefix};
-use crate::archive::records::Manifest;
-use crate::archive::segment::{ChainEnd, Segment};
-use crate::archive::storage::Transient;
-use crate::archive::timeline::Timeline;
+use crate::base::{BaseWriter, read_through};
+use crate::coverage::Coverage;
+use crate::files::READ_PATIENCE;
+use crate::fingerprint::Digest;
+use crate::names::{BaseName, SegmentName, auth_version, revision_prefix};
+use crate::records::Manifest;
+use crate::segment::{ChainEnd, Segment};
+use crate::storage::Transient;
+use crate::timeline::Timeline;
 
 /// A base is taken when the segments since the last one are this many times larger than it, which bounds the
 /// time of an extraction. Small bases count as [`MIN_BASE_BYTES`].

@@ -17,8 +17,8 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::is_error;
 use super::lock::{self, Lock};
-use crate::archive::fingerprint::{Digest, Fingerprinter, revision_of};
-use crate::archive::names::ClusterId;
+use crate::fingerprint::{Digest, Fingerprinter, revision_of};
+use crate::names::ClusterId;
 
 /// A member sends a response every second, unless an election delays it.
 const MAX_SILENCE: Duration = Duration::from_secs(3);
@@ -201,7 +201,7 @@ pub struct Endpoints(pub Arc<Client>);
 #[tonic::async_trait]
 impl Cluster for Endpoints {
     fn now_ms(&self) -> i64 {
-        crate::archive::now_ms()
+        crate::now_ms()
     }
 
     fn random(&self) -> u64 {

@@ -12,12 +12,12 @@ use futures::{StreamExt, TryStreamExt};
 
 use super::ids::{id_path, list_ids};
 use super::{Archiver, millis};
-use crate::archive::Archive;
-use crate::archive::base::read_through;
-use crate::archive::coverage::{Coverage, Span};
-use crate::archive::location::Location;
-use crate::archive::names::{BaseName, TimelineId};
-use crate::archive::timeline::Timeline;
+use crate::Archive;
+use crate::base::read_through;
+use crate::coverage::{Coverage, Span};
+use crate::location::Location;
+use crate::names::{BaseName, TimelineId};
+use crate::timeline::Timeline;
 
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 300_000;
 const CONCURRENT_DELETES: usize = 8;
@@ -190,8 +190,8 @@ fn stored_ms(timeline: &Timeline, span: &Span) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::archive::coverage::tests::Builder;
-    use crate::archive::records::Origin;
+    use crate::coverage::tests::Builder;
+    use crate::records::Origin;
 
     /// A timeline with a base at each of these revisions, which are also their times.
     fn timeline(number: u32, revisions: &[i64]) -> Timeline {

@@ -20,7 +20,7 @@ use super::resume::{Discontinuity, Start, as_discontinuity, continue_chain};
 use super::session::Session;
 use super::uploader::Upload;
 use super::{RETRY_DELAY, is_permanent};
-use crate::archive::segment::SegmentBuilder;
+use crate::segment::SegmentBuilder;
 
 /// The uncompressed size at which a segment is cut.
 const SEGMENT_BYTES: usize = 8 << 20;

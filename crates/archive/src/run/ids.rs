@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 
-use crate::archive::Archive;
-use crate::archive::names::ClusterId;
+use crate::Archive;
+use crate::names::ClusterId;
 
 pub fn id_path(cluster: ClusterId, id: i64) -> String {
     format!("{}/{id:016x}", cluster.ids())

@@ -14,7 +14,7 @@ use super::lock::Lock;
 use super::session::Session;
 use super::standby::Activation;
 use super::{Archiver, RETRY_DELAY, marks, monitor, uploader};
-use crate::archive::names::parse_mark;
+use crate::names::parse_mark;
 
 /// At shutdown, how long to wait for the newest changes, and then for their upload.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);

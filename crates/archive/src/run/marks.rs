@@ -9,8 +9,8 @@ use tokio::time::{Instant, timeout};
 
 use super::millis;
 use super::session::Session;
-use crate::archive::records::Mark;
-use crate::archive::storage::Transient;
+use crate::records::Mark;
+use crate::storage::Transient;
 
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A write-once bucket gets a new file this often. Each one stays until the bucket allows its deletion.

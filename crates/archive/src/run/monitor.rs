@@ -15,9 +15,9 @@ use super::ids::list_ids;
 use super::scrub::{self, Scrubber};
 use super::session::{Health, Progress, Session};
 use super::{bases, expiry, is_permanent};
-use crate::archive::coverage::Coverage;
-use crate::archive::location::Location;
-use crate::archive::timeline::Timeline;
+use crate::coverage::Coverage;
+use crate::location::Location;
+use crate::timeline::Timeline;
 
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(15);

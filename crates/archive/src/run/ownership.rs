@@ -22,11 +22,11 @@ use tokio::time::sleep;
 
 use super::Archiver;
 use super::cluster::{Changes, Member, report_to_all};
-use crate::archive::coverage::{Coverage, Period};
-use crate::archive::location::Location;
-use crate::archive::names::{ClusterId, TimelineId};
-use crate::archive::records::{Cause, Mark, Origin};
-use crate::archive::timeline::Timeline;
+use crate::coverage::{Coverage, Period};
+use crate::location::Location;
+use crate::names::{ClusterId, TimelineId};
+use crate::records::{Cause, Mark, Origin};
+use crate::timeline::Timeline;
 
 /// An idle stream repeats its revision this often, which limits the rate of marks.
 const HEARTBEAT_MS: i64 = 1000;

@@ -10,16 +10,16 @@ use pontoon_proto::pb::pontoon::client::{FollowResponse, Parent, StreamStart};
 use super::cluster::{Changes, Member};
 use super::ownership::Newcomer;
 use super::{Archiver, expiry, is_error};
-use crate::archive::Archive;
-use crate::archive::coverage::Coverage;
-use crate::archive::files::if_intact;
-use crate::archive::fingerprint::{Digest, NO_CHANGES};
-use crate::archive::location::Location;
-use crate::archive::names::{ClusterId, SegmentName, TimelineId, auth_version, revision_prefix};
-use crate::archive::records::{Cause, Mark, Origin};
-use crate::archive::segment::{ChainEnd, Segment};
-use crate::archive::storage::Transient;
-use crate::archive::timeline::Timeline;
+use crate::Archive;
+use crate::coverage::Coverage;
+use crate::files::if_intact;
+use crate::fingerprint::{Digest, NO_CHANGES};
+use crate::location::Location;
+use crate::names::{ClusterId, SegmentName, TimelineId, auth_version, revision_prefix};
+use crate::records::{Cause, Mark, Origin};
+use crate::segment::{ChainEnd, Segment};
+use crate::storage::Transient;
+use crate::timeline::Timeline;
 
 /// The newest files of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 
 use super::session::Session;
-use crate::archive::KeyMismatch;
-use crate::archive::coverage::Coverage;
-use crate::archive::damage::Damage;
-use crate::archive::location::Location;
-use crate::archive::names::SegmentName;
-use crate::archive::segment::Segment;
-use crate::archive::timeline::Timeline;
+use crate::KeyMismatch;
+use crate::coverage::Coverage;
+use crate::damage::Damage;
+use crate::location::Location;
+use crate::names::SegmentName;
+use crate::segment::Segment;
+use crate::timeline::Timeline;
 
 /// The budget of each cursor per check. A larger file is paid off during the next checks.
 const FILES_PER_CHECK: usize = 16;

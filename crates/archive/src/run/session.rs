@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use super::cluster::Changes;
 use super::resume::Start;
 use super::{Archiver, millis};
-use crate::archive::names::TimelineId;
-use crate::archive::segment::ChainEnd;
+use crate::names::TimelineId;
+use crate::segment::ChainEnd;
 
 pub struct Session {
     pub archiver: Archiver,

@@ -11,11 +11,11 @@ use super::ids::{id_path, list_ids};
 use super::lock::Lock;
 use super::ownership::{Refusal, await_sole_writer, check_earlier_refusal, was_archived};
 use super::resume::{Discontinuity, Newest, Start, continue_timeline, find_origin, start_timeline};
-use crate::archive::Archive;
-use crate::archive::envelope::Privacy;
-use crate::archive::files::if_intact;
-use crate::archive::location::timeline_ids;
-use crate::archive::names::{BaseFile, ClusterId, SegmentName, TimelineId, revision_prefix};
+use crate::Archive;
+use crate::envelope::Privacy;
+use crate::files::if_intact;
+use crate::location::timeline_ids;
+use crate::names::{BaseFile, ClusterId, SegmentName, TimelineId, revision_prefix};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the lock holder may store nothing while there are changes, in addition to two intervals.

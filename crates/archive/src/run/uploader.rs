@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_store::threads;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use super::RETRY_DELAY;
 use super::session::Session;
-use crate::archive::envelope::Privacy;
-use crate::archive::segment::{ChainEnd, Segment};
-use crate::tasks::threads;
+use crate::envelope::Privacy;
+use crate::segment::{ChainEnd, Segment};
 
 /// An upload should take no longer than this, plus a second per MiB.
 const EXPECTED_LATENCY: Duration = Duration::from_secs(2);

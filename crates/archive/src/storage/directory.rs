@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use pontoon_store::threads;
 
 use super::{ListedFile, Storage};
-use crate::tasks::threads;
 
 /// The directory for files that are being written.
 const TEMPORARY: &str = ".tmp";

@@ -21,8 +21,8 @@ use super::versions::cache::ClockCache;
 use super::versions::encoded_range_cache;
 use super::versions::entry::Placeholder;
 use super::{Inner, Options, PublishedState, Store};
+use crate::progress::Progress;
 use crate::storage::{Engine, Error, Result, Sizes, keys};
-use crate::tasks::progress::Progress;
 
 impl Store {
     /// Opens the store in `engine`. Also returns Raft's metadata, if any state was persisted.

@@ -16,8 +16,8 @@ use super::versions::block::BlockBuilder;
 use super::versions::cache::sweep;
 use super::versions::recent_versions::{self, Slot};
 use super::{NEVER_COMPACTED, PublishedState, Revision, Store};
+use crate::injected_bugs::{InjectedBug, is_injected};
 use crate::storage::{Batch, Error, Result, keys};
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Versions packed or evicted per lock acquisition.
 pub(super) const VERSIONS_PER_LOCK: usize = 200;

@@ -1,4 +1,4 @@
-//! Runs the scripts in `testscripts/`. See [`crate::testing::script`] for the format.
+//! Runs the scripts in `testscripts/`. See [`pontoon_test::script`] for the format.
 //!
 //! | command | effect |
 //! |---|---|
@@ -14,10 +14,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_test::script::{self, Args, format_event, format_kv, outline};
 
 use super::{KeyRange, NEVER_COMPACTED, Options, Store, Versions, View, Write};
 use crate::storage::{Engine, MemoryEngine};
-use crate::testing::script::{self, Args, format_event, format_kv, outline};
 
 #[test]
 fn output_matches_the_scripts() {

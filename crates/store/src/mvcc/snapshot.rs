@@ -22,10 +22,10 @@ use super::versions::entry::Entry;
 use super::versions::recent_versions::Slot;
 use super::versions::version::Version;
 use super::{Options, PublishedState, Revision, Store, View};
+use crate::progress::Progress;
 use crate::storage::{
     Batch, DamagedBlock, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer, keys,
 };
-use crate::tasks::progress::Progress;
 
 /// Bytes of versions per engine batch during a restore.
 const LOAD_BATCH: usize = 4 << 20;

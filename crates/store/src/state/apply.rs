@@ -13,9 +13,9 @@ use super::auth::{self, Auth, Principal};
 use super::counts::OpCounts;
 use super::outcome::{ApplyError, EntryPosition, LeaseChanges, TokenChange, header};
 use super::{alarm, cluster, feature_level, lease, txn};
+use crate::injected_bugs::{InjectedBug, is_injected};
 use crate::mvcc::{Versions, Write};
 use crate::storage;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// etcd's default limit on operations per transaction, used when a command specifies none.
 const DEFAULT_TXN_OPS: u32 = 128;

@@ -17,7 +17,7 @@
 
 mod chunked_deque;
 mod disk_budget;
-pub mod engine;
+mod engine;
 pub mod fs;
 pub mod keys;
 mod sizes;
@@ -29,13 +29,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::chunked_deque::ChunkedDeque;
+pub(crate) use self::chunked_deque::ChunkedDeque;
 pub use self::disk_budget::DiskBudget;
 pub use self::engine::dirs::EngineDirs;
 use self::engine::disk::DiskEngine;
 pub use self::engine::memory::MemoryEngine;
 pub use self::engine::sled::sled_trees;
-pub use self::engine::tree::OpenTree;
+pub use self::engine::tree::{OpenTree, Tree};
 pub use self::engine::value_pointer::ValuePointer;
 pub use self::sizes::Sizes;
 

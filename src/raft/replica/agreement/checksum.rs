@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_store::state::ReadError;
+use pontoon_store::threads;
 
 use super::Agreement;
 use crate::raft::Node;
 use crate::raft::network::{ChannelKind, with_timeout};
-use crate::state::ReadError;
-use crate::tasks::threads;
 
 /// How long a request waits for this member to reach the revision.
 const CATCH_UP: Duration = Duration::from_secs(5);

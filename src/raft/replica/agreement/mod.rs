@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::state::{DIGEST_VERSION, Reader};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,7 +20,6 @@ use crate::raft::apply::digests::Digests;
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
-use crate::state::{DIGEST_VERSION, Reader};
 
 /// The version of Pontoon.
 pub const BUILD: &str = env!("CARGO_PKG_VERSION");

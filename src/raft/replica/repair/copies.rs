@@ -6,15 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::repair_server::{self, RepairServer};
+use pontoon_store::state::repair::{Span, decode_copies, encode_copies};
+use pontoon_store::state::{Revision, Version};
+use pontoon_store::threads;
 use tonic::{Request, Response, Status};
 
 use crate::raft::LogId;
 use crate::raft::entry::{from_wire_log_id, to_wire_log_id};
 use crate::raft::identity::Identity;
 use crate::raft::network::{Peers, with_timeout};
-use crate::state::repair::{Span, decode_copies, encode_copies};
-use crate::state::{Revision, Version};
-use crate::tasks::threads;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Further spans of a request are ignored.

@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use pontoon_store::state::repair::{UnopenedStore, damaged_in_snapshot};
+use pontoon_store::state::{Revision, State};
+use pontoon_store::storage::fs::unless_damaged;
+use pontoon_store::storage::{self, Engine, keys};
+
 use super::own_state::snapshot_state;
 use crate::raft::LogId;
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::defragmenter::numbered_engines;
 use crate::raft::replica::Options;
 use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
-use crate::state::repair::{UnopenedStore, damaged_in_snapshot};
-use crate::state::{Revision, State};
-use crate::storage::fs::unless_damaged;
-use crate::storage::{self, Engine, keys};
 
 pub(super) struct DamagedState {
     pub store: UnopenedStore,

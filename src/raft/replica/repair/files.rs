@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
+use pontoon_store::state::Version;
+use pontoon_store::state::repair::Span;
+use pontoon_store::storage::wal::{Part, Salvage, Wal, WalError};
 
 use super::damaged_state::{DamagedState, would_restore_any};
 use super::decision::{LocalCopies, LocalStep, Need, decide_local};
@@ -19,9 +22,6 @@ use crate::raft::replica::open::{open_wal, wal_options};
 use crate::raft::replica::{FatalErrorSignal, OpenError, Options};
 use crate::raft::snapshot::{DamagedSnapshot, SnapshotFile, SnapshotStore};
 use crate::raft::{Entry, LogId};
-use crate::state::Version;
-use crate::state::repair::Span;
-use crate::storage::wal::{Part, Salvage, Wal, WalError};
 
 enum Log {
     Intact(Wal),

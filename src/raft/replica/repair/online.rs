@@ -1,6 +1,6 @@
 //! Repairs damaged versions and a damaged snapshot while the member keeps serving.
 //!
-//! 1. The persist thread replaces the damaged versions with placeholders ([`crate::mvcc::repair`]).
+//! 1. The persist thread replaces the damaged versions with placeholders ([`pontoon_store::mvcc::repair`]).
 //! 2. This task requests copies from all other members.
 //! 3. If some remain that the member's own snapshot and log can restore, it restarts to rebuild its state.
 //! 4. Otherwise it takes a new snapshot, because the old one links the damaged file.
@@ -17,6 +17,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use pontoon_store::state::{Reader, Revision, Store};
+use pontoon_store::storage::wal::Wal;
+use pontoon_store::threads;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -32,9 +35,6 @@ use crate::raft::replica::agreement::Agreement;
 use crate::raft::replica::backup;
 use crate::raft::replica::view::RaftView;
 use crate::raft::snapshot::SnapshotStore;
-use crate::state::{Reader, Revision, Store};
-use crate::storage::wal::Wal;
-use crate::tasks::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay between searches for versions that no member has provided.

@@ -2,12 +2,13 @@
 
 use std::io;
 
+use pontoon_store::state::{self, State};
+use pontoon_store::storage::EngineDirs;
+
 use crate::raft::SnapshotMeta;
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::replica::open::open_engine;
 use crate::raft::snapshot::{Need, SnapshotStore};
-use crate::state::{self, State};
-use crate::storage::EngineDirs;
 
 /// Makes the applied state the current snapshot, if it is intact, covers `min_index` and is newer than the
 /// current one. Opening the state verifies every value. The caller must know that the state can be trusted.

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_store::state::Version;
+use pontoon_store::state::repair::Span;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -11,8 +13,6 @@ use super::copies::{CopySource, unreadable};
 use super::fetch::BUILD_TIMEOUT;
 use super::online::{OnlineRepair, fetch_copies};
 use crate::raft::{LogId, Snapshot};
-use crate::state::Version;
-use crate::state::repair::Span;
 
 const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 

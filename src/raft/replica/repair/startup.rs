@@ -11,6 +11,9 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use openraft::storage::RaftLogStorage;
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::state::Version;
+use pontoon_store::state::repair::Span;
+use pontoon_store::threads;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -23,9 +26,6 @@ use crate::raft::log::damaged::vote_after_snapshot;
 use crate::raft::network::Peers;
 use crate::raft::replica::{Divergence, Options};
 use crate::raft::{LogId, Snapshot};
-use crate::state::Version;
-use crate::state::repair::Span;
-use crate::tasks::threads;
 
 /// How long a member keeps requesting copies without getting any, in addition to a few election timeouts. The
 /// other members may be starting too.

@@ -32,10 +32,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::command::{LeaseExpire, LeaseRemaining};
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
+use pontoon_store::state::{Lease, LeaseChange};
 use tokio::time::Instant;
-
-use crate::state::{Lease, LeaseChange};
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// A lease whose TTL is at most this many checkpoint intervals is not checkpointed.
 const MAX_UNCHECKPOINTED_INTERVALS: u32 = 3;

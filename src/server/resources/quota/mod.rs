@@ -17,7 +17,7 @@
 //!   leader transfers its leadership, and a member with only half of the reserve left accepts no entries that
 //!   add data. It catches up once there is space.
 //! * Otherwise the alarm is raised, which stops new data at its source. The member then accepts all entries
-//!   down to a hard floor ([`DiskBudget`](crate::storage::DiskBudget)), because a put that is already in the
+//!   down to a hard floor ([`DiskBudget`](pontoon_store::storage::DiskBudget)), because a put that is already in the
 //!   log must not block the deletes after it.
 //!
 //! **A read replica** never raises the alarm. While it is short of space it reports itself as not ready, and
@@ -42,6 +42,7 @@ use std::time::Duration;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::storage::fs::Fs;
 use tokio::time::Instant;
 
 use self::own_alarm::OwnAlarm;
@@ -51,7 +52,6 @@ use crate::raft::proposals::space::{Growth, Room, Space};
 use crate::raft::replica::{DiskSpace, Replica};
 use crate::server::proposals::Proposer;
 use crate::server::read_barrier::ReadBarrier;
-use crate::storage::fs::Fs;
 
 /// How often sizes are measured. A disk that writes 1 GB/s fills the default reserve in this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);

@@ -17,6 +17,8 @@ use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::storage::fs::Fs;
+use pontoon_store::threads;
 use prost::Message;
 use tokio::time::Instant;
 
@@ -25,8 +27,6 @@ use crate::raft::replica::Replica;
 use crate::raft::{Entry, EntryPayload};
 use crate::server::proposals::Proposer;
 use crate::server::read_barrier::ReadBarrier;
-use crate::storage::fs::Fs;
-use crate::tasks::threads;
 
 const FILE: &str = "nospace";
 
@@ -197,8 +197,9 @@ fn write_claim(fs: &dyn Fs, dir: &Path, claim: Option<Claim>) -> io::Result<()> 
 
 #[cfg(test)]
 mod tests {
+    use pontoon_store::storage::fs::RealFs;
+
     use super::*;
-    use crate::storage::fs::RealFs;
 
     #[test]
     fn claims_survive_a_restart_and_keep_their_format() {

@@ -10,10 +10,10 @@
 
 use std::time::Duration;
 
+use pontoon_store::storage::Usage;
 use tokio::time::Instant;
 
 use crate::raft::proposals::space::Room;
-use crate::storage::Usage;
 
 pub(super) const EAGER_PERCENT: u64 = 75;
 const FULL_PERCENT: u64 = 90;

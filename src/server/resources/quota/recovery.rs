@@ -1,6 +1,7 @@
 //! Carries out the [policy](super::policy) for a shortage of space, and records each step in the journal.
 
 use bytesize::ByteSize;
+use pontoon_store::state::GcPace;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -10,7 +11,6 @@ use super::policy::{EAGER_PERCENT, Policy, Space};
 use crate::journal::Event;
 use crate::raft::leadership::Link;
 use crate::raft::replica::{DiskSpace, Replica};
-use crate::state::GcPace;
 
 /// A shortage is journaled again only after the size has fallen below this share of the quota.
 const RELIEVED_PERCENT: u64 = 60;

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::MutexGuard;
 use std::time::Duration;
 
+use pontoon_store::mvcc::Versions;
+use pontoon_store::storage;
 use tokio::time::Instant;
 
 use super::live::{Enqueued, mod_revision};
 use super::{Hub, cancel_as_compacted, cancel_as_damaged};
-use crate::mvcc::Versions;
 use crate::server::watches::fan_out::{BatchesByWatcher, Deferred, FanOut};
 use crate::server::watches::registry::{Registry, UnsyncedGroup};
-use crate::storage;
 
 /// The amount of history that is read from the store at once, in bytes.
 const CATCH_UP_READ_BYTES: usize = 1 << 20;

@@ -7,18 +7,18 @@
 
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::Event;
+use pontoon_store::mvcc::Versions;
+use pontoon_store::state::View;
+use pontoon_store::storage;
 use prost::encoding::message;
 use tokio::time::Instant;
 
 use super::live::{Enqueued, mod_revision};
 use super::{Hub, cancel_as_compacted, cancel_as_damaged};
-use crate::mvcc::Versions;
 use crate::server::watches::fan_out::{EventBatch, WatchFilter, has_previous};
 use crate::server::watches::interval_tree::Keys;
 use crate::server::watches::message::{EVENTS, Events, Message};
 use crate::server::watches::registry::Registry;
-use crate::state::View;
-use crate::storage;
 
 /// Events are concatenated up to this size.
 const BUFFER_BYTES: usize = 64 << 10;

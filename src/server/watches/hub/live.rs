@@ -3,6 +3,8 @@
 use std::task::Waker;
 
 use pontoon_proto::pb::mvccpb::Event;
+use pontoon_store::state::{Changes, View};
+use pontoon_store::storage;
 use tokio::time::Instant;
 
 use super::Hub;
@@ -11,8 +13,6 @@ use crate::server::watches::fan_out::{EventBatch, EventBatches, FanOut};
 use crate::server::watches::message::{Message, fragments};
 use crate::server::watches::registry::{Registry, Watcher};
 use crate::server::watches::send_queue::Refusal;
-use crate::state::{Changes, View};
-use crate::storage;
 
 impl Hub {
     /// Delivers live events to the synced watchers.

@@ -38,6 +38,7 @@ use std::time::Duration;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::state::Reader;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -49,7 +50,6 @@ use super::send_queue::SendQueue;
 use crate::admission::{Permit, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::apply::change_feed::ChangeFeed;
-use crate::state::Reader;
 
 /// Settings of the hub.
 #[derive(Debug, Clone, Copy)]

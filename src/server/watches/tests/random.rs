@@ -11,13 +11,13 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 use pontoon_proto::pb::mvccpb::Event;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_store::state::State;
+use pontoon_store::storage::MemoryEngine;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{Client, World, bytes, put, revision, short, small, watch};
 use crate::raft::apply::change_feed::FeedItem;
-use crate::state::State;
-use crate::storage::MemoryEngine;
 
 /// A watcher in the randomized test, and the events that it received.
 struct Watched {
@@ -59,7 +59,7 @@ impl Watched {
     /// Checks that the watcher received all the events that it requested, up to its cancellation if it was
     /// cancelled.
     fn check(&self, past: &[Event], compacted: i64) {
-        let keys = crate::mvcc::KeyRange::new(&self.request.key, &self.request.range_end);
+        let keys = pontoon_store::mvcc::KeyRange::new(&self.request.key, &self.request.range_end);
         let wanted = past.iter().filter(|event| {
             let kv = event.kv.as_ref().unwrap();
             let filtered = self.request.filters.contains(&event.r#type);

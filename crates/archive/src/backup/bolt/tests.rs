@@ -167,7 +167,7 @@ fn one_valid_meta_suffices() {
 #[test]
 fn damaged_files_do_not_panic() {
     let whole = write(&example());
-    crate::testing::fuzz::fuzz(&[whole], |bytes| {
+    pontoon_test::fuzz::fuzz(&[whole], |bytes| {
         let _ = read(Bytes::copy_from_slice(bytes));
     });
 }

@@ -12,9 +12,9 @@
 use std::io::{self, Seek, SeekFrom, Write};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use pontoon_store::storage::keys::MAX_NAME_BYTES;
 
 use super::{BRANCH, ELEMENT, FREE_LIST, IS_BUCKET, LEAF, MAGIC, META_FLAG, PAGE, PAGE_HEAD, VERSION, fnv1a};
-use crate::storage::keys::MAX_NAME_BYTES;
 
 const MAX_KEY: usize = MAX_NAME_BYTES;
 /// bbolt's limit on the size of a value.

@@ -71,7 +71,7 @@ impl<'a> SplitKey<'a> {
         Key::from(&[self.prefix, self.rest].concat()[..])
     }
 
-    pub fn len(self) -> usize {
+    pub(crate) fn len(self) -> usize {
         self.prefix.len() + self.rest.len()
     }
 

@@ -402,7 +402,7 @@ mod tests {
     #[test]
     fn damaged_blocks_do_not_panic() {
         let whole = encode(&[version(2, 0), version(3, 1), version(9, 0)]);
-        crate::testing::fuzz::fuzz(&[whole], |bytes| {
+        pontoon_test::fuzz::fuzz(&[whole], |bytes| {
             let Ok(block) = Block::parse(Bytes::copy_from_slice(bytes)) else {
                 return;
             };

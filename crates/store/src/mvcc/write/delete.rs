@@ -54,7 +54,7 @@ impl Write<'_> {
         }
     }
 
-    #[cfg(test)]
+    /// Deletes one key, if it exists.
     pub fn delete(&mut self, key: &Bytes) {
         self.delete_range(&KeyRange::new(key, &Bytes::new()));
     }

@@ -333,7 +333,7 @@ fn damaged_snapshot_records_do_not_panic() {
     }
     let snapshot = member.state.snapshot();
     let whole: Vec<Bytes> = snapshot.records().map(|record| record.unwrap()).collect();
-    crate::testing::fuzz::fuzz(&whole, |damaged| {
+    pontoon_test::fuzz::fuzz(&whole, |damaged| {
         // A later record replaces an earlier one with the same key.
         let records = whole.iter().cloned().chain([Bytes::copy_from_slice(damaged)]);
         let engine = Arc::new(MemoryEngine::default());

@@ -1,4 +1,4 @@
-//! Runs the scripts in `../testscripts/`. See [`crate::testing::script`] for the format.
+//! Runs the scripts in `../testscripts/`. See [`pontoon_test::script`] for the format.
 //!
 //! Options and flags are named after the fields of etcd's requests. Commands run as root unless they have
 //! `as=USER` or the flag `system`. The flag `events` also prints the command's watch events.
@@ -11,11 +11,11 @@ use pontoon_proto::pb::etcdserverpb::*;
 use pontoon_proto::pb::pontoon::client::ListHistoryRequest;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::{AuthChange, Authenticate, Header};
+use pontoon_test::script::{self, Args, format_event, format_kv, outline};
 
 use super::{Member, *};
 use crate::state::auth::Principal;
 use crate::state::check_range;
-use crate::testing::script::{self, Args, format_event, format_kv, outline};
 
 #[test]
 fn output_matches_the_scripts() {

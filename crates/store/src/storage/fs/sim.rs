@@ -17,8 +17,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{File, Fs};
-use crate::tasks::threads::simulated;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
+use crate::injected_bugs::{InjectedBug, is_injected};
+use crate::threads::simulated;
 
 /// Unit of atomic writes, in bytes.
 pub const SECTOR: usize = 512;

@@ -16,7 +16,7 @@ use super::segment_files::{BackgroundJob, create_zero_filled, remove_segments, s
 use super::vote_file::VoteFile;
 use super::{DurableCallback, Shared, WalOptions};
 use crate::storage::fs::{File, Fs};
-use crate::tasks::threads::{Receiver, Thread, timeout};
+use crate::threads::{Receiver, Thread, timeout};
 
 /// After the log has been idle for this long, a standalone sync record is written to cover the last batch.
 const IDLE_DELAY: Duration = Duration::from_millis(50);

@@ -80,7 +80,7 @@ use self::record::Record;
 pub use self::salvage::{Part, Replacement, Salvage};
 use super::fs::Fs;
 use crate::storage::Sizes;
-use crate::tasks::threads::{Sender, Thread, channel};
+use crate::threads::{Sender, Thread, channel};
 
 /// Called once with the result, on the I/O thread.
 pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;

@@ -379,7 +379,7 @@ mod tests {
             chain: 17,
             size: 4096,
         };
-        crate::testing::fuzz::fuzz(&[records.to_vec(), header.encode().to_vec()], |bytes| {
+        pontoon_test::fuzz::fuzz(&[records.to_vec(), header.encode().to_vec()], |bytes| {
             let _ = SegmentHeader::decode(bytes);
             let _ = durable_mark_after(bytes, 3, 1, 0);
             let bytes = Bytes::copy_from_slice(bytes);

@@ -19,9 +19,9 @@ use super::segment_files::{
 };
 use super::vote_file::{VoteCopy, VoteFile};
 use super::{Shared, WalError, WalOptions};
+use crate::injected_bugs::{InjectedBug, is_injected};
+use crate::progress::Progress;
 use crate::storage::fs::{File, Fs};
-use crate::tasks::progress::Progress;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 const FIRST_SEGMENT: u64 = 1;
 

@@ -126,7 +126,7 @@ impl Salvage {
                 .into_iter()
                 .chain(copy.and_then(|copy| copy.vote))
                 .collect(),
-            before: entries(scan.before.unwrap_or_default()),
+            before: entries(scan.before.unwrap_or_else(|| Index::new(&scan.sizes))),
             between: scan.between.into_iter().map(entries).collect(),
             after: entries(scan.index),
             is_end_known: is_complete && scan.has_position,

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use crate::storage::fs::{File, Fs};
-use crate::tasks::threads::Thread;
+use crate::threads::Thread;
 
 /// Size of each write of zeros. Linux stores the data of one write as one page cache folio, and every later
 /// small write iterates over all blocks of its folio.

@@ -13,6 +13,7 @@ use rand::{Rng, SeedableRng};
 
 use super::index::Index;
 use super::{DurableCallback, LogState, Wal, WalError, WalOptions, recovery};
+use crate::storage::Sizes;
 use crate::storage::fs::{Disk, DiskOp, Fs, SimFs, crash_states};
 
 fn dir() -> PathBuf {

@@ -3,8 +3,8 @@
 use bytes::{Buf, Bytes};
 
 use super::{HEADER_LEN, ValueLog};
+use crate::injected_bugs::{InjectedBug, is_injected};
 use crate::storage::ValuePointer;
-use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 impl ValueLog {
     /// Whether garbage collection misses a live value because of an injected bug that makes it find values by
