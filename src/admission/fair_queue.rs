@@ -10,6 +10,8 @@
 //!
 //! **The queue is bounded** by what its demands occupy while they wait, but always has room for one. When it is
 //! full, it drops the newest demand of the heaviest connection of the heaviest client.
+//!
+//! Clients choose every amount, so the invariants are asserted only in debug builds.
 
 use std::collections::BTreeMap;
 
@@ -130,6 +132,11 @@ impl FairQueue {
         self.used.total()
     }
 
+    /// Whether any demand is waiting.
+    pub fn has_waiting(&self) -> bool {
+        !self.clients.is_empty()
+    }
+
     /// How much must be released for all waiting demands to be granted.
     pub fn shortage(&self) -> u64 {
         (self.used.shared + self.wanted).saturating_sub(self.shared_capacity())
@@ -234,6 +241,10 @@ impl FairQueue {
                 .insert(owner.connection, (client, by_connection + cost));
             self.reserved_by_client.insert(client, by_client + cost);
             self.used.reserved += cost;
+            debug_assert!(
+                self.used.reserved < self.capacity / 8,
+                "the reserve must never run out"
+            );
         }
         Some(Grant {
             shared: 0,
@@ -243,9 +254,12 @@ impl FairQueue {
 
     fn release_reserved(&mut self, connection: u64, cost: u64) {
         self.used.reserved -= cost;
-        let Some((client, held)) = self.reserved_by_connection.remove(&connection) else {
-            return;
-        };
+        let reserved = self.reserved_by_connection.remove(&connection);
+        debug_assert!(
+            reserved.is_some_and(|(_, held)| held >= cost),
+            "a connection must release only what it was granted"
+        );
+        let Some((client, held)) = reserved else { return };
         if held > cost {
             self.reserved_by_connection
                 .insert(connection, (client, held - cost));
@@ -284,6 +298,10 @@ impl FairQueue {
             self.parked -= demand.parked;
             self.wanted -= demand.cost;
             self.update_turns(owner, served);
+            debug_assert!(
+                self.has_waiting() || self.parked + self.wanted == 0,
+                "an empty queue must have no demands"
+            );
         }
     }
 

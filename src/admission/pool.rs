@@ -196,6 +196,16 @@ impl State {
                 let _ = waiter.sender.send(grant);
             }
         }
+        debug_assert_eq!(
+            self.queue.has_waiting(),
+            !self.waiters.is_empty(),
+            "each waiting demand must have a waiter"
+        );
+        // Only a release ends a wait.
+        debug_assert!(
+            self.waiters.is_empty() || self.queue.used() > 0,
+            "no demand may wait for an unused pool"
+        );
     }
 }
 

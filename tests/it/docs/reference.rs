@@ -295,7 +295,11 @@ const CONSTANTS: [(&str, &str, &str); 21] = [
     ("Time to send the body", "http/response.rs", "BODY_TIMEOUT"),
     ("Time that a request waits", "http/startup.rs", "MAX_WAIT"),
     ("Public keys", "crates/store/src/state/auth/login.rs", "MAX_KEYS"),
-    ("Name of a user", "crates/store/src/storage/keys.rs", "MAX_NAME_BYTES"),
+    (
+        "Name of a user",
+        "crates/store/src/storage/keys.rs",
+        "MAX_NAME_BYTES",
+    ),
 ];
 
 /// Evaluates a constant in a source file, such as `64 << 10`, `512 * 1024` or `Duration::from_secs(60)`.
