@@ -72,6 +72,8 @@ pub struct Site {
     volume: u64,
     /// The most anonymous memory that a member has used during a flood.
     peak: Cell<u64>,
+    /// The share of the memory limit that no member may reach.
+    pub max_memory_percent: u64,
 }
 
 impl Site {
@@ -89,6 +91,7 @@ impl Site {
             quota,
             volume: volume_mib << 20,
             peak: Cell::default(),
+            max_memory_percent: 90,
         }
     }
 
@@ -154,7 +157,7 @@ impl Site {
                 let name = &member.name;
                 let used = member.anonymous_bytes().unwrap_or_else(|| panic!("{name} died"));
                 assert!(
-                    used < (MEMORY_MIB << 20) * 9 / 10,
+                    used < (MEMORY_MIB << 20) * self.max_memory_percent / 100,
                     "{name} uses {} MiB",
                     used >> 20
                 );
