@@ -42,6 +42,9 @@ pub(super) fn is_request_stream(path: &str) -> bool {
 
 pub(super) struct ReadAhead(Arc<Mutex<Buffer>>);
 
+/// Fills the buffer. It is dropped with its connection, which ends the stream for a consumer in another task.
+struct Producer(Arc<Mutex<Buffer>>);
+
 struct Buffer {
     /// `None` once it has ended, or is no longer wanted.
     body: Option<Incoming>,
@@ -63,10 +66,8 @@ impl ReadAhead {
             producer: Waker::noop().clone(),
             consumer: Waker::noop().clone(),
         }));
-        let shared = buffer.clone();
-        spawn_inline(poll_fn(move |cx| {
-            shared.lock().ignore_poison().poll_fill(cx, &account)
-        }));
+        let producer = Producer(buffer.clone());
+        spawn_inline(poll_fn(move |cx| producer.poll_fill(cx, &account)));
         ReadAhead(buffer)
     }
 
@@ -97,6 +98,20 @@ impl Drop for ReadAhead {
         let mut buffer = self.0.lock().ignore_poison();
         buffer.body = None;
         buffer.producer.wake_by_ref();
+    }
+}
+
+impl Producer {
+    fn poll_fill(&self, cx: &mut Context<'_>, account: &Account) -> Poll<()> {
+        self.0.lock().ignore_poison().poll_fill(cx, account)
+    }
+}
+
+impl Drop for Producer {
+    fn drop(&mut self) {
+        let mut buffer = self.0.lock().ignore_poison();
+        buffer.body = None;
+        buffer.consumer.wake_by_ref();
     }
 }
 

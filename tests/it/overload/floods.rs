@@ -186,6 +186,21 @@ async fn bursts_of_tiny_frames_stay_within_memory() {
     site.await_permits_returned().await;
 }
 
+/// The reflection service reads its requests in a task that outlives the connection.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn open_request_streams_end_with_their_connections() {
+    let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+    let open = Flood {
+        behavior: Behavior::HalfSend,
+        limit: Duration::from_secs(2),
+        ..Flood::of(300, Call::grpc(path, &[()]))
+    };
+    let site = Site::start(1, 1024, 1280).await;
+    site.withstand(open.run(site.url(0))).await;
+    site.await_permits_returned().await;
+}
+
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn unread_lists_of_small_keys_stay_within_memory() {
