@@ -80,19 +80,24 @@ export async function selectedKeys(gateway, { author, range, target, keepAfter }
 /** Whether restoring a key would discard another author's write. */
 export async function isOverwritten(gateway, { author }, { key, selected, later }) {
   if (!later) return false;
-  if (!author || later.isOthers) return true;
+  // The author's own undo of another write looks like a repetition of the selected change.
+  if (!author || later.isOthers || (!later.isExpiry && isBy(later.stamp, author))) return true;
   const [first, last] = [selected, later].map(({ kv }) => BigInt(kv.mod_revision));
   const stateOf = ({ deleted, kv }) => [deleted, kv.lease, kv.value].join();
-  // The author's own undo of another write looks like a repetition of the selected change.
-  const isRepeated = isBy(later.stamp, author);
   let current;
+  let depth = 0;
+  // An expiry has left no write that could be lost.
+  let hasWriteToUndo = later.isExpiry;
   let hasOnlyExpired = true;
   const pages = readPages(gateway, { key: btoa(key) }, first - 1n, last, { keys_only: false });
   for await (const changes of pages) {
     for (const change of changes) {
       const isCurrent = stateOf(change) === (current ??= stateOf(change));
-      if (BigInt(change.kv.mod_revision) === first) return !isCurrent && !hasOnlyExpired;
-      if (change.isOthers && (isCurrent || isRepeated)) return true;
+      if (BigInt(change.kv.mod_revision) === first) return !hasOnlyExpired && !(isCurrent && hasWriteToUndo);
+      // A write that changed nothing is not an undo.
+      if (isCurrent && (change.isOthers || depth === 1)) return true;
+      depth += 1;
+      hasWriteToUndo ||= change.isOthers;
       hasOnlyExpired &&= change.isExpiry;
     }
   }

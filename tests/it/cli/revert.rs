@@ -621,6 +621,27 @@ async fn undos_stack_unless_another_author_returned_the_key() {
 
 #[test]
 #[ignore = "gate"]
+async fn callers_later_writes_are_not_taken_for_undos() {
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let cli = Cli::of(&cluster);
+    enable_auth(&cli.endpoint, "word").await;
+    let root = Author::log_in(&cli.endpoint, "root").await;
+    let (deploy, app) = (root.add_user("deploy").await, root.add_user("app").await);
+    for key in ["k/confirmed", "k/repeated", "k/toggled"] {
+        deploy.write(key, Some("on")).await;
+    }
+    app.write("k/confirmed", Some("off")).await;
+    root.write("k/toggled", Some("off")).await;
+    for key in ["k/confirmed", "k/confirmed", "k/repeated", "k/toggled"] {
+        root.write(key, Some("on")).await;
+    }
+    let undo = "revert k/ --prefix --rev 1 --author deploy --yes --user root:word";
+    assert_has(&cli.fails(undo), "Nothing was written: skipped 3 keys");
+    assert_eq!(root.list("k/").await.lines().count(), 3);
+}
+
+#[test]
+#[ignore = "gate"]
 async fn repeated_delete_by_the_caller_is_not_taken_for_an_undo() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let cli = Cli::of(&cluster);

@@ -200,6 +200,33 @@ async fn undos_stack_in_the_page_whatever_the_browsers_clock_shows() {
 
 #[test(multi_thread)]
 #[ignore = "needs Chromium"]
+async fn page_keeps_its_users_later_writes() {
+    let _machine = machine().await;
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let page = Page::start(&cluster, &[]).await;
+    let root = Author::log_in(&page.url, "root").await;
+    let deploy = root.add_user("deploy").await;
+    let keys = numbered("app/", 30);
+    for key in &keys {
+        deploy.write(key, Some("on")).await;
+    }
+    for (key, value) in [(0, "on"), (1, "off"), (1, "on")] {
+        root.write(&keys[key], Some(value)).await;
+    }
+    page.visit("overview").await;
+    page.log_in().await;
+    page.open_row("30 keys written under app/ by deploy").await;
+    assert!(page.open_plan().await);
+    page.click("#confirm-ok").await;
+    page.shows("#revision-says", "Reverted 28 keys").await;
+    assert_eq!(
+        root.list("app/").await,
+        format!("{}\ton\n{}\ton\n", keys[0], keys[1])
+    );
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
 async fn page_restores_leased_keys_on_request_and_never_a_lock() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let page = Page::start(&cluster, &[]).await;

@@ -13,8 +13,9 @@
 //! | `a1`, and the expiry of its lease | the state before the interval |
 //!
 //! The history does not mark undos. If another author returns a key to an earlier state, that may be a write
-//! which must be kept, such as the delete of a finished job. So only the caller's own undos stack. If
-//! the caller is `a`, an undo of `b2` looks like a repetition of `a1`, so the key is skipped.
+//! which must be kept, such as the delete of a finished job. So only the caller's own undos stack, and a
+//! write counts as an undo only if it changed the key, and there was another author's write to undo. If the
+//! caller is `a`, an undo looks like a repetition of `a1`, so the key is skipped.
 //!
 //! The keys come from the history. A comparison of two states would miss a key that `b` created and `a`
 //! deleted. The web page follows the same rule, in `selection.js`.
@@ -58,8 +59,6 @@ pub struct Trace {
     last_selected: Option<i64>,
     /// The revision and origin of the latest change, unless that is selected.
     later: Option<(i64, Origin)>,
-    /// Whether the selected author also made that change.
-    is_later_by_author: bool,
     /// The revision to restore, unless that is the target.
     pub base_revision: Option<i64>,
     is_base_final: bool,
@@ -78,8 +77,8 @@ impl Trace {
             self.base_revision.get_or_insert(revision);
             self.is_base_final = origin != Origin::Expiry;
         } else if self.later.is_none() {
-            self.later = Some((revision, origin));
-            self.is_later_by_author = is_by_author;
+            let is_repetition = is_by_author && origin == Origin::Caller;
+            self.later = Some((revision, if is_repetition { Origin::Other } else { origin }));
         }
     }
 
@@ -97,6 +96,9 @@ impl Trace {
             ..changes::list_request(&key_span(key, key), selected..latest + 1)
         };
         let mut current = None;
+        let mut depth = 0;
+        // An expiry has left no write that could be lost.
+        let mut has_write_to_undo = origin == Origin::Expiry;
         let mut has_only_expired = true;
         let mut has_returned = false;
         let mut has_write_to_keep = false;
@@ -109,13 +111,15 @@ impl Trace {
                 has_returned |= is_current;
             } else {
                 has_only_expired &= origin == Origin::Expiry;
-                has_write_to_keep |= origin == Origin::Other && (is_current || self.is_later_by_author);
+                has_write_to_undo |= origin == Origin::Other;
+                has_write_to_keep |= is_current && (origin == Origin::Other || depth == 1);
             }
+            depth += 1;
         };
         if changes::for_each(client, request, compare).await? >= selected {
             return Err(compacted_error(selected - 1));
         }
-        let is_undone = has_only_expired || (has_returned && !has_write_to_keep);
+        let is_undone = has_only_expired || (has_returned && has_write_to_undo && !has_write_to_keep);
         Ok((!is_undone).then_some(latest))
     }
 }
