@@ -109,7 +109,8 @@ impl Client {
             request.set_timeout(self.options().timeout);
             match AuthClient::new(channel.clone()).authenticate(request).await {
                 Err(status)
-                    if status.message() == Error::LoginProofUsed.text() && Instant::now() < deadline =>
+                    if Error::parse(status.message()) == Some(Error::LoginProofUsed)
+                        && Instant::now() < deadline =>
                 {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -143,7 +144,7 @@ impl Client {
 /// These failures are no verdict on the credentials, and another endpoint may issue a token.
 fn unavailable_if_temporary(status: Status) -> Status {
     let is_temporary = matches!(Failure::of(&status), Failure::TimedOut | Failure::Disconnected)
-        || status.message() == Error::TooManyRequests.text();
+        || Error::parse(status.message()) == Some(Error::TooManyRequests);
     if is_temporary {
         Status::unavailable(root_cause(&status))
     } else {
@@ -152,5 +153,5 @@ fn unavailable_if_temporary(status: Status) -> Status {
 }
 
 pub(super) fn is_token_error(text: &str) -> bool {
-    TOKEN_ERRORS.iter().any(|error| text.ends_with(error.text()))
+    Error::parse_reason(text).is_some_and(|error| TOKEN_ERRORS.contains(&error))
 }

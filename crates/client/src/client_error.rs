@@ -48,9 +48,12 @@ impl ClientError {
             .is_some_and(|source| source.is::<OutcomeUnknown>())
     }
 
-    /// The API error with this text. The reason of a canceled watch has a prefix before the text.
-    pub(super) fn api_error(&self) -> Option<Error> {
-        Error::parse(self.to_string().rsplit("desc = ").next()?)
+    /// The API error, if a server responded with one.
+    pub fn api_error(&self) -> Option<Error> {
+        match self {
+            ClientError::Server(status) | ClientError::Login(status) => Error::parse_reason(status.message()),
+            _ => None,
+        }
     }
 
     pub(super) fn outcome_unknown(status: Status) -> ClientError {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tonic::Code::{Cancelled, DeadlineExceeded, Internal, ResourceExhausted, Unavailable, Unknown};
 
-use super::{ClientError, Error};
+use super::{ApiError, ClientError, Error};
 
 /// A failover takes milliseconds, so the first delay is short.
 const FIRST_DELAY: Duration = Duration::from_millis(2);
@@ -41,7 +41,7 @@ impl ClientError {
     /// must be idempotent.
     pub fn is_retryable(&self) -> bool {
         match self.code() {
-            Some(ResourceExhausted) => self.to_string().contains("too many requests"),
+            Some(ResourceExhausted) => self.api_error() == Some(ApiError::TooManyRequests),
             Some(code) => matches!(
                 code,
                 Unavailable | DeadlineExceeded | Unknown | Internal | Cancelled

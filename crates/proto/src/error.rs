@@ -261,7 +261,16 @@ impl Error {
         if let Some(limit) = text.strip_prefix(Error::EffectTooLarge(EffectLimit::NONE).text()) {
             return Some(Error::EffectTooLarge(EffectLimit::parse(limit)));
         }
+        // The rest of this message explains what the member is waiting for.
+        if text.starts_with(Error::NotInCluster.text()) {
+            return Some(Error::NotInCluster);
+        }
         Error::ALL.iter().copied().find(|error| error.text() == text)
+    }
+
+    /// Like [`Error::parse`], but also accepts the prefix in the reason of a canceled watch.
+    pub fn parse_reason(reason: &str) -> Option<Error> {
+        Error::parse(reason).or_else(|| Error::parse(reason.rsplit_once("desc = ")?.1))
     }
 
     /// Whether the request may have been executed, so that the caller must not treat it as failed.
@@ -303,9 +312,19 @@ mod tests {
     }
 
     #[test]
+    fn only_errors_with_details_accept_a_suffix() {
+        let parse = |error: Error| Error::parse(&format!("{error}: waiting for node2"));
+        assert_eq!(parse(Error::NotInCluster), Some(Error::NotInCluster));
+        assert_eq!(parse(Error::Timeout), None);
+    }
+
+    #[test]
     fn errors_are_parsed_from_their_text() {
         for error in Error::ALL {
             assert_eq!(Error::parse(error.text()), Some(*error));
+            assert_eq!(Error::parse_reason(error.text()), Some(*error));
+            let reason = format!("rpc error: code = Unknown desc = {error}");
+            assert_eq!(Error::parse_reason(&reason), Some(*error));
             let owner = error.text().split(": ").next();
             assert!(["etcdserver", "pontoon", "bcrypt"].contains(&owner.unwrap_or_default()));
         }

@@ -131,7 +131,8 @@ impl Archiver {
 
 /// Whether the server returned this error.
 pub fn is_error(error: &anyhow::Error, expected: Error) -> bool {
-    matches!(error.downcast_ref(), Some(ClientError::Server(status)) if status.message() == expected.text())
+    let cause = error.downcast_ref();
+    matches!(cause, Some(error @ ClientError::Server(_)) if error.api_error() == Some(expected))
 }
 
 /// Whether the key, the location or the credentials are wrong.

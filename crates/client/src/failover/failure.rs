@@ -7,7 +7,7 @@ use pontoon_transport::peer_channel::is_connect_error;
 use tonic::{Code, Status, TimeoutExpired};
 
 /// Errors with which a member rejects a request before it executes it, while another member may accept it.
-/// They are matched by text, because their codes differ between etcd's releases and services.
+/// Their gRPC codes are ignored, because they differ between etcd's releases and services.
 const REJECTIONS: [Error; 4] = [
     Error::NoLeader,
     Error::LearnerNotSupported,
@@ -46,11 +46,11 @@ impl Failure {
         if status.source().is_some() {
             return Failure::Disconnected;
         }
-        let text = status.message();
-        if REJECTIONS.iter().any(|error| text.starts_with(error.text())) {
+        let error = Error::parse(status.message());
+        if error.is_some_and(|error| REJECTIONS.contains(&error)) {
             return Failure::Rejected;
         }
-        match (status.code(), Error::parse(text).map(Error::code)) {
+        match (status.code(), error.map(Error::code)) {
             (Code::Unavailable, _) | (_, Some(api::Code::Unavailable)) => Failure::Interrupted,
             (Code::DeadlineExceeded | Code::Cancelled, _) => Failure::TimedOut,
             _ => Failure::Final,
