@@ -1,6 +1,6 @@
 //! The error that ends a command: its message, and etcdctl's exit code for it.
 
-use pontoon_client::{ClientError, Error, WatchError};
+use pontoon_client::{ApiError, ClientError, Error, WatchError};
 
 /// etcdctl's exit codes.
 pub mod exit {
@@ -27,6 +27,8 @@ pub struct CommandError {
     pub message: String,
     /// See [`exit`].
     pub code: u8,
+    /// The API error of the failed call, if this error was converted from a [`ClientError`].
+    pub api_error: Option<ApiError>,
 }
 
 impl CommandError {
@@ -42,6 +44,7 @@ impl CommandError {
         CommandError {
             message: message.into(),
             code,
+            api_error: None,
         }
     }
 
@@ -74,7 +77,10 @@ impl From<ClientError> for CommandError {
             ClientError::Server(_) => exit::ERROR,
             ClientError::Address(_) => return CommandError::bad_arguments(format!("--endpoints: {error}")),
         };
-        CommandError::new(code, error.to_string())
+        CommandError {
+            api_error: error.api_error(),
+            ..CommandError::new(code, error.to_string())
+        }
     }
 }
 

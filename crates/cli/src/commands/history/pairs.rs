@@ -100,10 +100,10 @@ impl<'a> Pairs<'a> {
 }
 
 fn read_error(error: ClientError, revision: i64) -> CommandError {
-    match error.to_string() {
-        text if text == Error::Compacted.text() => compacted_error(revision),
-        text if text == Error::FutureRevision.text() => {
-            CommandError::other(format!("cannot read revision {revision}: {text}"))
+    match error.api_error() {
+        Some(Error::Compacted) => compacted_error(revision),
+        Some(Error::FutureRevision) => {
+            CommandError::other(format!("cannot read revision {revision}: {error}"))
         }
         _ => error.into(),
     }

@@ -14,7 +14,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
-use pontoon_client::{Client, ClientError, retry};
+use pontoon_client::{ApiError, Client, ClientError, retry};
 use pontoon_proto::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
@@ -119,7 +119,7 @@ impl LeaseMirror {
         match target.lease_grant(LeaseGrantRequest { id, ttl }).await {
             Ok(_) => {}
             // Granted by an earlier import, by a concurrent request, or by one whose response was lost.
-            Err(error) if error.to_string().contains("lease already exists") => {
+            Err(error) if error.api_error() == Some(ApiError::LeaseExists) => {
                 target.lease_keep_alive_once(id).await?;
             }
             Err(error) => return Err(error),

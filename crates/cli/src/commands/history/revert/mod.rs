@@ -211,7 +211,7 @@ pub async fn run(
 /// The usual remedy for a full store would discard the values that the revert has yet to restore.
 fn warn_against_compaction(mut error: CommandError, target: &Target) -> CommandError {
     if let Target::Revision(revision) = target
-        && error.message.contains(Error::NoSpace.text())
+        && error.api_error == Some(Error::NoSpace)
     {
         error.message += &format!(
             "\nDo not compact past revision {revision}: that discards the values that this revert restores. \

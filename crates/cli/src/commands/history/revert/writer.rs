@@ -106,7 +106,7 @@ impl<'a> Writer<'a> {
         // A lease is granted only for a transaction that would otherwise have succeeded.
         match (self.try_commit(writes).await, self.leases) {
             (Err(Failure::Request(error)), Leases::Regrant(ttl))
-                if error.to_string() == Error::LeaseNotFound.text() =>
+                if error.api_error() == Some(Error::LeaseNotFound) =>
             {
                 self.regrant(writes, ttl).await.map_err(Failure::Request)?;
                 self.try_commit(writes).await
@@ -166,7 +166,7 @@ impl<'a> Writer<'a> {
                     let millis = Time::now().millis + granted.ttl * 1000;
                     self.expiry.get_or_insert(Time { millis });
                 }
-                Err(error) if error.to_string() == Error::LeaseExists.text() => {}
+                Err(error) if error.api_error() == Some(Error::LeaseExists) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -183,16 +183,20 @@ fn transaction(writes: &[Write]) -> TxnRequest {
 }
 
 pub fn exceeded_limit(error: &ClientError) -> Option<Limit> {
-    let message = error.to_string();
-    let texts = [
-        (Error::TooManyOps.text(), Limit::Operations),
-        (Error::RequestTooLarge.text(), Limit::Bytes),
-        // Far above the limit, the gRPC layer rejects the message: Go's and tonic's texts.
-        ("message larger than max", Limit::Bytes),
-        ("message length too large", Limit::Bytes),
-    ];
-    let found = texts.into_iter().find(|(text, _)| message.contains(text));
-    found.map(|(_, limit)| limit)
+    match error.api_error() {
+        Some(Error::TooManyOps) => Some(Limit::Operations),
+        Some(Error::RequestTooLarge) => Some(Limit::Bytes),
+        Some(_) => None,
+        None => {
+            // Far above the limit, the gRPC library rejects the message: grpc-go's and tonic's texts.
+            let texts = ["message larger than max", "message length too large"];
+            let message = error.to_string();
+            texts
+                .iter()
+                .any(|text| message.contains(text))
+                .then_some(Limit::Bytes)
+        }
+    }
 }
 
 impl Write {
