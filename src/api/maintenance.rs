@@ -17,6 +17,7 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply;
+use pontoon_proto::status::alarm;
 use pontoon_proto::{ETCD_VERSION, SKIP_DAMAGED};
 use pontoon_store::state::ReadError;
 use pontoon_store::threads;
@@ -61,15 +62,6 @@ fn snapshot_stream(
             None => (message(backup.checksum(), 0), None),
         }))
     })
-}
-
-/// An alarm in the `errors` of a status response: etcd's format, including the trailing space.
-fn alarm_text(alarm: &AlarmMember) -> String {
-    format!(
-        "memberID:{} alarm:{} ",
-        alarm.member_id,
-        alarm.alarm().as_str_name()
-    )
 }
 
 /// Accepts only the minor version before the one that the cluster reports.
@@ -133,7 +125,7 @@ impl Service for Api {
             raft_applied_index: raft.applied,
             errors: no_leader
                 .into_iter()
-                .chain(reader.alarms().iter().map(alarm_text))
+                .chain(reader.alarms().iter().map(alarm::text))
                 .collect(),
             is_learner: raft.is_learner,
             storage_version: "3.5.0".to_string(),

@@ -2,7 +2,7 @@
 //!
 //! The web page, `pontoon top` and `pontoon doctor` show it.
 
-use crate::journal::status::cluster::{ClusterHealth, MemberSnapshot};
+use crate::journal::status::cluster::{CERTIFICATE_WARNING, ClusterHealth, MemberSnapshot};
 use crate::journal::status::member::MemberStatus;
 
 /// Quota usage, in percent, that triggers a warning.
@@ -75,8 +75,8 @@ fn certificate(figures: &MemberStatus, now: u64) -> Option<String> {
     let days = certificate_days(figures.resources.certificate_expires?, now);
     match days {
         MIN_CERTIFICATE_DAYS.. => None,
-        0.. => Some(format!("its certificate expires in {days} days")),
-        _ => Some("its certificate has expired".to_string()),
+        0.. => Some(format!("{CERTIFICATE_WARNING} expires in {days} days")),
+        _ => Some(format!("{CERTIFICATE_WARNING} has expired")),
     }
 }
 

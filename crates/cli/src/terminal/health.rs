@@ -13,20 +13,20 @@ fn denied(error: &ClientError) -> bool {
 }
 
 /// Checks that a linearizable read succeeds, which requires a quorum.
-pub async fn check_read(client: &Client) -> Result<(), String> {
+pub async fn check_read(client: &Client) -> Result<(), ClientError> {
     let request = RangeRequest {
         key: Bytes::from_static(b"health"),
         ..RangeRequest::default()
     };
     match client.range(request).await {
-        Err(error) if !denied(&error) => Err(error.to_string()),
+        Err(error) if !denied(&error) => Err(error),
         _ => Ok(()),
     }
 }
 
 /// A linearizable read must succeed, and no alarm may be active.
 pub async fn check_health(client: &Client) -> Result<(), String> {
-    check_read(client).await?;
+    check_read(client).await.map_err(|error| error.to_string())?;
     match client.alarm(AlarmRequest::default()).await {
         Ok(response) if response.alarms.is_empty() => Ok(()),
         Ok(response) => {

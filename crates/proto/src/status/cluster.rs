@@ -105,6 +105,14 @@ pub struct ClusterHealth {
     pub warnings: Vec<String>,
 }
 
+/// The start of a warning about a certificate, after the member's name.
+pub const CERTIFICATE_WARNING: &str = "its certificate";
+
+/// Whether one of [`ClusterHealth::warnings`] is about a certificate. Members send warnings as text.
+pub fn is_certificate_warning(warning: &str) -> bool {
+    warning.contains(&format!(": {CERTIFICATE_WARNING} "))
+}
+
 /// A value that keeps its JSON, so that a member relays the fields of a later version unchanged.
 #[derive(Debug, Clone)]
 pub struct Verbatim<T> {

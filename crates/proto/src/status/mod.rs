@@ -5,6 +5,7 @@
 //! may be older or newer than the member, so it ignores unknown fields, uses defaults for missing ones, and
 //! reads unknown events and reasons as `Unknown`.
 
+pub mod alarm;
 pub mod cluster;
 pub mod event;
 pub mod failover;

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytesize::ByteSize;
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::StatusResponse;
-use pontoon_proto::status::cluster::MemberSnapshot;
+use pontoon_proto::pb::etcdserverpb::{AlarmType, StatusResponse};
+use pontoon_proto::status::alarm;
+use pontoon_proto::status::cluster::{MemberSnapshot, is_certificate_warning};
 use pontoon_proto::status::member::MemberStatus;
 
 use super::cluster_view::{ClusterView, MemberView};
@@ -86,14 +87,15 @@ fn quorum(cluster: &ClusterView) -> Finding {
     let reads = || cluster.members.iter().filter_map(|member| member.read.as_ref());
     if !reads().any(Result::is_ok) {
         let error = reads().find_map(|read| read.as_ref().err());
-        let error = error.map_or("no voter is reachable", String::as_str);
+        let api_error = error.and_then(|error| error.api_error);
+        let error = error.map_or("no voter is reachable", |error| &error.message);
         let next = if available < majority {
             format!(
                 "start {} more: {majority} are needed; if their disks are permanently lost, \
                  see pontoon recover --help",
                 majority - available
             )
-        } else if error.contains(Error::Corrupt.text()) {
+        } else if api_error == Some(Error::Corrupt) {
             "the CORRUPT alarm blocks all reads: see the alarms check".to_string()
         } else {
             "check the members' logs: they are running but have no quorum, so they may be \
@@ -140,7 +142,7 @@ fn reachability(cluster: &ClusterView) -> Option<Finding> {
         ));
     }
     let error = |member: &&MemberView| {
-        let error = member.status.as_ref().err().cloned().unwrap_or_default();
+        let error = member.status.as_ref().err().map_or("", |error| &error.message);
         format!("{} ({}): {error}", member.name, member.urls.join(","))
     };
     Some(Finding::warn(
@@ -220,7 +222,7 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
     // Another check reports members without a leader.
     let errors: BTreeSet<&String> = reachable(cluster)
         .flat_map(|(_, status)| &status.errors)
-        .filter(|error| error.as_str() != Error::NoLeader.text())
+        .filter(|error| Error::parse(error) != Some(Error::NoLeader))
         .collect();
     if errors.is_empty() {
         return Some(Finding::ok("alarms", "none"));
@@ -230,13 +232,14 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
         .map(|error| error.as_str())
         .collect::<Vec<_>>()
         .join("; ");
-    if found.contains("NOSPACE") {
+    let is_active = |kind| errors.iter().any(|error| alarm::parse(error) == Some(kind));
+    if is_active(AlarmType::Nospace) {
         let next = "writes are refused: enlarge the quota or the disk, or delete keys and compact. A running \
                     member clears its own alarm below 90% of the quota; any other needs pontoon alarm disarm; \
                     see pontoon explain no-space";
         return Some(Finding::fail("alarms", found, next).with_compaction_warning());
     }
-    let next = if found.contains("CORRUPT") {
+    let next = if is_active(AlarmType::Corrupt) {
         "the members' data differed: start all voters, and once no data check fails, run pontoon alarm disarm; \
          see pontoon explain corrupt"
     } else {
@@ -301,7 +304,7 @@ fn resources(cluster: &ClusterView) -> Option<Finding> {
 }
 
 fn resource_warning(warnings: &[String]) -> Finding {
-    let is_certificate = |warning: &String| warning.contains(": its certificate ");
+    let is_certificate = |warning: &String| is_certificate_warning(warning);
     let is_short_of_space = !warnings.iter().all(is_certificate);
     let mut next = Vec::new();
     if warnings.iter().any(is_certificate) {
@@ -422,6 +425,7 @@ mod tests {
     use super::super::cluster_view::MemberMetrics;
     use super::super::finding::Verdict;
     use super::*;
+    use crate::terminal::error::CommandError;
 
     fn member(name: &str, id: u64) -> MemberView {
         MemberView {
@@ -568,7 +572,7 @@ mod tests {
             serde_json::json!({"unavailable": "its log is stalled"}),
         );
         // An older member reports no reason.
-        cluster.members[1].read = Some(Err("timed out".to_string()));
+        cluster.members[1].read = Some(Err(CommandError::other("timed out")));
         let expected = "a cannot serve: its log is stalled; b cannot serve: timed out";
         assert_eq!(
             problems(&cluster),
@@ -582,7 +586,7 @@ mod tests {
         cluster.members.push(MemberView {
             is_voter: false,
             is_read_replica: true,
-            read: Some(Err("no leader".to_string())),
+            read: Some(Err(CommandError::other("no leader"))),
             ..member("r", 4)
         });
         status(&mut cluster, 3).leader = 0;
@@ -614,7 +618,7 @@ mod tests {
     #[test]
     fn unreachable_members_are_named_and_counted() {
         let mut cluster = healthy_cluster();
-        cluster.members[2].status = Err("refused".to_string());
+        cluster.members[2].status = Err(CommandError::other("refused"));
         let found = problems(&cluster);
         assert_eq!(
             found[0],
@@ -628,15 +632,15 @@ mod tests {
             found[1],
             ("reach", Verdict::Warn, "c (http://c:2379): refused".to_string())
         );
-        cluster.members[1].status = Err("refused".to_string());
-        cluster.members[0].read = Some(Err("no leader".to_string()));
+        cluster.members[1].status = Err(CommandError::other("refused"));
+        cluster.members[0].read = Some(Err(CommandError::other("no leader")));
         (cluster.members[1].read, cluster.members[2].read) = (None, None);
         let found = problems(&cluster);
         assert_eq!((found[0].0, found[0].1), ("quorum", Verdict::Fail));
         // A learner does not count for the quorum.
         let mut cluster = healthy_cluster();
         cluster.members[2].is_voter = false;
-        cluster.members[2].status = Err("refused".to_string());
+        cluster.members[2].status = Err(CommandError::other("refused"));
         assert!(problems(&cluster).iter().any(|(check, ..)| *check == "reach"));
     }
 }

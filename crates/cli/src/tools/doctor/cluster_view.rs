@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 use tower::ServiceExt;
 
 use crate::terminal::context::Context;
+use crate::terminal::error::CommandError;
 use crate::terminal::health::check_read;
 use crate::tools::events::journal::{Journal, Records, headline};
 use crate::tools::metrics;
@@ -42,10 +43,10 @@ pub struct MemberView {
     /// Advertised client URLs; empty before the first start.
     pub urls: Vec<String>,
     /// The status, or the error of the request.
-    pub status: Result<StatusResponse, String>,
+    pub status: Result<StatusResponse, CommandError>,
     pub metrics: MemberMetrics,
     /// The outcome of a linearizable read. None for plain learners and unreachable members.
-    pub read: Option<Result<(), String>>,
+    pub read: Option<Result<(), CommandError>>,
     /// Its `/ui/state`.
     pub state: Option<ClusterSnapshot>,
     /// Its `/ui/journal`.
@@ -77,7 +78,7 @@ impl ClusterView {
     pub fn needs_login(&self) -> bool {
         let refused = |member: &MemberView| match &member.status {
             Ok(_) => false,
-            Err(error) => error.ends_with(Error::UserEmpty.text()),
+            Err(error) => error.api_error == Some(Error::UserEmpty),
         };
         self.members.iter().any(refused)
     }
@@ -89,8 +90,8 @@ impl ClusterView {
             .iter()
             .filter_map(|member| member.status.as_ref().err());
         errors
-            .map(String::as_str)
-            .filter(|error| error.contains(Error::NotInCluster.text()))
+            .filter(|error| error.api_error == Some(Error::NotInCluster))
+            .map(|error| error.message.as_str())
             .collect()
     }
 
@@ -166,7 +167,7 @@ fn unprobed(name: String, is_voter: bool, urls: Vec<String>) -> MemberView {
         is_voter,
         is_read_replica: false,
         urls,
-        status: Err("it has not started yet".to_string()),
+        status: Err(CommandError::other("it has not started yet")),
         metrics: MemberMetrics::default(),
         read: None,
         state: None,
@@ -186,12 +187,12 @@ async fn probe(context: &Context, mut member: MemberView) -> (MemberView, Option
         let (client, mut status) = match status.await {
             Ok(found) => found,
             Err(error) => {
-                member.status = Err(error.to_string());
+                member.status = Err(probe_error(error));
                 continue;
             }
         };
         if member.is_read_replica || (member.is_voter && !status.is_learner) {
-            member.read = Some(check_read(&client).await);
+            member.read = Some(check_read(&client).await.map_err(probe_error));
             // The read waits for an election that is under way, which leaves the first status out of date.
             status = client.status().await.unwrap_or(status);
         }
@@ -199,6 +200,14 @@ async fn probe(context: &Context, mut member: MemberView) -> (MemberView, Option
         return (member, Some(url));
     }
     (member, None)
+}
+
+/// Unlike `CommandError::from`, this does not attribute a member's invalid URL to `--endpoints`.
+fn probe_error(error: ClientError) -> CommandError {
+    CommandError {
+        api_error: error.api_error(),
+        ..CommandError::other(error.to_string())
+    }
 }
 
 /// The kernel accepts connections for a paused member, whose status would take the whole command timeout.

@@ -10,7 +10,7 @@ use super::finding::Finding;
 fn cannot_serve(member: &MemberView) -> Option<String> {
     // etcd and older members report no reason, but their reads fail too.
     let reported = member.figures().and_then(|status| status.unavailable.as_ref());
-    let reason = reported.or_else(|| member.read.as_ref()?.as_ref().err())?;
+    let reason = reported.or_else(|| Some(&member.read.as_ref()?.as_ref().err()?.message))?;
     Some(format!("{} cannot serve: {reason}", member.name))
 }
 
