@@ -20,6 +20,8 @@ use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 use tonic::Status;
 
+/// The start of the error for a request that reached the wrong member. Peers of all releases match on it.
+const MISDIRECTED: &str = "request for member ";
 /// How long a request from another cluster is remembered. Its members retry every few seconds at least.
 const FOREIGN_CLUSTER_TTL: Duration = Duration::from_secs(10);
 
@@ -160,26 +162,30 @@ impl Identity {
                 member_id: target.sender,
                 name: String::new(),
             });
-            return Err(mismatch("member", target.member_id, self.member_id));
+            return Err(misdirected(target.member_id, self.member_id));
         }
         match self.cluster_id() {
             mine if mine == target.cluster_id && mine != 0 => Ok(()),
             0 if target.cluster_id != 0 => self
                 .adopt(target.cluster_id)
                 .map_err(|error| Status::internal(format!("cannot record the cluster id: {error}"))),
-            mine => Err(mismatch("cluster", target.cluster_id, mine)),
+            mine => Err(wrong_cluster(target.cluster_id, mine)),
         }
     }
 }
 
 /// Whether a request was refused because it reached another member than its target.
 pub fn is_misdirected(status: &Status) -> bool {
-    status.code() == tonic::Code::FailedPrecondition && status.message().starts_with("request for member ")
+    status.code() == tonic::Code::FailedPrecondition && status.message().starts_with(MISDIRECTED)
 }
 
-fn mismatch(what: &str, expected: u64, actual: u64) -> Status {
+fn misdirected(expected: u64, actual: u64) -> Status {
+    Status::failed_precondition(format!("{MISDIRECTED}{expected:x} reached member {actual:x}"))
+}
+
+fn wrong_cluster(expected: u64, actual: u64) -> Status {
     Status::failed_precondition(format!(
-        "request for {what} {expected:x} reached {what} {actual:x}"
+        "request for cluster {expected:x} reached cluster {actual:x}"
     ))
 }
 
