@@ -1,6 +1,7 @@
 //! The History service: who changed a key and when, and which revision was current at a time.
 
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::history_server::History as Service;
 use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
 use pontoon_proto::pb::pontoon::client::{
@@ -130,7 +131,7 @@ impl Service for Api {
             return Err(status(Error::EmptyKey));
         }
         if Kind::try_from(request.kind).is_err() {
-            return Err(Status::invalid_argument("kind must be ALL, PUTS or DELETES"));
+            return Err(message::bad_history_kind());
         }
         let key = request.key.clone();
         let range_end = request.range_end.clone();

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, StreamStart};
 use pontoon_store::state::ChangeCursor;
 use tokio::sync::{mpsc, oneshot};
@@ -43,15 +44,14 @@ pub async fn start(
     let first = timeout(MAX_STALL, requests.message())
         .await
         .map_err(|_| stalled())??;
-    let first = first.ok_or_else(|| Status::invalid_argument("pontoon: the stream has no request"))?;
+    let first = first.ok_or_else(message::follow_without_request)?;
     pass_barrier(&server).await?;
     server.permit_root(&credentials).await.map_err(status)?;
     if ![0, server.cluster_id()].contains(&first.cluster_id) {
-        return Err(Status::failed_precondition(format!(
-            "pontoon: this member belongs to cluster {:x}, not {:x}",
+        return Err(message::follow_wrong_cluster(
             server.cluster_id(),
-            first.cluster_id
-        )));
+            first.cluster_id,
+        ));
     }
     let cursor = ChangeCursor::new(server.reader().clone(), first.from_revision).map_err(status)?;
     acknowledge(&server, first);
@@ -163,8 +163,5 @@ async fn pass_barrier(server: &Server) -> Result<(), Status> {
 }
 
 fn stalled() -> Status {
-    Status::aborted(format!(
-        "pontoon: the client stalled for {} s",
-        MAX_STALL.as_secs()
-    ))
+    message::client_stalled(MAX_STALL.as_secs())
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::Stream;
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use pontoon_proto::pb::etcdserverpb::maintenance_server::Maintenance as Service;
@@ -50,7 +51,7 @@ fn snapshot_stream(
             return Ok(None);
         };
         let piece = backup.next_chunk().await;
-        let piece = piece.map_err(|error| Status::internal(format!("cannot read the backup: {error}")))?;
+        let piece = piece.map_err(message::cannot_read_backup)?;
         let message = |blob, remaining_bytes| SnapshotResponse {
             header: Some(header),
             remaining_bytes,
@@ -69,12 +70,8 @@ fn check_downgrade_target(version: &str, reported_minor: u32) -> Result<(), Stat
     let numbers: Result<Vec<u32>, _> = version.split('.').map(str::parse).collect();
     match numbers.as_deref() {
         Ok([3, minor] | [3, minor, _]) if *minor == reported_minor - 1 => Ok(()),
-        Ok([_, _] | [_, _, _]) => Err(Status::invalid_argument(
-            "etcdserver: invalid downgrade target version",
-        )),
-        _ => Err(Status::invalid_argument(
-            "etcdserver: wrong downgrade target version format",
-        )),
+        Ok([_, _] | [_, _, _]) => Err(message::invalid_downgrade_target()),
+        _ => Err(message::malformed_downgrade_target()),
     }
 }
 
@@ -251,9 +248,7 @@ impl Service for Api {
     ) -> Result<Response<DowngradeResponse>, Status> {
         let request = request.into_inner();
         if request.action() == DowngradeAction::Cancel {
-            return Err(Status::failed_precondition(
-                "etcdserver: no inflight downgrade job",
-            ));
+            return Err(message::no_downgrade());
         }
         check_downgrade_target(&request.version, self.server.etcd_version().minor)?;
         match request.action() {
@@ -261,10 +256,7 @@ impl Service for Api {
                 header: self.header(),
                 version: self.server.etcd_version().of_cluster().to_string(),
             })),
-            _ => Err(Status::unimplemented(
-                "pontoon: a downgrade needs no preparation: restart each member in turn with the older \
-                 version",
-            )),
+            _ => Err(message::downgrade_not_needed()),
         }
     }
 }

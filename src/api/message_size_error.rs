@@ -4,6 +4,7 @@
 //! "received message larger than max".
 
 use http::{HeaderMap, HeaderValue};
+use pontoon_proto::message;
 use tonic::{Code, Status};
 
 use super::optional_header;
@@ -23,7 +24,9 @@ pub fn rewrite_limit_error(headers: &mut HeaderMap) {
     let Some((size, limit)) = sizes(message) else {
         return;
     };
-    let text = format!("grpc:%20received%20message%20larger%20than%20max%20({size}%20vs.%20{limit})");
+    let text = message::message_too_large(size, limit)
+        .message()
+        .replace(' ', "%20");
     if let Ok(text) = HeaderValue::from_str(&text) {
         headers.insert(Status::GRPC_STATUS, RESOURCE_EXHAUSTED);
         headers.insert("grpc-message", text);
@@ -33,9 +36,7 @@ pub fn rewrite_limit_error(headers: &mut HeaderMap) {
 /// Rewrites a status if it is tonic's size error. Used for request streams, which yield the error as a value.
 pub fn rewrite_limit_status(status: Status) -> Status {
     match sizes(status.message()) {
-        Some((size, limit)) if status.code() == Code::OutOfRange => Status::resource_exhausted(format!(
-            "grpc: received message larger than max ({size} vs. {limit})"
-        )),
+        Some((size, limit)) if status.code() == Code::OutOfRange => message::message_too_large(size, limit),
         _ => status,
     }
 }

@@ -47,6 +47,7 @@ pub use kv::bulk_response::pace_if_bulk;
 pub use learner_filter::LearnerFilter;
 pub use message_size_error::rewrite_limit_error;
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::ResponseHeader;
 use pontoon_proto::pb::etcdserverpb::auth_server::AuthServer;
 use pontoon_proto::pb::etcdserverpb::cluster_server::ClusterServer;
@@ -174,13 +175,13 @@ async fn report_health(server: Server, mut health: HealthReporter) {
 /// The response for an unknown service, with grpc-go's error text.
 async fn unknown_service(uri: http::Uri) -> http::Response<tonic::body::Body> {
     let (service, _) = split_path(uri.path());
-    Status::unimplemented(format!("unknown service {service}")).into_http()
+    message::unknown_service(service).into_http()
 }
 
 /// The status for an unknown method of a known service.
 pub fn unknown_method(path: &str) -> Status {
     let (service, method) = split_path(path);
-    Status::unimplemented(format!("unknown method {method} for service {service}"))
+    message::unknown_method(method, service)
 }
 
 /// Splits `/service/method` into its two parts.
@@ -229,7 +230,7 @@ fn read_error(server: &Server, error: ReadError) -> Status {
 /// The status for a reply that does not match its request. Only a leader running a newer version can send
 /// one.
 fn unexpected() -> Status {
-    Status::internal("the leader sent an unexpected reply")
+    message::unexpected_reply()
 }
 
 /// The response header for `revision`.

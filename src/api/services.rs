@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body::Body as HttpBody;
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -29,7 +30,7 @@ fn refusal(path: &str, refused: Error) -> Status {
     let method = path.strip_prefix("/etcdserverpb.Maintenance/");
     let is_bare = matches!(method, Some("Defragment" | "Hash" | "HashKV" | "Snapshot"));
     match refused {
-        Error::PermissionDenied if is_bare => Status::unknown("auth: permission denied"),
+        Error::PermissionDenied if is_bare => message::bare_permission_denied(),
         refused => status(refused),
     }
 }

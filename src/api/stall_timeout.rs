@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
+use pontoon_proto::message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
@@ -31,7 +32,7 @@ pub fn with_stall_timeout<T>(
         }
     };
     let seconds = max_stall.as_secs();
-    let stalled = move || Status::aborted(format!("pontoon: the client read no data for {seconds} s"));
+    let stalled = move || message::client_not_reading(seconds);
     let messages = futures::stream::try_unfold(receiver, move |mut receiver| async move {
         let message = receiver.recv().await.ok_or_else(stalled)?.transpose()?;
         Ok(message.map(|message| (message, receiver)))

@@ -10,6 +10,7 @@ use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::time::format_time;
 use pontoon_cli::terminal::{format, output};
+use pontoon_proto::message;
 use pontoon_store::progress::{self, Progress};
 use pontoon_store::storage::fs::PacedWriter;
 use serde_json::Value;
@@ -187,7 +188,7 @@ async fn transfer(
                 return Ok(Transfer::Interrupted(CommandError::other("the member stopped responding")));
             }
         };
-        let message = message.map_err(|_| CommandError::other("the server stopped sending the backup"))?;
+        let message = message.map_err(|_| CommandError::other(message::backup_stalled()))?;
         let message = match message {
             Ok(Some(message)) => message,
             Ok(None) => break,
@@ -202,16 +203,14 @@ async fn transfer(
         partial.file().sync_all().map_err(write_error)?;
         Ok(Transfer::Complete(partial))
     } else {
-        Err(CommandError::other(
-            "the backup is not complete: the stream ended early",
-        ))
+        Err(CommandError::other(message::backup_incomplete()))
     }
 }
 
 fn stream_error(status: tonic::Status) -> CommandError {
     // A status that the server has sent has no source.
     CommandError::other(match std::error::Error::source(&status) {
-        Some(cause) => format!("the connection was lost during the backup: {cause}"),
+        Some(cause) => message::backup_connection_lost(cause),
         None => status.message().to_string(),
     })
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body::{Body, Frame, SizeHint};
+use pontoon_proto::message;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
@@ -151,7 +152,7 @@ pub(super) struct BadTimeout(String);
 
 impl BadTimeout {
     fn response(&self) -> Response<tonic::body::Body> {
-        let mut response = Status::internal(format!("malformed grpc-timeout: {}", self.0)).into_http();
+        let mut response = message::bad_timeout(&self.0).into_http();
         *response.status_mut() = http::StatusCode::BAD_REQUEST;
         response
     }
@@ -174,7 +175,7 @@ fn timeout(text: &str) -> Option<Duration> {
 }
 
 fn deadline_exceeded() -> Status {
-    Status::deadline_exceeded("context deadline exceeded")
+    message::deadline_exceeded()
 }
 
 /// Resolves at the deadline, with the status for the stream.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::{AlarmType, RangeRequest};
 use pontoon_store::progress;
 use pontoon_store::state::ReadError;
@@ -179,7 +180,7 @@ async fn health(server: &Server, query: &Query) -> Response<Body> {
         _ if query.is_set("serializable") => {
             local_read(server).map(|problem| format!("RANGE ERROR:{problem}"))
         }
-        None => Some("RAFT NO LEADER".to_string()),
+        None => Some(message::health_no_leader()),
         Some(_) => linearizable_read(server)
             .await
             .map(|problem| format!("RANGE ERROR:{problem}")),

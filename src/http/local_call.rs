@@ -9,6 +9,7 @@ use bytes::{Buf, Bytes};
 use futures::Stream;
 use http::uri::PathAndQuery;
 use pontoon_proto::codec::{ProtobufCodec, ProtobufEncoder};
+use pontoon_proto::message;
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder};
@@ -24,7 +25,7 @@ pub(super) async fn unary(
     let mut client = tonic::client::Grpc::new(grpc).max_decoding_message_size(usize::MAX);
     // `client_streaming` requires this call; the service is always ready.
     if client.ready().await.is_err() {
-        return Err(Status::unavailable("this member is not ready"));
+        return Err(message::not_ready());
     }
     let response = client.client_streaming(request, method, EncodeOnly(PhantomData));
     Ok(response.await?.into_inner())

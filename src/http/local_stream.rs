@@ -10,6 +10,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, Method};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
+use pontoon_proto::message;
 use pontoon_transport::grpc_frame::{PREFIX_LEN, write_length_prefix};
 use prost::Message;
 use tonic::body::Body;
@@ -82,10 +83,7 @@ impl Reader {
         let memory = CONVERSION_COPIES * u64::from(len);
         self.ticket.reserve_next_part(memory).await.map_err(status)?;
         let message = self.read(len as usize).await?;
-        Ok(Some((
-            message.ok_or_else(|| Status::internal("a response is malformed"))?,
-            self,
-        )))
+        Ok(Some((message.ok_or_else(message::malformed_response)?, self)))
     }
 
     /// Reads exactly `len` bytes, unless the body ends first.

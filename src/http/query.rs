@@ -1,6 +1,7 @@
 //! The query string of a URL, and percent-decoding.
 
 use http::Request;
+use pontoon_proto::message;
 use tonic::Status;
 
 /// Parameters that need no value.
@@ -32,13 +33,11 @@ impl Query {
         for (name, value) in &self.0 {
             if !known.contains(&name.as_str()) {
                 let known = known.join(", ");
-                return Err(Status::invalid_argument(format!(
-                    "unknown parameter {name}=; supported parameters: {known}"
-                )));
+                return Err(message::unknown_parameter(name, known));
             }
             let is_switch = SWITCHES.contains(&name.as_str());
             if is_switch && !matches!(value.as_str(), "" | "true" | "1" | "false" | "0") {
-                return Err(Status::invalid_argument(format!("{name}= must be true or false")));
+                return Err(message::not_a_boolean(name));
             }
         }
         Ok(())

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use pontoon_proto::message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -17,14 +18,12 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn read_body(body: RequestBody, limit: usize) -> Result<Bytes, Status> {
     match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, limit).collect()).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(Status::resource_exhausted(format!(
-            "received message larger than max ({limit} bytes)"
-        ))),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(message::body_too_large(limit)),
         Ok(Err(error)) => Err(match Status::from_error(error) {
             refused if refused.code() == Code::ResourceExhausted => refused,
             broken => Status::invalid_argument(broken.message()),
         }),
-        Err(_) => Err(Status::cancelled("timed out reading the request body")),
+        Err(_) => Err(message::body_timed_out()),
     }
 }
 

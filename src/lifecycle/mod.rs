@@ -35,6 +35,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use futures::FutureExt;
 use hyper_util::service::TowerToHyperService;
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::command::MemberRecord;
 use pontoon_proto::pb::pontoon::peer::peer_server::PeerServer;
 use pontoon_transport::tls::ClientTls;
@@ -512,10 +513,5 @@ async fn close(
 }
 
 fn copy_of(data_dir: &Path, original: &str) -> String {
-    let dir = data_dir.display();
-    format!(
-        "--data-dir {dir} is a copy of a member that is still running at {original}. To move that member, \
-         stop it first and copy its directory again. To start an independent store from this copy, run \
-         `pontoon recover --data-dir {dir}`, start this member, and add the other members with --join"
-    )
+    message::member_copied(data_dir.display(), original)
 }

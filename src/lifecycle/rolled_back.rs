@@ -3,6 +3,7 @@
 //! The member has not seen a healthy majority that has its data, so no error advises deleting anything.
 
 use anyhow::anyhow;
+use pontoon_proto::message;
 
 use crate::config::Config;
 use crate::raft::replica::Replica;
@@ -28,23 +29,12 @@ pub(super) fn detected(config: &Config, replica: &Replica, rollback: &Rollback) 
             "this pod's volume and the voters' volumes are copies from different times: according to \
              {witnesses}, {evidence}. When the pod restarts, it sets this data aside and rejoins"
         ),
-        Side::Own => anyhow!(
-            "--data-dir {dir} is an older copy of this member's data, such as a VM snapshot: according to \
-             {witnesses}, {evidence}. A member that has lost votes or writes must not resume. {REJOIN}"
-        ),
-        Side::Voters => anyhow!(
-            "--data-dir {dir} has writes that the voters have lost, because they were restored from an older \
-             copy: according to {witnesses}, {evidence}. No other member may have these writes, so move the \
-             directory aside and keep it. Then start this member again: it rejoins with the voters' data"
-        ),
+        Side::Own => anyhow!(message::rolled_back(dir, witnesses, evidence, REJOIN)),
+        Side::Voters => anyhow!(message::voters_rolled_back(dir, witnesses, evidence)),
     }
 }
 
 /// The error of every later start. The directory records only that there was a rollback.
 pub(super) fn marked(config: &Config) -> anyhow::Error {
-    anyhow!(
-        "--data-dir {} is an older copy of this member's data, or has writes that the voters have lost; the \
-         run that detected this logged the details. {REJOIN}",
-        config.data_dir.display()
-    )
+    anyhow!(message::marked_rolled_back(config.data_dir.display(), REJOIN))
 }

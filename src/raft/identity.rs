@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::peer::Target;
 use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
@@ -133,7 +134,7 @@ impl Identity {
             0 => {}
             mine if mine == cluster_id => return Ok(()),
             mine => {
-                let text = format!("this member belongs to cluster {mine:x}, not to {cluster_id:x}");
+                let text = message::already_in_cluster(mine, cluster_id);
                 return Err(io::Error::other(text));
             }
         }

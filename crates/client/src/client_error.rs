@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_transport::root_cause::root_cause;
 use tonic::{Code, Status};
 
@@ -11,7 +12,7 @@ use tonic::{Code, Status};
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
     /// The connection failed, so nothing was sent.
-    #[error("cannot reach {endpoint}: {cause}")]
+    #[error("{}", message::cannot_reach(.endpoint, .cause))]
     Unreachable {
         /// The endpoint tried last.
         endpoint: String,
@@ -89,10 +90,7 @@ impl From<Status> for ClientError {
 fn with_plain_message(status: Status) -> Status {
     let text = match status.source() {
         Some(source) if !source.is::<OutcomeUnknown>() => root_cause(&status),
-        None if status.message().is_empty() => format!(
-            "{}: check that this is a client port",
-            status.code().description()
-        ),
+        None if status.message().is_empty() => message::not_a_client_port(status.code().description()),
         _ => return status,
     };
     Status::new(status.code(), text)

@@ -14,6 +14,7 @@ pub mod error;
 pub mod input;
 pub mod lock_queue;
 pub mod login_proof;
+pub mod message;
 pub mod pb;
 pub mod poison;
 #[cfg(feature = "status")]

@@ -3,75 +3,45 @@
 
 use std::error::Error;
 
+use pontoon_proto::message;
 use tonic::Status;
 
-/// A peer that rejects a certificate records the reason only in its own log.
-const CLOSED: &str =
-    "the other side closed the connection: it exited, expects https://, or did not accept our certificate";
+type Explanation = fn() -> String;
+
 /// Substrings of error messages, and their explanations.
-const EXPLANATIONS: &[(&str, &str)] = &[
-    (
-        "received corrupt message",
-        "one side uses TLS, the other does not: check http:// and https://",
-    ),
-    (
-        "peer sent no certificates",
-        "the other side presented no certificate, but one is required",
-    ),
-    (
-        "fatal alert: CertificateRequired",
-        "the other side requires a certificate",
-    ),
-    (
-        "fatal alert: UnknownCA",
-        "the other side does not trust the CA of the certificate presented to it",
-    ),
-    (
-        "fatal alert: BadCertificate",
-        "the other side refused the certificate presented to it",
-    ),
+const EXPLANATIONS: &[(&str, Explanation)] = &[
+    ("received corrupt message", message::tls_mismatch),
+    ("peer sent no certificates", message::no_peer_certificate),
+    ("fatal alert: CertificateRequired", message::certificate_required),
+    ("fatal alert: UnknownCA", message::own_ca_untrusted),
+    ("fatal alert: BadCertificate", message::own_certificate_refused),
     (
         "fatal alert: CertificateUnknown",
-        "the other side refused the certificate presented to it",
+        message::own_certificate_refused,
     ),
-    (
-        "fatal alert: DecryptError",
-        "the other side refused the certificate presented to it",
-    ),
+    ("fatal alert: DecryptError", message::own_certificate_refused),
     (
         "fatal alert: CertificateExpired",
-        "the certificate presented to the other side has expired",
+        message::own_certificate_expired,
     ),
+    ("fatal alert: ProtocolVersion", message::no_common_version),
+    ("fatal alert: HandshakeFailure", message::no_common_cipher_suite),
+    ("peer is incompatible", message::incompatible_peer),
+    ("UnknownIssuer", message::peer_ca_untrusted),
+    ("frame with invalid size", message::not_http2),
     (
-        "fatal alert: ProtocolVersion",
-        "the two sides have no TLS version in common",
+        "stream closed because of a broken pipe",
+        message::connection_closed,
     ),
-    (
-        "fatal alert: HandshakeFailure",
-        "the two sides have no cipher suite in common",
-    ),
-    (
-        "peer is incompatible",
-        "the two sides have no TLS version or cipher suite in common",
-    ),
-    (
-        "UnknownIssuer",
-        "the certificate of the other side is not signed by a trusted CA",
-    ),
-    (
-        "frame with invalid size",
-        "the other side did not respond with HTTP/2: it may expect https://",
-    ),
-    ("stream closed because of a broken pipe", CLOSED),
-    ("without sending TLS close_notify", CLOSED),
-    ("connection closed", CLOSED),
+    ("without sending TLS close_notify", message::connection_closed),
+    ("connection closed", message::connection_closed),
     (
         "invalid peer certificate: certificate expired",
-        "the certificate has expired, or a clock is wrong",
+        message::peer_certificate_expired,
     ),
     (
         "invalid peer certificate: certificate not valid yet",
-        "the certificate is not valid yet, or a clock is wrong",
+        message::peer_certificate_not_valid_yet,
     ),
 ];
 
@@ -87,7 +57,7 @@ pub fn root_cause<E: Error + 'static>(error: &E) -> String {
         None => cause.to_string(),
     };
     match EXPLANATIONS.iter().find(|(part, _)| text.contains(part)) {
-        Some((_, explanation)) => format!("{explanation} ({text})"),
+        Some((_, explanation)) => format!("{} ({text})", explanation()),
         None => text,
     }
 }
@@ -141,7 +111,7 @@ mod tests {
             }),
         ];
         for (error, (part, explanation)) in errors.iter().zip(EXPLANATIONS) {
-            assert!(root_cause(error).starts_with(explanation), "{part}: {error}");
+            assert!(root_cause(error).starts_with(&explanation()), "{part}: {error}");
         }
         assert_eq!(errors.len(), EXPLANATIONS.len());
     }

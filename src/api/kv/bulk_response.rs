@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
+use pontoon_proto::message;
 use pontoon_store::state::SLICE_BYTES;
 use tonic::Status;
 use tonic::body::Body;
@@ -35,7 +36,7 @@ fn paced(body: Body, long_work: LongWork) -> Body {
         // A message is encoded when its body is first polled.
         let encode = || BodyStream::new(body).try_collect::<Vec<_>>().now_or_never();
         let frames = long_work.run_slice(usize::MAX, encode).await.map_err(status)?;
-        let frames = frames.ok_or_else(|| Status::internal("a response is malformed"))??;
+        let frames = frames.ok_or_else(message::malformed_response)??;
         let pieces = stream::iter(frames.into_iter().flat_map(split));
         Ok::<_, Status>(pieces.then(move |piece| after_pause(long_work.clone(), piece)))
     };

@@ -21,6 +21,7 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use http::HeaderMap;
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::kv_server::Kv as Service;
 use pontoon_proto::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
@@ -331,10 +332,7 @@ impl Service for Api {
         state::check_range(&request).map_err(status)?;
         if !state::is_in_key_order(&request) {
             // Clients fall back to Range.
-            return Err(Status::unimplemented(
-                "/etcdserverpb.KV/RangeStream streams in key order: other sort orders and revision filters \
-                 are not supported",
-            ));
+            return Err(message::unsupported_range_stream());
         }
         if !request.serializable {
             self.server.barrier().wait_linearizable().await.map_err(status)?;

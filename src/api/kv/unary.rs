@@ -14,6 +14,7 @@ use http::header::CONTENT_TYPE;
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use pontoon_proto::codec::ProtobufCodec;
+use pontoon_proto::message;
 use pontoon_transport::grpc_frame::{PREFIX_LEN, ok_trailers, write_length_prefix};
 use prost::Message;
 use tonic::body::Body;
@@ -117,7 +118,7 @@ fn receive_with_tonic<T: Message + Default + 'static>(
     let mut messages = Streaming::new_request(decoder, StreamBody::new(frames), None, Some(limit));
     Box::pin(async move {
         let message = messages.message().await?;
-        let message = message.ok_or_else(|| Status::internal("Missing request message."))?;
+        let message = message.ok_or_else(message::missing_message)?;
         messages.trailers().await?;
         Ok(message)
     })

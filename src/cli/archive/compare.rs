@@ -15,6 +15,7 @@ use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::time::Time;
 use pontoon_client::{Client, KeyPager};
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
 use super::read;
@@ -36,7 +37,7 @@ pub async fn run(
         Err(error) => {
             return vec![Err(problem(
                 Kind::Unreadable,
-                format!("cannot reach the cluster: {error:#}"),
+                message::cannot_reach_cluster(error),
             ))];
         }
     };

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use pontoon_proto::message;
 use prost_reflect::{Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
@@ -62,7 +63,7 @@ impl<'de> Visitor<'de> for KnownFields<'_> {
             };
             // Compare field numbers, as each field name has two spellings.
             if !numbers.insert(field.number()) {
-                return Err(Error::custom(format!("duplicate field {name:?}")));
+                return Err(Error::custom(message::duplicate_field(&name)));
             }
             let value = match field.kind() {
                 Kind::Message(of) if !field.is_map() => object.next_value_seed(KnownFields(&of))?,

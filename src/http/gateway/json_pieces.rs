@@ -13,6 +13,7 @@ use futures::StreamExt;
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tonic::Status;
 use tonic::body::Body;
@@ -205,7 +206,7 @@ struct Fields {
 
 impl Fields {
     fn find(of: &MessageDescriptor, encoded: &Bytes) -> Result<Self, Status> {
-        let malformed = || Status::internal("a response is malformed");
+        let malformed = message::malformed_response;
         let is_message = |number| {
             let field = of.get_field(number);
             field.is_some_and(|field| !field.is_map() && field.kind().as_message().is_some())

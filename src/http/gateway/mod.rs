@@ -33,6 +33,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
+use pontoon_proto::message;
 use pontoon_proto::pb;
 use prost_reflect::{DynamicMessage, ExtensionDescriptor, MessageDescriptor, MethodDescriptor, Value};
 use serde_json::json;
@@ -304,7 +305,7 @@ async fn requests(
     .fuse();
     let first = tokio::time::timeout(FIRST_OBJECT, messages.next())
         .await
-        .map_err(|_| Status::cancelled("timed out reading the request body"))?
+        .map_err(|_| message::body_timed_out())?
         .transpose()?;
     let rest = messages
         .map(Result::ok)
@@ -324,9 +325,7 @@ async fn next_object(
             return Ok(Some(object));
         }
         if objects.waiting() > limit {
-            return Err(Status::resource_exhausted(format!(
-                "an object is longer than {limit} bytes"
-            )));
+            return Err(message::object_too_large(limit));
         }
         match body.frame().await {
             Some(Ok(frame)) => frame.data_ref().into_iter().for_each(|data| objects.push(data)),

@@ -5,6 +5,7 @@
 
 use http::{HeaderMap, HeaderValue, StatusCode};
 use jiff::Timestamp;
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::history_client::HistoryClient;
 use pontoon_proto::pb::pontoon::client::revision_at_response::Outcome;
 use pontoon_proto::pb::pontoon::client::{
@@ -58,9 +59,7 @@ impl KvEndpoint {
         let time_ms = parse_time(time)?;
         let now_ms = Timestamp::now().as_millisecond();
         if time_ms > now_ms + MAX_CLOCK_SKEW_MS {
-            return Err(Status::invalid_argument(
-                "at= is in the future: check the date and the offset",
-            ));
+            return Err(message::future_time());
         }
         let query = request.message(RevisionAtRequest { time_ms });
         let found = self.history_client().revision_at(query).await?.into_inner();
@@ -94,9 +93,7 @@ fn parse_position(text: &str) -> Result<(i64, u32), Status> {
     let (main, sub) = text.split_once('.').unwrap_or((text, "0"));
     match (main.parse::<i64>(), sub.parse::<u32>()) {
         (Ok(main @ 1..), Ok(sub)) => Ok((main, sub)),
-        _ => Err(Status::invalid_argument(
-            "before= must be a revision, or the value of a Pontoon-Next header",
-        )),
+        _ => Err(message::bad_before()),
     }
 }
 
@@ -108,8 +105,7 @@ fn parse_time(text: &str) -> Result<i64, Status> {
         format!("{local}+{offset}").parse::<Timestamp>().ok()
     };
     let time = text.parse::<Timestamp>().ok().or_else(with_plus);
-    time.map(Timestamp::as_millisecond)
-        .ok_or_else(|| Status::invalid_argument("at= must be an RFC 3339 time, such as 2026-12-19T09:14:00Z"))
+    time.map(Timestamp::as_millisecond).ok_or_else(message::bad_time)
 }
 
 /// Fails unless the time resolved to a revision that can be read and trusted.
@@ -127,11 +123,7 @@ fn check_resolved(found: &RevisionAtResponse, now_ms: i64) -> Result<(), Status>
             revision + 1,
             time(found.next_time_ms)
         ),
-        Outcome::Compacted => format!(
-            "history before revision {revision}, written at {}, is compacted; use a later time, or read an \
-             archive with `pontoon archive extract`",
-            time(found.time_ms)
-        ),
+        Outcome::Compacted => message::history_compacted_at(revision, time(found.time_ms)),
         Outcome::NotRecorded if found.next_time_ms == 0 => {
             format!("no times are recorded up to revision {revision}, the current one; use rev= instead")
         }

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use jiff::Timestamp;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::WatchResponse;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
@@ -153,7 +154,7 @@ fn escape(bytes: &[u8], line: &mut String) {
 pub(super) fn cancel_status(response: &WatchResponse) -> Status {
     match response.compact_revision {
         0 => Status::invalid_argument(response.cancel_reason.clone()),
-        compacted => Status::out_of_range(format!("history before revision {compacted} is compacted")),
+        compacted => message::history_compacted(compacted),
     }
 }
 

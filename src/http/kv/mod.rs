@@ -44,6 +44,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use pontoon_proto::error::Error;
+use pontoon_proto::message::{self, Topic};
 use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
@@ -227,9 +228,7 @@ impl KvEndpoint {
                 (done.header, done.deleted)
             }
             Some(_) if is_prefix => {
-                return Err(Status::invalid_argument(
-                    "a precondition applies to a single key, not to a prefix",
-                ));
+                return Err(message::precondition_on_prefix());
             }
             Some(condition) => match self
                 .try_txn(request, condition, Op::RequestDeleteRange(delete))
@@ -265,8 +264,7 @@ impl KvEndpoint {
     /// The lease to attach: a given one, a new one, or 0 for none.
     async fn lease(&self, request: &KvRequest) -> Result<i64, Status> {
         if let Some(id) = request.query.get("lease") {
-            return i64::from_str_radix(id, 16)
-                .map_err(|_| Status::invalid_argument("lease= must be a hexadecimal lease ID"));
+            return i64::from_str_radix(id, 16).map_err(|_| message::bad_lease_id());
         }
         let Some(ttl) = request.number("ttl")? else {
             return Ok(0);
@@ -366,9 +364,7 @@ fn parameters(method: &Method) -> &'static [&'static str] {
 /// Maps a status like the gateway does, except for values that are too large: 429 would suggest that a retry
 /// could succeed.
 fn kv_status_code(status: &Status) -> StatusCode {
-    let is_too_large =
-        status.message().contains("larger than max") || status.message() == Error::RequestTooLarge.text();
-    if is_too_large {
+    if Topic::find(status.message()) == Some(Topic::Api(Error::RequestTooLarge)) {
         StatusCode::PAYLOAD_TOO_LARGE
     } else {
         status_code(status.code())
@@ -392,10 +388,7 @@ fn not_found() -> Response<Body> {
 }
 
 fn precondition_failed() -> Response<Body> {
-    text_response(
-        StatusCode::PRECONDITION_FAILED,
-        "the precondition does not hold\n",
-    )
+    text_response(StatusCode::PRECONDITION_FAILED, message::precondition_failed())
 }
 
 /// Adds the store revision of the response.

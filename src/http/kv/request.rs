@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::header;
 use http::request::Parts;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::pb::etcdserverpb::{Compare, RangeRequest};
 use pontoon_proto::prefix_end;
@@ -35,12 +36,10 @@ impl KvRequest {
             switch => self.query.is_set(switch),
         };
         if let Some((one, other)) = CONFLICTS.into_iter().find(|&(one, other)| has(one) && has(other)) {
-            return Err(Status::invalid_argument(format!(
-                "the parameters {one} and {other} cannot be combined; remove one of them"
-            )));
+            return Err(message::conflicting_parameters(one, other));
         }
         if has("before") && !has("history") {
-            return Err(Status::invalid_argument("before= requires the parameter history"));
+            return Err(message::before_without_history());
         }
         Ok(())
     }
@@ -65,7 +64,7 @@ impl KvRequest {
 
     pub(super) fn number(&self, name: &str) -> Result<Option<i64>, Status> {
         let number = self.query.get(name).map(str::parse).transpose();
-        number.map_err(|_| Status::invalid_argument(format!("{name}= must be a number")))
+        number.map_err(|_| message::not_a_number(name))
     }
 
     /// The range request for the key at a revision, with the parameters of the query.
@@ -83,7 +82,7 @@ impl KvRequest {
     pub(super) fn condition(&self) -> Result<Option<Compare>, Status> {
         let is_new = match self.header(header::IF_NONE_MATCH) {
             Some("*") => Some(TargetUnion::ModRevision(0)),
-            Some(_) => return Err(Status::invalid_argument("writes support only If-None-Match: *")),
+            Some(_) => return Err(message::bad_if_none_match()),
             None => None,
         };
         let is_at = match self.header(header::IF_MATCH) {
@@ -96,8 +95,7 @@ impl KvRequest {
             }
             Some(tag) => {
                 let revision = tag.trim().trim_matches('"').parse();
-                let revision = revision
-                    .map_err(|_| Status::invalid_argument("If-Match must be an ETag, such as \"7\""))?;
+                let revision = revision.map_err(|_| message::bad_if_match())?;
                 Some(TargetUnion::ModRevision(revision))
             }
         };

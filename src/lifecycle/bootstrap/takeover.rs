@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use pontoon_archive::backup::etcd_members::EtcdMember;
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::peer::takeover_client::TakeoverClient;
 use pontoon_proto::pb::pontoon::peer::takeover_server::{self, TakeoverServer};
 use pontoon_proto::pb::pontoon::peer::{DescribeReply, DescribeRequest};
@@ -63,9 +64,7 @@ impl takeover_server::Takeover for TakeoverService {
         let etcd = self.takeover.as_ref();
         let etcd = etcd.ok_or_else(|| Status::not_found("the member has no etcd data"))?;
         if etcd.cluster_id.0 != request.get_ref().etcd_cluster_id {
-            return Err(Status::failed_precondition(
-                "the member has the data of a different etcd cluster",
-            ));
+            return Err(message::different_etcd_cluster());
         }
         Ok(Response::new(describe(&self.identity, &self.name, etcd)))
     }
@@ -101,16 +100,11 @@ pub(super) async fn step(replica: &Replica, config: &BootstrapConfig, etcd: &Tak
     }
     check_no_other_cluster(&replies, replica.identity().bootstrap_cluster_id())?;
     if !missing.is_empty() {
-        return Err(format!(
-            "waiting for etcd's voters to start as Pontoon: {}",
-            missing.join(", ")
-        ));
+        return Err(message::waiting_for_voters(missing.join(", ")));
     }
     let source = choose_source(etcd, &replies)?;
     if source != etcd.member_id {
-        return Err(format!(
-            "waiting for etcd member {source}, which has the newest data, to bootstrap the cluster"
-        ));
+        return Err(message::waiting_for_source(source));
     }
     bootstrap_with(replica, new_members(etcd, &replies), config.restored.as_deref()).await
 }
@@ -191,12 +185,7 @@ fn check_no_other_cluster(replies: &BTreeMap<Hex, DescribeReply>, own_cluster_id
     match replies.find(|(_, reply)| ![0, own_cluster_id].contains(&reply.cluster_id)) {
         None => Ok(()),
         // Joining could silently discard a restore.
-        Some((id, reply)) => Err(format!(
-            "etcd member {id} {:?} already belongs to Pontoon cluster {:x}: to join that cluster, move \
-             member/ out of this member's --data-dir and start it with --join; to restore a backup, restore \
-             it on all members",
-            reply.name, reply.cluster_id
-        )),
+        Some((id, reply)) => Err(message::already_taken_over(id, &reply.name, reply.cluster_id)),
     }
 }
 
@@ -213,9 +202,7 @@ fn choose_source(etcd: &Takeover, replies: &BTreeMap<Hex, DescribeReply>) -> Res
     let source = with_data().max_by_key(|reply| (position(reply), Reverse(reply.etcd_member_id)));
     let without_data = voters(etcd).count() - with_data().count();
     let Some(source) = source.filter(|_| without_data < quorum(etcd)) else {
-        return Err(format!(
-            "a quorum of etcd's voters has no data, so the others may lack committed writes: {FIX}"
-        ));
+        return Err(message::etcd_quorum_without_data(FIX));
     };
     let contradicts = |other: &&DescribeReply| {
         let should_be_equal = position(other) == position(source) || other.revision >= source.revision;
@@ -223,9 +210,12 @@ fn choose_source(etcd: &Takeover, replies: &BTreeMap<Hex, DescribeReply>) -> Res
     };
     match with_data().find(contradicts) {
         None => Ok(Hex(source.etcd_member_id)),
-        Some(other) => Err(format!(
-            "etcd's members have inconsistent data ({:?} at revision {}, {:?} at revision {}): {FIX}",
-            source.name, source.revision, other.name, other.revision
+        Some(other) => Err(message::etcd_members_differ(
+            &source.name,
+            source.revision,
+            &other.name,
+            other.revision,
+            FIX,
         )),
     }
 }

@@ -18,6 +18,7 @@ use anyhow::{Context, bail};
 use pontoon_archive::backup::Backup;
 use pontoon_archive::backup::etcd_members;
 use pontoon_archive::backup::etcd_wal::{self, EtcdWal};
+use pontoon_proto::message;
 
 use super::DataDir;
 use super::durable_fs::cannot_write;
@@ -35,8 +36,7 @@ pub(super) fn run(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -
         convert(root, own, name, wal_dir)?.write(own)?;
         Ok(database)
     };
-    let database = take_over()
-        .with_context(|| format!("cannot take over etcd's data in --data-dir {}", root.display()))?;
+    let database = take_over().with_context(|| message::takeover_failed(root.display()))?;
     Ok(EtcdFence::new(root, own, Some(database)))
 }
 
@@ -45,7 +45,7 @@ fn lock_database(root: &Path) -> anyhow::Result<File> {
     let database = File::open(&file).with_context(|| format!("cannot open {}", file.display()))?;
     match database.try_lock() {
         Ok(()) => Ok(database),
-        Err(TryLockError::WouldBlock) => bail!("etcd is still running: stop it first"),
+        Err(TryLockError::WouldBlock) => bail!(message::etcd_running()),
         Err(TryLockError::Error(error)) => Err(error).context("cannot lock etcd's database"),
     }
 }
@@ -55,23 +55,17 @@ fn convert(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -> anyho
     let default_wal_dir = root.join(WAL_DIR);
     let mut wal_dirs = wal_dir.into_iter().chain([default_wal_dir.as_path()]);
     let Some(wal_dir) = wal_dirs.find(|dir| etcd_wal::exists(dir)) else {
-        bail!(
-            "etcd's WAL was not found: set --wal-dir as it was for etcd, or start a new cluster from the database alone \
-             with\n  pontoon snapshot restore {} --skip-hash-check --name {name} --data-dir NEW",
-            file.display()
-        );
+        bail!(message::etcd_wal_missing(file.display(), name));
     };
     let database = Backup::open(&file, true).with_context(|| file.display().to_string())?;
     let wal = EtcdWal::read(wal_dir, database.consistent_index()?)?;
     wal.check_applied()?;
     let members = etcd_members::read(&root.join(SNAP_DIR), &wal)?;
     let Some(me) = members.get(&wal.member_id) else {
-        bail!(
-            "member {:x} is not in etcd's member list: it was removed, or it never caught up; to add it to \
-             the new cluster, remove {} and start it with --join",
+        bail!(message::not_an_etcd_member(
             wal.member_id,
             root.join("member").display()
-        );
+        ));
     };
     let summary = RestoreSummary::of(&database)?;
     let mut member = MemberFile::new(name, None);

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use pontoon_archive::backup::Backup;
+use pontoon_proto::message;
 
 use super::durable_fs::{DirLock, cannot_write, create_dir_durably};
 use super::etcd_fence::{self, has_etcd_data};
@@ -106,17 +107,9 @@ fn was_taken_over(root: &Path) -> anyhow::Result<bool> {
 }
 
 fn two_members_error(root: &Path) -> String {
-    format!(
-        "--data-dir {} holds two members: Pontoon's in {OWN_DIR}, and etcd's in member/snap; move {OWN_DIR} \
-         away to take over etcd's data, or move member/snap away to keep Pontoon's",
-        root.display()
-    )
+    message::pontoon_and_etcd_members(root.display(), OWN_DIR)
 }
 
 fn two_members(root: &Path) -> String {
-    format!(
-        "--data-dir {} holds two members: one in member.toml, wal and snapshots, and one with different data \
-         in member/; move member/ away to keep the first, or move everything else away to use the second",
-        root.display()
-    )
+    message::two_pontoon_members(root.display())
 }

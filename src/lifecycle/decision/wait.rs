@@ -3,6 +3,8 @@
 //! A waiting member has not seen a healthy majority that has its data, so no message advises deleting
 //! anything, except as an explicit choice to discard it.
 
+use pontoon_proto::message;
+
 use super::{Sought, Volume};
 
 /// The reason for [`Decision::Wait`](super::Decision::Wait).
@@ -127,11 +129,9 @@ impl Wait {
                  discard it, delete its claim and this pod",
                 recover(volume)
             ),
-            Wait::DifferentBackups(backups) => format!(
-                "the members were restored from different backups ({}): restore the same file, in the same \
-                 way, for each",
-                list(backups, |name, hash| format!("{name}: {hash:.12}"))
-            ),
+            Wait::DifferentBackups(backups) => {
+                message::different_backups(list(backups, |name, hash| format!("{name}: {hash:.12}")))
+            }
             Wait::OtherData(url) => format!(
                 "this member was restored for a new cluster, but {url} belongs to a cluster with different \
                  data: stop that cluster, or restore and start with a unique --initial-cluster-token"

@@ -10,6 +10,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use pontoon_proto::message;
 use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{DefragResult, Persister};
 use pontoon_store::storage::{Engine, EngineDirs};
@@ -19,7 +20,7 @@ use tokio::sync::oneshot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DefragmentError {
     /// The disk has too little free space for the copy.
-    #[error("defragmenting needs {needed} bytes of free space, but the disk of --data-dir has {free}")]
+    #[error("{}", message::no_room_to_defragment(.needed, .free))]
     NoRoom {
         /// Bytes needed.
         needed: u64,

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::peer::{IdentifyRequest, Target};
 use pontoon_store::state::Reader;
 use tonic::Status;
@@ -70,8 +71,7 @@ impl DuplicateGuard {
     /// Refuses a request from a copy of a running member.
     pub(in crate::raft) fn check_sender(&self, target: &Target) -> Result<(), Status> {
         if is_other_run(target.sender_run, self.probed_run(target.sender)) {
-            let text = format!("another process is running as member {:x}", target.sender);
-            return Err(Status::failed_precondition(text));
+            return Err(message::duplicate_member(target.sender));
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use pontoon_archive::backup::{self, Origin};
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{Parent, RestoreDetails};
 use pontoon_store::storage;
 use pontoon_store::storage::fs::PacedWriter;
@@ -55,7 +56,7 @@ pub enum BackupError {
     #[error(transparent)]
     Refused(#[from] Error),
     /// The file could not be written, for example because the disk is full. The member keeps running.
-    #[error("cannot write the backup: {0}")]
+    #[error("{}", message::cannot_write_backup(.0))]
     Disk(#[from] io::Error),
 }
 

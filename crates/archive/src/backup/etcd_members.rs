@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use pontoon_proto::message;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -77,9 +78,7 @@ pub fn read(snap_dir: &Path, wal: &EtcdWal) -> io::Result<BTreeMap<u64, EtcdMemb
             Err(error) => problem = format!("{}: {error}", file.display()),
         }
     }
-    Err(io::Error::other(format!(
-        "cannot determine etcd's members: {problem}"
-    )))
+    Err(io::Error::other(message::etcd_members_unknown(problem)))
 }
 
 fn parse_snapshot(bytes: Bytes) -> io::Result<BTreeMap<u64, EtcdMember>> {

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use pontoon_proto::message;
 use prost::Message;
 use prost::bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, decode_key, skip_field};
@@ -112,9 +113,8 @@ impl EtcdWal {
         for file in &files {
             let is_last = Some(file) == files.last();
             let bytes = std::fs::read(file)?.into();
-            wal.read_segment(bytes, is_last).map_err(|error| {
-                io::Error::other(format!("etcd's WAL is damaged: {}: {error}", file.display()))
-            })?;
+            wal.read_segment(bytes, is_last)
+                .map_err(|error| io::Error::other(message::etcd_wal_damaged(file.display(), error)))?;
         }
         Ok(wal)
     }
@@ -122,14 +122,11 @@ impl EtcdWal {
     /// Fails unless the database contains every write in the WAL.
     pub fn check_applied(&self) -> io::Result<()> {
         let problem = if self.applied > self.last.index {
-            "etcd's WAL ends before the last entry that its database applied".to_string()
+            message::etcd_wal_too_short()
         } else if self.applied < self.complete_after {
-            "etcd's database is older than its WAL".to_string()
+            message::etcd_database_too_old()
         } else if !self.unapplied.is_empty() {
-            format!(
-                "etcd's WAL has {} writes that its database lacks",
-                self.unapplied.len()
-            )
+            message::etcd_writes_unapplied(self.unapplied.len())
         } else {
             return Ok(());
         };

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::SnapshotResponse;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -144,7 +145,7 @@ type Backup = BoxStream<'static, Result<SnapshotResponse>>;
 
 async fn receive(backup: &mut Backup) -> Result<Option<SnapshotResponse>> {
     let chunk = timeout(CHUNK_TIMEOUT, backup.try_next()).await;
-    chunk.context("the member stopped sending the backup")?
+    chunk.with_context(message::archive_base_stalled)?
 }
 
 async fn upload(

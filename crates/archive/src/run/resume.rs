@@ -5,6 +5,7 @@
 
 use anyhow::Result;
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{FollowResponse, Parent, StreamStart};
 
 use super::cluster::{Changes, Member};
@@ -50,7 +51,7 @@ pub struct Start {
 pub enum Discontinuity {
     #[error("the cluster no longer has the newest archived changes, so it was rolled back")]
     RolledBack,
-    #[error("the newest archived revision is compacted")]
+    #[error("{}", message::archived_revision_compacted())]
     Compacted,
     #[error("the newest segments are damaged or missing")]
     Damaged,

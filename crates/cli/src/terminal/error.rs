@@ -1,6 +1,7 @@
 //! The error that ends a command: its message, and etcdctl's exit code for it.
 
 use pontoon_client::{ApiError, ClientError, Error, WatchError};
+use pontoon_proto::message;
 
 /// etcdctl's exit codes.
 pub mod exit {
@@ -89,7 +90,7 @@ impl From<Error> for CommandError {
         match error {
             Error::Unavailable(error) | Error::OutcomeUnknown(error) | Error::Other(error) => error.into(),
             // This is etcdctl's text.
-            Error::LockLost => CommandError::other("session expired"),
+            Error::LockLost => CommandError::other(message::session_expired()),
             error => CommandError::other(error.to_string()),
         }
     }

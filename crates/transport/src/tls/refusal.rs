@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use pontoon_proto::message;
 use rustls::{CertificateError, OtherError};
 
 /// rustls chooses the TLS alert by the variant, so its own variants are used where one fits.
@@ -10,7 +11,7 @@ pub type Refusal = CertificateError;
 
 /// The cause and the fix, for rejections that rustls has no variant for.
 #[derive(Debug, thiserror::Error)]
-#[error("invalid peer certificate: {0}")]
+#[error("{}", message::invalid_certificate(.0))]
 struct Reason(String);
 
 pub fn because(reason: String) -> Refusal {

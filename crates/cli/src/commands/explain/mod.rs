@@ -1,9 +1,9 @@
 //! `pontoon explain CODE`: prints an error's meaning, its usual cause and a suggested fix.
 //!
 //! API errors and their meanings come from [`pontoon_proto::error`], and their causes and fixes from
-//! [`advice`](mod@advice). All other messages of the server and the command line are in [`others`] and
-//! [`startup`]. A code is the error's name in kebab case: `NoSpace` is `no-space`. The command line prints
-//! the code with each error.
+//! [`advice`](mod@advice). All other messages are declared in [`pontoon_proto::message`], and explained in
+//! [`others`] and [`startup`]. A code is the name of the error or topic in kebab case: `NoSpace` is
+//! `no-space`. The command line prints the code with each error.
 
 mod advice;
 mod others;
@@ -12,9 +12,10 @@ mod startup;
 use std::process::ExitCode;
 
 use pontoon_proto::error::Error;
+use pontoon_proto::message::Topic;
 
 use self::advice::advice;
-use self::others::{ALIASES, OTHERS};
+use self::others::OTHERS;
 use self::startup::STARTUP;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -59,19 +60,16 @@ pub fn run(args: Args) -> Result<ExitCode, CommandError> {
     }
 }
 
-/// The code of the error that a message contains. If several texts match, the longest wins.
+/// The code of the error that a message contains.
 pub fn error_code_in(message: &str) -> Option<String> {
-    let own = Error::ALL.iter().map(|error| (error.text(), kebab(error.name())));
-    let others = OTHERS
-        .iter()
-        .chain(STARTUP)
-        .flat_map(|other| other.texts.iter().map(|text| (*text, other.code.to_string())));
-    let aliases = ALIASES.iter().map(|(text, error)| (*text, kebab(error.name())));
-    let matching = own
-        .chain(others)
-        .chain(aliases)
-        .filter(|(text, _)| message.contains(text));
-    matching.max_by_key(|(text, _)| text.len()).map(|(_, code)| code)
+    Topic::find(message).map(code_of)
+}
+
+fn code_of(topic: Topic) -> String {
+    match topic {
+        Topic::Api(error) => kebab(error.name()),
+        topic => kebab(&format!("{topic:?}")),
+    }
 }
 
 struct Explanation {
@@ -111,8 +109,8 @@ fn explanations() -> Vec<Explanation> {
         }
     });
     let others = OTHERS.iter().chain(STARTUP).map(|other| Explanation {
-        code: other.code.to_string(),
-        text: other.texts[0].to_string(),
+        code: code_of(other.topic),
+        text: other.topic.title().to_string(),
         grpc: other.grpc.to_string(),
         meaning: other.meaning.to_string(),
         cause: other.cause,
@@ -135,7 +133,6 @@ fn kebab(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::path::Path;
 
     use super::*;
 
@@ -159,70 +156,11 @@ mod tests {
         assert!(codes.len() > Error::ALL.len(), "{codes:?}");
     }
 
-    /// The first string literal inside the parentheses that `source` begins with. Each `{…}` is replaced by
-    /// an X.
-    fn first_text(source: &str) -> Option<String> {
-        let mut depth = 0;
-        let mut text = String::new();
-        let mut in_text = false;
-        let mut in_placeholder = false;
-        let mut letters = source.chars();
-        while let Some(letter) = letters.next() {
-            match letter {
-                '"' if in_text => return Some(text),
-                '"' => in_text = true,
-                '\\' if in_text => text.extend(letters.next()),
-                '{' if in_text => in_placeholder = true,
-                '}' if in_placeholder => {
-                    in_placeholder = false;
-                    text.push('X');
-                }
-                _ if in_placeholder => {}
-                _ if in_text => text.push(letter),
-                '(' => depth += 1,
-                ')' if depth == 1 => return None,
-                ')' => depth -= 1,
-                _ => {}
-            }
-        }
-        None
-    }
-
     #[test]
-    fn every_status_message_has_an_explanation() {
-        let server = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src");
-        let mut dirs = vec![server.join("api"), server.join("http")];
-        let mut unknown = Vec::new();
-        let mut known = 0;
-        while let Some(dir) = dirs.pop() {
-            for entry in std::fs::read_dir(dir).unwrap() {
-                let path = entry.unwrap().path();
-                if path.is_dir() {
-                    dirs.push(path);
-                    continue;
-                }
-                let source = std::fs::read(&path).unwrap();
-                let source = String::from_utf8_lossy(&source);
-                let product = source.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-                for call in product.split("Status::").skip(1) {
-                    let arguments = call.trim_start_matches(|c: char| c.is_ascii_lowercase() || c == '_');
-                    let Some(text) = arguments.strip_prefix('(').and_then(|_| first_text(arguments)) else {
-                        continue;
-                    };
-                    // Skip messages that only wrap another error.
-                    let own = text.replace('X', "").replace("pontoon", "");
-                    if own.trim_matches([' ', ':']).is_empty() {
-                        continue;
-                    }
-                    match error_code_in(&text) {
-                        Some(_) => known += 1,
-                        None => unknown.push(format!("{}: {text}", path.display())),
-                    }
-                }
-            }
-        }
-        assert!(unknown.is_empty(), "{unknown:#?}");
-        assert!(known > 20, "only {known} texts were found");
+    fn declared_and_explained_codes_are_the_same() {
+        let declared = pontoon_proto::message::phrases().map(|(topic, _)| code_of(topic));
+        let explained = explanations().into_iter().map(|explanation| explanation.code);
+        assert_eq!(BTreeSet::from_iter(declared), BTreeSet::from_iter(explained));
     }
 
     #[test]

@@ -1,12 +1,10 @@
-//! Messages that are not in [`pontoon_proto::error`]: client errors, HTTP errors and rare cases.
+//! Explanations for [`pontoon_proto::message`]: client errors, HTTP errors and rare cases.
 
-use pontoon_proto::error::Error;
+use pontoon_proto::message::Topic;
 
 /// The explanation for a group of related messages.
 pub(super) struct Other {
-    pub code: &'static str,
-    /// Substrings that identify the messages. The first one is displayed for the whole group.
-    pub texts: &'static [&'static str],
+    pub topic: Topic,
     /// The gRPC status code.
     pub grpc: &'static str,
     pub meaning: &'static str,
@@ -14,22 +12,9 @@ pub(super) struct Other {
     pub next: &'static str,
 }
 
-/// Alternative messages for API errors.
-pub(super) const ALIASES: [(&str, Error); 7] = [
-    // For some methods, etcd returns the error without its usual prefix.
-    ("auth: permission denied", Error::PermissionDenied),
-    ("received message larger than max", Error::RequestTooLarge),
-    ("an object is longer than", Error::RequestTooLarge),
-    ("is compacted", Error::Compacted),
-    ("RAFT NO LEADER", Error::NoLeader),
-    ("database space exceeded", Error::NoSpace),
-    ("ALARM NOSPACE", Error::NoSpace),
-];
-
 pub(super) const OTHERS: &[Other] = &[
     Other {
-        code: "unreachable",
-        texts: &["cannot reach", "transport error", "closed the connection"],
+        topic: Topic::Unreachable,
         grpc: "none",
         meaning: "The client could not connect to any endpoint. Nothing was sent.",
         cause: "No member is running there, the address is wrong, a firewall blocks the connection, or one \
@@ -38,32 +23,14 @@ pub(super) const OTHERS: &[Other] = &[
              local test cluster, run pontoon cluster.",
     },
     Other {
-        code: "not-grpc",
-        texts: &[
-            "h2 protocol error",
-            "did not respond with HTTP/2",
-            "check that this is a client port",
-        ],
+        topic: Topic::NotGrpc,
         grpc: "none",
         meaning: "The port accepts connections, but does not serve plaintext gRPC.",
         cause: "The member's port uses TLS, or another program is listening on it.",
         next: "Use an https:// endpoint with --cacert. Run pontoon doctor for details.",
     },
     Other {
-        code: "tls",
-        texts: &[
-            "one side uses TLS, the other does not",
-            "presented no certificate, but one is required",
-            "the other side requires a certificate",
-            "does not trust the CA of the certificate",
-            "refused the certificate presented to it",
-            "the certificate presented to the other side has expired",
-            "the two sides have no",
-            "not signed by a trusted CA",
-            "invalid peer certificate",
-            "the certificate has expired",
-            "the certificate is not valid yet",
-        ],
+        topic: Topic::Tls,
         grpc: "none",
         meaning: "The TLS handshake failed. Nothing was sent.",
         cause: "The endpoint uses http:// instead of https://, or a certificate is missing, \
@@ -73,21 +40,14 @@ pub(super) const OTHERS: &[Other] = &[
              -text -in FILE to see a certificate's names and expiry date.",
     },
     Other {
-        code: "deadline-exceeded",
-        texts: &["context deadline exceeded", "Timeout expired"],
+        topic: Topic::DeadlineExceeded,
         grpc: "DeadlineExceeded",
         meaning: "No response arrived within --command-timeout. A write may or may not have been applied.",
         cause: "The cluster has no quorum, a disk or the network is slow, or the range is very large.",
         next: "Run pontoon endpoint health --cluster. Check whether the write took effect before you retry.",
     },
     Other {
-        code: "not-served",
-        texts: &[
-            "unknown method",
-            "unknown service",
-            "streams in key order",
-            "needs no preparation",
-        ],
+        topic: Topic::NotServed,
         grpc: "Unimplemented",
         meaning: "This version does not support the RPC, or does not support these options.",
         cause: "The client uses a newer API, the method name is misspelled, or Pontoon does \
@@ -95,22 +55,7 @@ pub(super) const OTHERS: &[Other] = &[
         next: "See docs/reference/etcd-api.md for the supported RPCs, and for alternatives to the others.",
     },
     Other {
-        code: "bad-parameter",
-        texts: &[
-            "; supported parameters: ",
-            "= must be true or false",
-            "= must be a number",
-            "kind must be ALL, PUTS or DELETES",
-            "before= must be a revision",
-            "before= requires the parameter history",
-            "at= must be an RFC 3339 time",
-            "at= is in the future",
-            "cannot be combined; remove one of them",
-            "= must be a hexadecimal lease ID",
-            "writes support only If-None-Match",
-            "If-Match must be an ETag",
-            "a precondition applies to a single key",
-        ],
+        topic: Topic::BadParameter,
         grpc: "InvalidArgument",
         meaning: "A request to /kv/ has an unknown or invalid parameter or header. The request \
              had no effect.",
@@ -118,8 +63,7 @@ pub(super) const OTHERS: &[Other] = &[
         next: "See docs/reference/http.md for the parameters of each method.",
     },
     Other {
-        code: "bad-json",
-        texts: &["duplicate field", "invalid base64", "invalid type: "],
+        topic: Topic::BadJson,
         grpc: "InvalidArgument",
         meaning: "The JSON body does not match the request message, so the request had no effect. The error \
              begins with the field name.",
@@ -127,20 +71,14 @@ pub(super) const OTHERS: &[Other] = &[
         next: "Encode keys and values (printf foo | base64), or use /kv/, which accepts them unencoded.",
     },
     Other {
-        code: "precondition-failed",
-        texts: &["the precondition does not hold"],
+        topic: Topic::PreconditionFailed,
         grpc: "none",
         meaning: "The key does not satisfy If-Match or If-None-Match. Nothing was written.",
         cause: "Another client wrote or deleted the key after it was read.",
         next: "Read the key again, and retry with its new ETag.",
     },
     Other {
-        code: "slow-client",
-        texts: &[
-            "timed out reading the request body",
-            "the client read no data",
-            "the client stalled for",
-        ],
+        topic: Topic::SlowClient,
         grpc: "Cancelled",
         meaning: "The client was too slow to send its request or to read the response, so the \
              member canceled the request.",
@@ -148,8 +86,7 @@ pub(super) const OTHERS: &[Other] = &[
         next: "Retry the request. Members do not hold resources for stalled clients.",
     },
     Other {
-        code: "bad-follow-request",
-        texts: &["this member belongs to cluster", "the stream has no request"],
+        topic: Topic::BadFollowRequest,
         grpc: "FailedPrecondition, InvalidArgument",
         meaning: "A member rejected a request for its stream of changes, which the archiver reads.",
         cause: "The endpoints belong to different clusters, the cluster was restored from a backup, or a \
@@ -157,24 +94,21 @@ pub(super) const OTHERS: &[Other] = &[
         next: "Check that --endpoints lists the members of one cluster.",
     },
     Other {
-        code: "missing-message",
-        texts: &["Missing request message"],
+        topic: Topic::MissingMessage,
         grpc: "Internal",
         meaning: "A gRPC call ended without a message. It had no effect.",
         cause: "A custom client or a proxy sent only the headers.",
         next: "Send one length-prefixed message, even if all of its fields are empty.",
     },
     Other {
-        code: "bad-timeout",
-        texts: &["malformed grpc-timeout"],
+        topic: Topic::BadTimeout,
         grpc: "Internal",
         meaning: "The grpc-timeout header is not a valid duration. The request had no effect.",
         cause: "The client sets the header manually.",
         next: "Use at most eight digits and a unit: 500m is 500 milliseconds, and 5S is 5 seconds.",
     },
     Other {
-        code: "session-expired",
-        texts: &["mutex: session is expired", "session expired"],
+        topic: Topic::SessionExpired,
         grpc: "Unknown",
         meaning: "The lease of a lock holder or waiter has expired. Another client may hold the lock.",
         cause: "The program was paused or partitioned for longer than the lease's TTL.",
@@ -182,44 +116,35 @@ pub(super) const OTHERS: &[Other] = &[
              longer pauses.",
     },
     Other {
-        code: "election",
-        texts: &[
-            "election: no leader",
-            "election: not leader",
-            "\"leader\" field must be provided",
-        ],
+        topic: Topic::Election,
         grpc: "Unknown",
         meaning: "The election has no leader, or the caller is not the leader.",
         cause: "The leader has resigned, or its lease has expired.",
         next: "Run pontoon elect --listen NAME to see the leader, and campaign again.",
     },
     Other {
-        code: "no-history",
-        texts: &["the server does not record history"],
+        topic: Topic::NoHistory,
         grpc: "Unimplemented",
         meaning: "The server has no History service, so it cannot list versions or resolve a time.",
         cause: "The endpoint is etcd, or a member that runs an older version of Pontoon.",
         next: "Use get, diff or revert with --rev, or upgrade all members.",
     },
     Other {
-        code: "time-not-recorded",
-        texts: &["no time is recorded for revision"],
+        topic: Topic::TimeNotRecorded,
         grpc: "none",
         meaning: "The time precedes the first revision that has a recorded time.",
         cause: "The earlier revisions were written by etcd, or before all members were upgraded.",
         next: "Find the revision with pontoon history KEY, and use --rev.",
     },
     Other {
-        code: "future-stamp",
-        texts: &["has a recorded time in the future"],
+        topic: Topic::FutureStamp,
         grpc: "none",
         meaning: "The time cannot be resolved reliably, because the next revision's time is in the future.",
         cause: "The leader's clock was ahead when it wrote that revision, or this machine's clock is behind.",
         next: "Find the revision with pontoon history KEY, and use --rev. Synchronize the clocks.",
     },
     Other {
-        code: "revert-conflict",
-        texts: &["a key in the plan was changed concurrently"],
+        topic: Topic::RevertConflict,
         grpc: "none",
         meaning: "A transaction of the revert was not applied, because it would have overwritten a newer \
              change.",
@@ -228,39 +153,28 @@ pub(super) const OTHERS: &[Other] = &[
              client and review a new plan.",
     },
     Other {
-        code: "revert-too-large",
-        texts: &["is too large for one transaction"],
+        topic: Topic::RevertTooLarge,
         grpc: "none",
         meaning: "The revert exceeds the members' --max-txn-ops or --max-request-bytes.",
         cause: "The plan has more than 128 keys or 1.5 MiB, which are the default limits.",
         next: "Add --in-batches, which is not atomic, or revert a longer prefix, or raise the limits.",
     },
     Other {
-        code: "backup-failed",
-        texts: &[
-            "cannot write the backup",
-            "cannot read the backup",
-            "the backup is not complete",
-        ],
+        topic: Topic::BackupFailed,
         grpc: "Internal",
         meaning: "The member could not write or read its temporary backup file. The member keeps running.",
         cause: "The member's disk is full.",
         next: "Free up space on the disk that holds its --data-dir, or take the backup from another member.",
     },
     Other {
-        code: "backup-interrupted",
-        texts: &[
-            "the connection was lost during the backup",
-            "stopped sending the backup",
-        ],
+        topic: Topic::BackupInterrupted,
         grpc: "none",
         meaning: "The transfer of a backup did not finish. An existing file of that name is unchanged.",
         cause: "The member stopped or restarted, or the network failed.",
         next: "Save the backup again, from any member.",
     },
     Other {
-        code: "no-room-to-defragment",
-        texts: &["defragmenting needs"],
+        topic: Topic::NoRoomToDefragment,
         grpc: "ResourceExhausted",
         meaning: "There is not enough disk space for the copy that defragmentation writes. \
              Nothing was changed.",
@@ -268,12 +182,7 @@ pub(super) const OTHERS: &[Other] = &[
         next: "Free up space, or compact first: the copy contains only the retained data.",
     },
     Other {
-        code: "downgrade",
-        texts: &[
-            "invalid downgrade target version",
-            "wrong downgrade target version format",
-            "no inflight downgrade job",
-        ],
+        topic: Topic::Downgrade,
         grpc: "InvalidArgument",
         meaning: "The downgrade request is invalid.",
         cause: "The target is not the version immediately before the cluster's, or there is no \
@@ -281,12 +190,7 @@ pub(super) const OTHERS: &[Other] = &[
         next: "See docs/operating/upgrades.md for how to roll back to an older build.",
     },
     Other {
-        code: "internal",
-        texts: &[
-            "the leader sent an unexpected reply",
-            "a response is malformed",
-            "this member is not ready",
-        ],
+        topic: Topic::Internal,
         grpc: "Internal",
         meaning: "A member received a message that it cannot interpret, or is in an unexpected state.",
         cause: "The members' versions are too far apart.",

@@ -1,11 +1,12 @@
 //! Messages of a member that takes over etcd's data, starts from a backup, or cannot use its own data.
 
+use pontoon_proto::message::Topic;
+
 use super::others::Other;
 
 pub(super) const STARTUP: &[Other] = &[
     Other {
-        code: "takeover-failed",
-        texts: &["cannot take over"],
+        topic: Topic::TakeoverFailed,
         grpc: "none",
         meaning: "The data directory has etcd's data, which Pontoon could not convert. etcd's files are \
                   unchanged.",
@@ -13,22 +14,14 @@ pub(super) const STARTUP: &[Other] = &[
         next: "Fix the cause and start again, or start etcd again; see docs/operating/from-etcd.md.",
     },
     Other {
-        code: "etcd-running",
-        texts: &["etcd is still running"],
+        topic: Topic::EtcdRunning,
         grpc: "none",
         meaning: "Another process has locked etcd's database, so it can't be taken over.",
         cause: "systemd or the kubelet restarted etcd.",
         next: "Stop etcd on all members, then start Pontoon.",
     },
     Other {
-        code: "etcd-database-incomplete",
-        texts: &[
-            "writes that its database lacks",
-            "etcd's database is older than its WAL",
-            "etcd's WAL ends before",
-            "etcd's WAL is damaged",
-            "cannot determine etcd's members",
-        ],
+        topic: Topic::EtcdDatabaseIncomplete,
         grpc: "none",
         meaning: "etcd's database may lack acknowledged writes, so Pontoon does not serve it.",
         cause: "etcd crashed or was stopped during writes, or it is etcd 3.4 and the last write was not a \
@@ -36,8 +29,7 @@ pub(super) const STARTUP: &[Other] = &[
         next: "Start etcd again on all members, put any key, shut etcd down gracefully, and start Pontoon.",
     },
     Other {
-        code: "etcd-wal-missing",
-        texts: &["etcd's WAL was not found"],
+        topic: Topic::EtcdWalMissing,
         grpc: "none",
         meaning: "Without the WAL, Pontoon can't determine etcd's members or check that the database is \
                   complete.",
@@ -46,12 +38,7 @@ pub(super) const STARTUP: &[Other] = &[
                database.",
     },
     Other {
-        code: "takeover-waiting",
-        texts: &[
-            "waiting for etcd's voters",
-            "which has the newest data",
-            "the data of a different etcd cluster",
-        ],
+        topic: Topic::TakeoverWaiting,
         grpc: "none",
         meaning: "The new cluster starts once all of etcd's voters run Pontoon at the peer URLs that etcd \
                   stored.",
@@ -60,11 +47,7 @@ pub(super) const STARTUP: &[Other] = &[
                again and remove the member.",
     },
     Other {
-        code: "takeover-left-out",
-        texts: &[
-            "is not in etcd's member list",
-            "already belongs to Pontoon cluster",
-        ],
+        topic: Topic::TakeoverLeftOut,
         grpc: "none",
         meaning: "This member's etcd data is not part of the new cluster.",
         cause: "The member was removed from etcd or never caught up, or a backup was restored on this member \
@@ -73,12 +56,7 @@ pub(super) const STARTUP: &[Other] = &[
                a backup, restore it on all members.",
     },
     Other {
-        code: "members-differ",
-        texts: &[
-            "restored from different backups",
-            "etcd's members have inconsistent data",
-            "a quorum of etcd's voters has no data",
-        ],
+        topic: Topic::MembersDiffer,
         grpc: "none",
         meaning: "The members can't determine which data the new cluster should start with, so none of them \
                   serves.",
@@ -88,8 +66,7 @@ pub(super) const STARTUP: &[Other] = &[
                start the others with their data directories moved aside.",
     },
     Other {
-        code: "two-members",
-        texts: &["holds two members"],
+        topic: Topic::TwoMembers,
         grpc: "none",
         meaning: "The data directory has a Pontoon member and other data. Serving either one could lose \
                   writes.",
@@ -99,8 +76,7 @@ pub(super) const STARTUP: &[Other] = &[
                describes.",
     },
     Other {
-        code: "etcd-fenced",
-        texts: &["member/snap/.touch: not a directory"],
+        topic: Topic::EtcdFenced,
         grpc: "none",
         meaning: "etcd refused to start on a data directory that Pontoon uses, where it would have served \
                   stale data.",
@@ -108,8 +84,7 @@ pub(super) const STARTUP: &[Other] = &[
         next: "Run Pontoon again, or follow Back to etcd in docs/operating/from-etcd.md.",
     },
     Other {
-        code: "data-damaged",
-        texts: &["no healthy copy was found", "times in a row: replace its disk"],
+        topic: Topic::DataDamaged,
         grpc: "none",
         meaning: "A file of the member's state or snapshot is damaged, and the member could not repair it.",
         cause: "The disk is failing, and no other member provided a healthy copy, or the damage keeps coming \
@@ -117,8 +92,7 @@ pub(super) const STARTUP: &[Other] = &[
         next: "Start another member and then this one, or restore a backup; see docs/operating/members.md.",
     },
     Other {
-        code: "data-rolled-back",
-        texts: &["is an older copy of this member's data"],
+        topic: Topic::DataRolledBack,
         grpc: "none",
         meaning: "The member has lost votes or writes that it acknowledged, so it must not resume.",
         cause: "Its data directory was restored from a VM snapshot or a file copy.",
@@ -126,11 +100,7 @@ pub(super) const STARTUP: &[Other] = &[
                Otherwise see docs/operating/members.md.",
     },
     Other {
-        code: "member-copied",
-        texts: &[
-            "is a copy of a member that is still running",
-            "another process is running as member",
-        ],
+        topic: Topic::MemberCopied,
         grpc: "none",
         meaning: "Two processes have the same member id. The cluster keeps the one at the member's known \
                   address.",
@@ -139,8 +109,7 @@ pub(super) const STARTUP: &[Other] = &[
                docs/operating/backups.md.",
     },
     Other {
-        code: "voters-rolled-back",
-        texts: &["has writes that the voters have lost, because"],
+        topic: Topic::VotersRolledBack,
         grpc: "none",
         meaning: "A read replica or learner has writes that the voters no longer have, so it cannot follow \
                   them.",

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{ListHistoryResponse, SummarizeResponse};
 
 use super::filter::Filter;
@@ -142,10 +143,7 @@ impl Notes {
         if self.more {
             output::error_line("there are older changes; raise --limit to see them");
         } else if self.compacted > min_revision {
-            output::error_line(format!(
-                "history before revision {} is compacted; if the cluster has an archive, use --archive",
-                self.compacted
-            ));
+            output::error_line(message::versions_compacted(self.compacted));
         }
     }
 }

@@ -15,6 +15,7 @@ mod search;
 
 use bytes::Bytes;
 use pontoon_client::ClientError;
+use pontoon_proto::message;
 use serde_json::Value;
 use tonic::Code;
 
@@ -87,17 +88,14 @@ fn is_unimplemented(error: &ClientError) -> bool {
 /// Converts an error from the History service.
 fn service_error(error: ClientError) -> CommandError {
     if is_unimplemented(&error) {
-        CommandError::other(
-            "the server does not record history, because it is etcd or an older Pontoon; `get`, `diff` and \
-             `revert` still work with --rev",
-        )
+        CommandError::other(message::no_history())
     } else {
         error.into()
     }
 }
 
 fn compacted_error(revision: i64) -> CommandError {
-    CommandError::other(format!("revision {revision} is compacted; {USE_THE_ARCHIVE}"))
+    CommandError::other(message::revision_compacted(revision, USE_THE_ARCHIVE))
 }
 
 /// Formats a count such as `1 key` or `2 keys`.

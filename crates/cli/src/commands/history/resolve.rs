@@ -3,6 +3,7 @@
 //! Times come from the leaders' clocks, which may have been wrong. So the user always sees the revision and
 //! its recorded time, and a result that a clock in the future has distorted is rejected.
 
+use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::revision_at_response::Outcome;
 use pontoon_proto::pb::pontoon::client::{RevisionAtRequest, RevisionAtResponse};
 
@@ -41,14 +42,12 @@ fn report(time: Time, found: &RevisionAtResponse) -> Result<i64, CommandError> {
             output::error_line(format!("{time} is {}", describe(found)));
             Ok(revision)
         }
-        Outcome::Compacted => Err(CommandError::other(format!(
-            "{time} is before the retained history, which is compacted up to {}; {USE_THE_ARCHIVE}",
-            describe(found)
+        Outcome::Compacted => Err(CommandError::other(message::time_compacted(
+            time,
+            describe(found),
+            USE_THE_ARCHIVE,
         ))),
-        Outcome::NotRecorded => Err(CommandError::other(format!(
-            "no time is recorded for revision {revision} or earlier, so {time} cannot be resolved; use \
-             --rev {revision} for the last of those revisions"
-        ))),
+        Outcome::NotRecorded => Err(CommandError::other(message::time_not_recorded(revision, time))),
     }
 }
 
@@ -97,11 +96,9 @@ async fn look_up(context: &Context, time: Time) -> Result<RevisionAtResponse, Co
 /// A revision with a time in the future may really have been written before the requested time.
 fn check_successor(found: &RevisionAtResponse, now: Time) -> Result<(), CommandError> {
     if found.next_time_ms > now.millis + CLOCK_SKEW_MS {
-        return Err(CommandError::other(format!(
-            "revision {} has a recorded time in the future, {}, so the leader's clock or this machine's is \
-             unreliable; find the revision with `pontoon history KEY`, and use --rev",
+        return Err(CommandError::other(message::future_stamp(
             found.revision + 1,
-            format_time(found.next_time_ms)
+            format_time(found.next_time_ms),
         )));
     }
     Ok(())

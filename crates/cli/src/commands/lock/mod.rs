@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_client::{MutexGuard, Session, StreamExt, retry};
 use pontoon_proto::lock_queue::{oldest_key, prefix};
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use rustix::process::Signal;
 
@@ -200,7 +201,7 @@ async fn run_command(
         exit_code(job.kill().await)?;
     }
     // Printing blocks on a full pipe or a paused terminal, so it must not come before the job is stopped.
-    output::error_line("Error: session expired: the lock was lost, so the command was terminated");
+    output::error_line(message::locked_command_terminated());
     // Ignore the command's exit code: part of its work was done without the lock.
     Ok(ExitCode::from(exit::ERROR))
 }

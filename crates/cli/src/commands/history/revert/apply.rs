@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pontoon_client::Client;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::TxnRequest;
 
 use super::plan::{Plan, Step};
@@ -166,11 +167,9 @@ pub async fn in_batches(
                 max_bytes = writes.iter().map(Write::bytes).sum::<usize>() / 2;
             }
             Err(Failure::TooLarge(_)) => {
-                return Err(CommandError::other(format!(
-                    "the value of {} is too large for one transaction; raise the members' \
-                     --max-request-bytes, or restore this key with `pontoon put`",
-                    quote(&writes[0].key)
-                )));
+                return Err(CommandError::other(message::revert_value_too_large(quote(
+                    &writes[0].key,
+                ))));
             }
             Err(Failure::Conflict) => {
                 for key in writer.changed_keys(writes).await? {

@@ -21,6 +21,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use pontoon_proto::error::Error;
+use pontoon_proto::message;
 
 use self::apply::{Applied, Batch, DEFAULT_REQUEST_BYTES};
 use self::command_line::CommandLines;
@@ -283,7 +284,7 @@ async fn print_next_step(
         None => true,
     };
     if needs_batches {
-        output::error_line("The plan is too large for one transaction. In batches, it is not atomic.");
+        output::error_line(message::revert_needs_batches());
     } else if !in_batches && whole_plan.is_some_and(|batch| batch.bytes() > DEFAULT_REQUEST_BYTES) {
         output::error_line(
             "The plan exceeds the default --max-request-bytes, so it may need --in-batches, which is not \
@@ -308,16 +309,8 @@ async fn apply_at_once(
         None => Err(Failure::TooLarge(Limit::Bytes)),
     };
     let (applied, skipped) = result.map_err(|failure| match failure {
-        Failure::TooLarge(_) => CommandError::other(format!(
-            "the plan is too large for one transaction, so nothing was written\n\
-             To apply it in batches, which is not atomic: {}",
-            commands.apply(true)
-        )),
-        Failure::Conflict => CommandError::other(format!(
-            "a key in the plan was changed concurrently, so nothing was written\n\
-             To revert the other keys: {}",
-            commands.apply(false)
-        )),
+        Failure::TooLarge(_) => CommandError::other(message::revert_too_large(commands.apply(true))),
+        Failure::Conflict => CommandError::other(message::revert_conflict(commands.apply(false))),
         Failure::Request(error) if error.is_retryable() => {
             let mut error = CommandError::from(error);
             error.message += "\nThe plan may or may not have been applied. It is safe to retry: ";
