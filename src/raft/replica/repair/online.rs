@@ -26,6 +26,9 @@ use tokio::time::{Instant, sleep};
 use super::RepairSource;
 use super::copies::{MAX_SPANS, fetch_versions};
 use super::damaged_state::would_restore_any;
+use super::decision::online::{
+    RebuildStep, Remainder, Replacement, SnapshotStep, decide_rebuild, decide_snapshot,
+};
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
@@ -109,9 +112,7 @@ impl OnlineRepair {
         let lost = store.placeholders(Revision::default(), usize::MAX);
         let revisions = lost.iter().map(|placeholder| placeholder.meta.revision).collect();
         let repair = self.clone();
-        if !lost.is_empty()
-            && threads::spawn_blocking(move || repair.would_rebuild_restore(&revisions)).await??
-        {
+        if threads::spawn_blocking(move || repair.needs_rebuild(&revisions)).await?? {
             return Err(io::Error::other(what));
         }
         store.end_repair();
@@ -163,14 +164,28 @@ impl OnlineRepair {
     }
 
     /// Whether rebuilding the state from the snapshot and the log would restore any of these versions.
-    fn would_rebuild_restore(&self, lost: &BTreeSet<Revision>) -> io::Result<bool> {
-        let Some(current) = self.snapshots.current() else {
-            return Ok(true);
+    fn needs_rebuild(&self, lost: &BTreeSet<Revision>) -> io::Result<bool> {
+        let current = self.snapshots.current();
+        let mut found = Remainder {
+            has_lost_versions: !lost.is_empty(),
+            has_snapshot: current.is_some(),
+            has_whole_log: self.wal.prefix_at(0).is_some(),
+            is_snapshot_damaged: None,
+            snapshot_restores_any: None,
         };
-        // A start replays the whole log only instead of a damaged snapshot.
-        let has_whole_log = self.wal.prefix_at(0).is_some();
-        Ok((has_whole_log && self.snapshots.verify_values().is_err())
-            || would_restore_any(&current.snapshot, Some(lost))?)
+        loop {
+            match decide_rebuild(found) {
+                RebuildStep::VerifySnapshot => {
+                    found.is_snapshot_damaged = Some(self.snapshots.verify_values().is_err());
+                }
+                RebuildStep::SearchSnapshot => {
+                    let current = current.as_ref().expect("only an existing snapshot is searched");
+                    found.snapshot_restores_any = Some(would_restore_any(&current.snapshot, Some(lost))?);
+                }
+                RebuildStep::Restart => return Ok(true),
+                RebuildStep::KeepServing => return Ok(false),
+            }
+        }
     }
 
     /// Waits for as long as the disk has no room. Returns early after new damage, whose repair repeats this.
@@ -179,29 +194,34 @@ impl OnlineRepair {
             return Ok(());
         };
         let applied = *self.applied.borrow();
-        let is_outdated = || {
+        while self.view.is_running() {
             let last = self.snapshots.last_log_id();
-            last == old.last_log_id || last.is_some_and(|last| last.index < applied)
-        };
-        while is_outdated() && self.view.is_running() && !self.reader.store().is_repairing() {
+            let step = decide_snapshot(Replacement {
+                is_replaced: last != old.last_log_id && last.is_none_or(|last| last.index >= applied),
+                has_new_damage: self.reader.store().is_repairing(),
+                has_new_entries: old
+                    .last_log_id
+                    .is_none_or(|last| *self.applied.borrow() > last.index),
+            });
             let (total, exclusive) = self.reader.snapshot_bytes();
-            if old
-                .last_log_id
-                .is_none_or(|last| *self.applied.borrow() > last.index)
-            {
-                if self.snapshots.has_space(total, exclusive) {
+            match step {
+                SnapshotStep::Finish => break,
+                SnapshotStep::Take if self.snapshots.has_space(total, exclusive) => {
                     // An error means that Raft has stopped, which ends the loop.
                     let _ = self.raft.trigger().snapshot().await;
                 }
-            } else if self.snapshots.has_space(total, total)
-                && let Ok((source, last)) = backup(&self.raft).await
-                && last == old.last_log_id
-            {
-                // openraft takes no second snapshot of the same entry.
-                let snapshots = self.snapshots.clone();
-                let written = threads::spawn_blocking(move || snapshots.rewrite(&old, source)).await?;
-                let has_new_damage = self.reader.store().is_repairing();
-                return if has_new_damage { Ok(()) } else { written };
+                SnapshotStep::Rewrite if self.snapshots.has_space(total, total) => {
+                    if let Ok((source, last)) = backup(&self.raft).await
+                        && last == old.last_log_id
+                    {
+                        let snapshots = self.snapshots.clone();
+                        let written =
+                            threads::spawn_blocking(move || snapshots.rewrite(&old, source)).await?;
+                        let has_new_damage = self.reader.store().is_repairing();
+                        return if has_new_damage { Ok(()) } else { written };
+                    }
+                }
+                SnapshotStep::Take | SnapshotStep::Rewrite => {}
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -9,8 +9,9 @@
 //! 3. **A repair that makes progress does not time out.**
 //! 4. **Values are given up last,** when no peer has provided anything for the whole timeout.
 //!
-//! [`Need`] defines when a snapshot suffices.
+//! [`Need`] defines when a snapshot suffices, and [`online`] has the decisions of a running member.
 
+pub(super) mod online;
 #[cfg(test)]
 mod tests;
 

@@ -1,5 +1,6 @@
 //! Runs each decision to its end, for every combination of results that its sources can have.
 
+use super::online::*;
 use super::*;
 use crate::raft::entry::new_log_id;
 
@@ -104,6 +105,59 @@ fn values_are_given_up_only_when_no_snapshot_can_be_expected() {
             [false, _, _, false] => vec![TryPlaceholders, Fail("refused".into())],
         });
         assert_eq!(remote_steps(Copies::Nothing, case), expected, "{case:?}");
+    }
+}
+
+#[test]
+fn running_member_restarts_only_if_that_restores_a_version() {
+    for case in combinations::<5>() {
+        let [
+            has_lost_versions,
+            has_snapshot,
+            has_whole_log,
+            is_damaged,
+            restores,
+        ] = case;
+        let mut found = Remainder {
+            has_lost_versions,
+            has_snapshot,
+            has_whole_log,
+            is_snapshot_damaged: None,
+            snapshot_restores_any: None,
+        };
+        let restarts = loop {
+            match decide_rebuild(found) {
+                RebuildStep::VerifySnapshot => record(&mut found.is_snapshot_damaged, is_damaged),
+                RebuildStep::SearchSnapshot => record(&mut found.snapshot_restores_any, restores),
+                RebuildStep::Restart => break true,
+                RebuildStep::KeepServing => break false,
+            }
+            assert!(has_lost_versions && has_snapshot, "{case:?} reads the snapshot");
+        };
+        let replays_whole_log = !has_snapshot || (has_whole_log && is_damaged);
+        assert_eq!(
+            restarts,
+            has_lost_versions && (replays_whole_log || restores),
+            "{case:?}"
+        );
+    }
+}
+
+#[test]
+fn snapshot_is_replaced_only_from_an_intact_state() {
+    for case in combinations::<3>() {
+        let [is_replaced, has_new_damage, has_new_entries] = case;
+        let step = decide_snapshot(Replacement {
+            is_replaced,
+            has_new_damage,
+            has_new_entries,
+        });
+        let expected = match case {
+            [false, false, true] => SnapshotStep::Take,
+            [false, false, false] => SnapshotStep::Rewrite,
+            _ => SnapshotStep::Finish,
+        };
+        assert_eq!(step, expected, "{case:?}");
     }
 }
 
