@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use hyper_util::service::TowerToHyperService;
+use pontoon_proto::message;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -71,10 +72,7 @@ impl Restart {
         let previous = previous.filter(|_| uptime < HEALTHY_UPTIME);
         let count = previous.map_or(1, |previous| previous.count + 1);
         if count > MAX_RESTARTS {
-            return anyhow!(
-                "{damage}; this member was repaired {MAX_RESTARTS} times in a row: check its memory, start it \
-                 on a new disk, and keep the old one until the member has rejoined"
-            );
+            return anyhow!(message::repaired_too_often(damage, MAX_RESTARTS));
         }
         let members = replica.reader().members().into_iter();
         let others = members.filter(|member| member.id != replica.identity().member_id());

@@ -334,7 +334,11 @@ messages! {
     }
     Topic::DataDamaged => {
         no_healthy_copy(damage) = ["no healthy copy was found"] ": {damage}";
-        _ = ["times in a row: replace its disk"]; // Older builds.
+        repaired_too_often(damage, count) =
+            "{damage}; "
+            ["this member was repaired"]
+            " {count} times in a row: check its memory, start it on a new disk, and keep the old one until \
+             the member has rejoined";
     }
     Topic::DataRolledBack => {
         rolled_back(dir, witnesses, evidence, fix) =

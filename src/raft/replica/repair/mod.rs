@@ -44,6 +44,8 @@ mod startup;
 
 use std::io;
 
+use pontoon_proto::message;
+
 pub use self::copies::RepairService;
 pub use self::damage::{Damage, DamageKind};
 pub(in crate::raft) use self::damaged_state::would_restore_any;
@@ -84,7 +86,7 @@ impl std::fmt::Display for RepairSource {
 /// Why a member was not repaired.
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
-    #[error("no healthy copy was found: {0}")]
+    #[error("{}", message::no_healthy_copy(.0))]
     NoHealthyCopy(String),
     #[error("both copies of this member's vote are lost")]
     VoteLost,
