@@ -72,7 +72,7 @@ suite name: clients previous-release build
 test-ignored filter="": clients previous-release build
     PONTOON_PREVIOUS={{ previous_binary }} cargo test --locked --tests --no-fail-fast {{ filter }} -- --ignored --skip simulation::
 
-# Run the simulator with the fixed seeds, and check that it finds the injected bugs
+# Run the simulator with the fixed seeds and the written plans, and check that it finds the injected bugs
 test-simulator:
     cargo test --locked --lib simulation:: -- --ignored --nocapture --test-threads 1
 
@@ -166,6 +166,10 @@ simulate seconds="60" first_seed=`od -An -N4 -tu4 /dev/urandom | xargs` *cargo_f
 replay seed bug="" omit="":
     PONTOON_SEED={{ seed }} PONTOON_INJECTED_BUG='{{ bug }}' PONTOON_OMIT='{{ omit }}' \
         cargo test --lib simulated_clusters -- --ignored --nocapture
+
+# Run one of the simulator's written plans and print its trace, optionally with an injected bug
+plan name bug="":
+    PONTOON_PLAN={{ name }} PONTOON_INJECTED_BUG='{{ bug }}' cargo test --lib written_plans_pass -- --ignored --nocapture
 
 # Fuzz every parser for some time
 fuzz seconds="60":

@@ -30,7 +30,7 @@ run() { cargo test --locked --no-fail-fast "$1" -- --include-ignored "${@:2}"; }
 
 case "$*" in
 --list) suites ;;
-unit) run --lib --skip simulation::runner:: ;;
+unit) run --lib --skip simulation::runner:: --skip simulation::script:: ;;
 --gate)
     # The harness cannot select tests by the reason for which they are ignored.
     marked=$(find src crates tests/it -name '*.rs' -exec \

@@ -1,5 +1,5 @@
-# Runs the full tier, and searches for failures that its fixed seeds cannot find. Each test prints its seed. Add a
-# failing simulator seed to REGRESSION_SEEDS in src/simulation/runner.rs, together with the fix.
+# Runs the full tier, and searches for failures that its fixed seeds cannot find. Each test prints its seed. Turn a
+# failing simulator seed into a plan in src/simulation/plans, and commit it together with the fix.
 name: Nightly
 
 on:

@@ -161,7 +161,15 @@ impl Clients {
 
     /// A client of one member.
     pub fn client(&self, member: usize) -> Arc<Client> {
-        locks::client(&self.endpoints[member..=member], 0, self.options.clone())
+        self.client_of(&[member], self.options.timeout)
+    }
+
+    /// A client that tries these members in order.
+    pub fn client_of(&self, members: &[usize], timeout: Duration) -> Arc<Client> {
+        let endpoints = members.iter().map(|member| self.endpoints[*member].clone());
+        let mut options = self.options.clone();
+        options.timeout = timeout;
+        locks::client(&Vec::from_iter(endpoints), 0, options)
     }
 
     /// A client of all members but one.

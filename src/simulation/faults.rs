@@ -35,13 +35,13 @@ impl World {
         }
     }
 
-    fn start(&mut self, number: usize) {
+    pub(super) fn start(&mut self, number: usize) {
         if !self.members[number].is_running() {
             self.members[number].start();
         }
     }
 
-    fn begin(&mut self, fault: &Fault) {
+    pub(super) fn begin(&mut self, fault: &Fault) {
         if let Fault::FailedSync(member, _)
         | Fault::ReadErrors(member, _)
         | Fault::FullDisk(member, _)
@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    fn end(&mut self, fault: &Fault) {
+    pub(super) fn end(&mut self, fault: &Fault) {
         match fault {
             Fault::Kill(member) | Fault::LostDisk(member) => self.start(*member),
             Fault::PowerCut(all) => all.iter().for_each(|member| self.start(*member)),

@@ -65,6 +65,20 @@ impl Member {
         count
     }
 
+    /// Flips a bit of every occurrence of `needle` in the files whose paths contain `part`. Returns the count.
+    pub fn damage_text(&self, part: &str, needle: &[u8]) -> usize {
+        let mut count = 0;
+        let files = self.disk.files_below(&self.path("")).into_iter();
+        for path in files.filter(|path| path.to_string_lossy().contains(part)) {
+            let bytes = self.disk.disk().of(&path).cloned().unwrap_or_default();
+            for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(needle)) {
+                self.disk.flip_bit_at(&path, at + needle.len() / 2, 0);
+                count += 1;
+            }
+        }
+        count
+    }
+
     /// Flips a random bit of a segment that the snapshot covers. Returns its location.
     pub fn damage_covered_log(&self, rng: &mut StdRng) -> Option<String> {
         let number = *self.replica()?.scrubber().log().covered_segments().choose(rng)?;

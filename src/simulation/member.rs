@@ -301,6 +301,8 @@ fn settings(number: usize, plan: &Plan) -> Config {
     let arguments = settings
         .into_iter()
         .flat_map(|(name, value)| [name.to_string(), value]);
+    let flags = plan.flags.iter().filter(|(member, _)| *member == number);
+    let arguments = arguments.chain(flags.map(|(_, flag)| flag.clone()));
     let command = config::arguments(Command::new("serve"));
     let matches = command.get_matches_from(["serve".to_string()].into_iter().chain(arguments));
     let values = Values::gather(&matches, &|_| None, |_| unreachable!("no setting is a time")).unwrap();

@@ -14,7 +14,9 @@
 //! | `operator` | commands that change the membership |
 //! | [`ledger`] | checks that all members apply the same entries |
 //! | [`trace`] | the readable trace of a run |
-//! | [`runner`] | runs each seed in its own process, and shrinks failing runs |
+//! | [`process`] | gives each run its own deterministic process |
+//! | [`runner`] | runs seeds, and shrinks failing runs |
+//! | [`script`] | runs the written plans in `plans/` |
 //! | [`archive`] | a separate model test of the archiver and the archive's readers |
 //!
 //! See `docs/internals/simulation.md` for usage.
@@ -29,7 +31,9 @@ mod member;
 mod network;
 mod operator;
 mod plan;
+mod process;
 mod runner;
+mod script;
 #[allow(dead_code, reason = "shared with the integration tests, which use all of it")]
 mod support;
 mod trace;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use serde::Deserialize;
 
 /// The number of read replicas, for consecutive seeds.
 const READ_REPLICAS: [usize; 6] = [1, 0, 0, 0, 2, 0];
@@ -102,7 +103,7 @@ impl Clients {
 }
 
 /// A fault. Members are identified by their numbers.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub enum Fault {
     /// The process is killed.
     Kill(usize),
@@ -304,6 +305,8 @@ pub struct Plan {
     pub clients: BTreeSet<Clients>,
     /// Members that run the previous version until they restart.
     pub outdated: BTreeSet<usize>,
+    /// Further flags of `pontoon serve`, each with its member.
+    pub flags: Vec<(usize, String)>,
     /// When the last fault has ended.
     pub length: Duration,
     pub faults: Vec<Planned>,
@@ -368,6 +371,7 @@ impl Plan {
             keep_revisions: rng.random_ratio(1, 2).then(|| rng.random_range(1..100)),
             clients: Clients::random(rng),
             outdated: (0..members).filter(|_| rng.random_ratio(1, 4)).collect(),
+            flags: Vec::new(),
             length,
             faults,
             lasting_fault: LastingFault::from_seed(seed),

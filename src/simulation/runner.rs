@@ -1,57 +1,31 @@
-//! Runs each seed in its own process, in which the seed determines all randomness (`entropy.c`). A failing
-//! run is shrunk: it is repeated with fewer faults and clients for as long as it still fails.
+//! Runs the plans of seeds. A failing run is shrunk: it is repeated with fewer faults and clients for as long as
+//! it still fails.
 //!
 //! `docs/internals/simulation.md` explains how to select the runs.
 
-// The built-in attribute, because each run has its own time limits and no real clock.
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+// The built-in attribute, because each run has its own time limits and no real clock.
 use core::prelude::v1::test;
-use pontoon_store::injected_bugs::{InjectedBug, inject};
-use rustix::process::{Resource, Rlimit, Signal, setrlimit};
-use tempfile::TempDir;
+use pontoon_store::injected_bugs::InjectedBug;
 
 use super::plan::{Clients, Omissions, Plan};
+use super::process::{self, Outcome, entropy};
+use super::script;
 use super::world::World;
 
-/// Regression seeds, each with the bug that it found. `just test-simulator` runs them. Add each seed that
-/// fails in `just simulate`.
-const REGRESSION_SEEDS: [u64; 8] = [
-    // After an unreadable block was replaced, a failed read of a snapshot was reported as damage.
-    7_210_779,
-    // After a partition, the leader kept trying to send a member entries that were already purged.
-    2_886_188_303,
-    // Receiving the same snapshot twice deleted the files of the first copy.
-    8115,
-    // A member that was shutting down retried a membership change in a busy loop.
-    1_335_941_990,
-    // A write that was forwarded to a partitioned leader waited for its timeout after a snapshot install.
-    1031,
-    // The disk is full during the repair of a log.
-    6_000_866,
-    // A full disk after a read error was reported as damage.
-    27,
-    // An automatic transfer kept waiting for a target that had just been partitioned.
-    7_210_106,
-];
-/// The other seeds of `just test-simulator`.
+/// The seeds of `just test-simulator`.
 const FIXED_SEEDS: RangeInclusive<u64> = 1..=16;
 /// A run that loops is killed after this much CPU time. Most runs take seconds.
 const CPU_LIMIT_SECONDS: u64 = 900;
-/// A run that is blocked is killed after this time. It allows for a busy machine and a low priority.
-const RUN_LIMIT: Duration = Duration::from_secs(3000);
 /// The number of seeds within which an injected bug must be found.
 const MAX_SEARCH: u64 = 200;
 /// No more seeds are tried after this many failures.
 const MAX_FAILURES: usize = 3;
-/// An in-memory file system for the members' small files and sockets.
-const MEMORY: &str = "/dev/shm";
 
 pub(super) fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
@@ -64,30 +38,6 @@ struct Run {
     seed: u64,
     omitted: Omissions,
     injected_bug: Option<InjectedBug>,
-}
-
-/// The outcome of a run.
-#[derive(Clone)]
-struct Outcome {
-    has_passed: bool,
-    trace: String,
-}
-
-/// Compiles the library that makes a process deterministic. A C compiler is available, as the dependencies
-/// need one.
-fn entropy() -> (TempDir, PathBuf) {
-    assert_eq!(std::env::consts::OS, "linux", "the simulator needs LD_PRELOAD");
-    let dir = tempfile::tempdir().unwrap();
-    let source = dir.path().join("entropy.c");
-    let library = dir.path().join("entropy.so");
-    std::fs::write(&source, include_str!("entropy.c")).unwrap();
-    let mut compiler = Command::new("cc");
-    compiler
-        .args(["-shared", "-fPIC", "-O1", "-o"])
-        .arg(&library)
-        .arg(&source);
-    assert!(compiler.status().expect("a C compiler").success());
-    (dir, library)
 }
 
 impl Run {
@@ -116,63 +66,25 @@ impl Run {
 
     /// Takes the omissions and the injected bug from the environment.
     fn from_env(seed: u64) -> Run {
-        let text = |name| std::env::var(name).unwrap_or_default();
-        let bug = Some(text("PONTOON_INJECTED_BUG")).filter(|name| !name.is_empty());
         Run {
             seed,
-            omitted: Omissions::parse(&text("PONTOON_OMIT")),
-            injected_bug: bug.map(|name| injected_bug(&name)),
+            omitted: Omissions::parse(&std::env::var("PONTOON_OMIT").unwrap_or_default()),
+            injected_bug: process::injected_bug(),
         }
     }
 
     fn execute(&self, entropy: &Path) -> Outcome {
-        let memory = Path::new(MEMORY);
-        let dir = if memory.is_dir() {
-            tempfile::tempdir_in(memory)
-        } else {
-            tempfile::tempdir()
-        };
-        let dir = dir.unwrap();
-        let output = dir.path().join("trace");
-        let file = std::fs::File::create(&output).unwrap();
-        let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "simulation::runner::one_seed_passes_all_checks"])
-            .args(["--nocapture", "--test-threads", "1"])
-            .env("PONTOON_SEED", self.seed.to_string())
-            .env("PONTOON_OMIT", self.omitted.to_string())
-            .env("PONTOON_INJECTED_BUG", self.bug_name())
-            .env("PONTOON_ENTROPY", self.seed.to_string())
-            .env("LD_PRELOAD", entropy)
-            .current_dir(dir.path())
-            .stdin(Stdio::null())
-            .stderr(file.try_clone().unwrap())
-            .stdout(file)
-            .spawn()
-            .unwrap();
-        let began = Instant::now();
-        let status = loop {
-            match process.try_wait().unwrap() {
-                Some(status) => break Some(status),
-                None if began.elapsed() > RUN_LIMIT => {
-                    process.kill().unwrap();
-                    process.wait().unwrap();
-                    break None;
-                }
-                None => std::thread::sleep(Duration::from_millis(5)),
-            }
-        };
-        let trace = String::from_utf8_lossy(&std::fs::read(&output).unwrap()).into_owned();
-        let lines = trace
-            .lines()
-            .filter(|line| !line.starts_with("running") && !line.is_empty());
-        let mut trace: Vec<&str> = lines.collect();
-        if status.is_none_or(|status| status.signal() == Some(Signal::KILL.as_raw())) {
-            trace.push("broken: the run timed out");
-        }
-        Outcome {
-            has_passed: status.is_some_and(|status| status.success()),
-            trace: trace.join("\n"),
-        }
+        let variables = [
+            ("PONTOON_SEED", self.seed.to_string()),
+            ("PONTOON_OMIT", self.omitted.to_string()),
+            ("PONTOON_INJECTED_BUG", self.bug_name()),
+        ];
+        process::spawn(
+            "simulation::runner::one_seed_passes_all_checks",
+            self.seed,
+            &variables,
+            entropy,
+        )
     }
 
     /// Removes the faults and clients without which the run still fails.
@@ -243,7 +155,7 @@ fn assert_seeds_pass(
             return None;
         }
         // Print immediately, as the remaining runs may take another hour.
-        println!("seed {seed}: {}", reason(&outcome));
+        println!("seed {seed}: {}", outcome.reason());
         Some(seed)
     });
     let passed = passed.into_inner().unwrap();
@@ -252,20 +164,11 @@ fn assert_seeds_pass(
     if let Some(seed) = failed.first() {
         let smallest = Run::from_env(*seed).shrink(entropy);
         panic!(
-            "{}\n\nto replay it: {}\nwith the fix, add the seeds {failed:?} to REGRESSION_SEEDS in {}",
+            "{}\n\nto replay it: {}\nfailed seeds: {failed:?}",
             smallest.execute(entropy).trace,
             smallest.replay_command(),
-            file!()
         );
     }
-}
-
-/// A one-line reason for the failure.
-fn reason(outcome: &Outcome) -> &str {
-    let lines = &mut outcome.trace.lines();
-    lines
-        .rfind(|line| line.starts_with("broken"))
-        .unwrap_or("the run exited early")
 }
 
 /// Prints the percentage of runs that included each fault.
@@ -286,40 +189,17 @@ fn print_fault_coverage(passed: &[String]) {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn one_seed_passes_all_checks() {
-    if std::env::var_os("PONTOON_ENTROPY").is_none() {
+    if !process::is_child() {
         return pontoon_test::run(|| {
             let (_dir, entropy) = entropy();
             let outcome = plain_outcome(1, &entropy);
             assert!(outcome.has_passed, "{}", outcome.trace);
         });
     }
-    let limit = Rlimit {
-        current: Some(CPU_LIMIT_SECONDS),
-        maximum: Some(CPU_LIMIT_SECONDS),
-    };
-    setrlimit(Resource::Cpu, limit).unwrap();
-    let hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        println!("broken: {}", panic.to_string().replace('\n', " "));
-        hook(panic);
-        // A panic would abort a real member's process too.
-        std::process::exit(101);
-    }));
     let run = Run::from_env(number("PONTOON_SEED").unwrap());
-    if let Some(bug) = run.injected_bug {
-        inject(bug);
-    }
-    if let Err(broken) = World::run(Plan::new(run.seed, &run.omitted)) {
-        println!("broken: {broken}");
-        std::process::exit(1);
-    }
-}
-
-fn injected_bug(name: &str) -> InjectedBug {
-    let named = InjectedBug::ALL
-        .into_iter()
-        .find(|fault| format!("{fault:?}") == name);
-    named.unwrap_or_else(|| panic!("injected bugs: {:?}", InjectedBug::ALL))
+    process::run_child(CPU_LIMIT_SECONDS, || {
+        World::run(Plan::new(run.seed, &run.omitted))
+    });
 }
 
 #[test]
@@ -338,8 +218,7 @@ fn simulated_clusters_pass_all_checks() {
     let execute = |seed| Run::from_env(seed).execute(&entropy);
     match (number("PONTOON_SEED"), number("PONTOON_SIMULATION_SECONDS")) {
         (None, None) => {
-            let seeds = REGRESSION_SEEDS.into_iter().chain(FIXED_SEEDS);
-            assert_seeds_pass(seeds, &entropy, |seed| plain_outcome(seed, &entropy));
+            assert_seeds_pass(FIXED_SEEDS, &entropy, |seed| plain_outcome(seed, &entropy));
         }
         (Some(seed), None) => {
             let outcome = execute(seed);
@@ -427,7 +306,7 @@ impl Checker {
     }
 }
 
-/// Each injected bug, the check that must report it, and a seed with which it does.
+/// Each injected bug that has no written plan, the check that must report it, and a seed with which it does.
 const FOUND_BY: [(InjectedBug, Checker, u64); 28] = [
     (InjectedBug::ReadFromEarlierRound, Checker::History, 5),
     (InjectedBug::ReadWithoutQuorum, Checker::History, 10),
@@ -469,7 +348,7 @@ fn is_found(bug: InjectedBug, checker: Checker, seed: u64, entropy: &Path) -> bo
     if outcome.has_passed {
         return false;
     }
-    let failure = reason(&outcome);
+    let failure = outcome.reason();
     if !checker.has_reported(failure) {
         println!("seed {seed} with {bug:?} failed, but not in the {checker:?} check: {failure}");
         return false;
@@ -478,7 +357,7 @@ fn is_found(bug: InjectedBug, checker: Checker, seed: u64, entropy: &Path) -> bo
     assert!(
         control.has_passed,
         "seed {seed} also fails without {bug:?}: {}",
-        reason(&control)
+        control.reason()
     );
     true
 }
@@ -489,7 +368,10 @@ fn is_found(bug: InjectedBug, checker: Checker, seed: u64, entropy: &Path) -> bo
 #[ignore = "slow"]
 fn injected_bugs_are_found() {
     let (_dir, entropy) = entropy();
-    assert_eq!(FOUND_BY.map(|(bug, ..)| bug), InjectedBug::ALL);
+    for bug in InjectedBug::ALL {
+        let has_seed = FOUND_BY.iter().any(|(found, ..)| *found == bug);
+        assert!(has_seed || script::has_plan(bug), "no test injects {bug:?}");
+    }
     let missed = filter_map_in_parallel(FOUND_BY.into_iter(), usize::MAX, |(bug, checker, seed)| {
         (!is_found(bug, checker, seed, &entropy)).then_some((bug, checker))
     });

@@ -40,6 +40,19 @@ pub(super) enum Action {
     Start(usize),
 }
 
+/// Something that a member has done.
+pub(super) enum Observation {
+    Event(Event),
+    Exit(Exit),
+}
+
+/// The reason for which a member has exited.
+pub(super) enum Exit {
+    Shutdown,
+    Damage,
+    Failure,
+}
+
 pub struct World {
     pub(super) plan: Plan,
     pub(super) rng: StdRng,
@@ -65,6 +78,8 @@ pub struct World {
     pub(super) may_fail: Vec<bool>,
     /// Per member: whether its data is damaged during the run. Otherwise the member must never report damage.
     pub(super) may_be_damaged: Vec<bool>,
+    /// Whether any log is damaged during the run.
+    pub(super) may_damage_logs: bool,
     /// Per member: whether an operator removes it during the run.
     pub(super) is_replaced: Vec<bool>,
     /// The operators' running commands.
@@ -73,12 +88,13 @@ pub struct World {
     pub(super) intermittent: Option<(LastingFault, usize, Duration)>,
     /// The term and number of each leader so far.
     pub(super) leaders: BTreeSet<(u64, usize)>,
+    /// The members' events and exits, for which a written plan can wait.
+    pub(super) observed: Vec<(usize, Observation)>,
 }
 
 impl World {
     /// Runs a plan to completion. An error describes a violated guarantee.
     pub fn run(plan: Plan) -> Result<(), String> {
-        threads::simulated::enable();
         let mut world = World::new(plan);
         world.run_faults()?;
         world.recover()?;
@@ -90,7 +106,8 @@ impl World {
         world.check_clients()
     }
 
-    fn new(plan: Plan) -> World {
+    pub(super) fn new(plan: Plan) -> World {
+        threads::simulated::enable();
         let client_runtime = Builder::new_current_thread()
             .enable_all()
             .start_paused(true)
@@ -119,10 +136,12 @@ impl World {
             flipped: vec![None; plan.members],
             may_fail: vec![false; plan.members],
             may_be_damaged: vec![false; plan.members],
+            may_damage_logs: plan.damages_logs(),
             is_replaced: vec![false; plan.members],
             operators: Vec::new(),
             intermittent: None,
             leaders: BTreeSet::new(),
+            observed: Vec::new(),
             members,
             network,
             clients,
@@ -148,6 +167,12 @@ impl World {
     fn schedule_start(&mut self, number: usize) {
         let delay = self.rng.random_range(10..MAX_RESTART_DELAY);
         self.schedule(Duration::from_millis(delay), Action::Start(number));
+    }
+
+    /// Keeps a member that has exited from restarting by itself.
+    pub(super) fn cancel_start(&mut self, number: usize) {
+        self.pending_actions
+            .retain(|(_, action)| !matches!(action, Action::Start(other) if *other == number));
     }
 
     /// The leader with the highest term.
@@ -249,7 +274,7 @@ impl World {
                     match &record.event {
                         // A failed sync may damage the state, but never the log.
                         Event::Damaged { what }
-                            if what.contains("the log is corrupt") && !self.plan.damages_logs() =>
+                            if what.contains("the log is corrupt") && !self.may_damage_logs =>
                         {
                             return Err(format!("m{number} {}", record.says));
                         }
@@ -261,6 +286,7 @@ impl World {
                         }
                         _ => {}
                     }
+                    self.observed.push((number, Observation::Event(record.event)));
                 }
                 if let Some(file) = &self.flipped[number] {
                     return Err(format!("m{number} did not detect the flipped bit in {file}"));
@@ -281,6 +307,12 @@ impl World {
     fn handle_exit(&mut self, number: usize, ended: anyhow::Result<()>) -> Result<(), String> {
         self.ledger.forget(number);
         let name = self.members[number].name();
+        let exit = match &ended {
+            Ok(()) => Exit::Shutdown,
+            Err(error) if is_repairable(error) => Exit::Damage,
+            Err(_) => Exit::Failure,
+        };
+        self.observed.push((number, Observation::Exit(exit)));
         match ended {
             Ok(()) if std::mem::take(&mut self.flip_when_stopped[number]) => {
                 self.flipped[number] = self.members[number].flip_bit(&mut self.rng);
@@ -338,7 +370,7 @@ impl World {
     }
 
     /// Heals all faults, and checks that every member serves again within the time limit.
-    fn recover(&mut self) -> Result<(), String> {
+    pub(super) fn recover(&mut self) -> Result<(), String> {
         self.heal_all_faults();
         self.record("healed all faults");
         let limit = self.now + RECOVERY_LIMIT;
@@ -369,7 +401,7 @@ impl World {
     }
 
     /// Waits until every member has its final role, has repaired its data and has stable links to the others.
-    fn wait_until_settled(&mut self) -> Result<(), String> {
+    pub(super) fn wait_until_settled(&mut self) -> Result<(), String> {
         let limit = self.now + RECOVERY_LIMIT;
         let Plan { members, voters, .. } = self.plan;
         let is_settled = |member: &Member| {
@@ -408,7 +440,7 @@ impl World {
         Ok(None)
     }
 
-    fn check_clients(mut self) -> Result<(), String> {
+    pub(super) fn check_clients(mut self) -> Result<(), String> {
         self.clients.stop();
         let stopped = self.clients.stop_keys();
         let limit = self.now + RECOVERY_LIMIT;

@@ -68,10 +68,24 @@ pub enum InjectedBug {
     MovesWithoutBackoff,
     /// A member stamps versions with the time at which it decodes the command, not the time in the command.
     StampFromOwnClock,
+    /// A block that the disk does not return counts as corrupt.
+    UnreadableIsCorrupt,
+    /// An unreadable block counts as corrupt while it is being replaced.
+    ReplacedIsCorrupt,
+    /// A second copy of the current snapshot takes over the names of its value files.
+    SnapshotReceivedTwice,
+    /// A forwarded write whose entry a snapshot may have skipped waits for its timeout.
+    SkippedWriteWaits,
+    /// A wait for a new leader returns at once after Raft has stopped.
+    RetrySpinsAfterStop,
+    /// An automatic leadership transfer keeps waiting for an unreachable target.
+    MoveKeepsTarget,
+    /// A canceled lock request deletes the key with which a repeated request has acquired the lock.
+    LateWaiterUnlocks,
 }
 
 impl InjectedBug {
-    pub const ALL: [InjectedBug; 28] = [
+    pub const ALL: [InjectedBug; 35] = [
         InjectedBug::ReadFromEarlierRound,
         InjectedBug::ReadWithoutQuorum,
         InjectedBug::ReadFromFollower,
@@ -100,6 +114,13 @@ impl InjectedBug {
         InjectedBug::SickLeaderStays,
         InjectedBug::MovesWithoutBackoff,
         InjectedBug::StampFromOwnClock,
+        InjectedBug::UnreadableIsCorrupt,
+        InjectedBug::ReplacedIsCorrupt,
+        InjectedBug::SnapshotReceivedTwice,
+        InjectedBug::SkippedWriteWaits,
+        InjectedBug::RetrySpinsAfterStop,
+        InjectedBug::MoveKeepsTarget,
+        InjectedBug::LateWaiterUnlocks,
     ];
 }
 

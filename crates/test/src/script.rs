@@ -58,7 +58,8 @@ pub struct Args {
 }
 
 impl Args {
-    fn parse(line: &str) -> Args {
+    /// Parses one command.
+    pub fn parse(line: &str) -> Args {
         let line = line.replace('(', "( ").replace(')', " )").replace(',', " ,");
         Args::parse_list(&mut line.split_whitespace()).remove(0)
     }
@@ -82,6 +83,11 @@ impl Args {
     /// Returns the next positional argument. The first is the command's name.
     pub fn word(&mut self) -> String {
         self.words.remove(0)
+    }
+
+    /// Returns all remaining words.
+    pub fn rest(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.words)
     }
 
     pub fn number<T: FromStr<Err: Debug>>(&mut self) -> T {

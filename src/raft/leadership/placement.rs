@@ -106,8 +106,13 @@ impl Machine {
             (placement.pending, placement.acted_at) = (None, None);
         }
         let due = placement.observe(now, patience, best);
-        let may_act =
-            leader.node_id == self.me && placement.acted_at.is_none_or(|at| now >= at + 2 * patience);
+        let retry = patience
+            * if is_injected(InjectedBug::MoveKeepsTarget) {
+                5
+            } else {
+                2
+            };
+        let may_act = leader.node_id == self.me && placement.acted_at.is_none_or(|at| now >= at + retry);
         let Some(successor) = due.filter(|_| may_act) else {
             return;
         };

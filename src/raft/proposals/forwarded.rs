@@ -30,8 +30,7 @@
 //!
 //! **Assumptions.** A command is registered before it is sent, so its entry is applied after that. Installing
 //! a snapshot skips entries, so for commands registered before it, a missing entry proves nothing, and the
-//! last two rules report their outcome as unknown. A leader that runs an older version does not compare
-//! leader ids, which matters during one rolling upgrade only.
+//! last two rules report their outcome as unknown.
 //!
 //! [`ProposalBatcher::propose`]: super::batcher::ProposalBatcher::propose
 
@@ -262,7 +261,9 @@ impl Table {
         };
         let missing = self.pending.extract_if(|_, pending| {
             let is_past_fence = pending.fenced_at.is_some_and(|last| last <= applied);
-            (pending.leader < applied.leader_id || is_past_fence) && pending.acknowledged.is_none()
+            (pending.leader < applied.leader_id || is_past_fence)
+                && pending.acknowledged.is_none()
+                && !(pending.entries_skipped && is_injected(InjectedBug::SkippedWriteWaits))
         });
         let resolve = |(_, pending): (u64, PendingCommand)| {
             let error = if pending.entries_skipped {
@@ -349,8 +350,6 @@ mod tests {
         assert!(is_not_proposed(refused) && !proposals.has_pending());
     }
 
-    /// A leader that runs an older version may have appended the command in a later term than it is
-    /// registered under.
     #[test]
     fn acknowledged_command_is_never_reported_as_not_proposed() {
         let proposals = ForwardedProposals::default();

@@ -5,6 +5,7 @@
 
 use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 
 use super::Replica;
 use crate::raft::Node;
@@ -44,6 +45,9 @@ impl Replica {
 
     /// Waits until this member loses its leader or gets one. Never returns once it has stopped.
     pub async fn wait_leader_change(&self) {
+        if is_injected(InjectedBug::RetrySpinsAfterStop) && !self.view().is_running() {
+            return;
+        }
         let current = self.health().leader();
         self.health().wait_for(|state| state.leader != current).await;
     }

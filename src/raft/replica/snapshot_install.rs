@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use pontoon_store::state::Reader;
 use pontoon_store::threads;
 use pontoon_transport::root_cause::root_cause;
@@ -65,7 +66,10 @@ impl SnapshotInstaller {
         self.rollback.check_leader(&leader, last.into_iter())?;
         // If the lock covered the transfer, a partitioned leader could keep it from the next leader.
         drop(self.installing.lock().await);
-        if self.snapshots.last_log_id() >= last && self.log.vote()? == Some(leader) {
+        if self.snapshots.last_log_id() >= last
+            && self.log.vote()? == Some(leader)
+            && !is_injected(InjectedBug::SnapshotReceivedTwice)
+        {
             return Ok(leader);
         }
         let install = self.clone().receive_and_install(leader, head, first, rest);

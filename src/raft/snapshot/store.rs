@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use pontoon_proto::poison::IgnorePoison;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use pontoon_store::progress::Progress;
 use pontoon_store::state::feature_level;
 use pontoon_store::state::{SnapshotRecord, SnapshotSource};
@@ -273,7 +274,7 @@ impl SnapshotStore {
     fn reserve_names(&self, meta: &SnapshotMeta) -> Option<ReservedNames> {
         let _none_becomes_current = self.adopt_lock.lock().ignore_poison();
         let is_current = |current: Snapshot| prefix(&current.meta) == prefix(meta);
-        if self.current().is_some_and(is_current) {
+        if self.current().is_some_and(is_current) && !is_injected(InjectedBug::SnapshotReceivedTwice) {
             return None;
         }
         ReservedNames::new(self.reserved.clone(), prefix(meta))

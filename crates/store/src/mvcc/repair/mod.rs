@@ -41,6 +41,7 @@ pub use self::unopened::{UnopenedStore, damaged_in_snapshot};
 use self::unreadable::UnreadableBlocks;
 use super::versions::entry::Placeholder;
 use super::{KeyRange, Revision, Store, Version};
+use crate::injected_bugs::{InjectedBug, is_injected};
 use crate::storage::{Error, Result, keys};
 
 /// The damage in an open store.
@@ -133,7 +134,8 @@ impl Store {
     pub fn has_unrepaired_damage(&self) -> bool {
         self.engine().has_corrupt_blocks() || {
             let damage = &self.read().damage;
-            damage.has_unfinished_repair() && (damage.has_found_corruption || damage.has_placeholders())
+            let is_corrupt = damage.has_found_corruption || is_injected(InjectedBug::ReplacedIsCorrupt);
+            damage.has_unfinished_repair() && (is_corrupt || damage.has_placeholders())
         }
     }
 

@@ -28,6 +28,7 @@ use super::readahead::ReadAhead;
 use super::tree::{OpenTree, Tree};
 use super::value_log::ValueLog;
 use super::value_pointer::ValuePointer;
+use crate::injected_bugs::{InjectedBug, is_injected};
 use crate::storage::fs::Fs;
 use crate::storage::{
     Batch, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair, Result, Sizes, Usage,
@@ -372,7 +373,7 @@ impl Engine for DiskEngine {
     fn has_corrupt_blocks(&self) -> bool {
         self.lock_damaged_blocks()
             .values()
-            .any(|fault| *fault == BlockFault::Corrupt)
+            .any(|fault| *fault == BlockFault::Corrupt || is_injected(InjectedBug::UnreadableIsCorrupt))
     }
 
     fn discard(&self) {
