@@ -1,8 +1,9 @@
 //! A member finds damage in its log, and repairs itself without losing a vote or an entry.
+//!
+//! The cases that need no real process are in `src/simulation/plans/`.
 
 use std::process::Command;
 
-use super::repair::member_id;
 use crate::support::cluster::{BINARY, Cluster};
 use crate::support::files::{files_below, flip_bit_of};
 
@@ -112,39 +113,6 @@ async fn stopped_members_with_different_damaged_entries_all_start() {
     cluster
         .await_logged(0, "repaired damaged data from its own applied state")
         .await;
-}
-
-/// As after a power cut, no applied state can stand in for the entries.
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn members_that_all_need_different_entries_repair_each_other() {
-    let mut cluster = start(3).await;
-    for member in 0..3 {
-        cluster.kill(member);
-        damage_entry(&cluster, member, 3 * member);
-        damage_entry(&cluster, member, 3 * member + 9);
-        remove_state(&cluster, member);
-    }
-    (0..3).for_each(|member| cluster.spawn(member));
-    assert_has_all_keys(&cluster, 0..3).await;
-    for member in 0..3 {
-        cluster.await_logged(member, "repaired damaged data from n").await;
-    }
-}
-
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn lost_entry_is_fetched_without_a_quorum() {
-    let mut cluster = start(3).await;
-    let id = member_id(&cluster, 1).await;
-    cluster.kill(0);
-    cluster.kill(1);
-    damage_entry(&cluster, 1, 3);
-    remove_state(&cluster, 1);
-    cluster.spawn(1);
-    cluster.await_logged(1, "repaired damaged data from n").await;
-    assert_has_all_keys(&cluster, [1]).await;
-    assert_eq!(member_id(&cluster, 1).await, id);
 }
 
 /// Member 2 lacks a write that only the damaged member and a stopped one had. If the two formed a quorum,

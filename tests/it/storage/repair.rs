@@ -1,11 +1,12 @@
 //! A member finds damage in its value files or its snapshot, and repairs itself.
+//!
+//! The cases that need no real process are in `src/simulation/plans/`.
 
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::cluster::catch_up::fill_log;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
-use crate::support::files::{files_below, flip_bit, flip_bit_of};
+use crate::support::files::{files_below, flip_bit_of};
 use crate::support::process::wait_for;
 
 const NEEDLE: &str = "this is about to be damaged";
@@ -19,13 +20,6 @@ fn value() -> String {
 pub(super) fn value_files(cluster: &Cluster, member: usize, dir: &str) -> Vec<PathBuf> {
     let own = cluster.members[member].data_dir().join("member/pontoon");
     files_below(&own.join(dir), "values")
-}
-
-fn snapshot_file(cluster: &Cluster, member: usize) -> PathBuf {
-    let dir = cluster.members[member]
-        .data_dir()
-        .join("member/pontoon/snapshots");
-    files_below(&dir, "snapshot").pop().unwrap()
 }
 
 /// Starts a cluster in which no member can rebuild its state from its log alone.
@@ -46,10 +40,7 @@ pub(super) async fn start_with_purged_logs(size: usize, flags: &[&str]) -> Clust
 
 /// Starts a cluster in which only the state and the snapshot of each member have the value of `precious`.
 pub(super) async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
-    with_snapshot(start_with_purged_logs(size, flags).await).await
-}
-
-async fn with_snapshot(mut cluster: Cluster) -> Cluster {
+    let mut cluster = start_with_purged_logs(size, flags).await;
     cluster.client(0).put("precious", &value()).await.unwrap();
     leave_only_on_disk(&mut cluster, NEEDLE).await;
     cluster
@@ -137,66 +128,6 @@ async fn scrubber_finds_damage_and_member_repairs_itself_from_a_peer() {
     await_output(&cluster, other, "doctor", &finding).await;
 }
 
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn empty_member_catches_up_although_the_leaders_snapshot_is_damaged() {
-    let mut cluster = start_with_snapshot(3, &["--scrub-bytes-per-second", "0"]).await;
-    let leader = cluster.leader().await;
-    let empty = (leader + 1) % 3;
-    cluster.kill(empty);
-    cluster.wipe(empty);
-    fill_log(&cluster, leader).await;
-    damage_value(&cluster, leader);
-
-    cluster.spawn(empty);
-    cluster.await_logged(leader, "repaired damaged data from n").await;
-    cluster.await_logged(empty, "received a snapshot").await;
-    for member in 0..3 {
-        assert_serves_value(&cluster, member).await;
-    }
-}
-
-/// A repair does not need a quorum.
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn two_damaged_members_repair_themselves_from_the_third() {
-    let mut cluster = start_with_snapshot(3, &[]).await;
-    let revision = cluster.client(2).put("last", "v").await.unwrap();
-    for member in [0, 1] {
-        assert!(cluster.terminate(member).await.success());
-    }
-    damage_value(&cluster, 0);
-    flip_bit(&snapshot_file(&cluster, 1), 20);
-    std::fs::remove_dir_all(cluster.members[1].data_dir().join("member/pontoon/state")).unwrap();
-
-    for member in [0, 1] {
-        cluster.spawn(member);
-    }
-    for member in [0, 1] {
-        cluster.await_logged(member, "repaired damaged data from n").await;
-        assert_serves_value(&cluster, member).await;
-    }
-    assert_eq!(cluster.client(0).put("next", "v").await.unwrap(), revision + 1);
-}
-
-#[test]
-#[ignore = "gate"]
-async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
-    let mut cluster = with_snapshot(Cluster::start_with(1, &FLAGS).await).await;
-    assert!(cluster.terminate(0).await.success());
-    flip_bit(&snapshot_file(&cluster, 0), 20);
-    cluster.restart(0).await;
-    cluster
-        .await_logged(0, "repaired damaged data from its own applied state")
-        .await;
-
-    // The member can start from the new snapshot alone.
-    assert!(cluster.terminate(0).await.success());
-    std::fs::remove_dir_all(cluster.members[0].data_dir().join("member/pontoon/state")).unwrap();
-    cluster.spawn(0);
-    assert_serves_value(&cluster, 0).await;
-}
-
 #[test]
 async fn damage_after_the_snapshot_is_repaired_from_the_log() {
     let mut cluster = Cluster::start(1).await;
@@ -206,17 +137,6 @@ async fn damage_after_the_snapshot_is_repaired_from_the_log() {
     damage_value(&cluster, 0);
     cluster
         .await_logged(0, "repaired damaged data from its own snapshot and log")
-        .await;
-    assert_serves_value(&cluster, 0).await;
-}
-
-#[test]
-#[ignore = "gate"]
-async fn complete_log_replaces_a_damaged_snapshot() {
-    let cluster = with_snapshot(Cluster::start_with(1, &FLAGS).await).await;
-    damage_value(&cluster, 0);
-    cluster
-        .await_logged(0, "repaired damaged data from its own log")
         .await;
     assert_serves_value(&cluster, 0).await;
 }

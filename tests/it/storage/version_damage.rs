@@ -1,4 +1,6 @@
 //! Members restore single damaged versions from each other, and keep serving without those that have no copy.
+//!
+//! The cases that need no real process are in `src/simulation/plans/`.
 
 use pontoon::pb::etcdserverpb::compare::{CompareResult, CompareTarget};
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
@@ -107,40 +109,6 @@ async fn running_members_restore_different_versions_from_each_other() {
     for member in 0..3 {
         assert_serves(&cluster, member, &[0, 1, 2]).await;
         assert_eq!(cluster.metric(member, "pontoon_repaired").await, 0);
-    }
-}
-
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn stopped_members_restore_different_versions_from_each_other() {
-    let mut cluster = start(3, &NO_SCRUBBER).await;
-    assert!(cluster.terminate(0).await.success());
-    cluster.kill(1);
-    cut_power(&mut cluster, 2);
-    // Without its keys, no member could start alone.
-    (0..3).for_each(|member| damage(&cluster, member, &key(member)));
-    (0..3).for_each(|member| cluster.spawn(member));
-    for member in 0..3 {
-        cluster.await_logged(member, "repaired damaged data from n").await;
-        assert_serves(&cluster, member, &[0, 1, 2]).await;
-    }
-}
-
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn version_is_restored_when_the_member_with_its_copy_returns() {
-    let mut cluster = start(3, &[]).await;
-    cluster.kill(2);
-    (0..2).for_each(|member| damage(&cluster, member, &key(1)));
-    for member in 0..2 {
-        cluster.await_logged(member, "found no copy").await;
-        assert_serves(&cluster, member, &[0, 2]).await;
-    }
-    cluster.spawn(2);
-    for member in 0..2 {
-        cluster.await_metric(member, "pontoon_damaged_versions", 0).await;
-        assert_serves(&cluster, member, &[0, 1, 2]).await;
-        assert_eq!(cluster.metric(member, "pontoon_diverged").await, 0);
     }
 }
 
@@ -263,19 +231,4 @@ async fn compare_that_finds_damage_in_a_range_is_not_proposed() {
         .unwrap_err();
     assert!(refused.message().contains("damaged"), "{refused}");
     assert_eq!(cluster.client(0).get("k").await.unwrap(), None);
-}
-
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn version_that_all_members_have_lost_does_not_prevent_another_repair() {
-    let mut cluster = start(3, &[]).await;
-    cut_power(&mut cluster, 2);
-    std::fs::remove_dir_all(cluster.members[2].own_path("snapshots")).unwrap();
-    (0..2).for_each(|member| damage(&cluster, member, &value(1)));
-    for member in 0..2 {
-        cluster.await_logged(member, "found no copy").await;
-    }
-    cluster.spawn(2);
-    assert_serves(&cluster, 2, &[0, 2]).await;
-    cluster.await_metric(2, "pontoon_damaged_versions", 1).await;
 }
