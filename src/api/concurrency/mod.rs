@@ -14,8 +14,9 @@
 //! A key is deleted by unlock or resign, when its lease expires, or when its caller stops waiting. If a
 //! member does not respond, the caller may retry on another member with the same lease and keep waiting on
 //! the same key. The retry puts the key again. The first member deletes the key only if it is unchanged since
-//! its own put, so a request never cleans up after a different request. A member that shuts down leaves the
-//! keys in place, so that no participant loses its position.
+//! its own put, so a request never cleans up after a different request. The two puts may commit in either order,
+//! so a request whose put is not the latest repeats it before it grants the lock. A member that shuts down
+//! leaves the keys in place, so that no participant loses its position.
 //!
 //! Errors have the code UNKNOWN and etcd's text, as in etcd.
 //!
@@ -28,6 +29,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use pontoon_proto::lock_queue::{created_at, oldest_key, prefix};
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::DeleteRangeRequest;
 use pontoon_proto::pb::etcdserverpb::kv_server::Kv as _;
 use pontoon_proto::pb::v3electionpb::election_server::Election as ElectionService;
@@ -59,7 +61,7 @@ impl LockService for Api {
         } else {
             let header = caller.wait_until_first(&mut enqueued.position).await?;
             if header.is_none() {
-                return Err(Status::unknown("mutex: session is expired"));
+                return Err(message::lock_session_expired());
             }
             header
         };
@@ -95,7 +97,7 @@ impl ElectionService for Api {
         let rev = enqueued.position.created;
         if !enqueued.is_first {
             let header = caller.wait_until_first(&mut enqueued.position).await?;
-            header.ok_or_else(not_leader)?;
+            header.ok_or_else(message::election_not_leader)?;
         }
         let key = enqueued.position.keep();
         Ok(Response::new(CampaignResponse {
@@ -115,7 +117,7 @@ impl ElectionService for Api {
     ) -> Result<Response<ProclaimResponse>, Status> {
         let caller = self.queue_client(&request).await?;
         let request = request.into_inner();
-        let leader = request.leader.ok_or_else(leader_missing)?;
+        let leader = request.leader.ok_or_else(message::election_leader_missing)?;
         let session = caller.session(leader.lease).await?;
         let header = caller
             .proclaim(&leader.key, leader.rev, session.lease, &request.value)
@@ -135,7 +137,7 @@ impl ElectionService for Api {
                 kv,
             }))
         } else {
-            Err(Status::unknown("election: no leader"))
+            Err(message::election_no_leader())
         }
     }
 
@@ -163,20 +165,15 @@ impl ElectionService for Api {
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let caller = self.queue_client(&request).await?;
-        let leader = request.into_inner().leader.ok_or_else(leader_missing)?;
+        let leader = request
+            .into_inner()
+            .leader
+            .ok_or_else(message::election_leader_missing)?;
         let txn = caller
             .delete_if(created_at(&leader.key, leader.rev), &leader.key)
             .await?;
         Ok(Response::new(ResignResponse { header: txn.header }))
     }
-}
-
-fn leader_missing() -> Status {
-    Status::unknown("\"leader\" field must be provided")
-}
-
-fn not_leader() -> Status {
-    Status::unknown("election: not leader")
 }
 
 /// Converts the code of an error to UNKNOWN. etcd implements these services as a client of itself, which

@@ -8,6 +8,7 @@ use pontoon_proto::lock_queue::{
     created_at, first_pairs, get_key, lease_key, modified_at, newest_key_before, oldest_key, ops, prefix,
     prefix_end,
 };
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::kv_server::Kv as _;
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::pb::etcdserverpb::watch_create_request::FilterType;
@@ -24,7 +25,7 @@ use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Status};
 
-use super::{not_leader, refused};
+use super::refused;
 use crate::api::{Api, credentials, header, status};
 use crate::server::auth::VerifiedUser;
 use crate::server::watches::Responses;
@@ -143,10 +144,10 @@ impl QueueClient {
         loop {
             let status = match self.txn(request.clone()).await {
                 Err(status) if status.code() == Code::Unavailable => status,
-                Err(status) if status.message() == Error::ResponseDropped.text() => status,
+                Err(status) if Error::parse(status.message()) == Some(Error::ResponseDropped) => status,
                 outcome => return outcome,
             };
-            if status.message() != Error::NoLeader.text() {
+            if Error::parse(status.message()) != Some(Error::NoLeader) {
                 unknown_outcome = Some(status.clone());
             }
             if Instant::now() >= deadline {
@@ -257,11 +258,14 @@ impl QueueClient {
             let mut found = first_pairs(&txn);
             let before = found.pop().flatten();
             let own = found.pop().flatten();
-            if own.is_none_or(|own| own.create_revision != position.created) {
+            let Some(own) = own.filter(|own| own.create_revision == position.created) else {
                 return Ok(None);
-            }
+            };
             let Some(before) = before else {
-                return Ok(txn.header);
+                if own.mod_revision == position.put_at || is_injected(InjectedBug::LateWaiterUnlocks) {
+                    return Ok(txn.header);
+                }
+                return self.reclaim(position).await;
             };
             let after = txn.header.map_or(0, |header| header.revision) + 1;
             let gone = |key: &Bytes| WatchCreateRequest {
@@ -273,6 +277,24 @@ impl QueueClient {
             let mut changes = self.watch([gone(&before.key), gone(&position.key)]).await?;
             changes.next().await?;
         }
+    }
+
+    /// Puts a key again that another request has put since, so that its cancellation does not release the lock.
+    /// Returns `None` if the key was deleted first.
+    async fn reclaim(&self, position: &QueuePosition) -> Result<Option<ResponseHeader>, Status> {
+        let put = PutRequest {
+            key: position.key.clone(),
+            ignore_value: true,
+            ignore_lease: true,
+            ..PutRequest::default()
+        };
+        let txn = TxnRequest {
+            compare: vec![created_at(&position.key, position.created)],
+            success: ops([Op::RequestPut(put)]),
+            ..TxnRequest::default()
+        };
+        let txn = self.retry_txn(txn).await?;
+        Ok(txn.header.filter(|_| txn.succeeded))
     }
 
     pub(super) async fn proclaim(
@@ -297,7 +319,7 @@ impl QueueClient {
         if txn.succeeded {
             Ok(txn.header)
         } else {
-            Err(not_leader())
+            Err(message::election_not_leader())
         }
     }
 
