@@ -15,6 +15,7 @@ use pontoon_proto::pb::pontoon::client::IdentifyRequest;
 use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_transport::root_cause::root_cause;
 use tonic::Status;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
 use super::failover::{Connection, Failure, Retry};
@@ -63,6 +64,12 @@ impl Client {
             .dispatch("IdentifyRequest", Retry::Idempotent, sign)
             .await?;
         Ok(proof)
+    }
+
+    /// Like [`Client::token`], as request metadata.
+    pub(super) async fn token_header(&self) -> Result<Option<AsciiMetadataValue>, ClientError> {
+        let token = self.token().await?.map(AsciiMetadataValue::try_from).transpose();
+        Ok(token.map_err(|_| Status::internal("the server's token is not printable"))?)
     }
 
     /// Returns the current token, requesting one if necessary. `None` without credentials, or if the server

@@ -92,7 +92,7 @@ pub use pontoon_proto::{pb, prefix_end};
 pub use pontoon_transport::tls::{ClientTls, Files as TlsFiles};
 use tokio::time::Instant;
 use tonic::Request;
-use tonic::metadata::MetadataValue;
+use tonic::metadata::AsciiMetadataValue;
 pub use tonic::{Code, Status, Streaming};
 
 pub use self::cache::Cache;
@@ -232,19 +232,34 @@ impl Client {
         T: Clone,
         F: Future<Output = Result<tonic::Response<U>, Status>>,
     {
+        let send = |connection, token: Option<AsciiMetadataValue>| {
+            let mut message = Request::new(request.clone());
+            if let Some(token) = token {
+                message.metadata_mut().insert("token", token);
+            }
+            if let Some(timeout) = timeout {
+                message.set_timeout(timeout);
+            }
+            call(connection, message)
+        };
+        let send = &send;
         let mut has_new_token = false;
         loop {
-            let token = self.token().await?.map(MetadataValue::try_from).transpose();
-            let token = token.map_err(|_| Status::internal("the server's token is not printable"))?;
-            let attempt = |connection| {
-                let mut message = Request::new(request.clone());
-                if let Some(token) = &token {
-                    message.metadata_mut().insert("token", token.clone());
+            let token = &self.token_header().await?;
+            let attempt = |connection: Arc<Connection>| async move {
+                let rejection = match send(connection.clone(), token.clone()).await {
+                    Err(status) if retry == Retry::Queued && self.forget_stale_token(status.message()) => {
+                        status
+                    }
+                    result => return result,
+                };
+                // Ending the call would cancel its attempt on the previous member, which holds the position
+                // in the queue.
+                match Box::pin(self.token_header()).await {
+                    Ok(token) => send(connection, token).await,
+                    Err(error) if error.is_retryable() => Err(Status::unavailable(error.to_string())),
+                    Err(_) => Err(rejection),
                 }
-                if let Some(timeout) = timeout {
-                    message.set_timeout(timeout);
-                }
-                call(connection, message)
             };
             let started = Instant::now();
             let result = self
