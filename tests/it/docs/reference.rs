@@ -378,7 +378,7 @@ fn printed(page: &str, input: &str) -> String {
 /// If `PONTOON_REFERENCE` is set, this test regenerates the pages instead.
 #[test(multi_thread)]
 async fn pages_of_the_reference_match_the_generated_output() {
-    // A second member, certificates and extensive metrics make every metric appear.
+    // A second member, certificates, an archiver and extensive metrics make every metric appear.
     let mut cluster = Cluster::prepare(2, &[]).await;
     let encrypted = format!("https://127.0.0.1:{}", free_port());
     let all = [
@@ -393,9 +393,16 @@ async fn pages_of_the_reference_match_the_generated_output() {
     cluster.set_flags(&[]);
     cluster.spawn(1);
     cluster.await_ready().await;
-    let metrics = wait_for(PATIENCE, "the peer metrics", || async {
+    let _archiver = tokio::process::Command::new(BINARY)
+        .args(["archive", "run", "--endpoints", &cluster.members[0].client_url])
+        .arg(cluster.dir().join("archive"))
+        .stderr(std::process::Stdio::null())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let metrics = wait_for(PATIENCE, "the peer and archive metrics", || async {
         let page = get(&cluster.members[0].client_url, "/metrics").await.text();
-        page.contains("Remote=").then_some(page)
+        (page.contains("Remote=") && page.contains("pontoon_archive_base_age_seconds{")).then_some(page)
     })
     .await;
     for (page, input) in [("settings", ""), ("commands", ""), ("metrics", &metrics)] {
