@@ -1,4 +1,4 @@
-"""Clusters of either system on this machine, and the client that loads both: what `compare`, `scale` and `soak` share.
+"""Clusters of either system on this machine, and the client that loads both: what `compare` and `soak` share.
 
 Members are processes on loopback ports of their own, with their data on a real disk below target/. Only processes started
 here are ended, by their id; they also end when the script does, however that happens.
