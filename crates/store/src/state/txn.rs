@@ -10,7 +10,7 @@
 //! whole store: see [`defers_prev_kvs`].
 
 use std::cmp::Ordering;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::command::reply;
+use smallvec::SmallVec;
 
 use super::check::{check_delete_range, check_put, check_txn};
 use super::counts::OpCounts;
@@ -69,13 +70,13 @@ pub fn txn(
     counts: &mut OpCounts,
 ) -> Result<TxnResponse, ApplyError> {
     check_txn(request, max_ops)?;
-    let mut path = match unlocked_path(write, request, counts) {
+    let path = match unlocked_path(write, request, counts) {
         Some(path) => path,
         None => path(write, request, counts)?,
     };
     check_taken_ops(write, request, &path, counts)?;
     counts.end_pass();
-    let mut response = execute(write, request, &mut path, has_waiter, counts)?;
+    let mut response = execute(write, request, &mut path.iter(), has_waiter, counts)?;
     response.header = header(write.revision());
     Ok(response)
 }
@@ -125,11 +126,13 @@ fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
 }
 
 /// The compare results of a transaction and of each nested transaction that runs, in execution order.
-type Path = VecDeque<bool>;
+type Path = SmallVec<[bool; 8]>;
+/// The results of a [`Path`] whose transactions have yet to be visited.
+type Steps<'a> = std::slice::Iter<'a, bool>;
 
 fn path(source: &impl Versions, request: &TxnRequest, counts: &mut OpCounts) -> storage::Result<Path> {
     let succeeded = compares_succeed(source, request, counts)?;
-    let mut path = Path::from([succeeded]);
+    let mut path = Path::from_slice(&[succeeded]);
     for op in branch(request, succeeded) {
         if let Some(Request::RequestTxn(nested)) = &op.request {
             path.extend(self::path(source, nested, counts)?);
@@ -189,7 +192,7 @@ fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result
     let keys_left = source.keys_left();
     let mut count = 0;
     let mut is_match = true;
-    let mut values = Vec::new();
+    let mut values = SmallVec::<[Revision; 1]>::new();
     source.try_find(&keys, source.revision(), &mut |_, meta| {
         count += 1;
         if is_value {
@@ -206,7 +209,7 @@ fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result
     if count == 0 {
         return Ok(!is_value && number_matches(None));
     }
-    for revision in values {
+    for &revision in &values {
         if !ordering_matches(compare, value_ordering(source, revision, compare)?) {
             return Ok(false);
         }
@@ -272,8 +275,8 @@ fn expected_value(compare: &Compare) -> Bytes {
 }
 
 /// Collects the operations that will run, in order.
-fn collect_ops<'a>(request: &'a TxnRequest, path: &mut Path, ops: &mut Vec<&'a Request>) {
-    let succeeded = path.pop_front().unwrap_or_default();
+fn collect_ops<'a>(request: &'a TxnRequest, path: &mut Steps<'_>, ops: &mut SmallVec<[&'a Request; 4]>) {
+    let succeeded = path.next().copied().unwrap_or_default();
     for request in branch(request, succeeded)
         .iter()
         .filter_map(|op| op.request.as_ref())
@@ -292,8 +295,8 @@ fn check_taken_ops(
     path: &Path,
     counts: &mut OpCounts,
 ) -> Result<(), ApplyError> {
-    let mut ops = Vec::new();
-    collect_ops(request, &mut path.clone(), &mut ops);
+    let mut ops = SmallVec::new();
+    collect_ops(request, &mut path.iter(), &mut ops);
     let any_needs_key = ops
         .iter()
         .any(|op| matches!(op, Request::RequestPut(put) if needs_key(put)));
@@ -374,16 +377,14 @@ fn check_lease(write: &Write<'_>, request: &PutRequest) -> Result<(), Error> {
 fn execute(
     write: &mut Write<'_>,
     request: &TxnRequest,
-    path: &mut Path,
+    path: &mut Steps<'_>,
     has_waiter: bool,
     counts: &mut OpCounts,
 ) -> storage::Result<TxnResponse> {
-    let succeeded = path.pop_front().unwrap_or_default();
-    let mut responses = Vec::new();
-    for request in branch(request, succeeded)
-        .iter()
-        .filter_map(|op| op.request.as_ref())
-    {
+    let succeeded = path.next().copied().unwrap_or_default();
+    let ops = branch(request, succeeded);
+    let mut responses = Vec::with_capacity(ops.len());
+    for request in ops.iter().filter_map(|op| op.request.as_ref()) {
         responses.push(ResponseOp {
             response: Some(execute_op(write, request, path, has_waiter, counts)?),
         });
@@ -399,7 +400,7 @@ fn execute(
 fn execute_op(
     write: &mut Write<'_>,
     request: &Request,
-    path: &mut Path,
+    path: &mut Steps<'_>,
     has_waiter: bool,
     counts: &mut OpCounts,
 ) -> storage::Result<Response> {
