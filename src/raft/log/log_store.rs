@@ -373,7 +373,11 @@ impl RaftLogStorage<Types> for LogStore {
         };
         self.wal.append(entries, Box::new(appended));
         if let Some(last) = last {
-            self.appended.send_replace(last.index);
+            // Only a leader has receivers, and a notification is expensive even without any.
+            self.appended.send_if_modified(|appended| {
+                *appended = last.index;
+                self.appended.receiver_count() > 0
+            });
         }
         Ok(())
     }
