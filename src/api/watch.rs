@@ -63,6 +63,7 @@ impl WatchServer {
         WatchResponseBody {
             server: self.server.clone(),
             responses,
+            header: EncodedHeader::new(&header(&self.server, 0)),
             unsent: VecDeque::new(),
             end_status,
             reader_task,
@@ -102,6 +103,7 @@ async fn forward_requests(
 struct WatchResponseBody {
     server: Arc<Server>,
     responses: Responses,
+    header: EncodedHeader,
     /// The remaining events of a large message.
     unsent: VecDeque<Bytes>,
     /// The status with which the request side ended. It ends the responses too.
@@ -143,21 +145,19 @@ impl WatchResponseBody {
         let mut newest = None;
         for message in messages {
             // Most batches have a single revision, so its header is encoded only once.
-            let header = match newest.take() {
-                Some((revision, header)) if revision == message.revision => header,
-                _ => EncodedHeader::new(&header(&self.server, message.revision)),
-            };
+            if newest.replace(message.revision) != Some(message.revision) {
+                self.header.update(message.revision, self.server.term());
+            }
             let begin = framed.len();
             framed.put_bytes(0, PREFIX_LEN);
-            message.encode(&header, &mut framed);
+            message.encode(&self.header, &mut framed);
             write_length_prefix(&mut framed[begin..])?;
-            newest = Some((message.revision, header));
         }
         if let Some(message) = large {
-            let header = EncodedHeader::new(&header(&self.server, message.revision));
+            self.header.update(message.revision, self.server.term());
             let begin = framed.len();
             framed.put_bytes(0, PREFIX_LEN);
-            let events = message.split(&header, &mut framed);
+            let events = message.split(&self.header, &mut framed);
             write_prefix_before(&mut framed[begin..], events.iter().map(Bytes::len).sum())?;
             self.unsent = events.into_vec().into();
         }

@@ -157,20 +157,45 @@ impl Message {
     }
 }
 
-/// An encoded header, shared by all responses at one revision.
+/// The encoded header field of a stream's responses.
 pub struct EncodedHeader {
     bytes: [u8; MAX_HEADER_LEN],
+    /// The end of the cluster and member IDs, which never change.
+    ids_end: usize,
     length: usize,
 }
 
 impl EncodedHeader {
-    /// Encodes the complete field.
     pub fn new(header: &ResponseHeader) -> EncodedHeader {
+        let ids = ResponseHeader {
+            revision: 0,
+            raft_term: 0,
+            ..*header
+        };
         let mut bytes = [0; MAX_HEADER_LEN];
-        let mut room = &mut bytes[..];
-        message::encode(HEADER, header, &mut room);
-        let length = MAX_HEADER_LEN - room.len();
-        EncodedHeader { bytes, length }
+        message::encode(HEADER, &ids, &mut &mut bytes[..]);
+        let length = message::encoded_len(HEADER, &ids);
+        let mut encoded = EncodedHeader {
+            bytes,
+            ids_end: length,
+            length,
+        };
+        encoded.update(header.revision, header.raft_term);
+        encoded
+    }
+
+    /// Replaces the fields that follow the IDs.
+    pub fn update(&mut self, revision: i64, raft_term: u64) {
+        let rest = ResponseHeader {
+            revision,
+            raft_term,
+            ..ResponseHeader::default()
+        };
+        let mut room = &mut self.bytes[self.ids_end..];
+        rest.encode_raw(&mut room);
+        self.length = MAX_HEADER_LEN - room.len();
+        // The key and the length take one byte each.
+        self.bytes[1] = (self.length - 2) as u8;
     }
 
     fn as_slice(&self) -> &[u8] {
@@ -356,6 +381,23 @@ mod tests {
             assert_eq!(marks, (1..=count).map(|n| n < count).collect::<Vec<_>>());
             let all = responses.into_iter().flat_map(|response| response.events);
             assert_eq!(all.collect::<Vec<_>>(), events);
+        }
+    }
+
+    #[test]
+    fn updated_header_equals_its_protobuf_encoding() {
+        let mut header = ResponseHeader {
+            cluster_id: u64::MAX,
+            member_id: u64::MAX,
+            ..ResponseHeader::default()
+        };
+        let mut encoded = EncodedHeader::new(&header);
+        for (revision, term) in [(1, 1), (-1, u64::MAX), (300, 2), (0, 0)] {
+            encoded.update(revision, term);
+            (header.revision, header.raft_term) = (revision, term);
+            let mut expected = Vec::new();
+            message::encode(HEADER, &header, &mut expected);
+            assert_eq!(encoded.as_slice(), expected);
         }
     }
 }
