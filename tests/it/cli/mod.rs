@@ -9,4 +9,5 @@ mod history;
 mod local_cluster;
 mod member_names;
 mod revert;
+mod revert_by_author;
 mod top;
