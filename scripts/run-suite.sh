@@ -44,7 +44,12 @@ unit) run --lib --skip simulation::runner:: --skip simulation::script:: ;;
     grep -qxF -e "$*" <(suites) || fail "there is no suite \"$*\": choose one of $(suites | xargs)"
     select_tests --test=it "^$1::"
     # Each of these tests needs the whole machine, and would spend its time limit waiting for the others.
-    [ "$1" != overload ] || export RUST_TEST_THREADS=1
-    run --test=it --exact "${tests[@]}"
+    exclusive='^(overload|storage::memory::cgroup)::'
+    mapfile -t serial < <(printf '%s\n' "${tests[@]}" | grep -E "$exclusive")
+    mapfile -t parallel < <(printf '%s\n' "${tests[@]}" | grep -Ev "$exclusive")
+    status=0
+    [ ${#parallel[@]} = 0 ] || run --test=it --exact "${parallel[@]}" || status=$?
+    [ ${#serial[@]} = 0 ] || run --test=it --test-threads=1 --exact "${serial[@]}" || status=$?
+    exit $status
     ;;
 esac
