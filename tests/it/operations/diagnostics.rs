@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::page_driver::{ENTER, Page};
+use crate::faults::failover::move_leader;
 use crate::support::cluster::{Cluster, PATIENCE, machine};
 use crate::support::http::{self, Http};
 use crate::support::process::wait_for;
@@ -283,6 +284,8 @@ async fn limited_user_starts_at_a_readable_prefix_and_logs_out() {
 async fn raft_view_keeps_applied_entries_without_a_quorum() {
     let _machine = machine().await;
     let mut cluster = Cluster::start_with(3, &[FAST_LOGINS]).await;
+    // A leader would have the others' positions from its match indexes.
+    move_leader(&cluster, 1).await;
     // The first member polls the others only while it serves such a request.
     http::get(&cluster.members[0].client_url, "/ui/state").await;
     for _ in 0..20 {
