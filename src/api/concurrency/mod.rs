@@ -25,7 +25,6 @@
 
 mod queue;
 
-use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use pontoon_proto::lock_queue::{created_at, oldest_key, prefix};
@@ -55,7 +54,7 @@ impl LockService for Api {
         let caller = self.queue_client(&request).await?;
         let request = request.into_inner();
         let session = caller.session(request.lease).await?;
-        let mut enqueued = caller.join_queue(&request.name, session, &Bytes::new()).await?;
+        let mut enqueued = caller.join_queue(&request.name, session, None).await?;
         let header = if enqueued.is_first {
             enqueued.header
         } else {
@@ -93,7 +92,9 @@ impl ElectionService for Api {
         let caller = self.queue_client(&request).await?;
         let request = request.into_inner();
         let session = caller.session(request.lease).await?;
-        let mut enqueued = caller.join_queue(&request.name, session, &request.value).await?;
+        let mut enqueued = caller
+            .join_queue(&request.name, session, Some(request.value))
+            .await?;
         let rev = enqueued.position.created;
         if !enqueued.is_first {
             let header = caller.wait_until_first(&mut enqueued.position).await?;

@@ -176,7 +176,8 @@ impl QueueClient {
         })
     }
 
-    /// Appends a key for the lease to the queue, or takes over the existing key.
+    /// Appends a key for the lease to the queue, or takes over the existing key. Without a `value`, that key
+    /// keeps its own.
     ///
     /// This runs in its own task, so that the key is still deleted if the request is cancelled in the
     /// meantime.
@@ -184,28 +185,36 @@ impl QueueClient {
         &self,
         name: &Bytes,
         session: Session,
-        value: &Bytes,
+        value: Option<Bytes>,
     ) -> Result<Enqueued, Status> {
         let caller = self.clone();
         let prefix = prefix(name);
-        let value = value.clone();
         let enqueued = tokio::spawn(async move { caller.enqueue(prefix, session, value).await });
         enqueued.await.unwrap_or_else(|_| Err(status(Error::Stopped)))
     }
 
-    async fn enqueue(&self, prefix: Bytes, session: Session, value: Bytes) -> Result<Enqueued, Status> {
+    async fn enqueue(
+        &self,
+        prefix: Bytes,
+        session: Session,
+        value: Option<Bytes>,
+    ) -> Result<Enqueued, Status> {
         let key = lease_key(&prefix, session.lease);
-        let put = PutRequest {
-            key: key.clone(),
-            value,
-            lease: session.lease,
-            prev_kv: true,
-            ..PutRequest::default()
+        let put_and_read = |ignore_value| {
+            let put = PutRequest {
+                key: key.clone(),
+                value: value.clone().unwrap_or_default(),
+                lease: session.lease,
+                prev_kv: true,
+                ignore_value,
+                ..PutRequest::default()
+            };
+            ops([Op::RequestPut(put), Op::RequestRange(oldest_key(&prefix))])
         };
-        let first = Op::RequestRange(oldest_key(&prefix));
         let txn = TxnRequest {
-            success: ops([Op::RequestPut(put), first]),
-            ..TxnRequest::default()
+            compare: vec![created_at(&key, 0)],
+            success: put_and_read(false),
+            failure: put_and_read(value.is_none()),
         };
         let txn = self.retry_txn(txn).await?;
         let revision = txn.header.as_ref().map_or(0, |header| header.revision);

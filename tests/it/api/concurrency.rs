@@ -299,6 +299,15 @@ async fn lock_passes_to_the_next_waiter_after_a_leader_kill() {
     owner.resign(Some(post)).await.unwrap();
 }
 
+#[test]
+async fn lock_keeps_the_value_of_an_existing_key() {
+    let cluster = Cluster::start(1).await;
+    let mut holder = Participant::with_lease(&cluster, 0, 0xa).await;
+    holder.campaign("job", "address").await.unwrap();
+    assert_eq!(holder.lock("job").await.unwrap(), "job/a");
+    assert_eq!(holder.leader("job").await.unwrap(), "address");
+}
+
 /// The cleanup of a canceled request must not affect the queue position of a later request.
 #[test(multi_thread)]
 #[ignore = "timing"]
