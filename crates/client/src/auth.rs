@@ -150,15 +150,50 @@ impl Client {
 
 /// These failures are no verdict on the credentials, and another endpoint may issue a token.
 fn unavailable_if_temporary(status: Status) -> Status {
-    let is_temporary = matches!(Failure::of(&status), Failure::TimedOut | Failure::Disconnected)
-        || Error::parse(status.message()) == Some(Error::TooManyRequests);
-    if is_temporary {
-        Status::unavailable(root_cause(&status))
-    } else {
-        status
+    let mut unavailable = Status::unavailable(root_cause(&status));
+    match Failure::of(&status) {
+        // The request that needs the token was not sent, so this is a failure to connect. In TLS 1.3, a
+        // server rejects the client's certificate only at this point.
+        Failure::Unsent | Failure::Disconnected => {
+            unavailable.set_source(Arc::new(tonic::ConnectError(status.into())));
+            unavailable
+        }
+        Failure::TimedOut => unavailable,
+        _ if Error::parse(status.message()) == Some(Error::TooManyRequests) => unavailable,
+        _ => status,
     }
 }
 
 pub(super) fn is_token_error(text: &str) -> bool {
     Error::parse_reason(text).is_some_and(|error| TOKEN_ERRORS.contains(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::Options;
+
+    #[test]
+    async fn connection_that_closes_during_login_is_unreachable() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = listener.local_addr().unwrap().to_string();
+        tokio::spawn(async move {
+            while let Ok((mut socket, _)) = listener.accept().await {
+                let mut received = Vec::new();
+                while !received.ends_with(b"password") {
+                    received.push(socket.read_u8().await.unwrap());
+                }
+            }
+        });
+        let options = Options {
+            login: Some(("root".to_string(), "password".to_string())),
+            ..Options::default()
+        };
+        let client = Client::with(&[endpoint], options).unwrap();
+        let error = client.token().await.unwrap_err();
+        assert!(matches!(error, ClientError::Unreachable { .. }), "{error:?}");
+    }
 }
