@@ -258,11 +258,12 @@ async fn withstand_bursts(site: &Site) {
         let outcomes = join_all((0..site.size()).map(burst)).await;
         for member in 0..site.size() {
             site.cluster.await_serving(member).await;
-            let size = site.cluster.status(member).await.db_size as u64;
-            assert!(
-                size <= site.quota * 11 / 10,
-                "member {member} stores {size} bytes"
-            );
+            // A batch counts twice while it is persisted. Writes beyond the quota would stay.
+            wait_for(PATIENCE, "a size within the quota", || async {
+                let size = site.cluster.status(member).await.db_size as u64;
+                (size <= site.quota * 11 / 10).then_some(())
+            })
+            .await;
         }
         if outcomes.iter().any(|outcomes| outcomes.contains_key(NO_SPACE)) {
             refused += 1;
