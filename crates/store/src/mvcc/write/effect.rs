@@ -1,7 +1,7 @@
 //! The effect of a command: the memory that it needs beyond the size of its own log entry.
 //!
 //! Only tombstones and the values that `ignore_value` copies have an effect. A command that exceeds its limit is
-//! rolled back and refused. Unlike the [`WriteBudget`](crate::mvcc::WriteBudget), the effect therefore depends
+//! rolled back and refused. Unlike the [`WriteBudget`], the effect therefore depends
 //! only on the replicated state, and **a change to these formulas needs a new feature level.**
 
 use std::ops::ControlFlow;
