@@ -54,7 +54,8 @@ pub(super) struct KnownDamage {
     /// The first damage since the last repair began.
     unreported: Option<String>,
     is_repairing: bool,
-    /// Whether a block was read and found wrong. A repair also replaces blocks that are only unreadable.
+    /// Whether the unfinished repair includes a block that was read and found wrong. A repair also replaces
+    /// blocks that are only unreadable.
     has_found_corruption: bool,
     unreadable: UnreadableBlocks,
     /// Why only a restart can repair the store.
@@ -72,6 +73,12 @@ impl KnownDamage {
 
     pub(super) fn report(&mut self, what: &str) {
         self.unreported.get_or_insert_with(|| what.to_string());
+    }
+
+    /// The report keeps a repair that ends concurrently from clearing the flag.
+    fn report_corruption(&mut self, what: &str) {
+        self.has_found_corruption = true;
+        self.report(what);
     }
 
     pub(super) fn add_placeholder(&mut self, placeholder: &Placeholder) {
@@ -153,7 +160,9 @@ impl Store {
 
     /// Ends the search. The remaining placeholders count as lost until a copy turns up.
     pub fn end_repair(&self) {
-        self.lock().damage.is_repairing = false;
+        let damage = &mut self.lock().damage;
+        damage.is_repairing = false;
+        damage.has_found_corruption &= damage.has_unfinished_repair();
     }
 
     pub fn placeholder_count(&self) -> usize {

@@ -86,7 +86,7 @@ impl Persister {
                 }
                 Ok(None) => batch.delete(key),
                 Err(Error::DamagedBlock(block)) => {
-                    self.store.lock().damage.has_found_corruption = true;
+                    self.store.lock().damage.report_corruption(&block.what);
                     bytes += block.length;
                     rewrites.push(self.rewrite_of(*block, &mut pending)?);
                 }

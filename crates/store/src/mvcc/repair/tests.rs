@@ -223,6 +223,31 @@ fn open_store_isolates_damage_and_restores_it_from_a_copy() {
 }
 
 #[test]
+fn corruption_counts_until_its_repair_has_finished() {
+    let (member, other) = (Member::new(4), Member::new(4));
+    let store = &member.store;
+    let rewrite_damaged = |needle| {
+        member.damage(needle, 1);
+        member.rewrite();
+        store.fill_placeholders_from(&other.store).unwrap();
+    };
+    rewrite_damaged("value 3.");
+    assert!(store.begin_repair().is_some());
+    rewrite_damaged("value 7.");
+    store.end_repair();
+    assert!(
+        store.has_unrepaired_damage(),
+        "the second block awaits its repair"
+    );
+    assert!(store.begin_repair().is_some());
+    store.end_repair();
+
+    // Unreadable blocks and a damaged snapshot begin a repair too. A failure then must not discard the state.
+    store.begin_repair();
+    assert!(!store.has_unrepaired_damage());
+}
+
+#[test]
 fn overwrite_and_compaction_remove_a_placeholder() {
     let member = Member::new(4);
     member.damage("value 7.", 1);
