@@ -179,16 +179,42 @@ async fn closed_port_is_distinguished_from_another_service() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let (findings, _) = doctor(&address, &["--command-timeout", "1s"]);
-    assert!(
-        findings["reach"].1.contains("does not serve the etcd API"),
-        "{findings:#?}"
-    );
+    assert!(findings["reach"].1.contains("the port is open"), "{findings:#?}");
     let output = tokio::task::block_in_place(|| pontoon(&free, &["doctor"]));
     let lines = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
         lines.contains("fail  reach ") && lines.contains("next: "),
         "{lines}"
     );
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn untrusted_certificate_is_named_as_the_cause() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    let secure = format!("https://127.0.0.1:{}", free_port());
+    let urls = format!("--listen-client-urls={},{secure}", cluster.members[0].client_url);
+    cluster.set_flags(&[&urls, "--auto-tls"]);
+    cluster.spawn(0);
+    cluster.await_ready().await;
+    let (findings, code) = doctor(&secure, &[]);
+    assert!(findings["reach"].1.contains("certificate"), "{findings:#?}");
+    assert_eq!(code, Some(1));
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn unreachable_advertised_url_is_named_as_the_cause() {
+    let advertised = format!("http://127.0.0.1:{}", free_port());
+    let cluster = Cluster::start_with(1, &["--advertise-client-urls", &advertised]).await;
+    let (findings, code) = doctor(&cluster.members[0].client_url, &[]);
+    let (_, found, next) = &findings["reach"];
+    assert!(
+        found.contains(&format!("{advertised}: connection refused")),
+        "{found}"
+    );
+    assert!(next.contains("--advertise-client-urls"), "{next}");
+    assert_eq!(code, Some(1));
 }
 
 #[test(multi_thread)]
@@ -205,7 +231,7 @@ async fn etcd_cluster_passes_the_checks() {
 }
 
 #[test(multi_thread)]
-async fn missing_credentials_are_reported() {
+async fn missing_and_wrong_credentials_are_reported() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let endpoint = &cluster.members[0].client_url;
     for line in ["user add root:r", "user grant-role root root", "auth enable"] {
@@ -216,6 +242,11 @@ async fn missing_credentials_are_reported() {
     let (findings, code) = doctor(endpoint, &[]);
     assert!(findings["login"].2.contains("--user"), "{findings:#?}");
     assert_eq!((findings.contains_key("quorum"), code), (false, Some(1)));
+    for credentials in [["--user", "root:wrong"], ["--auth-jwt-token", "wrong"]] {
+        let (findings, code) = doctor(endpoint, &credentials);
+        assert_eq!((findings.get("reach"), code), (None, Some(1)));
+        assert!(findings["login"].1.contains("rejected"), "{findings:#?}");
+    }
     let (findings, code) = doctor(endpoint, &["--user", "root:r"]);
     assert_eq!(
         (&findings["quorum"].0[..], code),

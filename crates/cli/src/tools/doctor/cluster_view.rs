@@ -74,22 +74,26 @@ pub struct MemberMetrics {
 }
 
 impl ClusterView {
+    fn errors(&self) -> impl Iterator<Item = &CommandError> {
+        let members = self.members.iter();
+        members.filter_map(|member| member.status.as_ref().err())
+    }
+
     /// Whether members refuse the status request because no user was given.
     pub fn needs_login(&self) -> bool {
-        let refused = |member: &MemberView| match &member.status {
-            Ok(_) => false,
-            Err(error) => error.api_error == Some(Error::UserEmpty),
-        };
-        self.members.iter().any(refused)
+        self.errors()
+            .any(|error| error.api_error == Some(Error::UserEmpty))
+    }
+
+    /// The error with which the credentials were rejected, unless another member has accepted them.
+    pub fn rejected_login(&self) -> Option<&CommandError> {
+        let mut errors = self.errors().filter(|_| self.is_unreachable());
+        errors.find(|error| matches!(error.api_error, Some(Error::AuthFailed | Error::InvalidAuthToken)))
     }
 
     /// The errors of members that have not joined a cluster yet.
     pub fn starting(&self) -> Vec<&str> {
-        let errors = self
-            .members
-            .iter()
-            .filter_map(|member| member.status.as_ref().err());
-        errors
+        self.errors()
             .filter(|error| error.api_error == Some(Error::NotInCluster))
             .map(|error| error.message.as_str())
             .collect()

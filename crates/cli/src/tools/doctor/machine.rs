@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::net::TcpStream;
 
+use super::cluster_view::ClusterView;
 use super::finding::Finding;
 
 /// The test ends after this many syncs or after [`MAX_SYNC_TEST_TIME`].
@@ -154,11 +155,15 @@ pub fn waiting(reasons: &[&str]) -> Finding {
     )
 }
 
-/// For endpoints where no member responds: reports what is there instead.
-pub async fn unreachable(endpoints: &[String]) -> Finding {
+/// For a cluster in which no member responds: reports what is at each address instead.
+pub async fn unreachable(cluster: &ClusterView) -> Finding {
     let mut found = Vec::new();
     let mut all_are_free = true;
-    for endpoint in endpoints {
+    for member in &cluster.members {
+        // The error is that of the last URL.
+        let (Some(endpoint), Err(failure)) = (member.urls.last(), &member.status) else {
+            continue;
+        };
         let address = endpoint
             .split("://")
             .last()
@@ -167,7 +172,7 @@ pub async fn unreachable(endpoints: &[String]) -> Finding {
         let what = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(_)) => {
                 all_are_free = false;
-                "the port is open, but does not serve the etcd API".to_string()
+                format!("the port is open, but the request failed ({})", failure.message)
             }
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 "connection refused".to_string()
@@ -177,7 +182,10 @@ pub async fn unreachable(endpoints: &[String]) -> Finding {
         };
         found.push(format!("{endpoint}: {what}"));
     }
-    let next = if all_are_free {
+    let next = if cluster.is_listed {
+        "--endpoints is reachable, but the members' --advertise-client-urls are not: correct those, or run \
+         this command on their network"
+    } else if all_are_free {
         "list the members in --endpoints, or start one with pontoon serve or pontoon cluster"
     } else {
         "check which process has the port (ss -ltnp), whether it requires https://, and --cacert and --cert"

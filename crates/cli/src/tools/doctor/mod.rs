@@ -56,10 +56,19 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
             "the members are reachable, but authentication is enabled and no user was given",
             "log in with --user NAME, as a user with the role root for all checks",
         ));
+    } else if let Some(error) = cluster.rejected_login() {
+        findings.push(Finding::fail(
+            "login",
+            format!(
+                "the members are reachable, but rejected the credentials: {}",
+                error.message
+            ),
+            "check the user name, and the password, key or token",
+        ));
     } else if cluster.is_unreachable() && !cluster.starting().is_empty() {
         findings.push(machine::waiting(&cluster.starting()));
     } else if cluster.is_unreachable() {
-        findings.push(machine::unreachable(context.client.endpoints()).await);
+        findings.push(machine::unreachable(&cluster).await);
     } else {
         archives::resolve_aliases(&context.client, &mut cluster).await;
         findings.extend(checks::run_all(&cluster));
