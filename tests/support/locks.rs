@@ -2,7 +2,7 @@
 //!
 //! Each holder writes its key to a log several times, in transactions that are fenced by that key. The
 //! checker verifies two properties. Mutual exclusion: the successful writes of each holder are contiguous.
-//! Fairness: no waiter lost its queue position, so no waiter's key was created twice.
+//! Fairness: no waiter lost its queue position, so no waiter's key was created twice before its turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -128,7 +128,11 @@ impl LockHistory {
         if key.starts_with("log/") {
             self.written.entry(key).or_default().push(text(&kv.value));
         } else if event.r#type == EventType::Put as i32 && kv.version == 1 {
-            self.created.push(key);
+            // An attempt that the client has abandoned can create the key again after its release.
+            let has_had_turn = self.written.values().flatten().any(|holder| *holder == key);
+            if !has_had_turn {
+                self.created.push(key);
+            }
         }
     }
 

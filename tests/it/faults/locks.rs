@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use pontoon::client::{Client, Options};
 use pontoon::pb::etcdserverpb::WatchCreateRequest;
+use pontoon::pb::mvccpb::{Event, KeyValue};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -168,4 +169,27 @@ async fn lock_shared_with_etcd_clients_has_one_holder_under_member_faults() {
         vec![library, spawn_lock_loop(&etcdctl, endpoints)]
     })
     .await;
+}
+
+#[test]
+fn checker_rejects_a_key_that_is_created_twice_before_its_turn() {
+    let check = |keys: [&'static str; 3]| {
+        let mut history = LockHistory::default();
+        for key in keys {
+            let kv = KeyValue {
+                key: key.into(),
+                value: "job/1".into(),
+                version: 1,
+                ..KeyValue::default()
+            };
+            history.add(&Event {
+                kv: Some(kv),
+                ..Event::default()
+            });
+        }
+        history.check().map(drop)
+    };
+    let lost = Err("job/1 lost its place in the queue".to_string());
+    assert_eq!(check(["job/1", "job/1", "log/job"]), lost);
+    assert_eq!(check(["job/1", "log/job", "job/1"]), Ok(()));
 }
