@@ -197,7 +197,7 @@ fn encode_range(bencher: Bencher, count: u64) {
     };
     bencher
         .counter(ItemsCount::new(count))
-        .bench_local(|| reader.encoded_range(&request, BytesMut::new()).unwrap());
+        .bench_local(|| reader.encoded_range(&request, &mut BytesMut::new()).unwrap());
 }
 
 fn main() {

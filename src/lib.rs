@@ -33,6 +33,7 @@
 //! 3. [`Server::read_as`](server::Server::read_as) checks the permissions, and
 //!    [`Reader::encoded_range`](pontoon_store::state::Reader::encoded_range) reads a [`View`](pontoon_store::mvcc::View) of the store,
 //!    without a lock. A serializable read skips the barrier and starts here.
+//! 4. A response that is too large for that one pass is measured, and then sent in pieces by `api::streamed`.
 //!
 //! **A watch event**, after step 5 of the put:
 //!

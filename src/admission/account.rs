@@ -17,17 +17,19 @@ use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 use super::eviction::Sample;
-use super::fair_queue::{Demand, Grant, Owner};
+use super::fair_queue::{Demand, Grant, Owner, SMALL_COST};
 use super::tally::Tally;
 use super::{Admission, Permit, Pool, Resource};
 
 /// The name is stored with every version, so it is truncated to X.509's limit for a common name.
 const MAX_NAME_CHARS: usize = 64;
-/// How long a request waits for memory. A stalled holder is evicted in half of this time.
-const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
+/// How long a request waits for memory.
+pub const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
 const LONG_POLL: Duration = Duration::from_millis(1);
-const OVERDRAFT_RETRY: Duration = Duration::from_millis(50);
-/// The most that a connection's waiting requests may park. This is half of its HTTP/2 window, so that they
+/// The queue grants only shared memory, so a waiting demand also retries the reserve, with this backoff.
+const FIRST_RETRY: Duration = Duration::from_millis(10);
+const MAX_RETRY: Duration = Duration::from_millis(500);
+/// The most that a connection's waiting messages may park. This is half of its HTTP/2 window, so that they
 /// never block its other streams.
 const MAX_PARKED_BYTES: u64 = 4 << 20;
 
@@ -48,6 +50,8 @@ struct Inner {
     client: AtomicU64,
     held: [AtomicU64; Resource::ALL.len()],
     parked: AtomicU64,
+    /// See [`Account::unread`].
+    unread: AtomicU64,
     /// The number of [`Transfer`]s, and the bytes that they have moved so far.
     transfers: AtomicU64,
     moved: AtomicU64,
@@ -75,6 +79,7 @@ impl Account {
             client: hash(name).into(),
             held: Default::default(),
             parked: AtomicU64::default(),
+            unread: AtomicU64::default(),
             transfers: AtomicU64::default(),
             moved: AtomicU64::default(),
             read_time: AtomicU64::default(),
@@ -131,77 +136,103 @@ impl Account {
     /// Acquires a resource, unless that would mean waiting.
     pub fn try_acquire(&self, resource: Resource, cost: u64) -> Option<Permit> {
         let mut permit = Permit::empty(self.clone(), resource);
-        permit.try_grow_to(cost).then_some(permit)
+        permit.try_add(Demand::of(cost)).then_some(permit)
     }
 
     /// Waits for a resource. `weight` is what the demand counts toward the client's turns.
     pub async fn acquire(&self, resource: Resource, cost: u64, weight: u64) -> Result<Permit, Error> {
-        let permit = self
-            .demand(
-                resource,
-                Demand {
-                    cost,
-                    weight,
-                    parked: 0,
-                },
-            )
-            .await;
-        permit.ok_or_else(|| self.refuse(resource))
+        let demand = Demand {
+            weight,
+            ..Demand::of(cost)
+        };
+        let mut permit = Permit::empty(self.clone(), resource);
+        if !permit.try_add(demand) {
+            self.tally().waits.add(1);
+            let grant = self.pool(resource).wait(self.owner(), demand).await;
+            permit.add(grant.ok_or_else(|| self.refuse(resource))?);
+        }
+        Ok(permit)
     }
 
-    /// Waits for memory, for a limited time. `parked` is the part that is in use even during the wait.
-    pub async fn memory(&self, bytes: u64, parked: u64) -> Result<Permit, Error> {
-        if let Some(permit) = self.try_acquire(Resource::Memory, bytes) {
-            return Ok(permit);
+    /// Waits for memory, for a limited time. It is a promise until the permit is [settled](Permit::settle).
+    pub async fn memory(&self, demand: Demand) -> Result<Permit, Error> {
+        self.memory_within(MAX_MEMORY_WAIT, demand).await
+    }
+
+    pub(super) async fn memory_within(&self, limit: Duration, demand: Demand) -> Result<Permit, Error> {
+        let demand = demand.promise(true);
+        let mut permit = self.no_memory();
+        if !permit.try_add(demand) {
+            // Boxed, because most callers never wait.
+            let grant = Box::pin(tokio::time::timeout(limit, self.wait_for_memory(demand))).await;
+            permit.add(
+                grant
+                    .ok()
+                    .flatten()
+                    .ok_or_else(|| self.refuse(Resource::Memory))?,
+            );
         }
+        Ok(permit)
+    }
+
+    async fn wait_for_memory(&self, demand: Demand) -> Option<Grant> {
+        let pool = self.pool(Resource::Memory);
+        let parked = if demand.cost > SMALL_COST {
+            demand.parked
+        } else {
+            0
+        };
         let others = self.0.parked.fetch_add(parked, Relaxed);
         let _parked = Parked(self, parked);
-        if bytes > self.max_memory() || (others > 0 && parked > 0 && others + parked > MAX_PARKED_BYTES) {
-            return Err(self.refuse(Resource::Memory));
+        if demand.cost > pool.max_permit() || (others > 0 && parked > 0 && others + parked > MAX_PARKED_BYTES)
+        {
+            return None;
         }
-        let demand = self.demand(
-            Resource::Memory,
-            Demand {
-                parked,
-                ..Demand::of(bytes)
-            },
-        );
-        let permit = tokio::time::timeout(MAX_MEMORY_WAIT, demand).await;
-        permit.ok().flatten().ok_or_else(|| self.refuse(Resource::Memory))
-    }
-
-    /// Like [`memory`](Self::memory), for work that must finish before it can release what it holds. It goes
-    /// first, and may overdraw, because the pool could be full of such work.
-    pub async fn memory_to_finish(&self, bytes: u64) -> Result<Permit, Error> {
-        let overdraft = async {
+        self.tally().waits.add(1);
+        // A very large demand may never fit, and would block all others at the front of the queue.
+        let is_queued = demand.cost <= pool.limits().reserve || demand.parked > 0;
+        let retries = async {
+            let mut delay = FIRST_RETRY;
             loop {
-                match self.try_overdraw(bytes) {
-                    Some(permit) => break permit,
-                    None => tokio::time::sleep(OVERDRAFT_RETRY).await,
+                tokio::time::sleep(delay).await;
+                if let Some(grant) = pool.try_acquire(self.owner(), demand) {
+                    return grant;
                 }
+                delay = MAX_RETRY.min(2 * delay);
             }
         };
         tokio::select! {
             biased;
-            permit = overdraft => Ok(permit),
-            permit = self.acquire(Resource::Memory, bytes, 0) => permit,
-            () = tokio::time::sleep(MAX_MEMORY_WAIT) => Err(self.refuse(Resource::Memory)),
+            grant = pool.wait(self.owner(), demand), if is_queued => grant,
+            grant = retries => Some(grant),
         }
     }
 
-    /// Charges memory that is allocated already. If even an overdraft cannot cover it, the connection is
-    /// evicted, and the caller must free the memory.
-    pub fn overdraw(&self, bytes: u64) -> Result<Permit, Error> {
-        self.try_overdraw(bytes).ok_or_else(|| {
-            self.evict("there is no memory for its messages");
-            Error::TooManyRequests
-        })
+    /// Charges memory that is allocated already. If memory is exhausted, the caller must free it.
+    pub(super) fn overdraw(&self, bytes: u64) -> Result<Permit, Error> {
+        let mut permit = self.no_memory();
+        let grant = self.pool(Resource::Memory).try_overdraw(self.owner(), bytes);
+        permit.add(grant.ok_or_else(|| self.refuse(Resource::Memory))?);
+        Ok(permit)
     }
 
-    fn try_overdraw(&self, bytes: u64) -> Option<Permit> {
-        let mut permit = self.no_memory();
-        permit.add(self.pool(Resource::Memory).try_overdraw(self.owner(), bytes)?);
-        Some(permit)
+    /// Whether demands for shared memory have to wait.
+    pub fn is_memory_short(&self) -> bool {
+        self.pool(Resource::Memory).is_short()
+    }
+
+    /// Counts bytes from the client. Those of a waiting request pile up without a permit.
+    pub fn record_received(&self, bytes: u64) {
+        self.tally().received_bytes.add(bytes);
+        if self.is_memory_short() {
+            self.pool(Resource::Memory).record_growth(bytes);
+        }
+    }
+
+    /// The memory of the requests that the connection's streams have buffered. The connection pays for it before
+    /// it reads more.
+    pub fn unread(&self) -> &AtomicU64 {
+        &self.0.unread
     }
 
     /// Waits for a slot on the threads for reads. The duration of a read is unknown in advance, so each one
@@ -308,8 +339,7 @@ impl Account {
 
     pub(super) fn sample(&self) -> Sample {
         Sample {
-            id: self.0.id,
-            client: self.owner().client,
+            owner: self.owner(),
             held: self.held_memory(),
             is_transferring: self.0.transfers.load(Relaxed) > 0,
             moved: self.0.moved.load(Relaxed),
@@ -334,19 +364,6 @@ impl Account {
     pub(super) fn release(&self, resource: Resource, grant: Grant) {
         self.0.held[resource as usize].fetch_sub(grant.total(), Relaxed);
         self.pool(resource).release(self.0.id, grant);
-    }
-
-    async fn demand(&self, resource: Resource, demand: Demand) -> Option<Permit> {
-        let pool = self.pool(resource);
-        let mut permit = Permit::empty(self.clone(), resource);
-        permit.add(match pool.try_acquire(self.owner(), demand) {
-            Some(grant) => grant,
-            None => {
-                self.tally().waits.add(1);
-                pool.wait(self.owner(), demand).await?
-            }
-        });
-        Some(permit)
     }
 
     fn held_memory(&self) -> u64 {

@@ -1,24 +1,28 @@
-//! Chooses the connections to close when memory is short. This module has no I/O and no clock.
+//! Chooses the connections to close when demands for memory starve. This module has no I/O and no clock.
 //!
-//! A connection is *stalled* if it has waited for its client for five seconds, and has moved less than 64 KiB
-//! or an eighth of its memory in that time. A stall alone does no harm, so stalled connections are closed only
-//! during a shortage, largest first.
+//! Taking turns does not help against a client that never releases its memory. Only the client that holds the
+//! most loses connections, largest first, and only in two cases:
 //!
-//! Watches and idle connections never release their memory, so taking turns does not help against them. A client
-//! that holds more than half of the pool therefore loses connections if another client *starves*.
+//! * Its *stalled* connections hold a quarter of its memory, and any other connection starves. A connection is
+//!   stalled if it has waited for its client for four seconds, and has moved less than 64 KiB in that time.
+//! * It holds more than half of all memory, and another client starves.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-/// Five seconds of samples.
-const STALL_SAMPLES: u128 = 5000 / super::monitor::INTERVAL.as_millis();
+use super::fair_queue::Owner;
+
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A demand starves after this long, which leaves time to free memory before it is refused.
+pub(super) const STARVATION: Duration = Duration::from_secs(4);
+const STALL_SAMPLES: u64 = STARVATION.as_secs() / SAMPLE_INTERVAL.as_secs();
 const MIN_PROGRESS_BYTES: u64 = 64 << 10;
 
 /// The state of a connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sample {
-    pub id: u64,
-    pub client: u64,
+    pub owner: Owner,
     pub held: u64,
     /// Whether it is waiting for its client to send or to read.
     pub is_transferring: bool,
@@ -26,67 +30,52 @@ pub(super) struct Sample {
     pub moved: u64,
 }
 
+/// For each connection in a transfer, the bytes that it had moved at its last progress, and the samples since.
 #[derive(Default)]
-pub(super) struct Stalls(BTreeMap<u64, Stall>);
-
-struct Stall {
-    moved_before: u64,
-    samples: u128,
-}
+pub(super) struct Stalls(BTreeMap<u64, (u64, u64)>);
 
 impl Stalls {
     /// Records one round of samples, and returns the connections to close in order to free `shortage` bytes.
-    pub fn victims(&mut self, samples: &[Sample], shortage: u64) -> Vec<u64> {
-        let mut earlier = std::mem::take(&mut self.0);
-        let mut stalled = Vec::new();
-        for &sample in samples.iter().filter(|sample| sample.is_transferring) {
-            let progress = MIN_PROGRESS_BYTES.max(sample.held / 8);
-            let stall = match earlier.remove(&sample.id) {
-                Some(stall) if sample.moved < stall.moved_before + progress => Stall {
-                    samples: stall.samples + 1,
-                    ..stall
-                },
-                _ => Stall {
-                    moved_before: sample.moved,
-                    samples: 0,
-                },
-            };
-            if stall.samples >= STALL_SAMPLES {
-                stalled.push(sample);
-            }
-            self.0.insert(sample.id, stall);
+    pub fn victims(&mut self, samples: &[Sample], starving: &[Owner], shortage: u64) -> Vec<u64> {
+        self.record(samples);
+        let mut clients = BTreeMap::<u64, u64>::new();
+        for sample in samples {
+            *clients.entry(sample.owner.client).or_default() += sample.held;
         }
-        largest(stalled, shortage)
+        let Some((&heaviest, &held)) = clients.iter().max_by_key(|(_, held)| **held) else {
+            return Vec::new();
+        };
+        let own = || samples.iter().filter(|sample| sample.owner.client == heaviest);
+        let stalled = own().filter(|sample| {
+            let stall = self.0.get(&sample.owner.connection);
+            stall.is_some_and(|(_, samples)| *samples >= STALL_SAMPLES)
+                && starving.iter().any(|waiter| *waiter != sample.owner)
+        });
+        if stalled.clone().map(|sample| sample.held).sum::<u64>() > held / 4 {
+            return largest(stalled.collect(), shortage);
+        }
+        if starving.iter().all(|waiter| waiter.client == heaviest) {
+            return Vec::new();
+        }
+        let excess = held.saturating_sub(clients.values().sum::<u64>() / 2);
+        largest(own().collect(), shortage.min(excess))
     }
-}
 
-/// Returns the connections to close for the `starving` clients and their demands. Only a client that would hold
-/// less than half of the pool has a claim.
-pub(super) fn excess_holders(samples: &[Sample], starving: &[(u64, u64)], capacity: u64) -> Vec<u64> {
-    let mut held = BTreeMap::<u64, u64>::new();
-    for sample in samples {
-        *held.entry(sample.client).or_default() += sample.held;
+    fn record(&mut self, samples: &[Sample]) {
+        let transfers = samples.iter().filter(|sample| sample.is_transferring);
+        let stalls = transfers.map(|sample| {
+            let stall = match self.0.get(&sample.owner.connection) {
+                Some(&(moved, count)) if sample.moved < moved + MIN_PROGRESS_BYTES => (moved, count + 1),
+                _ => (sample.moved, 0),
+            };
+            (sample.owner.connection, stall)
+        });
+        self.0 = stalls.collect();
     }
-    let claims = starving
-        .iter()
-        .filter(|(client, cost)| held.get(client).unwrap_or(&0) + cost < capacity / 2);
-    let Some(wanted) = claims.map(|(_, cost)| *cost).max() else {
-        return Vec::new();
-    };
-    let Some((heaviest, amount)) = held.iter().max_by_key(|(_, amount)| **amount) else {
-        return Vec::new();
-    };
-    // A quarter is left free, so that the next request does not starve as well.
-    let shortage = (held.values().sum::<u64>() + wanted).saturating_sub(capacity / 4 * 3);
-    let own = samples.iter().filter(|sample| sample.client == *heaviest);
-    largest(
-        own.copied().collect(),
-        shortage.min(amount.saturating_sub(capacity / 2)),
-    )
 }
 
 /// The fewest connections that hold `bytes` together, or else all of them.
-fn largest(mut samples: Vec<Sample>, mut bytes: u64) -> Vec<u64> {
+fn largest(mut samples: Vec<&Sample>, mut bytes: u64) -> Vec<u64> {
     samples.sort_by_key(|sample| Reverse(sample.held));
     let mut victims = Vec::new();
     for sample in samples {
@@ -94,7 +83,7 @@ fn largest(mut samples: Vec<Sample>, mut bytes: u64) -> Vec<u64> {
             break;
         }
         bytes = bytes.saturating_sub(sample.held);
-        victims.push(sample.id);
+        victims.push(sample.owner.connection);
     }
     victims
 }
@@ -103,58 +92,53 @@ fn largest(mut samples: Vec<Sample>, mut bytes: u64) -> Vec<u64> {
 mod tests {
     use super::*;
 
-    const MIB: u64 = 1 << 20;
+    /// Connection 12 belongs to client 1.
+    fn owner(connection: u64) -> Owner {
+        let client = connection / 10;
+        Owner { client, connection }
+    }
 
-    /// Connection 1 holds 1 MiB and 2 holds 2 MiB, and both are stuck. 3 holds 80 MiB.
-    fn victims_after(rounds: u64, bytes_per_round: u64, shortage: u64) -> Vec<u64> {
+    /// Each connection is given with its memory, and with whether it is stalled.
+    fn victims(connections: &[(u64, u64, bool)], starving: &[u64], shortage: u64) -> Vec<u64> {
+        let starving = Vec::from_iter(starving.iter().copied().map(owner));
         let mut stalls = Stalls::default();
-        let mut victims = Vec::new();
-        for round in 0..=rounds {
-            let samples = [
-                (1, MIB, 0),
-                (2, 2 * MIB, 0),
-                (3, 80 * MIB, round * bytes_per_round),
-            ];
-            let samples = samples.map(|(id, held, moved)| Sample {
-                id,
-                client: id,
+        let round = |number| {
+            let samples = connections.iter().map(|&(id, held, is_stalled)| Sample {
+                owner: owner(id),
                 held,
                 is_transferring: true,
-                moved,
+                moved: number * if is_stalled { 1000 } else { MIN_PROGRESS_BYTES },
             });
-            victims = stalls.victims(&samples, shortage);
-        }
-        victims
+            stalls.victims(&Vec::from_iter(samples), &starving, shortage)
+        };
+        (0..=STALL_SAMPLES).map(round).last().unwrap()
     }
 
     #[test]
-    fn largest_stalled_connections_are_closed_until_the_shortage_ends() {
-        assert_eq!(victims_after(20, MIB, 1), [2]);
-        assert_eq!(victims_after(20, MIB, 100 * MIB), [2, 1]);
+    fn heaviest_client_loses_its_largest_stalled_connections() {
+        let connections = [
+            (11, 10, true),
+            (12, 20, true),
+            (13, 30, false),
+            (21, 40, true),
+            (31, 40, false),
+        ];
+        assert_eq!(victims(&connections, &[13], 1), [12]);
+        assert_eq!(victims(&connections, &[31], 100), [12, 11]);
+        assert!(victims(&connections, &[], 100).is_empty());
     }
 
     #[test]
-    fn only_a_client_with_most_of_the_pool_yields_to_a_modest_one() {
-        let samples = [(1, 30), (2, 40), (3, 15)].map(|(id, held)| Sample {
-            id,
-            client: 7,
-            held,
-            is_transferring: false,
-            moved: 0,
-        });
-        assert_eq!(excess_holders(&samples, &[(8, 10)], 100), [2]);
-        assert!(excess_holders(&samples, &[(7, 10), (8, 60)], 100).is_empty());
-        assert!(excess_holders(&samples, &[(8, 80)], 170).is_empty());
+    fn client_with_most_of_the_memory_yields_only_to_another_client() {
+        let connections = [(11, 30, false), (12, 40, false), (21, 10, false)];
+        assert_eq!(victims(&connections, &[21], 100), [12]);
+        assert!(victims(&connections, &[11], 100).is_empty());
     }
 
     #[test]
-    fn trickle_does_not_protect_a_large_holder() {
-        assert_eq!(victims_after(20, 64 << 10, 1), [3]);
-    }
-
-    #[test]
-    fn short_or_harmless_stall_closes_nothing() {
-        assert!(victims_after(19, 0, MIB).is_empty());
-        assert!(victims_after(100, 0, 0).is_empty());
+    fn paused_backup_and_lone_connection_stay_open() {
+        assert!(victims(&[(11, 2, true), (12, 80, false)], &[12], 100).is_empty());
+        assert!(victims(&[(11, 2, true), (21, 80, false)], &[21], 100).is_empty());
+        assert!(victims(&[(11, 80, true)], &[11], 100).is_empty());
     }
 }

@@ -1,12 +1,12 @@
 //! Shares a capacity among clients. This module has no I/O and no clock.
 //!
-//! **Seven eighths are shared.** Anyone may take them. When they run out, clients take [turns](super::turns),
-//! and so do the connections of each client. A demand that exceeds the shared part is granted alone.
+//! **Most of it is shared.** When that part runs out, clients take [turns](super::turns), and so do the
+//! connections of each client. A demand that exceeds the shared part is granted alone.
 //!
-//! **One eighth is a reserve** for demands that would otherwise wait. A connection may hold a quarter of what
-//! its client has left there, and a client no more than remains free. Each flood therefore takes only a
-//! fraction of the rest, and there is still room for the small requests of others. (Switches share their
-//! buffers this way: Choudhury and Hahne, "Dynamic queue length thresholds", 1998.)
+//! **The rest is a reserve** for demands that would otherwise wait, and half of it is for small ones. A
+//! connection may hold a quarter of what its client has left there, and a client no more than remains free. Each
+//! flood therefore takes only a fraction of the rest. (Switches share their buffers this way: Choudhury and
+//! Hahne, "Dynamic queue length thresholds", 1998.)
 //!
 //! **The queue is bounded** by what its demands occupy while they wait, but always has room for one. When it is
 //! full, it drops the newest demand of the heaviest connection of the heaviest client.
@@ -16,6 +16,11 @@
 use std::collections::BTreeMap;
 
 use super::turns::Turns;
+
+/// The capacity of a new pool. Sums of such amounts do not overflow.
+pub const UNLIMITED: u64 = 1 << 56;
+/// The largest demand that may use all of the reserve.
+pub const SMALL_COST: u64 = 16 << 10;
 
 /// A client and one of its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,14 +37,59 @@ pub struct Demand {
     pub weight: u64,
     /// The part of the capacity that it already occupies without a grant, such as a received request.
     pub parked: u64,
+    pub need: Need,
+    /// Whether the memory is allocated only some time after it is granted.
+    pub is_promise: bool,
+}
+
+/// What a demand is for, which determines how much of the reserve it may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// A connection or a watch, which would never return it.
+    Lasting,
+    Request,
+    /// A request that holds memory already, and frees it only by finishing.
+    Finishing,
 }
 
 impl Demand {
     pub fn of(cost: u64) -> Demand {
+        Demand::new(Need::Request, cost)
+    }
+
+    pub fn new(need: Need, cost: u64) -> Demand {
         Demand {
             cost,
-            weight: cost,
+            weight: if need == Need::Finishing { 0 } else { cost },
             parked: 0,
+            need,
+            is_promise: false,
+        }
+    }
+
+    pub fn parked(self, parked: u64) -> Demand {
+        Demand { parked, ..self }
+    }
+
+    pub fn promise(self, is_promise: bool) -> Demand {
+        Demand { is_promise, ..self }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Limits {
+    pub shared: u64,
+    pub reserve: u64,
+    /// How much waiting demands may occupy, and how far an overdraft may exceed the shared part.
+    pub slack: u64,
+}
+
+impl Limits {
+    pub fn of(capacity: u64) -> Limits {
+        Limits {
+            shared: capacity - capacity / 8,
+            reserve: capacity / 8,
+            slack: capacity / 16,
         }
     }
 }
@@ -49,11 +99,25 @@ impl Demand {
 pub struct Grant {
     pub shared: u64,
     pub reserved: u64,
+    /// The part of the total that is not allocated yet.
+    pub promised: u64,
 }
 
 impl Grant {
     pub fn total(self) -> u64 {
         self.shared + self.reserved
+    }
+
+    pub fn add(&mut self, other: Grant) {
+        self.shared += other.shared;
+        self.reserved += other.reserved;
+        self.promised += other.promised;
+    }
+
+    pub fn subtract(&mut self, other: Grant) {
+        self.shared -= other.shared;
+        self.reserved -= other.reserved;
+        self.promised -= other.promised;
     }
 }
 
@@ -66,7 +130,8 @@ pub struct Place {
 
 #[derive(Default)]
 pub struct FairQueue {
-    capacity: u64,
+    /// Existing grants stay if these change.
+    pub limits: Limits,
     used: Grant,
     /// The use of the reserve by each client.
     reserved_by_client: BTreeMap<u64, u64>,
@@ -75,8 +140,6 @@ pub struct FairQueue {
     clients: BTreeMap<u64, WaitingClient>,
     turns: Turns,
     parked: u64,
-    /// The total cost of the waiting demands.
-    wanted: u64,
     last_number: u64,
 }
 
@@ -102,34 +165,9 @@ impl WaitingClient {
     }
 }
 
-/// The part of a capacity that a lone client can rely on.
-pub fn shared_part(capacity: u64) -> u64 {
-    capacity - capacity / 8
-}
-
 impl FairQueue {
-    pub fn new(capacity: u64) -> FairQueue {
-        FairQueue {
-            capacity,
-            ..FairQueue::default()
-        }
-    }
-
-    pub fn capacity(&self) -> u64 {
-        self.capacity
-    }
-
-    /// Changes the capacity. Existing grants stay.
-    pub fn set_capacity(&mut self, capacity: u64) {
-        self.capacity = capacity;
-    }
-
-    pub fn shared_capacity(&self) -> u64 {
-        shared_part(self.capacity)
-    }
-
-    pub fn used(&self) -> u64 {
-        self.used.total()
+    pub fn used(&self) -> Grant {
+        self.used
     }
 
     /// Whether any demand is waiting.
@@ -137,26 +175,21 @@ impl FairQueue {
         !self.clients.is_empty()
     }
 
-    /// How much must be released for all waiting demands to be granted.
-    pub fn shortage(&self) -> u64 {
-        (self.used.shared + self.wanted).saturating_sub(self.shared_capacity())
-    }
-
     /// Grants a demand if it need not wait.
     #[inline]
     pub fn try_acquire(&mut self, owner: Owner, demand: Demand) -> Option<Grant> {
         if self.fits(demand.cost) && (self.clients.is_empty() || self.take_turn(owner, demand)) {
-            return Some(self.grant_shared(demand.cost));
+            return Some(self.grant(demand, 0));
         }
-        self.try_reserve(owner, demand.cost)
+        self.try_reserve(owner, demand)
     }
 
-    /// Grants what is in use already, out of turn, and up to a sixteenth beyond the capacity.
-    pub fn try_overdraw(&mut self, owner: Owner, cost: u64) -> Option<Grant> {
-        if self.used.shared + cost <= self.shared_capacity() + self.capacity / 16 {
-            return Some(self.grant_shared(cost));
+    /// Grants what is in use already, out of turn.
+    pub fn try_overdraw(&mut self, owner: Owner, demand: Demand) -> Option<Grant> {
+        if self.used.shared + demand.cost <= self.limits.shared + self.limits.slack {
+            return Some(self.grant(demand, 0));
         }
-        self.try_reserve(owner, cost)
+        self.try_reserve(owner, demand)
     }
 
     /// Makes a demand wait, until [`poll`](Self::poll) returns its place.
@@ -168,7 +201,6 @@ impl FairQueue {
         connection.parked += demand.parked;
         client.parked += demand.parked;
         self.parked += demand.parked;
-        self.wanted += demand.cost;
         self.update_turns(owner, 0);
         Place {
             owner,
@@ -183,7 +215,7 @@ impl FairQueue {
 
     #[inline]
     pub fn release(&mut self, connection: u64, grant: Grant) {
-        self.used.shared -= grant.shared;
+        self.used.subtract(grant);
         if grant.reserved > 0 {
             self.release_reserved(connection, grant.reserved);
         }
@@ -195,9 +227,9 @@ impl FairQueue {
         let (place, demand) = self.front()?;
         if self.fits(demand.cost) || self.used.shared == 0 {
             self.remove(place, demand.weight);
-            return Some((place, Some(self.grant_shared(demand.cost))));
+            return Some((place, Some(self.grant(demand, 0))));
         }
-        if self.parked <= self.capacity / 16 {
+        if self.parked <= self.limits.slack {
             return None;
         }
         let (place, demand) = self.newest_of_heaviest()?;
@@ -209,15 +241,17 @@ impl FairQueue {
     }
 
     fn fits(&self, cost: u64) -> bool {
-        self.used.shared + cost <= self.shared_capacity()
+        self.used.shared + cost <= self.limits.shared
     }
 
-    fn grant_shared(&mut self, cost: u64) -> Grant {
-        self.used.shared += cost;
-        Grant {
-            shared: cost,
-            reserved: 0,
-        }
+    fn grant(&mut self, demand: Demand, reserved: u64) -> Grant {
+        let grant = Grant {
+            shared: demand.cost - reserved,
+            reserved,
+            promised: if demand.is_promise { demand.cost } else { 0 },
+        };
+        self.used.add(grant);
+        grant
     }
 
     /// Uses up a turn if the demand would be at the front of the queue.
@@ -228,32 +262,31 @@ impl FairQueue {
         is_next
     }
 
-    fn try_reserve(&mut self, owner: Owner, cost: u64) -> Option<Grant> {
+    fn try_reserve(&mut self, owner: Owner, demand: Demand) -> Option<Grant> {
+        let cost = demand.cost;
+        if cost == 0 {
+            return Some(Grant::default());
+        }
         let held = self.reserved_by_connection.get(&owner.connection);
         let (client, by_connection) = held.copied().unwrap_or((owner.client, 0));
         let by_client = self.reserved_by_client.get(&client).copied().unwrap_or(0);
-        let free = (self.capacity / 8).saturating_sub(self.used.reserved);
-        if cost > 0 {
-            if 4 * (by_connection + cost) + by_client > free {
-                return None;
-            }
+        let free = self.limits.reserve.saturating_sub(self.used.reserved);
+        let is_within_share = 4 * (by_connection + cost) + by_client <= free;
+        let leaves_half = cost + self.limits.reserve / 2 <= free;
+        let is_allowed = match demand.need {
+            Need::Lasting => false,
+            Need::Request => is_within_share && (leaves_half || cost <= SMALL_COST),
+            Need::Finishing => leaves_half,
+        };
+        is_allowed.then(|| {
             self.reserved_by_connection
                 .insert(owner.connection, (client, by_connection + cost));
             self.reserved_by_client.insert(client, by_client + cost);
-            self.used.reserved += cost;
-            debug_assert!(
-                self.used.reserved < self.capacity / 8,
-                "the reserve must never run out"
-            );
-        }
-        Some(Grant {
-            shared: 0,
-            reserved: cost,
+            self.grant(demand, cost)
         })
     }
 
     fn release_reserved(&mut self, connection: u64, cost: u64) {
-        self.used.reserved -= cost;
         let reserved = self.reserved_by_connection.remove(&connection);
         debug_assert!(
             reserved.is_some_and(|(_, held)| held >= cost),
@@ -296,10 +329,9 @@ impl FairQueue {
             connection.parked -= demand.parked;
             client.parked -= demand.parked;
             self.parked -= demand.parked;
-            self.wanted -= demand.cost;
             self.update_turns(owner, served);
             debug_assert!(
-                self.has_waiting() || self.parked + self.wanted == 0,
+                self.has_waiting() || self.parked == 0,
                 "an empty queue must have no demands"
             );
         }
@@ -326,7 +358,8 @@ impl FairQueue {
     /// Whether nothing is left of any earlier demand.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.used() + self.parked + self.wanted == 0
+        self.used == Grant::default()
+            && self.parked == 0
             && self.clients.is_empty()
             && self.reserved_by_client.is_empty()
             && self.reserved_by_connection.is_empty()

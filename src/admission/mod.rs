@@ -3,19 +3,26 @@
 //! Each [`Resource`] has a [`Pool`]. Work takes a [`Permit`] from it first, and waits in a [`fair_queue`] if
 //! there is none. A permit belongs to the [`Account`] of a connection, which belongs to a client: the user,
 //! else the name in the certificate, else the address. A request keeps its memory in a [`Ticket`] until the
-//! last byte of its response is sent. A connection that holds memory and does not make progress is closed
-//! when another one needs that memory ([`eviction`]). A response that exceeds the pool takes a [`loan`].
+//! last byte of its response is sent.
 //!
-//! Three rules prevent deadlocks. A request acquires memory first, and then a thread or the write window. A
-//! read that needs more memory does not wait for it: it releases what it has, and starts again. Work that
-//! cannot start again goes first, and may overdraw the pool a little.
+//! Accounts are estimates, so they only decide who waits. The memory of the process decides whether anyone must
+//! ([`budget`]). As that memory runs out, the member takes these steps in order:
+//!
+//! 1. It shrinks its caches ([`monitor`]).
+//! 2. It pauses reading from connections whose buffers it cannot pay for.
+//! 3. Requests wait, except small ones, which have a reserve.
+//! 4. New connections and watches, which cannot use the reserve, are refused after their wait.
+//! 5. It closes connections of the client that holds the most ([`eviction`]).
+//!
+//! Every wait for memory has a time limit. A request acquires memory before a thread or the write window. A
+//! response waits for one piece at a time, and its earlier pieces are freed without its help.
 //!
 //! Raft, apply and the member's own tasks have no account, so they never wait here.
 
 mod account;
+mod budget;
 mod eviction;
 mod fair_queue;
-mod loan;
 mod monitor;
 mod pool;
 mod tally;
@@ -31,7 +38,9 @@ use std::sync::atomic::AtomicU64;
 use pontoon_proto::poison::IgnorePoison;
 
 use self::account::WeakAccount;
-pub use self::account::{Account, Transfer};
+pub use self::account::{Account, MAX_MEMORY_WAIT, Transfer};
+pub use self::budget::Budget;
+pub use self::fair_queue::{Demand, Need};
 pub use self::monitor::MemorySource;
 pub use self::pool::{Permit, Pool, PoolStats};
 pub use self::tally::OpenWatch;

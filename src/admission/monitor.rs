@@ -1,82 +1,55 @@
-//! The task that resizes the memory pool, and evicts connections while memory is short.
+//! The task that updates the memory pool's budget, resizes the caches, and evicts connections.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::eviction::{Stalls, excess_holders};
-use super::loan::{Loan, Usage};
-use super::{Account, Admission, PoolStats, Resource};
+use tokio::time::Instant;
 
-pub(super) const INTERVAL: Duration = Duration::from_millis(250);
-/// A request starves if it waits for longer than it takes to evict stalled connections.
-const STARVATION: Duration = Duration::from_secs(6);
+use super::eviction::{SAMPLE_INTERVAL, STARVATION, Stalls};
+use super::{Account, Admission, Budget, Resource};
 
-/// The memory that a member has for its clients.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// The interval while demands wait, because freed memory takes a moment to leave the process.
+const SHORTAGE_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The memory of a member.
 pub trait MemorySource {
-    fn bytes(&self) -> u64;
+    fn budget(&self) -> Budget;
 
-    /// The further memory that is free while the caches are suspended.
-    fn loan_bytes(&self) -> u64;
+    /// The memory that the process uses, if the platform reports it.
+    fn resident() -> Option<u64>;
 
-    fn set_caches_suspended(&self, is_suspended: bool);
-}
-
-/// Waiting requests and overdrafts each take up to a sixteenth of the pool's capacity on top of it, so the
-/// capacity is eight ninths of the memory.
-fn capacity_for(bytes: u64) -> u64 {
-    bytes / 9 * 8
+    fn set_cache_percent(&self, percent: usize);
 }
 
 impl Admission {
     /// Runs until it is aborted.
-    pub async fn monitor(self: Arc<Self>, memory: impl MemorySource) {
+    pub async fn monitor<M: MemorySource>(self: Arc<Self>, memory: M) {
         let pool = self.pool(Resource::Memory);
+        let mut cache_percent = 100;
         let mut stalls = Stalls::default();
-        let mut loan = Loan::default();
+        let mut sampled_at = Instant::now();
         loop {
-            let PoolStats { used, capacity, .. } = pool.stats();
-            let shortage = pool.take_shortage();
-            // Stalls are timed before the pool is full, so that the first waiter does not pay for that.
-            let accounts = if shortage > 0 || used > capacity / 4 {
-                self.accounts()
-            } else {
-                BTreeMap::new()
-            };
-            let samples: Vec<_> = accounts.values().map(Account::sample).collect();
-            let largest_held = samples.iter().map(|sample| sample.held).max();
-            loan = self.resize(&memory, loan, largest_held.unwrap_or(0));
-            let resized = pool.stats().capacity;
-            for id in stalls.victims(
-                &samples,
-                shortage.saturating_sub(resized.saturating_sub(capacity)),
-            ) {
-                accounts[&id].evict("it holds memory that other requests need, and transfers too slowly");
+            let budget = memory.budget();
+            let (free, limits) = pool.set_budget(budget, M::resident);
+            cache_percent = budget.cache_percent(cache_percent, free, limits);
+            memory.set_cache_percent(cache_percent);
+            let is_short = pool.stats().waiting > 0;
+            if sampled_at.elapsed() >= SAMPLE_INTERVAL {
+                sampled_at = Instant::now();
+                let accounts = if is_short {
+                    self.accounts()
+                } else {
+                    BTreeMap::new()
+                };
+                let samples: Vec<_> = accounts.values().map(Account::sample).collect();
+                let (starving, shortage) = pool.waiting_for(STARVATION);
+                for id in stalls.victims(&samples, &starving, shortage) {
+                    accounts[&id].evict("its client holds the most memory, and other connections need some");
+                }
             }
-            for id in excess_holders(&samples, &pool.waiting_for(STARVATION), resized) {
-                accounts[&id].evict("its client holds most of the memory, and another client needs some");
-            }
-            drop(accounts);
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(if is_short { SHORTAGE_INTERVAL } else { INTERVAL }).await;
         }
-    }
-
-    fn resize(&self, memory: &impl MemorySource, loan: Loan, largest_held: u64) -> Loan {
-        let pool = self.pool(Resource::Memory);
-        let capacity = capacity_for(memory.bytes());
-        let credit = capacity_for(memory.loan_bytes());
-        let waiting = pool.waiting_for(Duration::ZERO).into_iter().map(|(_, cost)| cost);
-        let loan = loan.next(Usage {
-            capacity,
-            used: pool.stats().used,
-            largest_waiting: waiting.max().unwrap_or(0),
-            largest_held,
-        });
-        memory.set_caches_suspended(credit > 0 && loan != Loan::None);
-        match loan {
-            Loan::Open => pool.set_capacity(capacity + credit),
-            Loan::None | Loan::Closing => pool.set_capacity_and_credit(capacity, credit),
-        }
-        loan
     }
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -9,11 +11,9 @@ use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::fair_queue::{Demand, FairQueue, Grant, Owner, Place, shared_part};
-use super::{Account, Resource};
+use super::fair_queue::{Demand, FairQueue, Grant, Limits, Need, Owner, Place, UNLIMITED};
+use super::{Account, Budget, Resource};
 
-/// The capacity of a new pool. Sums of such amounts do not overflow.
-const UNLIMITED: u64 = 1 << 56;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Allows one log line in each [`WARNING_INTERVAL`].
@@ -30,23 +30,36 @@ impl Warning {
     }
 }
 
-pub struct Pool(Mutex<State>);
+pub struct Pool {
+    state: Mutex<State>,
+    /// Whether the shared part is used up.
+    is_short: AtomicBool,
+}
 
+#[derive(Default)]
 struct State {
     queue: FairQueue,
     /// By the number of their place. A refusal drops the sender.
     waiters: BTreeMap<u64, Waiting>,
-    /// The largest demand that was denied without waiting, since [`Pool::take_shortage`].
+    /// The largest demand that was denied since [`Pool::set_budget`].
     denied: u64,
-    /// How much the capacity would grow for a demand that needs it.
-    credit: u64,
+    /// Set if the limits follow the memory of the process.
+    gauge: Option<Gauge>,
     totals: PoolStats,
     refusal_warning: Warning,
 }
 
+/// A flood allocates faster than any timer could measure, so the pool also measures whenever it has granted a
+/// [step](Budget::step).
+struct Gauge {
+    budget: Budget,
+    resident: fn() -> Option<u64>,
+    unmeasured: u64,
+}
+
 struct Waiting {
     sender: oneshot::Sender<Grant>,
-    client: u64,
+    owner: Owner,
     cost: u64,
     since: Instant,
 }
@@ -64,74 +77,100 @@ pub struct PoolStats {
 
 impl Default for Pool {
     fn default() -> Pool {
-        Pool(Mutex::new(State {
-            queue: FairQueue::new(UNLIMITED),
-            waiters: BTreeMap::new(),
-            denied: 0,
-            credit: 0,
-            totals: PoolStats::default(),
-            refusal_warning: Warning::default(),
-        }))
+        let pool = Pool {
+            state: Mutex::default(),
+            is_short: AtomicBool::default(),
+        };
+        pool.set_capacity(UNLIMITED);
+        pool
     }
 }
 
 impl Pool {
     pub fn set_capacity(&self, capacity: u64) {
-        self.set_capacity_and_credit(capacity, 0);
+        let mut state = self.lock();
+        state.queue.limits = Limits::of(capacity);
+        self.wake(&mut state);
     }
 
-    pub(super) fn set_capacity_and_credit(&self, capacity: u64, credit: u64) {
+    /// Derives the limits from a budget from now on. Returns the new limits, and how much is free beyond the
+    /// demands that were denied since the last call.
+    pub(super) fn set_budget(&self, budget: Budget, resident: fn() -> Option<u64>) -> (u64, Limits) {
         let mut state = self.lock();
-        state.queue.set_capacity(capacity.min(UNLIMITED));
-        state.credit = credit;
-        state.wake();
+        state.gauge = Some(Gauge {
+            budget,
+            resident,
+            unmeasured: budget.step(),
+        });
+        state.grow(1);
+        self.wake(&mut state);
+        let needed = state.queue.used().shared + std::mem::take(&mut state.denied);
+        (
+            state.queue.limits.shared.saturating_sub(needed),
+            state.queue.limits,
+        )
     }
 
     /// The largest permit that is worth waiting for.
     pub fn max_permit(&self) -> u64 {
         let state = self.lock();
-        max_permit(state.queue.capacity() + state.credit)
+        let gauge = state.gauge.as_ref();
+        gauge.map_or(state.queue.limits.shared, |gauge| gauge.budget.max_demand())
+    }
+
+    pub(super) fn limits(&self) -> Limits {
+        self.lock().queue.limits
+    }
+
+    pub(super) fn is_short(&self) -> bool {
+        self.is_short.load(Relaxed)
     }
 
     pub fn stats(&self) -> PoolStats {
         let state = self.lock();
         PoolStats {
-            capacity: state.queue.capacity(),
-            used: state.queue.used(),
+            capacity: state.queue.limits.shared + state.queue.limits.reserve,
+            used: state.queue.used().total(),
             waiting: state.waiters.len() as u64,
             ..state.totals
         }
     }
 
-    /// How much is missing for the waiting demands, or was for those denied since the last call.
-    pub(super) fn take_shortage(&self) -> u64 {
-        let mut state = self.lock();
-        std::mem::take(&mut state.denied).max(state.queue.shortage())
-    }
-
-    /// The client and cost of each demand that has waited this long.
-    pub(super) fn waiting_for(&self, time: Duration) -> Vec<(u64, u64)> {
+    /// The owners of the demands that have waited this long, and how much must be released to grant them.
+    pub(super) fn waiting_for(&self, time: Duration) -> (Vec<Owner>, u64) {
         let now = Instant::now();
         let state = self.lock();
-        let old = state
-            .waiters
-            .values()
-            .take_while(|waiter| now >= waiter.since + time);
-        old.map(|waiter| (waiter.client, waiter.cost)).collect()
+        let waiters = state.waiters.values();
+        let old = waiters.take_while(|waiter| now >= waiter.since + time);
+        let needed = state.queue.used().shared + old.clone().map(|waiter| waiter.cost).sum::<u64>();
+        let owners = old.map(|waiter| waiter.owner).collect();
+        (owners, needed.saturating_sub(state.queue.limits.shared))
     }
 
     pub(super) fn try_acquire(&self, owner: Owner, demand: Demand) -> Option<Grant> {
         let mut state = self.lock();
+        state.grow(demand.cost);
         let grant = state.queue.try_acquire(owner, demand);
         if grant.is_none() {
             state.denied = state.denied.max(demand.cost);
         }
-        state.wake();
+        self.wake(&mut state);
         grant
     }
 
     pub(super) fn try_overdraw(&self, owner: Owner, cost: u64) -> Option<Grant> {
-        self.lock().queue.try_overdraw(owner, cost)
+        let mut state = self.lock();
+        state.grow(cost);
+        let grant = state.queue.try_overdraw(owner, Demand::of(cost));
+        self.wake(&mut state);
+        grant
+    }
+
+    /// Records that the process may have grown without a grant.
+    pub(super) fn record_growth(&self, bytes: u64) {
+        let mut state = self.lock();
+        state.grow(bytes);
+        self.wake(&mut state);
     }
 
     /// Waits in the queue. Returns `None` if the demand is dropped from it.
@@ -145,12 +184,12 @@ impl Pool {
                 place.number,
                 Waiting {
                     sender,
-                    client: owner.client,
+                    owner,
                     cost: demand.cost,
                     since,
                 },
             );
-            state.wake();
+            self.wake(&mut state);
             place
         };
         let mut waiter = Waiter {
@@ -165,7 +204,7 @@ impl Pool {
     pub(super) fn release(&self, connection: u64, grant: Grant) {
         let mut state = self.lock();
         state.queue.release(connection, grant);
-        state.wake();
+        self.wake(&mut state);
     }
 
     /// Counts a refusal, and returns whether to log it.
@@ -176,36 +215,40 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().ignore_poison()
+        self.state.lock().ignore_poison()
     }
-}
 
-/// The largest permit from a pool of this capacity. Connections always hold a little of the shared part.
-pub(super) fn max_permit(capacity: u64) -> u64 {
-    shared_part(capacity) / 16 * 15
+    /// Ends the waits that are over. This follows every change.
+    #[inline]
+    fn wake(&self, state: &mut State) {
+        while !state.waiters.is_empty()
+            && let Some((place, grant)) = state.queue.poll()
+        {
+            if let Some((waiter, grant)) = state.waiters.remove(&place.number).zip(grant) {
+                // A waiter leaves the queue before it drops its receiver.
+                let _ = waiter.sender.send(grant);
+                state.grow(grant.total());
+            }
+        }
+        let is_short = !state.waiters.is_empty() || state.queue.used().shared >= state.queue.limits.shared;
+        self.is_short.store(is_short, Relaxed);
+        debug_assert_eq!(
+            state.queue.has_waiting(),
+            !state.waiters.is_empty(),
+            "each waiting demand must have a waiter"
+        );
+    }
 }
 
 impl State {
     #[inline]
-    fn wake(&mut self) {
-        while !self.waiters.is_empty()
-            && let Some((place, grant)) = self.queue.poll()
-        {
-            if let Some((waiter, grant)) = self.waiters.remove(&place.number).zip(grant) {
-                // A waiter leaves the queue before it drops its receiver.
-                let _ = waiter.sender.send(grant);
-            }
+    fn grow(&mut self, bytes: u64) {
+        let Some(gauge) = &mut self.gauge else { return };
+        gauge.unmeasured += bytes;
+        if gauge.unmeasured > gauge.budget.step() {
+            gauge.unmeasured = 0;
+            self.queue.limits = gauge.budget.limits((gauge.resident)(), self.queue.used());
         }
-        debug_assert_eq!(
-            self.queue.has_waiting(),
-            !self.waiters.is_empty(),
-            "each waiting demand must have a waiter"
-        );
-        // Only a release ends a wait.
-        debug_assert!(
-            self.waiters.is_empty() || self.queue.used() > 0,
-            "no demand may wait for an unused pool"
-        );
     }
 }
 
@@ -226,7 +269,7 @@ impl Drop for Waiter<'_> {
         if let Ok(unused) = self.grant.try_recv() {
             state.queue.release(self.place.owner.connection, unused);
         }
-        state.wake();
+        self.pool.wake(&mut state);
     }
 }
 
@@ -251,43 +294,51 @@ impl Permit {
         self.grant.total()
     }
 
-    /// Grows the permit to at least `amount`, unless that would mean waiting.
-    pub fn try_grow_to(&mut self, amount: u64) -> bool {
-        if amount <= self.amount() {
-            return true;
-        }
-        let more = Demand::of(amount - self.amount());
-        let grant = self
-            .account
-            .pool(self.resource)
-            .try_acquire(self.account.owner(), more);
+    pub fn is_from_reserve(&self) -> bool {
+        self.grant.reserved > 0
+    }
+
+    /// Adds a demand to the permit, unless that would mean waiting.
+    pub fn try_add(&mut self, demand: Demand) -> bool {
+        let pool = self.account.pool(self.resource);
+        let grant = pool.try_acquire(self.account.owner(), demand);
         grant.map(|grant| self.add(grant)).is_some()
     }
 
-    /// Releases everything beyond `amount`.
+    /// Grows the permit to at least `amount`, unless that would mean waiting.
+    pub fn try_grow_to(&mut self, need: Need, amount: u64) -> bool {
+        amount <= self.amount() || self.try_add(Demand::new(need, amount - self.amount()))
+    }
+
+    /// Releases everything beyond `amount`, and records that the rest is allocated.
     pub fn shrink_to(&mut self, amount: u64) {
         let excess = self.amount().saturating_sub(amount);
-        if excess > 0 {
+        if excess + self.grant.promised > 0 {
             let reserved = excess.min(self.grant.reserved);
-            let shared = excess - reserved;
-            self.grant.reserved -= reserved;
-            self.grant.shared -= shared;
-            self.account.release(self.resource, Grant { shared, reserved });
+            let released = Grant {
+                shared: excess - reserved,
+                reserved,
+                promised: self.grant.promised,
+            };
+            self.grant.subtract(released);
+            self.account.release(self.resource, released);
         }
+    }
+
+    /// Records that the promised memory is allocated, so that the process's own figure includes it.
+    pub fn settle(&mut self) {
+        self.shrink_to(u64::MAX);
     }
 
     /// Adds another permit for the same account and resource.
     pub fn merge(&mut self, mut other: Permit) {
         debug_assert!(self.account == other.account && self.resource == other.resource);
-        let other = std::mem::take(&mut other.grant);
-        self.grant.shared += other.shared;
-        self.grant.reserved += other.reserved;
+        self.grant.add(std::mem::take(&mut other.grant));
     }
 
     pub(super) fn add(&mut self, grant: Grant) {
         self.account.record_grant(self.resource, grant);
-        self.grant.shared += grant.shared;
-        self.grant.reserved += grant.reserved;
+        self.grant.add(grant);
     }
 }
 

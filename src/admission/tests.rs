@@ -1,6 +1,8 @@
 //! Script and property tests of the fair queue, and tests of its pool.
 
+use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use pontoon_proto::error::Error;
@@ -8,10 +10,10 @@ use pontoon_test::script::{self, Args};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::fair_queue::{Demand, FairQueue, Grant, Owner, Place};
+use super::fair_queue::{Demand, FairQueue, Grant, Limits, Owner, Place};
 use super::*;
 
-/// Runs `acquire NAME COST [parked=N]`, `release NAME` and `capacity N`. The name `a2x` is request `x` on
+/// Runs `acquire NAME COST [parked=N] [need=lasting|finishing]`, `release NAME` and `capacity N`. The name `a2x` is request `x` on
 /// connection `2` of client `a`.
 #[derive(Default)]
 struct Runner {
@@ -30,8 +32,8 @@ impl Runner {
     fn execute(&mut self, args: &mut Args) -> String {
         let mut events = vec![match args.word().as_str() {
             "capacity" => {
-                self.queue.set_capacity(args.number());
-                format!("{} shared", self.queue.shared_capacity())
+                self.queue.limits = Limits::of(args.number());
+                format!("{} shared", self.queue.limits.shared)
             }
             "acquire" => self.acquire(args),
             "release" => {
@@ -52,10 +54,12 @@ impl Runner {
     fn acquire(&mut self, args: &mut Args) -> String {
         let name = args.word();
         let parked = args.option("parked").unwrap_or(0);
-        let demand = Demand {
-            parked,
-            ..Demand::of(args.number())
+        let need = match args.option::<String>("need").as_deref() {
+            Some("lasting") => Need::Lasting,
+            Some("finishing") => Need::Finishing,
+            _ => Need::Request,
         };
+        let demand = Demand::new(need, args.number()).parked(parked);
         if let Some(grant) = self.queue.try_acquire(owner_of(&name), demand) {
             return self.resolve(name, Some(grant));
         }
@@ -88,7 +92,8 @@ fn grants_stay_within_the_capacity_and_all_return() {
     const CAPACITY: u64 = 8000;
     for seed in 0..100 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut queue = FairQueue::new(CAPACITY);
+        let mut queue = FairQueue::default();
+        queue.limits = Limits::of(CAPACITY);
         let mut held: Vec<(Owner, Grant)> = Vec::new();
         let mut waiting: Vec<(Place, Demand)> = Vec::new();
         let mut demands = 0;
@@ -102,10 +107,12 @@ fn grants_stay_within_the_capacity_and_all_return() {
                         connection: rng.random_range(0..8),
                     };
                     let cost = rng.random_range(0..7000) >> rng.random_range(0..10);
-                    let demand = Demand {
-                        parked: rng.random_range(0..3) * 20,
-                        ..Demand::of(cost)
-                    };
+                    let demand = Demand::new(
+                        [Need::Lasting, Need::Request, Need::Finishing][rng.random_range(0..3)],
+                        cost,
+                    )
+                    .parked(rng.random_range(0..3) * 20)
+                    .promise(rng.random());
                     match queue.try_acquire(owner, demand) {
                         Some(grant) => held.push((owner, grant)),
                         None => waiting.push((queue.enqueue(owner, demand), demand)),
@@ -132,7 +139,7 @@ fn grants_stay_within_the_capacity_and_all_return() {
             let used: u64 = held.iter().map(|(_, grant)| grant.total()).sum();
             let parked: u64 = waiting.iter().map(|(_, demand)| demand.parked).sum();
             assert!(
-                used == queue.used() && used <= CAPACITY && parked <= CAPACITY / 16,
+                used == queue.used().total() && used <= CAPACITY && parked <= CAPACITY / 16,
                 "seed {seed}"
             );
         }
@@ -144,7 +151,8 @@ fn grants_stay_within_the_capacity_and_all_return() {
 fn busy_clients_get_equal_shares_whatever_their_sizes_and_connections() {
     for seed in 0..20 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut queue = FairQueue::new(1000);
+        let mut queue = FairQueue::default();
+        queue.limits = Limits::of(1000);
         let costs = [(); 4].map(|()| rng.random_range(10..800));
         for (client, cost) in (0..).zip(costs) {
             for number in 0..rng.random_range(2..50) {
@@ -170,80 +178,132 @@ fn busy_clients_get_equal_shares_whatever_their_sizes_and_connections() {
     }
 }
 
-struct FixedMemory;
+const MB: u64 = 1_000_000;
 
-impl super::MemorySource for FixedMemory {
-    fn bytes(&self) -> u64 {
-        9000
+thread_local! {
+    static RESIDENT: Cell<u64> = const { Cell::new(0) };
+    static CACHE_PERCENT: Cell<usize> = const { Cell::new(100) };
+}
+
+struct TestMemory;
+
+impl MemorySource for TestMemory {
+    fn budget(&self) -> Budget {
+        Budget {
+            limit: 100 * MB,
+            planned: 30 * MB,
+            caches: 25 * MB,
+            entry: 0,
+        }
     }
 
-    fn loan_bytes(&self) -> u64 {
-        0
+    fn resident() -> Option<u64> {
+        Some(RESIDENT.get())
     }
 
-    fn set_caches_suspended(&self, is_suspended: bool) {
-        assert!(!is_suspended);
+    fn set_cache_percent(&self, percent: usize) {
+        CACHE_PERCENT.set(percent);
     }
 }
 
-/// Two clients of a pool of 8,000 bytes.
-fn two_clients() -> (Arc<Admission>, Account, Account) {
+/// Two clients of a member with 100 MB.
+async fn two_clients() -> (Arc<Admission>, Account, Account) {
     let admission = Arc::<Admission>::default();
-    admission.pool(Resource::Memory).set_capacity(8000);
+    tokio::spawn(admission.clone().monitor(TestMemory));
+    tokio::task::yield_now().await;
     let [first, second] = ["first", "second"].map(|name| Account::open(&admission, name));
     (admission, first, second)
 }
 
+/// Holds memory, and reports it as the memory of the process, until the connection is closed.
+fn fill(account: Account, bytes: u64) {
+    let held = account.try_acquire(Resource::Memory, bytes).unwrap();
+    RESIDENT.set(bytes);
+    tokio::spawn(async move {
+        account.run_connection(std::future::pending()).await;
+        RESIDENT.set(0);
+        drop(held);
+    });
+}
+
+#[test(start_paused)]
+async fn estimates_may_exceed_the_limit_but_promises_may_not() {
+    let (_, first, second) = two_clients().await;
+    let estimates = Vec::from_iter((0..50).map(|_| first.try_acquire(Resource::Memory, 10 * MB)));
+    assert!(estimates.iter().all(Option::is_some));
+
+    let mut promised = first.memory(Demand::of(50 * MB)).await.unwrap();
+    assert_eq!(
+        second.memory(Demand::of(50 * MB)).await.unwrap_err(),
+        Error::TooManyRequests
+    );
+    promised.settle();
+    assert!(second.memory(Demand::of(50 * MB)).await.is_ok());
+}
+
 #[test(start_paused)]
 async fn canceled_waiter_returns_its_grant() {
-    let (admission, first, second) = two_clients();
-    let held = first.memory(6000, 0).await.unwrap();
-    let mut waiter = Box::pin(second.memory(6000, 0));
+    let (admission, first, second) = two_clients().await;
+    let held = first.try_acquire(Resource::Memory, 76 * MB);
+    RESIDENT.set(76 * MB);
+    let mut waiter = Box::pin(second.memory(Demand::of(5 * MB)));
     assert!(waiter.as_mut().now_or_never().is_none());
     drop(held);
-    assert_eq!(admission.pool(Resource::Memory).stats().used, 6000);
+    assert_eq!(admission.pool(Resource::Memory).stats().used, 5 * MB);
     drop(waiter);
     assert_eq!(admission.pool(Resource::Memory).stats().used, 0);
 }
 
 #[test(start_paused)]
-async fn only_a_stalled_holder_is_evicted_for_an_equally_large_waiter() {
-    let (admission, first, second) = two_clients();
-    tokio::spawn(admission.clone().monitor(FixedMemory));
-    let held = first.memory(6000, 0).await.unwrap();
-    assert_eq!(second.memory(6000, 0).await.unwrap_err(), Error::TooManyRequests);
+async fn full_member_empties_its_caches_and_refuses_watches_but_serves_requests() {
+    let (admission, first, _) = two_clients().await;
+    fill(first.clone(), 76 * MB);
+    let watch = first.memory(Demand::new(Need::Lasting, 2 * MB)).await;
+    assert_eq!(
+        (watch.unwrap_err(), CACHE_PERCENT.get()),
+        (Error::TooManyRequests, 0)
+    );
+    assert!(first.try_acquire(Resource::Memory, MB).is_some());
     assert_eq!(admission.evictions.get(), 0);
 
-    tokio::spawn(async move {
-        let _response = (held, first.start_transfer());
-        first.run_connection(std::future::pending()).await;
-    });
-    assert!(second.memory(6000, 0).await.is_ok());
+    first.close();
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    assert_eq!(CACHE_PERCENT.get(), 100);
 }
 
 #[test(start_paused)]
-async fn idle_holder_of_the_whole_pool_is_evicted_for_another_client() {
-    let (admission, first, second) = two_clients();
-    tokio::spawn(admission.monitor(FixedMemory));
-    let watches = first.memory(7000, 0).await.unwrap();
-    tokio::spawn(async move {
-        first.run_connection(std::future::pending()).await;
-        drop(watches);
-    });
-    assert!(second.memory(1000, 0).await.is_ok());
+async fn idle_holder_of_all_memory_is_evicted_for_another_client() {
+    let (admission, first, second) = two_clients().await;
+    fill(first, 76 * MB);
+    assert!(second.memory(Demand::new(Need::Lasting, 2 * MB)).await.is_ok());
+    assert_eq!(admission.evictions.get(), 1);
 }
 
-#[test]
-fn response_holds_its_memory_until_it_is_sent() {
-    let (admission, first, _) = two_clients();
+#[test(start_paused)]
+async fn demand_that_cannot_fit_delays_no_other() {
+    let (_, first, second) = two_clients().await;
+    fill(first.clone(), 40 * MB);
+    let mut large = Box::pin(first.memory(Demand::of(50 * MB)));
+    assert!(large.as_mut().now_or_never().is_none());
+    for _ in 0..100 {
+        let watch = second.memory(Demand::new(Need::Lasting, 5 * MB));
+        assert!(watch.now_or_never().is_some_and(|watch| watch.is_ok()));
+    }
+}
+
+#[test(start_paused)]
+async fn response_builds_a_piece_only_when_its_client_has_read_the_earlier_ones() {
+    let (admission, first, _) = two_clients().await;
+    let used = || admission.pool(Resource::Memory).stats().used;
     let ticket = Ticket::new(first);
-    assert!(ticket.try_add(1000));
-    let unsent = ticket.start_sending(Ticket::SMALL_BYTES as usize + 500).unwrap();
-    assert!(ticket.start_sending(7000).is_err());
-    assert_eq!(admission.evictions.get(), 1);
-    drop(ticket);
-    assert_eq!(admission.pool(Resource::Memory).stats().used, 1500);
+    ticket.reserve_piece(2 * MB as usize).await.unwrap();
+    let unsent = ticket.start_sending(MB as usize).unwrap();
+    let mut next = Box::pin(ticket.reserve_piece(MB as usize / 2));
+    assert!(next.as_mut().now_or_never().is_none());
+    assert_eq!(used(), MB - Ticket::SMALL_BYTES);
     drop(unsent);
-    assert_eq!(admission.pool(Resource::Memory).stats().used, 0);
-    assert!(admission.accounts().is_empty());
+    next.await.unwrap();
+    assert_eq!(used(), MB / 2);
+    drop(ticket);
+    assert_eq!(used(), 0);
 }

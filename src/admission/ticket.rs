@@ -1,17 +1,22 @@
 //! The memory of one request, from its first byte to the last byte of its response.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use pontoon_proto::error::Error;
 use pontoon_proto::poison::IgnorePoison;
+use tokio::sync::Notify;
 
-use super::{Account, Permit, Transfer};
+use super::fair_queue::SMALL_COST;
+use super::{Account, Demand, Need, Permit, Transfer};
 use crate::traces::RequestSummary;
 
-/// Requests of this size can fill the pool before any of them has reserved its response.
-const LARGE_REQUEST_BYTES: u64 = 32 << 10;
+/// A response builds its next piece once the client has no more than this left to read.
+const MAX_UNSENT_BYTES: u64 = 256 << 10;
+/// How long a response waits for the memory of a piece. Other responses free theirs at the pace of their links.
+const MAX_PIECE_WAIT: Duration = Duration::from_secs(60);
 
 /// Holds a request's memory until the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -22,11 +27,11 @@ struct Inner {
     account: Account,
     request: Mutex<Permit>,
     response: Mutex<Option<Permit>>,
-    /// The amount of `response`.
+    /// The memory that covers pieces of the response in advance.
     prepaid: AtomicU64,
-    next_part: Mutex<Option<Permit>>,
+    next_piece: Mutex<Option<Permit>>,
     unsent: AtomicU64,
-    extra_copies: AtomicU64,
+    has_sent: Notify,
     summary: RequestSummary,
 }
 
@@ -44,9 +49,9 @@ impl Ticket {
             account,
             response: Mutex::default(),
             prepaid: AtomicU64::default(),
-            next_part: Mutex::default(),
+            next_piece: Mutex::default(),
             unsent: AtomicU64::default(),
-            extra_copies: AtomicU64::default(),
+            has_sent: Notify::new(),
             summary: RequestSummary::default(),
         }))
     }
@@ -60,82 +65,107 @@ impl Ticket {
     }
 
     /// Adds memory for the request, unless that would mean waiting.
-    pub fn try_add(&self, bytes: u64) -> bool {
-        let mut permit = self.0.request.lock().ignore_poison();
-        let total = permit.amount() + bytes;
-        permit.try_grow_to(total)
+    pub fn try_add(&self, demand: Demand) -> bool {
+        self.0.request.lock().ignore_poison().try_add(demand)
     }
 
     /// Waits for memory for the request. See [`Account::memory`].
-    pub async fn add(&self, bytes: u64, parked: u64) -> Result<(), Error> {
-        let permit = self.account().memory(bytes, parked).await?;
+    pub async fn add(&self, demand: Demand) -> Result<(), Error> {
+        let permit = self.account().memory(demand).await?;
         self.0.request.lock().ignore_poison().merge(permit);
         Ok(())
     }
 
+    /// Records that the request is in memory.
+    pub fn settle(&self) {
+        self.0.request.lock().ignore_poison().settle();
+    }
+
     /// Holds the memory of the response, instead of that of any earlier one.
     pub fn hold_response(&self, permit: Permit) {
-        self.0.prepaid.store(permit.amount(), Relaxed);
-        *self.0.response.lock().ignore_poison() = Some(permit);
+        self.0.prepaid.fetch_add(permit.amount(), Relaxed);
+        if let Some(earlier) = self.0.response.lock().ignore_poison().replace(permit) {
+            self.0.prepaid.fetch_sub(earlier.amount(), Relaxed);
+        }
     }
 
-    /// Returns the memory of the response, to add more to it.
-    pub fn take_response(&self) -> Permit {
-        self.0.prepaid.store(0, Relaxed);
-        let held = self.0.response.lock().ignore_poison().take();
-        held.unwrap_or_else(|| self.account().no_memory())
-    }
-
-    /// Waits for the memory of a response whose size is known in advance.
+    /// Waits for the memory of a response that is held as a whole, or one page at a time.
     pub async fn reserve_response(&self, bytes: u64) -> Result<(), Error> {
         if bytes > Self::SMALL_BYTES {
-            let bytes = self.check_fits(bytes * (1 + self.extra_copies()))?;
-            self.hold_response(if self.request_bytes() > LARGE_REQUEST_BYTES {
-                self.account().memory_to_finish(bytes).await?
-            } else {
-                self.account().memory(bytes, 0).await?
-            });
+            self.hold_response(self.reserve(bytes).await?);
         }
         Ok(())
     }
 
-    /// Waits for the memory to build the next part of a response stream. It is held until that part is sent.
-    pub async fn reserve_next_part(&self, bytes: u64) -> Result<(), Error> {
-        self.take_next_part();
-        if bytes > Self::SMALL_BYTES + self.0.prepaid.load(Relaxed) {
-            // The stream holds the part's source meanwhile.
-            let permit = Box::pin(self.account().memory_to_finish(self.check_fits(bytes)?)).await?;
-            *self.0.next_part.lock().ignore_poison() = Some(permit);
-        }
-        Ok(())
-    }
-
-    fn check_fits(&self, bytes: u64) -> Result<u64, Error> {
+    /// Waits for memory that the request needs in order to finish.
+    pub async fn reserve(&self, bytes: u64) -> Result<Permit, Error> {
         if bytes > self.account().max_memory() {
             return Err(Error::ResponseExceedsMemory);
         }
-        Ok(bytes)
+        // Large requests could fill the pool before any of them has the memory to finish.
+        let is_large = self.0.request.lock().ignore_poison().amount() > SMALL_COST;
+        let need = if is_large { Need::Finishing } else { Need::Request };
+        self.account().memory(Demand::new(need, bytes)).await
     }
 
-    fn request_bytes(&self) -> u64 {
-        self.0.request.lock().ignore_poison().amount()
+    /// Acquires the memory for the next piece of the response, which the caller builds at once. Returns `false` if
+    /// that would mean waiting for the client or for memory.
+    #[inline]
+    pub fn try_reserve_piece(&self, bytes: usize) -> bool {
+        let unsent = self.0.unsent.load(Relaxed);
+        if self.uncovered(unsent + bytes as u64) == 0 {
+            return true;
+        }
+        let mut permit = self.account().no_memory();
+        let is_granted = unsent <= MAX_UNSENT_BYTES && permit.try_add(Demand::of(bytes as u64));
+        self.hold_piece(is_granted.then_some(permit));
+        is_granted
     }
 
-    fn take_next_part(&self) -> Option<Permit> {
-        self.0.next_part.lock().ignore_poison().take()
+    /// Waits until the client is ready for the next piece of the response, and then for its memory.
+    pub async fn reserve_piece(&self, bytes: usize) -> Result<(), Error> {
+        self.take_piece();
+        loop {
+            let has_sent = self.0.has_sent.notified();
+            if self.0.unsent.load(SeqCst) <= MAX_UNSENT_BYTES {
+                break;
+            }
+            has_sent.await;
+        }
+        if self.uncovered(self.0.unsent.load(Relaxed) + bytes as u64) > 0 {
+            let demand = Demand::of(bytes as u64);
+            self.hold_piece(Some(self.account().memory_within(MAX_PIECE_WAIT, demand).await?));
+        }
+        Ok(())
     }
 
-    /// How often the response is copied to convert it for a client that does not use gRPC.
-    pub fn extra_copies(&self) -> u64 {
-        self.0.extra_copies.load(Relaxed)
+    /// Reserves a piece that is built from smaller ones. Its memory covers those, so that they never wait.
+    pub async fn build_piece<T>(&self, bytes: usize, build: impl Future<Output = T>) -> Result<T, Error> {
+        self.reserve_piece(bytes).await?;
+        let permit = self.take_piece();
+        let amount = permit.as_ref().map_or(0, Permit::amount);
+        self.0.prepaid.fetch_add(amount, Relaxed);
+        let piece = build.await;
+        self.0.prepaid.fetch_sub(amount, Relaxed);
+        self.hold_piece(permit);
+        Ok(piece)
     }
 
-    pub fn set_extra_copies(&self, copies: u64) {
-        self.0.extra_copies.store(copies, Relaxed);
+    /// Takes the memory of the latest piece, for a consumer other than the connection.
+    pub fn take_piece(&self) -> Option<Permit> {
+        self.0.next_piece.lock().ignore_poison().take()
     }
 
-    /// Accounts for a part of the response until it is sent. Memory that was not reserved is
-    /// [overdrawn](Account::overdraw).
+    fn hold_piece(&self, permit: Option<Permit>) {
+        *self.0.next_piece.lock().ignore_poison() = permit;
+    }
+
+    fn uncovered(&self, unsent: u64) -> u64 {
+        unsent.saturating_sub(Self::SMALL_BYTES + self.0.prepaid.load(Relaxed))
+    }
+
+    /// Accounts for a piece of the response until it is sent. Fails if the piece was not reserved, and memory is
+    /// exhausted.
     #[inline]
     pub fn start_sending(&self, bytes: usize) -> Result<Unsent, Error> {
         let bytes = bytes as u64;
@@ -146,19 +176,20 @@ impl Ticket {
             transfer: self.account().start_transfer(),
             memory: None,
         };
-        let uncovered = total.saturating_sub(Self::SMALL_BYTES + self.0.prepaid.load(Relaxed));
-        if uncovered > 0 {
-            unsent.memory = Some(Box::new(self.cover(uncovered.min(bytes))?));
+        if total > Self::SMALL_BYTES {
+            unsent.memory = Some(Box::new(self.cover(self.uncovered(total).min(bytes))?));
         }
         Ok(unsent)
     }
 
     fn cover(&self, bytes: u64) -> Result<Permit, Error> {
-        let Some(mut permit) = self.take_next_part() else {
-            return self.account().overdraw(bytes);
-        };
+        let mut response = self.0.response.lock().ignore_poison();
+        response.iter_mut().for_each(Permit::settle);
+        let mut permit = self.take_piece().unwrap_or_else(|| self.account().no_memory());
         permit.shrink_to(bytes);
-        permit.merge(self.account().overdraw(bytes - permit.amount())?);
+        if permit.amount() < bytes {
+            permit.merge(self.account().overdraw(bytes - permit.amount())?);
+        }
         Ok(permit)
     }
 }
@@ -170,7 +201,7 @@ impl Default for Ticket {
     }
 }
 
-/// A part of a response that the client has not read yet.
+/// A piece of a response that the client has not read yet.
 pub struct Unsent {
     ticket: Ticket,
     bytes: u64,
@@ -187,6 +218,8 @@ impl Unsent {
 
 impl Drop for Unsent {
     fn drop(&mut self) {
-        self.ticket.0.unsent.fetch_sub(self.bytes, Relaxed);
+        if self.ticket.0.unsent.fetch_sub(self.bytes, SeqCst) > MAX_UNSENT_BYTES {
+            self.ticket.0.has_sent.notify_waiters();
+        }
     }
 }

@@ -43,7 +43,7 @@ impl Service for Api {
         };
         let wanted = (4 * server.reader().footprint()).min(account.max_memory() / 4);
         let bytes = wanted.clamp(MIN_SCAN_BYTES, MAX_SCAN_BYTES);
-        let mut memory = account.memory(bytes, 0).await.map_err(status)?;
+        let mut memory = credentials.ticket.reserve(bytes).await.map_err(status)?;
 
         server.barrier().wait_linearizable().await.map_err(status)?;
         server.reader().check_readable().map_err(status)?;

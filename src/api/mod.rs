@@ -12,6 +12,7 @@
 //! | `policy` | the authorization policy of each method |
 //! | `reflection` | lists the services for tools such as grpcurl |
 //! | `services` | combines all services into one |
+//! | `streamed`, `watch_pieces` | send a large message in pieces |
 //! | `learner_filter`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
 //! | `headers`, `message_size_error`, `stall_timeout`, `terminable_body` | helpers for requests and responses |
 
@@ -33,8 +34,10 @@ mod reflection;
 mod require_leader;
 mod services;
 mod stall_timeout;
+mod streamed;
 mod terminable_body;
 mod watch;
+mod watch_pieces;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -43,7 +46,6 @@ use std::sync::Arc;
 
 pub use headers::optional_header;
 use http::{HeaderMap, HeaderName, header};
-pub use kv::bulk_response::pace_if_bulk;
 pub use learner_filter::LearnerFilter;
 pub use message_size_error::rewrite_limit_error;
 use pontoon_proto::error::Error;

@@ -14,15 +14,15 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
-use super::kv::unary::FastMethod;
+use super::kv::unary::{Encoding, FastMethod};
 use super::{Api, ResponseFuture, credentials_in, optional_header, policy, status};
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 static ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
-/// Whether the messages of a request are compressed.
-fn is_compressed(headers: &HeaderMap) -> bool {
-    optional_header(headers, &ENCODING).is_some_and(|encoding| encoding != "identity")
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    let accepted = optional_header(headers, &ACCEPT_ENCODING).and_then(|accepted| accepted.to_str().ok());
+    accepted.is_some_and(|accepted| accepted.split(',').any(|name| name.trim() == "gzip"))
 }
 
 /// The status for an unauthorized call. For some methods, etcd returns the unwrapped error of its auth store.
@@ -58,10 +58,19 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> ResponseFuture {
-        if !is_compressed(request.headers()) {
-            if let Some(method) = FastMethod::of(request.uri().path()) {
-                return method.call(self.api.clone(), self.limit, request.map(Body::new));
-            }
+        let compression = optional_header(request.headers(), &ENCODING).filter(|name| *name != "identity");
+        // tonic rejects other compressions.
+        if compression.is_none_or(|name| name == "gzip")
+            && let Some(method) = FastMethod::of(request.uri().path())
+        {
+            let encoding = Encoding {
+                limit: self.limit,
+                has_gzip_request: compression.is_some(),
+                has_gzip_response: compression.is_some() && accepts_gzip(request.headers()),
+            };
+            return method.call(self.api.clone(), encoding, request.map(Body::new));
+        }
+        if compression.is_none() {
             // As in etcd, an uncompressed request gets an uncompressed response, even if the client accepts
             // compression.
             request.headers_mut().remove(&ACCEPT_ENCODING);

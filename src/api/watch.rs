@@ -4,34 +4,36 @@
 //! Events are encoded once and shared by all the streams that send them. Therefore this service builds the
 //! response body itself ([`WatchResponseBody`]) from encoded messages, and tonic only decodes the requests.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::{AbortHandle, BoxFuture, FutureExt, abortable};
-use futures::stream;
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use http_body::{Body, Frame};
 use pontoon_proto::codec::ProtobufCodec;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::WatchRequest;
+use pontoon_proto::poison::IgnorePoison;
 use pontoon_transport::connection_task::spawn_inline;
-use pontoon_transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix, write_prefix_before};
+use pontoon_transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix};
 use tonic::codec::CompressionEncoding;
 use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::streamed::Streamed;
+use super::watch_pieces::in_pieces;
 use super::{credentials, header, message_size_error, status, unknown_method};
+use crate::admission::Ticket;
 use crate::server::auth::{Authenticator, Credentials};
-use crate::server::watches::{EncodedHeader, Requests, Responses};
+use crate::server::watches::{EncodedHeader, Messages, Requests, Responses};
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 
-/// A larger message is sent in pieces of about this size. One revision can have gigabytes of events, and
-/// copying them at once would block the worker.
-const PIECE_BYTES: usize = 64 << 10;
+/// A larger batch of messages is sent in pieces, without copying its large events.
+const MAX_COPIED_BYTES: usize = 128 << 10;
 /// A stream with a burst of requests yields to other connections after this many.
 const REQUESTS_PER_TURN: usize = 16;
 
@@ -51,6 +53,7 @@ impl WatchServer {
 
     fn watch(&self, creds: Credentials, incoming: Streaming<WatchRequest>) -> WatchResponseBody {
         let (requests, responses) = self.server.watches().open(creds.ticket.clone());
+        let ticket = creds.ticket.clone();
         let end_status = Arc::new(OnceLock::new());
         let authenticator = self.server.authenticator().clone();
         let reason = end_status.clone();
@@ -64,7 +67,8 @@ impl WatchServer {
             server: self.server.clone(),
             responses,
             header: EncodedHeader::new(&header(&self.server, 0)),
-            unsent: VecDeque::new(),
+            ticket,
+            pieces: None,
             end_status,
             reader_task,
             is_over: false,
@@ -104,8 +108,9 @@ struct WatchResponseBody {
     server: Arc<Server>,
     responses: Responses,
     header: EncodedHeader,
-    /// The remaining events of a large message.
-    unsent: VecDeque<Bytes>,
+    ticket: Ticket,
+    /// The rest of a batch that is large, or that has to wait for the client or for memory.
+    pieces: Option<BoxStream<'static, Result<Bytes, Status>>>,
     /// The status with which the request side ended. It ends the responses too.
     end_status: Arc<OnceLock<Status>>,
     reader_task: AbortHandle,
@@ -122,26 +127,36 @@ impl Drop for WatchResponseBody {
 impl WatchResponseBody {
     /// Encodes all ready messages into one buffer. An error ends the stream.
     fn poll_messages(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
-        if !self.unsent.is_empty() {
-            return Poll::Ready(Ok(self.next_piece()));
-        }
-        let mut messages = match ready!(self.responses.poll_batch(cx)) {
-            Ok(messages) => messages,
-            Err(error) => {
-                return Poll::Ready(Err(self
-                    .end_status
-                    .get()
-                    .cloned()
-                    .unwrap_or_else(|| status(error))));
+        loop {
+            if let Some(pieces) = &mut self.pieces {
+                match ready!(pieces.poll_next_unpin(cx)) {
+                    Some(piece) => return Poll::Ready(piece),
+                    None => self.pieces = None,
+                }
             }
-        };
-        // A batch ends with the message that fills it, so only the last one can be large.
-        let is_large = messages.last().is_some_and(|last| last.size() > PIECE_BYTES);
-        let large = is_large.then(|| messages.pop()).flatten();
-        let room = messages
-            .iter()
-            .map(|message| PREFIX_LEN + message.encoded_len_at_most());
-        let mut framed = BytesMut::with_capacity(room.sum());
+            let batch = ready!(self.responses.poll_batch(cx));
+            let messages =
+                batch.map_err(|error| self.end_status.get().cloned().unwrap_or_else(|| status(error)))?;
+            let lengths = messages
+                .iter()
+                .map(|message| PREFIX_LEN + message.encoded_len_at_most());
+            let len = lengths.sum();
+            let is_queued = messages.last().is_none_or(|last| last.as_stored().is_none());
+            if is_queued && len <= MAX_COPIED_BYTES && self.ticket.try_reserve_piece(len) {
+                return Poll::Ready(self.encode(messages, len));
+            }
+            let streamed = in_pieces(self.server.clone(), self.ticket.clone(), messages);
+            self.pieces = Some(
+                stream::once(streamed)
+                    .map_ok(Streamed::pieces)
+                    .try_flatten()
+                    .boxed(),
+            );
+        }
+    }
+
+    fn encode(&mut self, messages: Messages, len: usize) -> Result<Bytes, Status> {
+        let mut framed = BytesMut::with_capacity(len);
         let mut newest = None;
         for message in messages {
             // Most batches have a single revision, so its header is encoded only once.
@@ -153,36 +168,7 @@ impl WatchResponseBody {
             message.encode(&self.header, &mut framed);
             write_length_prefix(&mut framed[begin..])?;
         }
-        if let Some(message) = large {
-            self.header.update(message.revision, self.server.term());
-            let begin = framed.len();
-            framed.put_bytes(0, PREFIX_LEN);
-            let events = message.split(&self.header, &mut framed);
-            write_prefix_before(&mut framed[begin..], events.iter().map(Bytes::len).sum())?;
-            self.unsent = events.into_vec().into();
-        }
-        Poll::Ready(Ok(framed.freeze()))
-    }
-
-    /// The next piece of a large message.
-    fn next_piece(&mut self) -> Bytes {
-        // Only the length of a piece is charged, so the last one must not have spare capacity.
-        let rest = self.unsent.iter().try_fold(0, |sum, event| {
-            Some(sum + event.len()).filter(|sum| *sum < PIECE_BYTES)
-        });
-        let mut piece = BytesMut::with_capacity(rest.unwrap_or(PIECE_BYTES));
-        while piece.len() < PIECE_BYTES
-            && let Some(event) = self.unsent.front_mut()
-        {
-            piece.put_slice(&event.split_to(event.len().min(PIECE_BYTES - piece.len())));
-            if event.is_empty() {
-                self.unsent.pop_front();
-            }
-        }
-        if self.unsent.is_empty() {
-            self.unsent = VecDeque::new();
-        }
-        piece.freeze()
+        Ok(framed.freeze())
     }
 }
 
@@ -235,7 +221,7 @@ where
                 return Ok(unknown_method(request.uri().path()).into_http());
             }
             let limit = service.server.limits().request_bytes + GRPC_OVERHEAD_BYTES;
-            let responses = OnceLock::new();
+            let responses = Mutex::default();
             let watch = Watch {
                 service: &service,
                 responses: &responses,
@@ -244,7 +230,7 @@ where
                 .max_decoding_message_size(limit)
                 .accept_compressed(CompressionEncoding::Gzip);
             let response = grpc.streaming(watch, request).await;
-            Ok(match responses.into_inner() {
+            Ok(match responses.into_inner().ignore_poison() {
                 Some(responses) => response.map(|_| tonic::body::Body::new(responses)),
                 None => response,
             })
@@ -256,7 +242,7 @@ where
 /// encode the messages itself.
 struct Watch<'a> {
     service: &'a WatchServer,
-    responses: &'a OnceLock<WatchResponseBody>,
+    responses: &'a Mutex<Option<WatchResponseBody>>,
 }
 
 impl StreamingService<WatchRequest> for Watch<'_> {
@@ -266,8 +252,7 @@ impl StreamingService<WatchRequest> for Watch<'_> {
 
     fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
         let creds = credentials(&request);
-        self.responses
-            .get_or_init(|| self.service.watch(creds, request.into_inner()));
+        *self.responses.lock().ignore_poison() = Some(self.service.watch(creds, request.into_inner()));
         ready(Ok(Response::new(stream::empty())))
     }
 }

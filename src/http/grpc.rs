@@ -121,7 +121,7 @@ where
                 }
                 _ => response,
             };
-            Ok(Call::wrap_response(call, api::pace_if_bulk(response)))
+            Ok(Call::wrap_response(call, response))
         })
     }
 }

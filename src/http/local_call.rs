@@ -1,61 +1,241 @@
-//! Calls a gRPC method in this process, on behalf of an HTTP client, and leaves its response encoded.
+//! Calls a gRPC method in this process, on behalf of an HTTP client.
 //!
-//! The memory of a response is charged by its encoded size. Its structs can be several times larger, so the
-//! caller decodes one part at a time, as the client reads.
+//! A response can have gigabytes, so it stays encoded, and is converted to text in parts as the client reads.
+//! Large parts are converted on the threads for [long work](LongWork).
 
-use std::marker::PhantomData;
-
-use bytes::{Buf, Bytes};
-use futures::Stream;
+use bytes::{Bytes, BytesMut};
+use futures::{Stream, StreamExt};
 use http::uri::PathAndQuery;
-use pontoon_proto::codec::{ProtobufCodec, ProtobufEncoder};
+use http::{HeaderMap, Method};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
 use pontoon_proto::message;
+use pontoon_transport::grpc_frame::{PREFIX_LEN, write_length_prefix};
 use prost::Message;
-use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tonic::body::Body;
+use tonic::{Code, Status};
+use tower::Service;
 
-use super::grpc::Grpc;
+use super::grpc::{CountedBody, Grpc};
+use crate::admission::{Permit, Ticket};
+use crate::api::status;
+use crate::server::runtimes::LongWork;
 
-/// Calls a method that has a single response.
-pub(super) async fn unary(
-    grpc: Grpc,
+/// A part of a message, and its text, which is about twice as long.
+pub(super) const CONVERSION_COPIES: usize = 3;
+/// Messages up to this size are converted inline, in the connection's task.
+pub(super) const SHORT_BYTES: usize = 16 << 10;
+/// The size of the parts that are converted in one step.
+const PART_BYTES: usize = 128 << 10;
+
+/// Converts one message to text.
+pub(super) trait Converter: Send + 'static {
+    /// Consumes as much of `input` as it can. The next call gets the rest, followed by more.
+    fn convert(&mut self, input: &mut BytesMut, text: &mut Vec<u8>) -> Result<(), Status>;
+}
+
+/// The position of the next protobuf field.
+pub(super) struct Field {
+    pub number: u32,
+    pub is_delimited: bool,
+    /// The offsets of its content, and of its end.
+    pub start: usize,
+    pub end: usize,
+}
+
+impl Field {
+    /// Returns `None` until `input` has the field's length. The content may still be incomplete.
+    pub fn peek(input: &[u8]) -> Option<Field> {
+        let mut rest = input;
+        let (number, kind) = decode_key(&mut rest).ok()?;
+        let is_delimited = kind == WireType::LengthDelimited;
+        let len = if is_delimited {
+            decode_varint(&mut rest).ok()? as usize
+        } else {
+            skip_field(kind, number, &mut rest, DecodeContext::default()).ok()?;
+            0
+        };
+        let start = input.len() - rest.len();
+        Some(Field {
+            number,
+            is_delimited,
+            start,
+            end: start + len,
+        })
+    }
+}
+
+pub(super) async fn call(
+    mut grpc: Grpc,
+    long_work: LongWork,
     method: PathAndQuery,
-    request: tonic::Request<impl Stream<Item: Message + 'static> + Send + 'static>,
-) -> Result<Bytes, Status> {
-    let mut client = tonic::client::Grpc::new(grpc).max_decoding_message_size(usize::MAX);
-    // `client_streaming` requires this call; the service is always ready.
-    if client.ready().await.is_err() {
-        return Err(message::not_ready());
-    }
-    let response = client.client_streaming(request, method, EncodeOnly(PhantomData));
-    Ok(response.await?.into_inner())
+    request: tonic::Request<impl Stream<Item: Message> + Send + 'static>,
+) -> Result<Responses, Status> {
+    let (metadata, extensions, messages) = request.into_parts();
+    let ticket: Ticket = extensions.get().cloned().unwrap_or_default();
+    // The requests may all be in memory, and the service would then handle thousands without yielding.
+    let messages = messages.enumerate().then(|(number, message)| async move {
+        if number > 0 {
+            tokio::task::yield_now().await;
+        }
+        message
+    });
+    let mut request = http::Request::new(Body::new(StreamBody::new(messages.map(frame))));
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = method.into();
+    *request.headers_mut() = metadata.into_headers();
+    request.headers_mut().remove("grpc-encoding");
+    *request.extensions_mut() = extensions;
+    let Ok(response) = grpc.call(request).await;
+    check_status(response.headers())?;
+    Ok(Responses {
+        body: Frames {
+            body: response.into_body(),
+            ticket: ticket.clone(),
+            data: Bytes::new(),
+            memory: None,
+        },
+        ticket,
+        long_work,
+        len: 0,
+        left: 0,
+        input: BytesMut::new(),
+    })
 }
 
-/// A codec that encodes `T`, and returns responses as they are.
-struct EncodeOnly<T>(PhantomData<T>);
+fn frame(message: impl Message) -> Result<Frame<Bytes>, Status> {
+    let mut framed = vec![0; PREFIX_LEN];
+    message.encode_raw(&mut framed);
+    write_length_prefix(&mut framed)?;
+    Ok(Frame::data(framed.into()))
+}
 
-impl<T: Message + 'static> Codec for EncodeOnly<T> {
-    type Encode = T;
-    type Decode = Bytes;
-    type Encoder = ProtobufEncoder<T>;
-    type Decoder = BytesDecoder;
+fn check_status(headers: &HeaderMap) -> Result<(), Status> {
+    let error = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);
+    error.map_or(Ok(()), Err)
+}
 
-    fn encoder(&mut self) -> ProtobufEncoder<T> {
-        ProtobufCodec::<T, ()>::default().encoder()
+/// The encoded responses of a call.
+pub(super) struct Responses {
+    body: Frames,
+    ticket: Ticket,
+    long_work: LongWork,
+    /// The size of the current message, and the part of it that is unread.
+    len: usize,
+    left: usize,
+    /// The part of it that is read, but not converted.
+    input: BytesMut,
+}
+
+impl Responses {
+    /// Starts the next message, and returns its size. Returns `None` at the end of a successful call.
+    pub async fn next_message(&mut self) -> Result<Option<usize>, Status> {
+        // An idle stream holds nothing.
+        self.input = BytesMut::new();
+        self.ticket.take_piece();
+        let Some(&[_, a, b, c, d]) = self.body.read(PREFIX_LEN).await?.as_deref() else {
+            return Ok(None);
+        };
+        self.len = u32::from_be_bytes([a, b, c, d]) as usize;
+        self.left = self.len;
+        Ok(Some(self.len))
     }
 
-    fn decoder(&mut self) -> BytesDecoder {
-        BytesDecoder
+    /// Reads the status of a call whose only message is done.
+    pub async fn finish(mut self) -> Result<(), Status> {
+        while let Some(frame) = self.body.body.frame().await.transpose()? {
+            frame.trailers_ref().map(check_status).transpose()?;
+        }
+        Ok(())
+    }
+
+    pub fn is_message_done(&self) -> bool {
+        self.left == 0
+    }
+
+    /// Converts the next part of the current message.
+    pub async fn convert<C: Converter>(&mut self, mut converter: C) -> Result<(Vec<u8>, C), Status> {
+        let part = self.body.read(self.left.min(PART_BYTES)).await?;
+        let part = part.ok_or_else(message::malformed_response)?;
+        self.left -= part.len();
+        let mut input = std::mem::take(&mut self.input);
+        input.extend_from_slice(&part);
+        self.ticket
+            .reserve_piece(CONVERSION_COPIES * input.len())
+            .await
+            .map_err(status)?;
+        let step = move || {
+            let mut text = Vec::new();
+            converter
+                .convert(&mut input, &mut text)
+                .map(|()| (text, converter, input))
+        };
+        let text;
+        (text, converter, self.input) = if self.len <= SHORT_BYTES {
+            step()?
+        } else {
+            self.long_work.run_slice(self.len, step).await.map_err(status)??
+        };
+        if self.left == 0 && !self.input.is_empty() {
+            return Err(message::malformed_response());
+        }
+        Ok((text, converter))
+    }
+
+    /// Converts the current message into one piece.
+    pub async fn convert_whole<C: Converter>(&mut self, mut converter: C) -> Result<(Vec<u8>, C), Status> {
+        if self.len <= PART_BYTES {
+            return self.convert(converter).await;
+        }
+        let ticket = self.ticket.clone();
+        let bytes = CONVERSION_COPIES * (self.len + PART_BYTES);
+        let convert = async {
+            let mut whole = Vec::with_capacity(self.len / 2 * 3);
+            while !self.is_message_done() {
+                let text;
+                (text, converter) = self.convert(converter).await?;
+                whole.extend(text);
+            }
+            Ok((whole, converter))
+        };
+        ticket.build_piece(bytes, convert).await.map_err(status)?
     }
 }
 
-struct BytesDecoder;
+struct Frames {
+    body: CountedBody<Body>,
+    ticket: Ticket,
+    /// The unread part of the latest frame, and the memory of that frame.
+    data: Bytes,
+    memory: Option<Permit>,
+}
 
-impl Decoder for BytesDecoder {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
+impl Frames {
+    /// Reads exactly `len` bytes, unless the body ends first.
+    async fn read(&mut self, len: usize) -> Result<Option<Bytes>, Status> {
+        let mut whole = BytesMut::new();
+        loop {
+            let part = self.data.split_to(self.data.len().min(len - whole.len()));
+            if self.data.is_empty() {
+                self.data = Bytes::new();
+                self.memory = None;
+            }
+            if part.len() == len {
+                return Ok(Some(part));
+            }
+            whole.extend_from_slice(&part);
+            if whole.len() == len {
+                return Ok(Some(whole.freeze()));
+            }
+            drop(part);
+            let Some(frame) = self.body.frame().await.transpose()? else {
+                return Ok(None);
+            };
+            frame.trailers_ref().map(check_status).transpose()?;
+            self.data = frame.into_data().unwrap_or_default();
+            self.memory = self.ticket.take_piece();
+            self.memory.iter_mut().for_each(Permit::settle);
+        }
     }
 }

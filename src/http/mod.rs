@@ -30,7 +30,6 @@ mod grpc;
 mod health;
 mod kv;
 mod local_call;
-mod local_stream;
 mod metrics;
 mod page;
 mod query;
@@ -138,7 +137,6 @@ impl PortService {
             };
             return grpc.clone().call(RequestBody::wrap(request, ticket, messages));
         }
-        ticket.set_extra_copies(1);
         let messages = Messages {
             is_grpc: false,
             max_bytes: gateway::json_limit(limit) as u64,

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
@@ -15,7 +16,7 @@ use hyper::body::Incoming;
 use pontoon_proto::poison::IgnorePoison;
 use pontoon_transport::connection_task::spawn_inline;
 
-use crate::admission::{Account, Permit, Ticket};
+use crate::admission::{Account, Ticket};
 
 /// Beyond this, flow control pauses the client.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
@@ -50,24 +51,27 @@ struct Buffer {
     body: Option<Incoming>,
     error: Option<hyper::Error>,
     data: VecDeque<u8>,
-    memory: Permit,
+    account: Account,
+    /// This buffer's part of [`Account::unread`].
+    charged: u64,
     producer: Waker,
     consumer: Waker,
 }
 
 impl ReadAhead {
-    /// Reads `body` in its connection's task. If the client has no memory for that, the connection is closed.
+    /// Reads `body` in its connection's task. While the client has no memory for that, the connection is paused.
     pub fn start(body: Incoming, account: Account) -> ReadAhead {
         let buffer = Arc::new(Mutex::new(Buffer {
             body: Some(body),
             error: None,
             data: VecDeque::new(),
-            memory: account.no_memory(),
+            account,
+            charged: 0,
             producer: Waker::noop().clone(),
             consumer: Waker::noop().clone(),
         }));
         let producer = Producer(buffer.clone());
-        spawn_inline(poll_fn(move |cx| producer.poll_fill(cx, &account)));
+        spawn_inline(poll_fn(move |cx| producer.poll_fill(cx)));
         ReadAhead(buffer)
     }
 
@@ -87,8 +91,8 @@ impl ReadAhead {
         let piece = buffer.data.copy_to_bytes(len.min(PIECE_BYTES));
         if buffer.data.is_empty() {
             buffer.data.shrink_to_fit();
-            buffer.memory.shrink_to(0);
         }
+        buffer.charge();
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 }
@@ -97,13 +101,15 @@ impl Drop for ReadAhead {
     fn drop(&mut self) {
         let mut buffer = self.0.lock().ignore_poison();
         buffer.body = None;
+        buffer.data = VecDeque::new();
+        buffer.charge();
         buffer.producer.wake_by_ref();
     }
 }
 
 impl Producer {
-    fn poll_fill(&self, cx: &mut Context<'_>, account: &Account) -> Poll<()> {
-        self.0.lock().ignore_poison().poll_fill(cx, account)
+    fn poll_fill(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.0.lock().ignore_poison().poll_fill(cx)
     }
 }
 
@@ -116,7 +122,7 @@ impl Drop for Producer {
 }
 
 impl Buffer {
-    fn poll_fill(&mut self, cx: &mut Context<'_>, account: &Account) -> Poll<()> {
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.producer.clone_from(cx.waker());
         while let Some(body) = &mut self.body {
             if self.data.len() >= MAX_BUFFERED_BYTES {
@@ -130,13 +136,15 @@ impl Buffer {
                 }
             }
             self.consumer.wake_by_ref();
-            let charged = self.data.len() / PIECE_BYTES * PIECE_BYTES * COPIES;
-            if !self.memory.try_grow_to(charged as u64) {
-                account.evict("there is no memory for its unread requests");
-                break;
-            }
+            self.charge();
         }
         Poll::Ready(())
+    }
+
+    fn charge(&mut self) {
+        let bytes = (self.data.len() / PIECE_BYTES * PIECE_BYTES * COPIES) as u64;
+        let change = bytes.wrapping_sub(std::mem::replace(&mut self.charged, bytes));
+        self.account.unread().fetch_add(change, Relaxed);
     }
 }
 

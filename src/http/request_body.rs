@@ -17,7 +17,7 @@ use pontoon_transport::grpc_frame::PREFIX_LEN;
 use tonic::Status;
 
 use super::read_ahead::{ReadAhead, is_request_stream};
-use crate::admission::{Ticket, Transfer};
+use crate::admission::{Demand, Need, Ticket, Transfer};
 use crate::api::status;
 
 /// The most that DEFLATE can compress.
@@ -46,6 +46,9 @@ pub struct RequestBody {
     is_upload: bool,
     /// The memory of the request itself, until that is acquired.
     head_bytes: u64,
+    need: Need,
+    /// Whether the ticket has memory for data that has not arrived.
+    is_promised: bool,
     /// The largest message that the ticket covers. A stream's buffer keeps that size.
     covered: u64,
     scanner: Scanner,
@@ -80,6 +83,10 @@ impl RequestBody {
             .map_or(0, |path| path.as_str().len());
         let is_http1 = request.version() < Version::HTTP_2;
         let is_stream = is_request_stream(request.uri().path());
+        let is_watch = is_stream
+            && ["/Watch", "/watch"]
+                .iter()
+                .any(|end| request.uri().path().ends_with(end));
         request.map(|body| RequestBody {
             body: if is_stream && !is_http1 {
                 Source::Stream(ReadAhead::start(body, ticket.account().clone()))
@@ -91,6 +98,8 @@ impl RequestBody {
             is_http1,
             is_upload: !is_stream && !messages.is_grpc,
             head_bytes: Ticket::BASE_BYTES + 2 * (headers + path) as u64,
+            need: if is_watch { Need::Lasting } else { Need::Request },
+            is_promised: false,
             covered: Ticket::SMALL_BYTES,
             scanner: Scanner::default(),
             transfer: None,
@@ -121,15 +130,31 @@ impl RequestBody {
         self.covered += growth;
         let head = std::mem::take(&mut self.head_bytes);
         let bytes = head + growth * self.messages.copies;
-        if bytes == 0 || self.ticket.try_add(bytes) {
+        let demand = Demand::new(self.need, bytes).promise(self.is_incomplete());
+        if bytes == 0 || self.ticket.try_add(demand) {
+            self.is_promised |= bytes > 0 && demand.is_promise;
+            self.settle();
             return data;
         }
         let parked = head + self.max_unread(data.is_some()) + data.as_ref().map_or(0, Bytes::len) as u64;
         let ticket = self.ticket.clone();
-        let memory = Box::pin(async move { ticket.add(bytes, parked).await });
+        let memory = Box::pin(async move { ticket.add(demand.parked(parked)).await });
+        self.is_promised = true;
         self.wait = Some(Box::new(Wait { memory, data }));
         self.transfer = None;
         None
+    }
+
+    /// Whether more of the current message may follow.
+    fn is_incomplete(&self) -> bool {
+        self.scanner.left > 0 || self.scanner.unannounced > 0
+    }
+
+    fn settle(&mut self) {
+        if self.is_promised && !self.is_incomplete() {
+            self.is_promised = false;
+            self.ticket.settle();
+        }
     }
 
     /// How much of the body can pile up in the connection's buffers during a wait.
@@ -162,6 +187,7 @@ impl RequestBody {
         }
         let data = self.wait.take().and_then(|wait| wait.data);
         if !self.is_refused {
+            self.settle();
             return Poll::Ready(Ok(data));
         }
         while (1..=self.messages.max_bytes).contains(&self.scanner.left)
@@ -215,7 +241,11 @@ impl Body for RequestBody {
                     continue;
                 }
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Ready(None) => {
+                    self.scanner.unannounced = 0;
+                    self.settle();
+                    return Poll::Ready(None);
+                }
                 Poll::Ready(Some(Err(error))) => {
                     return Poll::Ready(Some(Err(Status::from_error(error.into()))));
                 }

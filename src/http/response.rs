@@ -3,8 +3,10 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures::{Stream, TryStreamExt};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use http_body::Frame;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
 use pontoon_proto::message;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -41,6 +43,15 @@ pub(super) fn text_response(status: StatusCode, text: impl Into<Bytes>) -> Respo
         HeaderValue::from_static("nosniff"),
     );
     response
+}
+
+/// A body that sends each piece as it is produced. An error aborts it.
+pub(super) fn streamed_body(pieces: impl Stream<Item = Result<Vec<u8>, Status>> + Send + 'static) -> Body {
+    // HTTP/2 clients limit the number of empty frames.
+    let pieces = pieces.try_filter(|piece| std::future::ready(!piece.is_empty()));
+    Body::new(StreamBody::new(
+        pieces.map_ok(|piece| Frame::data(Bytes::from(piece))),
+    ))
 }
 
 /// The HTTP status for a gRPC code, as in etcd 3.5.

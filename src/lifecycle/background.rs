@@ -9,10 +9,11 @@ use tokio::task::JoinHandle;
 use super::bootstrap::BootstrapConfig;
 use super::kubernetes::{scale_down, volume};
 use super::wiring;
-use crate::admission::MemorySource;
+use crate::admission::{Budget, MemorySource};
 use crate::config::Config;
 use crate::server::maintenance::corruption::{Check, Checker, DIGEST_INTERVAL};
 use crate::server::maintenance::{compactor, feature_level, orphaned_alarms};
+use crate::server::resources::memory;
 use crate::server::{Server, activity};
 
 /// Delay between attempts to publish this member's addresses.
@@ -86,18 +87,24 @@ pub async fn publish(server: Server, own: SetMember) {
     }
 }
 
-/// Clients get the memory that the state does not use.
 impl MemorySource for Server {
-    fn bytes(&self) -> u64 {
-        self.memory_plan().request_bytes(self.reader().footprint())
+    fn budget(&self) -> Budget {
+        let plan = self.memory_plan();
+        let footprint = self.reader().footprint();
+        Budget {
+            limit: plan.limit(),
+            planned: plan.request_bytes(footprint),
+            caches: plan.cache_bytes(),
+            entry: plan.entry_bytes(footprint),
+        }
     }
 
-    fn loan_bytes(&self) -> u64 {
-        self.memory_plan().loan_bytes()
+    fn resident() -> Option<u64> {
+        memory::resident()
     }
 
-    fn set_caches_suspended(&self, is_suspended: bool) {
-        self.reader().store().set_caches_suspended(is_suspended);
+    fn set_cache_percent(&self, percent: usize) {
+        self.reader().store().set_cache_percent(percent);
     }
 }
 

@@ -215,8 +215,9 @@ impl Server {
             None => Box::pin(self.measure_write(account, op.clone())).await?,
         };
         if estimate.loaded_bytes > Ticket::SMALL_BYTES {
-            // The values exist as structs, and then also encoded.
-            Box::pin(credentials.ticket.reserve_response(2 * estimate.loaded_bytes)).await?;
+            // The values exist as structs, and the smaller ones are also copied into the response.
+            let bytes = estimate.loaded_bytes + estimate.loaded_bytes.min(ReadSize::Long.max_bytes());
+            Box::pin(credentials.ticket.reserve_response(bytes)).await?;
         }
         self.quota_guard.check_read_replica(proposals::growth(estimate))?;
         let writer = Some(Writer { account, estimate });

@@ -26,7 +26,10 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Status};
 
 use super::refused;
+use crate::admission::Ticket;
+use crate::api::watch_pieces;
 use crate::api::{Api, credentials, header, status};
+use crate::server::Server;
 use crate::server::auth::VerifiedUser;
 use crate::server::watches::Responses;
 
@@ -428,12 +431,18 @@ impl QueueClient {
             let caller = self.api.server.authenticator().identify(&creds).await;
             requests.create(caller, &request).await.map_err(status)?;
         }
-        Ok(WatchEvents { responses })
+        Ok(WatchEvents {
+            server: self.api.server.clone(),
+            ticket: creds.ticket,
+            responses,
+        })
     }
 }
 
 /// The events of one or two watchers.
 struct WatchEvents {
+    server: Server,
+    ticket: Ticket,
     responses: Responses,
 }
 
@@ -441,8 +450,10 @@ impl WatchEvents {
     /// Returns the next events, or none if a watcher was cancelled by a compaction or a loss of permissions.
     pub(super) async fn next(&mut self) -> Result<Vec<Event>, Status> {
         loop {
-            let response = self.responses.next().await.map_err(status)?.into_response();
-            if response.canceled || !response.events.is_empty() {
+            let message = self.responses.next().await.map_err(status)?;
+            if let Some(response) = watch_pieces::decode(&self.server, &self.ticket, message).await?
+                && (response.canceled || !response.events.is_empty())
+            {
                 return Ok(response.events);
             }
         }

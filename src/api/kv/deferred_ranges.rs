@@ -1,109 +1,90 @@
-//! Reads the ranges that a write returns after the write is applied, because apply blocks every other
-//! request. This covers the ranges of a transaction that also writes, and the `prev_kvs` of a deleted range.
+//! Reads the key-value pairs of a response after the rest of its request has run. This serves the ranges that a
+//! write returns, because apply blocks every other request, and all reads that are too large for one pass.
 //!
-//! The log entry only counts the keys of such a range, which checks permissions and the revision. The
+//! The request first only counts the keys of such a range, which checks permissions and the revision. The
 //! response then identifies the state that the operation saw: either a revision, or the first N changes of
-//! the transaction itself. Versions are immutable, so the key-value pairs can be read later, like those of
-//! any other range. A single key is read during apply.
+//! the transaction itself. Versions are immutable, so the key-value pairs can be read later.
 
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::response_op::Response;
-use pontoon_proto::pb::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
-};
+use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse};
 use pontoon_proto::pb::mvccpb::KeyValue;
-use pontoon_store::state::{ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs};
-use prost::Message;
+use pontoon_store::state::{
+    RangeCursor, ReadBudget, ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs, range_upto,
+};
+use prost::encoding::{WireType, decode_varint, encode_key};
 
-use super::read_memory::{Output, ReadMemory};
-use crate::admission::{Account, Ticket};
+use super::reply::PREV_KVS;
+use crate::admission::{Permit, Ticket};
+use crate::api::streamed::{Cursor, Measured, Pin, measure, read_size};
 use crate::server::Server;
 use crate::traces::{Phase, phase};
 
-/// The deferred reads of a transaction.
+/// Apply itself reads up to this many single keys of a write, which saves the common transactions a second step.
+const MAX_APPLIED_GETS: usize = 4;
+
+/// The deferred reads of a request.
 pub struct DeferredRanges {
     /// The request as the client sent it.
-    request: TxnRequest,
-    /// A view from before the transaction. It retains the versions that the transaction sees, even if a
-    /// compaction follows.
-    pinned: Arc<View>,
+    request: Request,
+    has_gets: bool,
+    /// A view from before the request. It retains the versions that the request sees, even if a compaction follows.
+    pinned: View,
 }
 
 impl DeferredRanges {
-    /// Extracts the deferred reads from a request. Returns `None` if there are none.
-    pub fn take(reader: &Reader, request: &mut TxnRequest) -> Option<DeferredRanges> {
-        let mut has_any = false;
-        for_each_deferred(request, &mut |_| has_any = true);
-        let original = has_any.then(|| request.clone())?;
-        for_each_deferred(request, &mut |op| {
+    /// Makes the ranges of a request count their keys only. Returns `None` if it has nothing to defer.
+    pub fn take(reader: &Reader, request: &mut Request, is_write: bool) -> Option<DeferredRanges> {
+        let mut gets = 0;
+        let mut has_ranges = false;
+        for_each_op(request, &mut |op| match op {
+            Request::RequestRange(range) if is_deferred(range, false) => has_ranges = true,
+            Request::RequestRange(range) => gets += usize::from(!range.count_only),
+            Request::RequestDeleteRange(delete) => has_ranges |= defers_prev_kvs(delete),
+            _ => {}
+        });
+        let has_gets = gets > if is_write { MAX_APPLIED_GETS } else { 0 };
+        let original = (has_ranges || has_gets).then(|| request.clone())?;
+        for_each_op(request, &mut |op| {
             if let Request::RequestRange(range) = op {
-                range.count_only = true;
+                range.count_only |= is_deferred(range, has_gets);
             }
         });
         Some(DeferredRanges {
             request: original,
-            pinned: Arc::new(reader.view()),
+            has_gets,
+            pinned: reader.view(),
         })
     }
 
-    /// Reads the deferred ranges into the response.
-    pub async fn read(
-        self,
-        server: &Server,
-        ticket: &Ticket,
-        response: &mut TxnResponse,
-    ) -> Result<(), ReadError> {
-        let mut pending = PendingReads::default();
-        pending.add_txn(&self.request, response);
-        pending.read(server, ticket, &self.pinned).await
+    /// Finds the places of the deferred reads in the response.
+    pub fn locate(self, response: &mut Response) -> PendingReads<'_> {
+        let mut pending = PendingReads {
+            reads: Vec::new(),
+            changes: 0,
+            has_gets: self.has_gets,
+            pinned: self.pinned,
+        };
+        pending.add(&self.request, response);
+        pending
     }
 }
 
-/// The deferred read of a delete outside a transaction.
-pub struct DeferredPrevKvs {
-    request: DeleteRangeRequest,
-    /// See [`DeferredRanges::pinned`].
-    pinned: Arc<View>,
+fn is_deferred(range: &RangeRequest, has_gets: bool) -> bool {
+    !range.count_only && (has_gets || !range.range_end.is_empty())
 }
 
-impl DeferredPrevKvs {
-    /// Returns `None` if apply already produces the complete response.
-    pub fn of(reader: &Reader, request: &DeleteRangeRequest) -> Option<DeferredPrevKvs> {
-        defers_prev_kvs(request).then(|| DeferredPrevKvs {
-            request: request.clone(),
-            pinned: Arc::new(reader.view()),
-        })
-    }
-
-    /// Reads the deleted key-value pairs into the response.
-    pub async fn read(
-        self,
-        server: &Server,
-        ticket: &Ticket,
-        response: &mut DeleteRangeResponse,
-    ) -> Result<(), ReadError> {
-        let mut pending = PendingReads::default();
-        pending.add_delete(&self.request, response);
-        pending.read(server, ticket, &self.pinned).await
-    }
-}
-
-fn is_deferred(range: &RangeRequest) -> bool {
-    !range.range_end.is_empty() && !range.count_only
-}
-
-fn for_each_deferred(txn: &mut TxnRequest, visit: &mut impl FnMut(&mut Request)) {
+fn for_each_op(request: &mut Request, visit: &mut impl FnMut(&mut Request)) {
+    let Request::RequestTxn(txn) = request else {
+        return visit(request);
+    };
     let ops = txn.success.iter_mut().chain(&mut txn.failure);
     for op in ops.filter_map(|op| op.request.as_mut()) {
-        match op {
-            Request::RequestRange(range) if is_deferred(range) => visit(op),
-            Request::RequestDeleteRange(delete) if defers_prev_kvs(delete) => visit(op),
-            Request::RequestTxn(nested) => for_each_deferred(nested, visit),
-            _ => {}
-        }
+        for_each_op(op, visit);
     }
 }
 
@@ -112,50 +93,59 @@ struct PendingRead<'a> {
     request: RangeRequest,
     /// The last change that is visible to the read.
     upto: Revision,
+    count: i64,
     kvs: &'a mut Vec<KeyValue>,
     /// `None` for a delete, whose response has no `more` field.
     more: Option<&'a mut bool>,
 }
 
+impl PendingRead<'_> {
+    fn fill(&mut self, kvs: Vec<KeyValue>, more: bool) {
+        *self.kvs = kvs;
+        self.more.iter_mut().for_each(|field| **field = more);
+    }
+}
+
 /// The deferred reads of the operations that ran.
-#[derive(Default)]
-struct PendingReads<'a> {
+pub struct PendingReads<'a> {
     reads: Vec<PendingRead<'a>>,
     /// The number of keys that the command has put or deleted so far.
     changes: u32,
+    has_gets: bool,
+    pinned: View,
 }
 
 impl<'a> PendingReads<'a> {
-    fn add_txn(&mut self, request: &TxnRequest, response: &'a mut TxnResponse) {
-        let branch = if response.succeeded {
-            &request.success
-        } else {
-            &request.failure
-        };
-        let requests = branch.iter().filter_map(|op| op.request.as_ref());
-        let responses = response
-            .responses
-            .iter_mut()
-            .filter_map(|op| op.response.as_mut());
-        for op in requests.zip(responses) {
-            match op {
-                (Request::RequestRange(request), Response::ResponseRange(response)) => {
-                    self.add_range(request, response);
-                }
-                (Request::RequestDeleteRange(request), Response::ResponseDeleteRange(response)) => {
-                    self.add_delete(request, response);
-                }
-                (Request::RequestTxn(request), Response::ResponseTxn(response)) => {
-                    self.add_txn(request, response);
-                }
-                (_, Response::ResponsePut(_)) => self.changes += 1,
-                _ => {}
+    fn add(&mut self, request: &Request, response: &'a mut Response) {
+        match (request, response) {
+            (Request::RequestRange(request), Response::ResponseRange(response)) => {
+                self.add_range(request, response);
             }
+            (Request::RequestDeleteRange(request), Response::ResponseDeleteRange(response)) => {
+                self.add_delete(request, response);
+            }
+            (Request::RequestTxn(request), Response::ResponseTxn(response)) => {
+                let branch = if response.succeeded {
+                    &request.success
+                } else {
+                    &request.failure
+                };
+                let requests = branch.iter().filter_map(|op| op.request.as_ref());
+                let responses = response
+                    .responses
+                    .iter_mut()
+                    .filter_map(|op| op.response.as_mut());
+                for (request, response) in requests.zip(responses) {
+                    self.add(request, response);
+                }
+            }
+            (_, Response::ResponsePut(_)) => self.changes += 1,
+            _ => {}
         }
     }
 
     fn add_range(&mut self, request: &RangeRequest, response: &'a mut RangeResponse) {
-        if !is_deferred(request) {
+        if !is_deferred(request, self.has_gets) || response.count == 0 {
             return;
         }
         let main = response.header.unwrap_or_default().revision;
@@ -167,6 +157,7 @@ impl<'a> PendingReads<'a> {
         self.reads.push(PendingRead {
             request: request.clone(),
             upto,
+            count: response.count,
             kvs: &mut response.kvs,
             more: Some(&mut response.more),
         });
@@ -183,6 +174,7 @@ impl<'a> PendingReads<'a> {
                     ..RangeRequest::default()
                 },
                 upto: self.last_change(main).unwrap_or(Revision::end_of(main - 1)),
+                count: response.deleted,
                 kvs: &mut response.prev_kvs,
                 more: None,
             });
@@ -195,73 +187,138 @@ impl<'a> PendingReads<'a> {
         self.changes.checked_sub(1).map(|sub| Revision { main, sub })
     }
 
-    async fn read(self, server: &Server, ticket: &Ticket, pinned: &Arc<View>) -> Result<(), ReadError> {
+    /// Reads the key-value pairs into the response if they are few, and memory is not short. Otherwise the
+    /// response gets a placeholder for each of the returned cursors, which need the returned memory.
+    pub async fn read(
+        mut self,
+        server: &Server,
+        ticket: &Ticket,
+        may_be_small: bool,
+    ) -> Result<(Vec<Measured>, Option<Permit>), ReadError> {
         let _phase = phase(Phase::Read);
-        let mut bytes = 0;
-        let mut held = ticket.take_response();
-        for pending in self.reads {
-            let memory = ReadMemory::new(ticket, Output::AfterWrite);
-            let read = read_range(
-                server,
-                ticket.account(),
-                &memory,
-                pinned,
-                &pending.request,
-                pending.upto,
-            )
-            .await?;
-            if let Some(permit) = memory.finish(|| None) {
-                held.merge(permit);
-            }
-            bytes += read.encoded_len() as u64;
-            if bytes > ReadSize::Bulk.max_bytes() {
-                return Err(Error::ResponseTooLarge.into());
-            }
-            *pending.kvs = read.kvs;
-            if let Some(more) = pending.more {
-                *more = read.more;
-            }
-            if bytes > ReadSize::Short.max_bytes() {
-                // Short reads run in this task.
-                tokio::task::yield_now().await;
+        let Some(oldest) = self.reads.iter().map(|read| read.upto).min() else {
+            return Ok((Vec::new(), None));
+        };
+        if may_be_small && !ticket.account().is_memory_short() {
+            match self.read_in_one_pass(server, ticket).await {
+                // After a snapshot, only the pin can reach the new store.
+                Err(ReadError::Refused(Error::ResponseTooLarge | Error::Compacted)) => {}
+                read => return read.map(|()| (Vec::new(), None)),
             }
         }
-        ticket.hold_response(held);
+        let pin = Pin::new(server.reader().clone(), self.pinned, oldest);
+        let cursor = |read: &PendingRead<'_>| RangeCursor::new(read.request.clone(), read.upto, read.count);
+        let mut cursors = Vec::from_iter(self.reads.iter().map(cursor));
+        let memory = sort(server, ticket, &pin, &mut cursors).await?;
+        let mut stored = Vec::new();
+        for (read, cursor) in self.reads.iter_mut().zip(cursors) {
+            let is_prev_kvs = read.more.is_none();
+            let (measured, end) =
+                measure(server, ticket.account(), &pin, Pairs { cursor, is_prev_kvs }).await?;
+            read.fill(vec![KeyValue::default()], end.cursor.more());
+            stored.push(measured);
+        }
+        Ok((stored, memory))
+    }
+
+    async fn read_in_one_pass(&mut self, server: &Server, ticket: &Ticket) -> Result<(), ReadError> {
+        let is_short = |read: &PendingRead<'_>| server.reader().range_size(&read.request) == ReadSize::Short;
+        let size = if self.reads.iter().all(is_short) {
+            ReadSize::Short
+        } else {
+            ReadSize::Long
+        };
+        let mut view = self
+            .pinned
+            .extended()
+            .with_budget(server.long_work().budget(size));
+        let requests = Vec::from_iter(self.reads.iter().map(|read| (read.request.clone(), read.upto)));
+        let read_all = async move {
+            let ranges = requests
+                .iter()
+                .map(|(request, upto)| range_upto(&mut view, request, *upto));
+            ranges.collect::<Result<Vec<_>, _>>()
+        };
+        let ranges = server
+            .long_work()
+            .read(ticket.account(), size, read_all)
+            .await??;
+        for (read, range) in self.reads.iter_mut().zip(ranges) {
+            read.fill(range.kvs, range.more);
+        }
         Ok(())
     }
 }
 
-async fn read_range(
+/// Sorts the cursors that are not in key order. Their memory is reserved at once, so that none waits for more.
+async fn sort(
     server: &Server,
-    account: &Account,
-    memory: &Arc<ReadMemory>,
-    pinned: &Arc<View>,
-    request: &RangeRequest,
-    upto: Revision,
-) -> Result<RangeResponse, ReadError> {
-    let mut size = server.reader().range_size(request);
-    loop {
-        let reader = server
-            .reader()
-            .with_budget(server.long_work().budget(size, memory.clone()));
-        let pinned = pinned.clone();
-        let request = request.clone();
-        let read = async move { reader.pinned_range(&pinned, &request, upto) };
-        match server.long_work().read(account, size, read).await? {
-            Err(ReadError::Refused(Error::ResponseTooLarge)) => {
-                size = memory.prepare_retry(size).await.map_err(|error| match error {
-                    Error::ResponseTooLarge => error,
-                    // The other errors would mean that nothing was written.
-                    _ => Error::ResponseDropped,
-                })?;
-            }
-            Err(ReadError::Refused(Error::Repairing | Error::VersionDamaged)) => {
-                return Err(Error::ResponseDamaged.into());
-            }
-            // An installed snapshot removed the revision. The writes were applied, so the error must not look
-            // like a rejection.
-            Err(ReadError::Refused(_)) => return Err(Error::Timeout.into()),
-            read => return read,
+    ticket: &Ticket,
+    pin: &Arc<Pin>,
+    cursors: &mut [RangeCursor],
+) -> Result<Option<Permit>, ReadError> {
+    let Some(key_bytes) = cursors
+        .iter()
+        .filter_map(RangeCursor::sort_bytes)
+        .reduce(|sum, next| sum + next)
+    else {
+        return Ok(None);
+    };
+    let mut value_bytes = 0;
+    for cursor in Vec::from_iter(cursors.iter().filter_map(RangeCursor::values_to_sort)) {
+        let values = Pairs {
+            cursor,
+            is_prev_kvs: false,
+        };
+        value_bytes = value_bytes.max(measure(server, ticket.account(), pin, values).await?.0.len);
+    }
+    let mut memory = ticket.reserve(key_bytes + value_bytes as u64).await?;
+    let mut kept = 0;
+    for cursor in cursors.iter_mut().filter(|cursor| cursor.sort_bytes().is_some()) {
+        let size = read_size(cursor.max_keys(), value_bytes);
+        let budget = ReadBudget {
+            pause: server.long_work().budget(size).pause,
+            ..ReadBudget::default()
+        };
+        let pin = pin.clone();
+        let mut sorted = cursor.clone();
+        // The permit moves along, because the sort continues if the request is canceled.
+        let sort = async move {
+            let bytes = sorted.sort(pin.view()?.with_budget(budget))?;
+            Ok::<_, ReadError>((sorted, kept + bytes, memory))
+        };
+        (*cursor, kept, memory) = server.long_work().read(ticket.account(), size, sort).await??;
+    }
+    memory.shrink_to(kept);
+    Ok(Some(memory))
+}
+
+/// The `kvs` of a range, or the `prev_kvs` of a delete.
+#[derive(Clone)]
+struct Pairs {
+    cursor: RangeCursor,
+    is_prev_kvs: bool,
+}
+
+impl Cursor for Pairs {
+    fn encode_next(&mut self, view: View, out: &mut BytesMut) -> Result<(), ReadError> {
+        let mut at = out.len();
+        self.cursor.encode_next(view, out)?;
+        // The two fields differ only in their number, which takes one byte.
+        while self.is_prev_kvs && at < out.len() {
+            encode_key(PREV_KVS, WireType::LengthDelimited, &mut &mut out[at..]);
+            let mut rest = &out[at + 1..];
+            let len = decode_varint(&mut rest).expect("the cursor has encoded a length");
+            at = out.len() - rest.len() + len as usize;
         }
+        Ok(())
+    }
+
+    fn is_done(&self) -> bool {
+        self.cursor.is_done()
+    }
+
+    fn keys(&self) -> usize {
+        self.cursor.max_keys()
     }
 }

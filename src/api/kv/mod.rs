@@ -4,162 +4,225 @@
 //! a view of the local store. Potentially slow reads run separately from small requests
 //! ([`LongWork`](crate::server::runtimes::LongWork)).
 //!
-//! [`unary`] is the fast path for the most frequent methods, and [`range`] encodes the responses of Range.
-//! [`range_stream`] implements RangeStream, [`deferred_ranges`] moves the ranges that writes return out of
-//! apply, and [`bulk_response`] sends very large responses. [`read_memory`] bounds the memory of reads.
+//! [`unary`] receives the calls of the most frequent methods, and [`reply`] encodes their responses. A read runs in
+//! one pass if it is small. The ranges of a larger one, and those that a write returns, are
+//! [deferred](deferred_ranges) and then [streamed](super::streamed). [`range_stream`] implements RangeStream.
 
-pub mod bulk_response;
-pub mod deferred_ranges;
-pub mod range;
+mod deferred_ranges;
 pub mod range_stream;
-mod read_memory;
+mod reply;
+mod txn_memory;
 pub mod unary;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use http::HeaderMap;
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::kv_server::Kv as Service;
+use pontoon_proto::pb::etcdserverpb::request_op::Request as KvRequest;
+use pontoon_proto::pb::etcdserverpb::response_op::Response as KvResponse;
 use pontoon_proto::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use pontoon_proto::pb::pontoon::command::command::Op;
-use pontoon_proto::pb::pontoon::command::reply;
+use pontoon_proto::pb::pontoon::command::reply::Response as Applied;
 use pontoon_store::state::auth::{Auth, Principal};
-use pontoon_store::state::{self, EncodedRange, GcPace, OpCounts, ReadError, ReadSize, Reader};
+use pontoon_store::state::{self, GcPace, OpCounts, ReadError, ReadSize, Reader};
 use prost::Message;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use self::bulk_response::Bulk;
-use self::deferred_ranges::{DeferredPrevKvs, DeferredRanges};
-use self::read_memory::{Output, ReadMemory};
+use self::deferred_ranges::DeferredRanges;
+use self::reply::Reply;
+use super::streamed::{Parts, Streamed};
 use super::{Api, credentials, learner_filter, read_error, status, unexpected};
+use crate::admission::Ticket;
 use crate::server::auth::Credentials;
-use crate::server::runtimes::BULK_RESPONSE_BYTES;
 use crate::traces::{Phase, phase};
 
 /// How often a physical compaction checks whether the space is reclaimed.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long it waits for responses that still read the compacted versions.
+const MAX_PINNED_WAIT: Duration = Duration::from_secs(2);
 
-/// Larger responses are not compressed even if the client requests it, because compressing them would delay
-/// other clients.
-const MAX_COMPRESSED_BYTES: usize = 1 << 20;
-
-/// A read, which may have to be retried.
-struct Read<R, T> {
+/// A range, or a read-only transaction.
+struct Read {
     creds: Credentials,
-    request: R,
-    permit: fn(&Auth, &Principal<'_>, &R) -> Result<(), Error>,
-    /// Performs the read. Returns the counts of the operations that ran, even on failure.
-    run: fn(&Reader, &R) -> Counted<T>,
+    request: KvRequest,
 }
 
+/// The result of a read, and the counts of the operations that ran, even on failure.
 type Counted<T> = (Result<T, ReadError>, OpCounts);
+type Run<T> = fn(&Api, &Read, &Reader) -> Counted<T>;
 
-/// The result of a read.
-trait ReadResult: Send + 'static {
-    const OUTPUT: Output = Output::Decoded;
-
-    fn encoded_bytes(&self) -> Option<usize> {
-        None
-    }
-}
-
-impl ReadResult for RangeResponse {}
-
-impl ReadResult for TxnResponse {}
-
-impl ReadResult for (i64, EncodedRange) {
-    const OUTPUT: Output = Output::Encoded;
-
-    fn encoded_bytes(&self) -> Option<usize> {
-        Some(self.1.bytes())
+impl Read {
+    fn permit(&self, auth: &Auth, principal: &Principal<'_>) -> Result<(), Error> {
+        match &self.request {
+            KvRequest::RequestRange(range) => auth.permit_range(principal, range),
+            // Read-only: there are no leases to check.
+            KvRequest::RequestTxn(txn) => auth.permit_txn(principal, txn, &|_, _| None),
+            _ => Err(Error::PermissionDenied),
+        }
     }
 }
 
 impl Api {
-    /// Builds the response for a message of `len` bytes.
-    fn response<T>(&self, message: T, len: usize) -> Result<Response<T>, Status> {
-        if len as u64 > ReadSize::Bulk.max_bytes() {
-            return Err(status(Error::ResponseTooLarge));
-        }
-        let mut response = Response::new(message);
-        if len > MAX_COMPRESSED_BYTES {
-            response.disable_compression();
-        }
-        if len > BULK_RESPONSE_BYTES {
-            response
-                .extensions_mut()
-                .insert(Bulk(self.server.long_work().clone()));
-        }
-        Ok(response)
-    }
-
-    fn maybe_large<T: Message>(&self, message: T) -> Result<Response<T>, Status> {
-        let len = message.encoded_len();
-        self.response(message, len)
-    }
-
-    /// Runs a read in the size class `size`, and retries it while it needs a larger class or more memory.
-    async fn read<R, T>(&self, mut size: ReadSize, read: Read<R, T>) -> Result<T, Status>
-    where
-        R: Send + Sync + 'static,
-        T: ReadResult,
-    {
-        let read = Arc::new(read);
-        let ticket = &read.creds.ticket;
-        let memory = ReadMemory::new(ticket, T::OUTPUT);
-        let long_work = self.server.long_work();
-        let (response, counts) = loop {
+    /// Runs a read in the class `size`, and retries it in the next one while it exceeds its budget. Returns `None`
+    /// if it exceeds that of `largest`.
+    async fn read<T: Send + 'static>(
+        &self,
+        read: &Arc<Read>,
+        mut size: ReadSize,
+        largest: ReadSize,
+        run: Run<T>,
+    ) -> Result<Option<T>, Status> {
+        loop {
             let attempt = match size {
-                ReadSize::Short => self.try_read(size, &read, &memory).await,
+                ReadSize::Short => self.try_read(read, size, run).await,
                 _ => {
                     // The other runtime has no timeline, so this phase includes the queue and authentication.
                     let _phase = phase(Phase::Read);
+                    let account = read.creds.ticket.account();
                     let api = self.clone();
                     let read = read.clone();
-                    let memory = memory.clone();
-                    let attempt = async move { api.try_read(size, &read, &memory).await };
+                    let attempt = async move { api.try_read(&read, size, run).await };
                     // Boxed to keep the future of a short read small.
-                    Box::pin(long_work.read(ticket.account(), size, attempt))
+                    Box::pin(self.server.long_work().read(account, size, attempt))
                         .await
                         .flatten()
                 }
             };
             match attempt.map_err(status)? {
-                (Err(ReadError::Refused(Error::ResponseTooLarge)), _) => {}
-                done => break done,
+                (Err(ReadError::Refused(Error::ResponseTooLarge)), _) => match size.next() {
+                    Some(next) if size != largest => size = next,
+                    _ => return Ok(None),
+                },
+                (response, counts) => {
+                    self.server.metrics().ranges.add(counts.ranges);
+                    self.server.metrics().txns.add(counts.txns);
+                    return response
+                        .map(Some)
+                        .map_err(|error| read_error(&self.server, error));
+                }
             }
-            size = Box::pin(memory.prepare_retry(size)).await.map_err(status)?;
-        };
-        if let Some(permit) = memory.finish(|| response.as_ref().map_or(Some(0), T::encoded_bytes)) {
-            ticket.hold_response(permit);
         }
-        if size != ReadSize::Bulk {
-            long_work.throttle().note_other_request();
-        }
-        self.server.metrics().ranges.add(counts.ranges);
-        self.server.metrics().txns.add(counts.txns);
-        response.map_err(|error| read_error(&self.server, error))
     }
 
-    async fn try_read<R, T>(
-        &self,
-        size: ReadSize,
-        read: &Read<R, T>,
-        memory: &Arc<ReadMemory>,
-    ) -> Result<Counted<T>, Error> {
+    async fn try_read<T>(&self, read: &Read, size: ReadSize, run: Run<T>) -> Result<Counted<T>, Error> {
         let run = |reader: &Reader| {
             let _phase = phase(Phase::Read);
-            let reader = reader.with_budget(self.server.long_work().budget(size, memory.clone()));
-            Ok((read.run)(&reader, &read.request))
+            Ok(run(
+                self,
+                read,
+                &reader.with_budget(self.server.long_work().budget(size)),
+            ))
         };
-        let permit = |auth: &Auth, creds: &Principal<'_>| (read.permit)(auth, creds, &read.request);
+        let permit = |auth: &Auth, principal: &Principal<'_>| read.permit(auth, principal);
         self.server.read_as(&read.creds, permit, run).await
+    }
+
+    /// Returns the response with its complete header.
+    fn read_decoded(&self, read: &Read, reader: &Reader) -> Counted<KvResponse> {
+        match &read.request {
+            KvRequest::RequestRange(range) => {
+                let response = reader.range(range).map(|mut response| {
+                    response.header = self.complete(response.header);
+                    KvResponse::ResponseRange(response)
+                });
+                (response, OpCounts::of_one_range())
+            }
+            KvRequest::RequestTxn(txn) => {
+                let (response, counts) = reader.read_txn(txn);
+                let response = response.map(|mut response| {
+                    response.header = self.complete(response.header);
+                    KvResponse::ResponseTxn(response)
+                });
+                (response, counts)
+            }
+            _ => unreachable!("only ranges and transactions are reads"),
+        }
+    }
+
+    /// A response that would have to wait for memory counts as too large.
+    fn read_whole(&self, read: &Read, reader: &Reader) -> Counted<Bytes> {
+        let ticket = &read.creds.ticket;
+        if let KvRequest::RequestRange(range) = &read.request {
+            let framed = reply::whole_range(&self.server, ticket, reader, range);
+            return (framed, OpCounts::of_one_range());
+        }
+        let (response, counts) = self.read_decoded(read, reader);
+        let encode = |response| reply::whole_op(ticket, &response).ok_or(Error::ResponseTooLarge.into());
+        (response.and_then(encode), counts)
+    }
+
+    async fn read_reply(&self, read: Read, size: ReadSize) -> Result<Reply, Status> {
+        let read = Arc::new(read);
+        let Some(framed) = self.read(&read, size, ReadSize::Long, Api::read_whole).await? else {
+            return Box::pin(self.stream_read(&read)).await;
+        };
+        self.server.long_work().throttle().note_other_request();
+        Ok(Reply::Whole(framed))
+    }
+
+    async fn stream_read(&self, read: &Read) -> Result<Reply, Status> {
+        let mut request = read.request.clone();
+        let deferred = DeferredRanges::take(self.server.reader(), &mut request, false);
+        let creds = read.creds.clone();
+        let counting = Arc::new(Read { creds, request });
+        let response = self.read(&counting, ReadSize::Long, ReadSize::Bulk, Api::read_decoded);
+        let response = response.await?.ok_or_else(|| status(Error::ResponseTooLarge))?;
+        self.finish(&read.creds.ticket, response, deferred, false).await
+    }
+
+    /// Encodes the response to a write.
+    async fn write_reply<T: Message>(
+        &self,
+        ticket: &Ticket,
+        response: T,
+        wrap: fn(T) -> KvResponse,
+        deferred: Option<DeferredRanges>,
+    ) -> Result<Reply, Status> {
+        if deferred.is_none()
+            && let Some(framed) = reply::whole(ticket, &response)
+        {
+            return Ok(Reply::Whole(framed));
+        }
+        Box::pin(self.finish(ticket, wrap(response), deferred, true)).await
+    }
+
+    /// Adds the deferred ranges to a response, and encodes it.
+    async fn finish(
+        &self,
+        ticket: &Ticket,
+        mut response: KvResponse,
+        deferred: Option<DeferredRanges>,
+        is_write: bool,
+    ) -> Result<Reply, Status> {
+        let reported: fn(Error) -> Error = if is_write { after_write } else { |error| error };
+        let read = match deferred {
+            Some(deferred) => {
+                deferred
+                    .locate(&mut response)
+                    .read(&self.server, ticket, is_write)
+                    .await
+            }
+            None => Ok((Vec::new(), None)),
+        };
+        let (stored, memory) = read.map_err(|error| read_error(&self.server, error.map_refusal(reported)))?;
+        if stored.is_empty()
+            && let Some(framed) = reply::whole_op(ticket, &response)
+        {
+            return Ok(Reply::Whole(framed));
+        }
+        let mut message = Parts::default();
+        message.push_message(reply::parts(response, &mut stored.into_iter()))?;
+        let streamed = Streamed::new(&self.server, ticket, message, reported);
+        Ok(Reply::Streamed(Box::new(streamed.holding(memory))))
     }
 
     /// The error for a linearizable read, if this member is a learner.
@@ -167,14 +230,12 @@ impl Api {
         (!self.server.replica().serves_whole_api()).then(|| learner_filter::not_supported(headers))
     }
 
-    /// Reads a range with `run`, after the read barrier if the request is linearizable.
-    async fn consistent_range<T: ReadResult>(
+    async fn range_as(
         &self,
         creds: Credentials,
         learner_error: Option<Status>,
         request: RangeRequest,
-        run: fn(&Reader, &RangeRequest) -> Counted<T>,
-    ) -> Result<T, Status> {
+    ) -> Result<Reply, Status> {
         if let Some(error) = learner_error.filter(|_| !request.serializable) {
             return Err(error);
         }
@@ -184,57 +245,51 @@ impl Api {
             self.server.barrier().wait_linearizable().await.map_err(status)?;
         }
         let size = self.server.reader().range_size(&request);
-        let permit = Auth::permit_range;
-        self.read(
-            size,
-            Read {
-                creds,
-                request,
-                permit,
-                run,
-            },
-        )
-        .await
+        let request = KvRequest::RequestRange(request);
+        self.read_reply(Read { creds, request }, size).await
     }
 
-    async fn put_as(&self, creds: &Credentials, request: PutRequest) -> Result<PutResponse, Status> {
+    async fn put_as(&self, creds: &Credentials, request: PutRequest) -> Result<Reply, Status> {
         creds.ticket.summary().set_range(&request.key, &[]);
         state::check_put(&request).map_err(status)?;
-        let reply = self.server.propose_as(creds, Op::Put(request)).await;
-        let reply::Response::Put(mut response) = reply.map_err(status)? else {
+        let applied = self.server.propose_as(creds, Op::Put(request)).await;
+        let Applied::Put(mut response) = applied.map_err(status)? else {
             return Err(unexpected());
         };
         response.header = self.complete(response.header);
-        Ok(response)
+        self.write_reply(&creds.ticket, response, KvResponse::ResponsePut, None)
+            .await
     }
 
-    async fn txn_as(&self, creds: &Credentials, request: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn delete_as(&self, creds: &Credentials, request: DeleteRangeRequest) -> Result<Reply, Status> {
+        creds.ticket.summary().set_range(&request.key, &request.range_end);
+        state::check_delete_range(&request).map_err(status)?;
+        let mut op = KvRequest::RequestDeleteRange(request.clone());
+        let deferred = DeferredRanges::take(self.server.reader(), &mut op, true);
+        let applied = self.server.propose_as(creds, Op::DeleteRange(request)).await;
+        let Applied::DeleteRange(mut response) = applied.map_err(status)? else {
+            return Err(unexpected());
+        };
+        response.header = self.complete(response.header);
+        self.write_reply(&creds.ticket, response, KvResponse::ResponseDeleteRange, deferred)
+            .await
+    }
+
+    async fn txn_as(&self, creds: &Credentials, request: TxnRequest) -> Result<Reply, Status> {
         if let Some((key, range_end)) = first_range(&request) {
             creds.ticket.summary().set_range(key, range_end);
         }
         state::check_txn(&request, self.server.limits().txn_ops as usize).map_err(status)?;
-        let mut response = if state::is_read_only(&request) {
-            if !state::all_serializable(&request) {
-                self.server.barrier().wait_linearizable().await.map_err(status)?;
-            }
-            self.read_txn(creds.clone(), request).await?
-        } else {
-            self.write_txn(creds, request).await?
-        };
-        response.header = self.complete(response.header);
-        Ok(response)
-    }
-
-    async fn read_txn(&self, creds: Credentials, request: TxnRequest) -> Result<TxnResponse, Status> {
+        if !state::is_read_only(&request) {
+            return self.write_txn(creds, request).await;
+        }
+        if !state::all_serializable(&request) {
+            self.server.barrier().wait_linearizable().await.map_err(status)?;
+        }
         let size = self.server.reader().txn_size(&request);
-        let read = Read {
-            creds,
-            request,
-            // Read-only: there are no leases to check.
-            permit: |auth, creds, request| auth.permit_txn(creds, request, &|_, _| None),
-            run: Reader::read_txn,
-        };
-        self.read(size, read).await
+        let creds = creds.clone();
+        let request = KvRequest::RequestTxn(request);
+        self.read_reply(Read { creds, request }, size).await
     }
 
     /// Fails if a compare needs a damaged value, which would stall apply. Other errors are left to apply.
@@ -244,14 +299,13 @@ impl Api {
             ..TxnRequest::default()
         };
         let size = self.server.reader().txn_size(&request);
-        let read = Read {
-            creds,
-            request,
-            permit: |auth, creds, request| auth.permit_txn(creds, request, &|_, _| None),
-            // Apply counts the compare.
-            run: |reader, request| (reader.read_txn(request).0, OpCounts::default()),
-        };
-        match self.read(size, read).await {
+        let request = KvRequest::RequestTxn(request);
+        // Apply counts the compare.
+        let run: Run<_> = |api, read, reader| (api.read_decoded(read, reader).0, OpCounts::default());
+        match self
+            .read(&Arc::new(Read { creds, request }), size, ReadSize::Bulk, run)
+            .await
+        {
             Err(status)
                 if matches!(
                     Error::parse(status.message()),
@@ -264,27 +318,49 @@ impl Api {
         }
     }
 
-    async fn write_txn(&self, creds: &Credentials, mut request: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn write_txn(&self, creds: &Credentials, request: TxnRequest) -> Result<Reply, Status> {
         for compare in state::range_value_compares(&request) {
             Box::pin(self.check_compare(creds.clone(), compare)).await?;
         }
-        let deferred = DeferredRanges::take(self.server.reader(), &mut request);
-        let reply = self.server.propose_as(creds, Op::Txn(request)).await;
-        let reply::Response::Txn(mut response) = reply.map_err(status)? else {
+        let mut request = KvRequest::RequestTxn(request);
+        let deferred = DeferredRanges::take(self.server.reader(), &mut request, true);
+        let KvRequest::RequestTxn(request) = request else {
+            unreachable!("deferring changes only the ranges of a request");
+        };
+        let applied = self.server.propose_as(creds, Op::Txn(request)).await;
+        let Applied::Txn(mut response) = applied.map_err(status)? else {
             return Err(unexpected());
         };
-        if let Some(deferred) = deferred {
-            let read = deferred.read(&self.server, &creds.ticket, &mut response).await;
-            read.map_err(|error| read_error(&self.server, error))?;
-        }
-        Ok(response)
+        response.header = self.complete(response.header);
+        self.write_reply(&creds.ticket, response, KvResponse::ResponseTxn, deferred)
+            .await
     }
 
+    /// Waits for garbage collection, but not for a slow client whose response holds it back.
     async fn wait_reclaimed(&self, revision: i64) {
-        while self.server.reader().gc_revision() < revision {
-            self.server.reader().request_gc(GcPace::Quick);
+        let reader = self.server.reader();
+        let began = Instant::now();
+        loop {
+            let pinned = reader
+                .store()
+                .oldest_pin()
+                .filter(|_| began.elapsed() > MAX_PINNED_WAIT);
+            if reader.gc_revision() >= revision.min(pinned.unwrap_or(revision)) {
+                return;
+            }
+            reader.request_gc(GcPace::Quick);
             tokio::time::sleep(RECLAIM_POLL_INTERVAL).await;
         }
+    }
+}
+
+/// The error for a response that failed after its write was applied. It must not look like a rejection.
+fn after_write(error: Error) -> Error {
+    match error {
+        Error::ResponseTooLarge => error,
+        Error::TooManyRequests | Error::ResponseExceedsMemory => Error::ResponseDropped,
+        Error::Repairing | Error::VersionDamaged => Error::ResponseDamaged,
+        _ => Error::Timeout,
     }
 }
 
@@ -304,21 +380,16 @@ fn first_range(txn: &TxnRequest) -> Option<(&[u8], &[u8])> {
     }
 }
 
-fn decoded_range(reader: &Reader, request: &RangeRequest) -> Counted<RangeResponse> {
-    (reader.range(request), OpCounts::of_one_range())
-}
-
+/// Calls of Range, Put, DeleteRange and Txn from the network go through [`unary`] instead.
 #[tonic::async_trait]
 impl Service for Api {
-    /// For callers in this process. Calls from the network go through `range.rs`.
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let creds = credentials(&request);
         let learner_error = self.learner_error(request.metadata().as_ref());
-        let mut response = self
-            .consistent_range(creds, learner_error, request.into_inner(), decoded_range)
-            .await?;
-        response.header = self.complete(response.header);
-        self.maybe_large(response)
+        self.range_as(creds, learner_error, request.into_inner())
+            .await?
+            .decode()
+            .await
     }
 
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
@@ -357,7 +428,7 @@ impl Service for Api {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let creds = credentials(&request);
-        self.put_as(&creds, request.into_inner()).await.map(Response::new)
+        self.put_as(&creds, request.into_inner()).await?.decode().await
     }
 
     async fn delete_range(
@@ -365,25 +436,12 @@ impl Service for Api {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let creds = credentials(&request);
-        let request = request.into_inner();
-        creds.ticket.summary().set_range(&request.key, &request.range_end);
-        state::check_delete_range(&request).map_err(status)?;
-        let deferred = DeferredPrevKvs::of(self.server.reader(), &request);
-        let reply = self.server.propose_as(&creds, Op::DeleteRange(request)).await;
-        let reply::Response::DeleteRange(mut response) = reply.map_err(status)? else {
-            return Err(unexpected());
-        };
-        if let Some(deferred) = deferred {
-            let read = deferred.read(&self.server, &creds.ticket, &mut response).await;
-            read.map_err(|error| read_error(&self.server, error))?;
-        }
-        response.header = self.complete(response.header);
-        self.maybe_large(response)
+        self.delete_as(&creds, request.into_inner()).await?.decode().await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let creds = credentials(&request);
-        self.maybe_large(self.txn_as(&creds, request.into_inner()).await?)
+        self.txn_as(&creds, request.into_inner()).await?.decode().await
     }
 
     async fn compact(
@@ -400,7 +458,7 @@ impl Service for Api {
             .await
             .map_err(status)?
         {
-            reply::Response::Compact(mut response) => {
+            Applied::Compact(mut response) => {
                 if physical {
                     self.wait_reclaimed(revision).await;
                 }

@@ -1,36 +1,56 @@
-//! A fast path for the most frequent methods: Range, Put and Txn, without compression.
+//! Serves the most frequent methods without tonic's generated service: Range, Put, DeleteRange and Txn.
 //!
 //! tonic routes a call, and passes its one message in each direction through a stream with its own buffer.
-//! That takes a tenth of a put's instructions. A request that fills exactly one frame is decoded in place.
-//! tonic still decodes every other request, so it reports all malformed and oversized ones.
+//! That takes a tenth of a put's instructions, and cannot send a message in pieces. A request that fills exactly
+//! one frame is decoded in place. tonic still reads every other request, so it reports all oversized ones.
 
-use std::iter::once_with;
+use std::io::Write;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures::{FutureExt, StreamExt, stream};
+use bytes::{Buf, Bytes};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures::{FutureExt, Stream, StreamExt, stream};
 use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response};
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
-use pontoon_proto::codec::ProtobufCodec;
 use pontoon_proto::message;
-use pontoon_transport::grpc_frame::{PREFIX_LEN, ok_trailers, write_length_prefix};
+use pontoon_transport::grpc_frame::{PREFIX_LEN, error_trailers, ok_trailers, write_length_prefix};
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::Codec;
+use tonic::codec::{CompressionEncoding, DecodeBuf, Decoder};
 use tonic::metadata::GRPC_CONTENT_TYPE;
-use tonic::{Response, Status, Streaming};
+use tonic::{Status, Streaming};
 
-use super::range;
-use crate::api::{Api, ResponseFuture, credentials_in, header};
+use super::reply::Reply;
+use super::txn_memory;
+use crate::admission::Ticket;
+use crate::api::{Api, ResponseFuture, credentials_in, status};
+
+/// The size of an HTTP/2 frame. Decoding a request of this size takes little memory.
+const SMALL_REQUEST_BYTES: usize = 16 << 10;
+/// Larger responses are not compressed even if the client requests it, because compressing them would delay
+/// other clients.
+const MAX_COMPRESSED_BYTES: usize = 1 << 20;
 
 /// A method with a fast path. Each one authorizes its own requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FastMethod {
     Range,
     Put,
+    DeleteRange,
     Txn,
+}
+
+/// How the messages of a call are encoded.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Encoding {
+    /// The maximum size of the request, in bytes.
+    pub limit: usize,
+    pub has_gzip_request: bool,
+    pub has_gzip_response: bool,
 }
 
 impl FastMethod {
@@ -38,54 +58,59 @@ impl FastMethod {
         match path.strip_prefix("/etcdserverpb.KV/")? {
             "Range" => Some(FastMethod::Range),
             "Put" => Some(FastMethod::Put),
+            "DeleteRange" => Some(FastMethod::DeleteRange),
             "Txn" => Some(FastMethod::Txn),
             _ => None,
         }
     }
 
-    /// Handles one call. `limit` is the maximum size of the request, in bytes.
+    /// Handles one call.
     ///
     /// Each method has its own future, without the request's head, because a future is copied at every level.
-    pub fn call(self, api: Arc<Api>, limit: usize, request: http::Request<Body>) -> ResponseFuture {
+    pub fn call(self, api: Arc<Api>, encoding: Encoding, request: http::Request<Body>) -> ResponseFuture {
         let creds = credentials_in(request.headers(), request.extensions());
         let learner_error = (self == FastMethod::Range)
             .then(|| api.learner_error(request.headers()))
             .flatten();
         let body = request.into_body();
         match self {
-            FastMethod::Range => boxed(async move {
-                let request = receive(body, limit).await?;
-                let (revision, pairs) = api
-                    .consistent_range(creds, learner_error, request, range::read)
-                    .await?;
-                let encoded = range::complete(header(&api.server, revision), pairs)?;
-                let len = encoded.len();
-                api.response(ok_body(encoded.into_pieces().map(Ok)), len)
+            FastMethod::Range => boxed(encoding, async move {
+                api.range_as(creds, learner_error, receive(body, encoding, None).await?)
+                    .await
             }),
-            FastMethod::Put => boxed(async move {
-                let request = receive(body, limit).await?;
-                Ok(Response::new(message_body(api.put_as(&creds, request).await?)))
+            FastMethod::Put => boxed(encoding, async move {
+                api.put_as(&creds, receive(body, encoding, None).await?).await
             }),
-            FastMethod::Txn => boxed(async move {
-                let request = receive(body, limit).await?;
-                let response = api.txn_as(&creds, request).await?;
-                let len = response.encoded_len();
-                api.response(message_body(response), len)
+            FastMethod::DeleteRange => boxed(encoding, async move {
+                api.delete_as(&creds, receive(body, encoding, None).await?).await
+            }),
+            FastMethod::Txn => boxed(encoding, async move {
+                let txn = Some((&creds.ticket, api.server.limits().txn_ops as usize));
+                api.txn_as(&creds, receive(body, encoding, txn).await?).await
             }),
         }
     }
 }
 
 #[inline]
-fn boxed(response: impl Future<Output = Result<Response<Body>, Status>> + Send + 'static) -> ResponseFuture {
-    Box::pin(response.map(|response| Ok(response.map_or_else(Status::into_http, into_http))))
+fn boxed(
+    encoding: Encoding,
+    reply: impl Future<Output = Result<Reply, Status>> + Send + 'static,
+) -> ResponseFuture {
+    Box::pin(reply.map(move |reply| Ok(into_http(reply, encoding))))
 }
 
-/// Reads a request's body to its end, and returns the message.
-async fn receive<T: Message + Default + 'static>(mut body: Body, limit: usize) -> Result<T, Status> {
+/// Reads a request's body to its end, and returns the message. A transaction comes with its ticket, and with its
+/// limit on operations.
+async fn receive<T: Message + Default + 'static>(
+    mut body: Body,
+    encoding: Encoding,
+    txn: Option<(&Ticket, usize)>,
+) -> Result<T, Status> {
     let first = body.frame().await.transpose()?;
+    let limit = encoding.limit.min(SMALL_REQUEST_BYTES);
     let Some(message) = first.as_ref().and_then(|frame| decode_frame(frame, limit)) else {
-        return receive_with_tonic([first, None], body, limit).await;
+        return receive_with_tonic([first, None], body, encoding, txn).await;
     };
     if body.is_end_stream() {
         return Ok(message);
@@ -94,7 +119,7 @@ async fn receive<T: Message + Default + 'static>(mut body: Body, limit: usize) -
         None => Ok(message),
         // Some clients end the stream with an empty frame.
         Some(last) if last.data_ref().is_some_and(Bytes::is_empty) && body.is_end_stream() => Ok(message),
-        second => receive_with_tonic([first, second], body, limit).await,
+        second => receive_with_tonic([first, second], body, encoding, txn).await,
     }
 }
 
@@ -107,65 +132,105 @@ fn decode_frame<T: Message + Default>(frame: &Frame<Bytes>, limit: usize) -> Opt
 }
 
 /// Decodes the frames that were already read, and the rest of the body.
-fn receive_with_tonic<T: Message + Default + 'static>(
+fn receive_with_tonic<'a, T: Message + Default + 'static>(
     read: [Option<Frame<Bytes>>; 2],
     rest: Body,
-    limit: usize,
-) -> Pin<Box<impl Future<Output = Result<T, Status>>>> {
+    encoding: Encoding,
+    txn: Option<(&'a Ticket, usize)>,
+) -> Pin<Box<impl Future<Output = Result<T, Status>> + 'a>> {
     let rest = stream::iter(read[0].is_some().then_some(rest)).flat_map(BodyStream::new);
     let frames = stream::iter(read.into_iter().flatten().map(Ok::<_, Status>)).chain(rest);
-    let decoder = ProtobufCodec::<(), T>::default().decoder();
-    let mut messages = Streaming::new_request(decoder, StreamBody::new(frames), None, Some(limit));
+    let gzip = encoding.has_gzip_request.then_some(CompressionEncoding::Gzip);
+    let mut messages = Streaming::new_request(Undecoded, StreamBody::new(frames), gzip, Some(encoding.limit));
     Box::pin(async move {
-        let message = messages.message().await?;
-        let message = message.ok_or_else(message::missing_message)?;
+        let encoded = messages.message().await?;
+        let encoded = encoded.ok_or_else(message::missing_message)?;
+        let _memory = match txn.filter(|_| encoded.len() > SMALL_REQUEST_BYTES) {
+            Some((ticket, max_ops)) => Some(
+                txn_memory::reserve(ticket, &encoded, max_ops)
+                    .await
+                    .map_err(status)?,
+            ),
+            None => None,
+        };
+        let message = T::decode(encoded).map_err(|error| Status::internal(error.to_string()))?;
         messages.trailers().await?;
         Ok(message)
     })
 }
 
-/// The message is encoded when the body is first polled, which for a bulk response is on another runtime.
-fn message_body(message: impl Message + 'static) -> Body {
-    ok_body(once_with(move || {
-        let mut framed = Vec::with_capacity(PREFIX_LEN + message.encoded_len());
-        framed.resize(PREFIX_LEN, 0);
-        message.encode_raw(&mut framed);
-        write_length_prefix(&mut framed)?;
-        Ok(framed.into())
-    }))
+struct Undecoded;
+
+impl Decoder for Undecoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(from.copy_to_bytes(from.remaining())))
+    }
 }
 
-/// A body with the pieces of one message, and the status OK.
-fn ok_body(pieces: impl Iterator<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
-    let data = pieces.map(|piece| piece.map(Frame::data));
-    let trailers = once_with(|| Ok(Frame::trailers(ok_trailers())));
-    Body::new(StreamBody::new(stream::iter(data.chain(trailers))))
-}
-
-fn into_http(response: Response<Body>) -> http::Response<Body> {
-    let (metadata, body, extensions) = response.into_parts();
-    let mut response = http::Response::new(body);
-    *response.extensions_mut() = extensions;
-    *response.headers_mut() = metadata.into_headers();
+fn into_http(reply: Result<Reply, Status>, encoding: Encoding) -> Response<Body> {
+    let body = match reply {
+        Err(status) => return status.into_http(),
+        Ok(Reply::Streamed(streamed)) => streamed_body(streamed.pieces()),
+        Ok(Reply::Whole(framed)) => {
+            let may_compress = encoding.has_gzip_response && framed.len() <= MAX_COMPRESSED_BYTES;
+            let compressed = may_compress.then(|| compress(&framed)).flatten();
+            let data = std::iter::once(Frame::data(compressed.unwrap_or(framed)));
+            let frames = data.chain(std::iter::once_with(|| Frame::trailers(ok_trailers())));
+            Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Status>))))
+        }
+    };
+    let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    if encoding.has_gzip_response {
+        response
+            .headers_mut()
+            .insert("grpc-encoding", HeaderValue::from_static("gzip"));
+    }
     response
+}
+
+fn compress(framed: &[u8]) -> Option<Bytes> {
+    let mut encoder = GzEncoder::new(vec![0; PREFIX_LEN], Compression::default());
+    encoder.write_all(&framed[PREFIX_LEN..]).ok()?;
+    let mut compressed = encoder.finish().ok()?;
+    write_length_prefix(&mut compressed).ok()?;
+    compressed[0] = 1;
+    Some(compressed.into())
+}
+
+/// The pieces of a message, and then the status of the call.
+fn streamed_body(pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
+    let frames = stream::unfold(Some(pieces.boxed()), |pieces| async move {
+        let mut pieces = pieces?;
+        Some(match pieces.next().await {
+            Some(Ok(piece)) => (Frame::data(piece), Some(pieces)),
+            Some(Err(status)) => (Frame::trailers(error_trailers(&status)), None),
+            None => (Frame::trailers(ok_trailers()), None),
+        })
+    });
+    Body::new(StreamBody::new(frames.fuse().map(Ok::<_, Status>)))
 }
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::codec::ProtobufCodec;
     use pontoon_proto::pb::METHODS;
     use pontoon_proto::pb::etcdserverpb::PutRequest;
     use tonic::Request;
     use tonic::server::Grpc;
 
     use super::*;
+    use crate::api::kv::reply::whole;
     use crate::api::policy::required_role;
 
     #[test]
     fn fast_methods_need_no_role() {
         let paths = METHODS.iter().map(|(path, _)| *path);
         let fast: Vec<&str> = paths.filter(|path| FastMethod::of(path).is_some()).collect();
-        assert_eq!(fast.len(), 3);
+        assert_eq!(fast.len(), 4);
         assert!(fast.iter().all(|path| required_role(path).is_none()));
     }
 
@@ -197,13 +262,18 @@ mod tests {
         for (input, limit) in inputs.iter().flat_map(|input| [(input, 5), (input, 6)]) {
             let splits = (0..=input.len()).map(|at| vec![&input[..at], &input[at..]]);
             for frames in splits.chain([vec![&input[..]], vec![]]) {
-                let echo =
-                    tower::service_fn(async |put: Request<PutRequest>| Ok(Response::new(put.into_inner())));
+                let echo = tower::service_fn(async |put: Request<PutRequest>| {
+                    Ok(tonic::Response::new(put.into_inner()))
+                });
                 let mut tonic = Grpc::new(ProtobufCodec::default()).max_decoding_message_size(limit);
                 let expected = tonic.unary(echo, http::Request::new(body(&frames))).await;
-                let received = receive::<PutRequest>(body(&frames), limit).await;
-                let response = received.map(|put| Response::new(message_body(put)));
-                let response = response.map_or_else(Status::into_http, into_http);
+                let encoding = Encoding {
+                    limit,
+                    ..Encoding::default()
+                };
+                let received = receive::<PutRequest>(body(&frames), encoding, None).await;
+                let reply = received.map(|put| Reply::Whole(whole(&Ticket::default(), &put).unwrap()));
+                let response = into_http(reply, encoding);
                 assert_eq!(contents(response).await, contents(expected).await, "{frames:?}");
             }
         }

@@ -1,76 +1,77 @@
-//! Converts a response to JSON incrementally.
+//! Converts responses to JSON incrementally.
 //!
 //! A range of a few hundred thousand keys takes seconds to convert, and its JSON is several times larger than
-//! its protobuf encoding. A large response therefore stays encoded, and is converted as the client reads it.
-//! The nested messages are converted a few at a time, on the threads for [long
-//! work](crate::server::runtimes::LongWork).
+//! its protobuf encoding. A [`JsonWriter`] therefore converts one nested message at a time, as the bytes arrive.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
+use std::collections::BTreeMap;
 
-use bytes::{Buf, Bytes};
-use futures::StreamExt;
-use http_body::Frame;
-use http_body_util::{Full, StreamBody};
+use bytes::{Buf, Bytes, BytesMut};
 use pontoon_proto::error::Error;
-use pontoon_proto::message;
-use prost_reflect::{DynamicMessage, MessageDescriptor};
+use prost_reflect::{DynamicMessage, FieldDescriptor, MessageDescriptor};
 use tonic::Status;
-use tonic::body::Body;
 
 use super::protobuf_json::{decode, from_json, to_json};
-use crate::admission::Account;
+use crate::admission::{Account, Demand, Need};
 use crate::api;
+use crate::http::local_call::{Converter, Field, Responses, SHORT_BYTES};
 use crate::server::runtimes::LongWork;
 
-/// Messages up to this size are converted inline, in the connection's task.
-const SHORT: usize = 16 << 10;
 /// The memory of a parsed JSON value, whose text can be as short as `{}`.
 const PARSED_VALUE_BYTES: u64 = 256;
-/// The target size of a piece of JSON, in bytes. The last element may exceed it.
-const PIECE_BYTES: usize = 64 << 10;
 
-/// Converts the message `encoded` to a JSON response body.
-pub async fn json_body(long_work: &LongWork, of: &MessageDescriptor, encoded: Bytes) -> Result<Body, Status> {
-    if encoded.len() <= SHORT {
-        return Ok(Body::new(Full::from(to_json(&decode(of, encoded)?)?)));
-    }
-    let of = of.clone();
-    let len = encoded.len();
-    let pieces = long_work
-        .run_slice(len, move || JsonPieces::new(&of, encoded))
-        .await;
-    let mut pieces = pieces.map_err(api::status)??;
-    let pieces = long_work.pieces(len, std::iter::from_fn(move || pieces.next()));
-    let frames = pieces.map(|text| Ok::<_, Status>(Frame::data(Bytes::from(text.map_err(api::status)??))));
-    Ok(Body::new(StreamBody::new(frames)))
+/// The responses of a call as JSON.
+pub struct JsonResponses {
+    responses: Responses,
+    of: MessageDescriptor,
+    /// Set for a stream, whose responses are lines. Some clients expect one line in each HTTP chunk, so a message
+    /// up to this size is converted as a whole.
+    max_whole_line: Option<usize>,
+    /// Set in the middle of a message.
+    writer: Option<JsonWriter>,
 }
 
-/// Converts the message `encoded` to one line of a response stream. A large message is converted off the
-/// connection's task.
-pub async fn result_line(
-    long_work: &LongWork,
-    of: &MessageDescriptor,
-    encoded: Bytes,
-) -> Result<Vec<u8>, Status> {
-    const OPEN: &[u8] = b"{\"result\":";
-    const CLOSE: &[u8] = b"}\n";
-    if encoded.len() <= SHORT {
-        return Ok([OPEN, &to_json(&decode(of, encoded)?)?, CLOSE].concat());
-    }
-    let of = of.clone();
-    let convert = async move {
-        let mut line = Vec::with_capacity(encoded.len() / 2 * 3);
-        line.extend(OPEN);
-        let mut pieces = JsonPieces::new(&of, encoded)?;
-        while let Some(piece) = pieces.next() {
-            line.extend(piece?);
-            tokio::task::yield_now().await;
+impl JsonResponses {
+    pub fn new(responses: Responses, of: MessageDescriptor, max_whole_line: Option<usize>) -> Self {
+        JsonResponses {
+            responses,
+            of,
+            max_whole_line,
+            writer: None,
         }
-        line.extend(CLOSE);
-        Ok(line)
-    };
-    long_work.run(convert).await.map_err(api::status)?
+    }
+
+    pub fn is_within_message(&self) -> bool {
+        self.writer.is_some()
+    }
+
+    /// See [`Responses::finish`].
+    pub async fn finish(self) -> Result<(), Status> {
+        self.responses.finish().await
+    }
+
+    /// The next piece of text, which may be empty.
+    pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Status> {
+        let (mut text, writer) = match self.writer.take() {
+            Some(writer) => self.responses.convert(writer).await?,
+            None => {
+                let Some(len) = self.responses.next_message().await? else {
+                    return Ok(None);
+                };
+                let writer = JsonWriter::new(self.of.clone(), len, self.max_whole_line.is_some());
+                if Some(len) <= self.max_whole_line {
+                    self.responses.convert_whole(writer).await?
+                } else {
+                    self.responses.convert(writer).await?
+                }
+            }
+        };
+        if !self.responses.is_message_done() {
+            self.writer = Some(writer);
+        } else if self.max_whole_line.is_some() {
+            text.extend(b"}\n");
+        }
+        Ok(Some(text))
+    }
 }
 
 /// Parses the request in `text`. A large request is parsed off the connection's task.
@@ -80,7 +81,7 @@ pub async fn parse_request(
     of: &MessageDescriptor,
     text: Bytes,
 ) -> Result<DynamicMessage, Status> {
-    if text.len() <= SHORT {
+    if text.len() <= SHORT_BYTES {
         return from_json(of, &text);
     }
     let values = text.iter().filter(|byte| matches!(byte, b',' | b':')).count() as u64;
@@ -88,7 +89,10 @@ pub async fn parse_request(
     if needed > account.max_memory() {
         return Err(api::status(Error::RequestTooLarge));
     }
-    let memory = account.memory_to_finish(needed).await.map_err(api::status)?;
+    let memory = account
+        .memory(Demand::new(Need::Finishing, needed))
+        .await
+        .map_err(api::status)?;
     let of = of.clone();
     let parsed = long_work
         .run(async move { (from_json(&of, &text), memory) })
@@ -96,146 +100,124 @@ pub async fn parse_request(
     parsed.map_err(api::status)?.0
 }
 
-/// The parts of a message that remain to be converted.
-struct JsonPieces {
-    parts: VecDeque<Part>,
+/// Converts one message. The elements of a list must be adjacent in its encoding.
+struct JsonWriter {
+    /// The messages that have begun and not ended, outermost first.
+    objects: Vec<Object>,
+    /// The number of bytes that were consumed.
+    position: usize,
+    /// The text before the message, until it is written.
+    prefix: &'static [u8],
 }
 
-enum Part {
-    Text(Vec<u8>),
-    /// The messages of a field, as byte ranges of `encoded`.
-    Elements {
-        encoded: Bytes,
-        of: MessageDescriptor,
-        left: std::vec::IntoIter<Range<usize>>,
-        is_first: bool,
-    },
+struct Object {
+    of: MessageDescriptor,
+    /// The position at which its encoding ends.
+    end: usize,
+    /// The character before the next field.
+    separator: u8,
+    /// The number of the field whose list is open.
+    list: Option<u32>,
+    /// The encoded fields that are not messages. They wait for their turn, so that the order is always the same.
+    scalars: BTreeMap<u32, Vec<u8>>,
 }
 
-impl JsonPieces {
-    fn new(of: &MessageDescriptor, encoded: Bytes) -> Result<Self, Status> {
-        let Fields { mut lists, others } = Fields::find(of, &encoded)?;
-        let others = decode(of, others.into())?;
-        let mut parts = VecDeque::new();
-        let mut separator = b'{';
-        for field in of.fields() {
-            if let Some(elements) = lists.remove(&field.number()) {
-                let (open, close) = if field.is_list() { ("[", "]") } else { ("", "") };
-                let name = format!("{}\"{}\":{open}", char::from(separator), field.name());
-                parts.push_back(Part::Text(name.into_bytes()));
-                parts.extend(field.kind().as_message().map(|of| Part::Elements {
-                    encoded: encoded.clone(),
-                    of: of.clone(),
-                    left: elements.into_iter(),
-                    is_first: true,
-                }));
-                parts.push_back(Part::Text(close.into()));
-            } else if others.has_field(&field) {
-                let mut alone = DynamicMessage::new(of.clone());
-                alone.set_field(&field, others.get_field(&field).into_owned());
-                // An object with this field only, without its braces.
-                let mut text = to_json(&alone)?;
-                text.pop();
-                text[0] = separator;
-                parts.push_back(Part::Text(text));
-            } else {
+impl JsonWriter {
+    fn new(of: MessageDescriptor, len: usize, is_line: bool) -> JsonWriter {
+        JsonWriter {
+            objects: vec![Object::new(of, len)],
+            position: 0,
+            prefix: if is_line { b"{\"result\":" } else { b"" },
+        }
+    }
+}
+
+impl Converter for JsonWriter {
+    fn convert(&mut self, input: &mut BytesMut, text: &mut Vec<u8>) -> Result<(), Status> {
+        text.extend(std::mem::take(&mut self.prefix));
+        while let Some(object) = self.objects.last_mut() {
+            if self.position == object.end {
+                object.write_scalars(u32::MAX, text)?;
+                text.extend(if object.separator == b'{' { "{}" } else { "}" }.as_bytes());
+                self.objects.pop();
                 continue;
             }
-            separator = b',';
-        }
-        let end: &[u8] = match separator {
-            b'{' => b"{}",
-            _ => b"}",
-        };
-        parts.push_back(Part::Text(end.to_vec()));
-        Ok(JsonPieces { parts })
-    }
-
-    fn next(&mut self) -> Option<Result<Vec<u8>, Status>> {
-        let mut text = Vec::new();
-        while text.len() < PIECE_BYTES && !self.parts.is_empty() {
-            if let Some((of, element)) = self.next_element(&mut text)
-                && let Err(status) = self.convert(&of, element, &mut text)
-            {
-                return Some(Err(status));
-            }
-        }
-        (!text.is_empty()).then_some(Ok(text))
-    }
-
-    /// Advances one step and appends to `text`. Returns the next message to convert, if the step reached one.
-    fn next_element(&mut self, text: &mut Vec<u8>) -> Option<(MessageDescriptor, Bytes)> {
-        match self.parts.front_mut()? {
-            Part::Text(whole) => text.append(whole),
-            Part::Elements {
-                encoded,
-                of,
-                left,
-                is_first,
-            } => {
-                if let Some(place) = left.next() {
-                    text.extend((!std::mem::take(is_first)).then_some(b','));
-                    return Some((of.clone(), encoded.slice(place)));
+            let Some(field) = Field::peek(input) else { break };
+            let descriptor = object.of.get_field(field.number);
+            let nested = descriptor.filter(|it| field.is_delimited && !it.is_map());
+            let nested = nested.and_then(|it| Some((it.kind().as_message()?.clone(), it)));
+            match nested {
+                // Such as a range in a transaction.
+                Some((of, descriptor)) if field.end > SHORT_BYTES && has_messages(&of) => {
+                    object.begin_field(&descriptor, text)?;
+                    self.objects.push(Object::new(of, self.position + field.end));
+                    self.position += field.start;
+                    input.advance(field.start);
+                    continue;
                 }
+                _ if input.len() < field.end => break,
+                Some((of, descriptor)) => {
+                    object.begin_field(&descriptor, text)?;
+                    let encoded = input.split_to(field.end).freeze().slice(field.start..);
+                    text.extend(to_json(&decode(&of, encoded)?)?);
+                }
+                None => object
+                    .scalars
+                    .entry(field.number)
+                    .or_default()
+                    .extend(input.split_to(field.end)),
             }
-        }
-        self.parts.pop_front();
-        None
-    }
-
-    /// Appends a message as JSON. A large message with nested messages, such as a range in a transaction, is
-    /// split into parts instead.
-    fn convert(&mut self, of: &MessageDescriptor, element: Bytes, text: &mut Vec<u8>) -> Result<(), Status> {
-        if element.len() > SHORT && of.fields().any(|field| field.kind().as_message().is_some()) {
-            let later = std::mem::replace(self, JsonPieces::new(of, element)?);
-            self.parts.extend(later.parts);
-        } else {
-            text.extend(to_json(&decode(of, element)?)?);
+            self.position += field.end;
         }
         Ok(())
     }
 }
 
-/// The fields of an encoded message.
-struct Fields {
-    /// The byte ranges of the nested messages, by field number.
-    lists: BTreeMap<u32, Vec<Range<usize>>>,
-    /// All other fields, encoded.
-    others: Vec<u8>,
+fn has_messages(of: &MessageDescriptor) -> bool {
+    of.fields().any(|field| field.kind().as_message().is_some())
 }
 
-impl Fields {
-    fn find(of: &MessageDescriptor, encoded: &Bytes) -> Result<Self, Status> {
-        let malformed = message::malformed_response;
-        let is_message = |number| {
-            let field = of.get_field(number);
-            field.is_some_and(|field| !field.is_map() && field.kind().as_message().is_some())
-        };
-        let (mut lists, mut others) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
-        let mut rest = &encoded[..];
-        while rest.has_remaining() {
-            let start = encoded.len() - rest.len();
-            let tag = prost::decode_length_delimiter(&mut rest).map_err(|_| malformed())?;
-            // The wire types: varint, 64-bit, length-delimited, 32-bit.
-            let length = match tag & 7 {
-                0 => prost::decode_length_delimiter(&mut rest).map(|_| 0),
-                1 => Ok(8),
-                2 => prost::decode_length_delimiter(&mut rest),
-                5 => Ok(4),
-                _ => return Err(malformed()),
-            };
-            let length = length.ok().filter(|length| *length <= rest.len());
-            let body = encoded.len() - rest.len();
-            let end = body + length.ok_or_else(malformed)?;
-            rest = &encoded[end..];
-            let number = u32::try_from(tag >> 3).map_err(|_| malformed())?;
-            if tag & 7 == 2 && is_message(number) {
-                lists.entry(number).or_default().push(body..end)
-            } else {
-                others.extend_from_slice(&encoded[start..end])
-            }
+impl Object {
+    fn new(of: MessageDescriptor, end: usize) -> Object {
+        Object {
+            of,
+            end,
+            separator: b'{',
+            list: None,
+            scalars: BTreeMap::new(),
         }
-        Ok(Fields { lists, others })
+    }
+
+    /// Writes what precedes a nested message.
+    fn begin_field(&mut self, field: &FieldDescriptor, text: &mut Vec<u8>) -> Result<(), Status> {
+        if self.list == Some(field.number()) {
+            text.push(b',');
+            return Ok(());
+        }
+        self.write_scalars(field.number(), text)?;
+        text.push(std::mem::replace(&mut self.separator, b','));
+        text.extend(format!("\"{}\":", field.name()).as_bytes());
+        self.list = field.is_list().then(|| field.number());
+        text.extend(self.list.map(|_| b'['));
+        Ok(())
+    }
+
+    /// Closes any list, and writes the scalar fields whose number is less than `before`.
+    fn write_scalars(&mut self, before: u32, text: &mut Vec<u8>) -> Result<(), Status> {
+        text.extend(self.list.take().map(|_| b']'));
+        let later = self.scalars.split_off(&before);
+        let earlier = std::mem::replace(&mut self.scalars, later);
+        let encoded = Bytes::from_iter(earlier.into_values().flatten());
+        if encoded.is_empty() {
+            return Ok(());
+        }
+        if let [b'{', fields @ .., b'}'] = &to_json(&decode(&self.of, encoded)?)?[..]
+            && !fields.is_empty()
+        {
+            text.push(std::mem::replace(&mut self.separator, b','));
+            text.extend(fields);
+        }
+        Ok(())
     }
 }
 
@@ -285,27 +267,32 @@ mod tests {
         };
         messages.push((named("etcdserverpb.TxnResponse"), txn.encode_to_vec()));
         messages.push((named("etcdserverpb.TxnResponse"), Vec::new()));
+        // A streamed range has its other fields first.
+        let head = RangeResponse {
+            kvs: Vec::new(),
+            ..range(3)
+        };
+        let kvs = RangeResponse {
+            kvs: range(3).kvs,
+            ..RangeResponse::default()
+        };
+        messages.push((
+            named("etcdserverpb.RangeResponse"),
+            [head.encode_to_vec(), kvs.encode_to_vec()].concat(),
+        ));
         for (of, encoded) in messages {
             let whole = to_json(&decode(&of, encoded.clone().into()).unwrap()).unwrap();
-            let mut pieces = JsonPieces::new(&of, encoded.into()).unwrap();
-            let mut joined = Vec::new();
-            while let Some(piece) = pieces.next() {
-                let piece = piece.unwrap();
-                assert!(piece.len() < 2 * PIECE_BYTES);
-                joined.extend(piece);
+            for part_bytes in [7, 5000, usize::MAX] {
+                let mut writer = JsonWriter::new(of.clone(), encoded.len(), false);
+                let mut input = BytesMut::new();
+                let mut joined = Vec::new();
+                for part in encoded.chunks(part_bytes).chain([&[][..]]) {
+                    input.extend_from_slice(part);
+                    writer.convert(&mut input, &mut joined).unwrap();
+                    assert!(input.len() <= SHORT_BYTES);
+                }
+                assert_eq!(String::from_utf8(joined), String::from_utf8(whole.clone()));
             }
-            let parse = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).unwrap();
-            assert_eq!(parse(&joined), parse(&whole));
         }
-    }
-
-    #[test]
-    fn a_truncated_message_is_an_error() {
-        let of = pb::REFLECTION
-            .get_message_by_name("etcdserverpb.RangeResponse")
-            .unwrap();
-        let encoded = range(2).encode_to_vec();
-        assert!(JsonPieces::new(&of, Bytes::from(encoded[..encoded.len() - 3].to_vec())).is_err());
-        assert!(JsonPieces::new(&of, Bytes::from_static(&[0xff; 20])).is_err());
     }
 }

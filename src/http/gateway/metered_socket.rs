@@ -9,8 +9,8 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::admission::{Resource, Ticket};
-use crate::http::local_stream::CONVERSION_COPIES;
+use crate::admission::{Demand, Resource, Ticket};
+use crate::http::local_call::CONVERSION_COPIES;
 
 pub(super) struct MeteredSocket<'a, S> {
     socket: S,
@@ -42,7 +42,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<'_, S> {
         let count = (buf.filled().len() - before) as u64;
         let growth = (self.received.fetch_add(count, Relaxed) + count).saturating_sub(self.covered);
         self.covered += growth;
-        if !self.ticket.try_add(growth * CONVERSION_COPIES) {
+        if !self.ticket.try_add(Demand::of(growth * CONVERSION_COPIES as u64)) {
             return Poll::Ready(Err(io::Error::other(
                 self.ticket.account().refuse(Resource::Memory),
             )));

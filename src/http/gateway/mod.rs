@@ -11,7 +11,7 @@
 //! 200               {"result":{…,"created":true}}⏎  {"result":{…,"events":[…]}}⏎  …
 //! ```
 //!
-//! Each response of a stream is one line and one HTTP chunk, sent at once. A request stream is a sequence of
+//! Each response of a stream is one line and one HTTP chunk, unless it is huge. A request stream is a sequence of
 //! JSON objects in the body. The end of the body half-closes the stream: a watch continues, a keep-alive
 //! ends. An error before the first response determines the HTTP status; a later one is sent as a line.
 
@@ -31,8 +31,7 @@ use futures::stream::{self, Stream, StreamExt};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Response, StatusCode, header};
-use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::{BodyExt, Full};
 use pontoon_proto::message;
 use pontoon_proto::pb;
 use prost_reflect::{DynamicMessage, ExtensionDescriptor, MessageDescriptor, MethodDescriptor, Value};
@@ -41,18 +40,20 @@ use tonic::body::Body;
 use tonic::metadata::{MetadataKey, MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-use self::json_pieces::{json_body, parse_request, result_line};
+use self::json_pieces::{JsonResponses, parse_request};
 use self::protobuf_json::JsonObjectSplitter;
 use super::grpc::Grpc;
 use super::local_call;
-use super::local_stream::{self, Responses};
 use super::request_body::RequestBody;
-use super::response::{read_body, status_code, text_response};
+use super::response::{read_body, status_code, streamed_body, text_response};
 use crate::admission::{Account, Ticket};
 use crate::server::runtimes::LongWork;
 
 /// How long a client may take to send the first object of a request stream.
 const FIRST_OBJECT: Duration = Duration::from_secs(30);
+
+/// A line of a stream is held as a whole if its message is at most this fraction of the largest reservation.
+const WHOLE_LINE_DIVISOR: u64 = 8;
 
 /// An allowance for field names and whitespace.
 const JSON_OVERHEAD_BYTES: usize = 64 * 1024;
@@ -139,8 +140,8 @@ impl Gateway {
         json_limit(self.limit)
     }
 
-    /// Calls the method with parsed requests. For a server-streaming method, each frame of the response body
-    /// is one line.
+    /// Calls the method with parsed requests. Waits for the first response, because an error there determines the
+    /// HTTP status.
     pub async fn invoke(
         &self,
         route: &Route,
@@ -148,36 +149,39 @@ impl Gateway {
         requests: Requests,
     ) -> Result<Response<Body>, Status> {
         let request = grpc_request(head, requests);
-        let method = route.method.clone();
-        if route.is_server_streaming {
-            let responses = local_stream::call(self.grpc.clone(), method, request).await?;
-            return self.lines(route, responses).await;
-        }
-        let response = local_call::unary(self.grpc.clone(), method, request).await?;
-        Ok(success(
-            json_body(&self.long_work, &route.response_type, response).await?,
-        ))
-    }
-
-    /// Formats a response stream as lines. Waits for the first response, because an error there determines
-    /// the HTTP status.
-    async fn lines(&self, route: &Route, responses: Responses) -> Result<Response<Body>, Status> {
-        let mut responses = responses.fuse();
-        let first = responses.next().await;
-        let status = match &first {
-            Some(Err(status)) => status_code(status.code()),
-            _ => StatusCode::OK,
+        let responses = local_call::call(
+            self.grpc.clone(),
+            self.long_work.clone(),
+            route.method.clone(),
+            request,
+        );
+        let max_line = || (account(head).max_memory() / WHOLE_LINE_DIVISOR) as usize;
+        let max_whole_line = route.is_server_streaming.then(max_line);
+        let mut json = JsonResponses::new(responses.await?, route.response_type.clone(), max_whole_line);
+        let first = match json.next().await {
+            Ok(first) => first.unwrap_or_default(),
+            Err(status) if route.is_server_streaming => {
+                let mut response = success(Body::new(Full::from(stream_error(&status))));
+                *response.status_mut() = status_code(status.code());
+                return Ok(response);
+            }
+            Err(status) => return Err(status),
         };
-        let long_work = self.long_work.clone();
-        let of = route.response_type.clone();
-        let lines = stream::iter(first).chain(responses).then(move |response| {
-            let long_work = long_work.clone();
-            let of = of.clone();
-            async move { Ok::<_, Status>(Frame::data(Bytes::from(line(&long_work, &of, response).await))) }
+        if !route.is_server_streaming && !json.is_within_message() {
+            json.finish().await?;
+            return Ok(success(Body::new(Full::from(first))));
+        }
+        let rest = stream::try_unfold(Some(json), |json| async move {
+            let Some(mut json) = json else { return Ok(None) };
+            let was_within_message = json.is_within_message();
+            match json.next().await {
+                Ok(text) => Ok(text.map(|text| (text, Some(json)))),
+                // Aborting the body is the only way to take back half a message.
+                Err(status) if was_within_message => Err(status),
+                Err(status) => Ok(Some((stream_error(&status), None))),
+            }
         });
-        let mut response = success(Body::new(StreamBody::new(lines)));
-        *response.status_mut() = status;
-        Ok(response)
+        Ok(success(streamed_body(stream::iter([Ok(first)]).chain(rest))))
     }
 }
 
@@ -336,15 +340,6 @@ async fn next_object(
     }
 }
 
-/// One response of a stream, or the error that ended it.
-async fn line(long_work: &LongWork, of: &MessageDescriptor, response: Result<Bytes, Status>) -> Vec<u8> {
-    let text = match response {
-        Ok(response) => result_line(long_work, of, response).await,
-        Err(status) => Err(status),
-    };
-    text.unwrap_or_else(|status| stream_error(&status))
-}
-
 fn success(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
@@ -362,7 +357,7 @@ const JSON: http::HeaderValue = http::HeaderValue::from_static("application/json
 pub fn error_response(status: &Status) -> Response<Body> {
     let text = status.message();
     let body = json!({"error": text, "code": status.code() as i32, "message": text});
-    let mut response = Response::new(Body::new(http_body_util::Full::from(body.to_string())));
+    let mut response = Response::new(Body::new(Full::from(body.to_string())));
     *response.status_mut() = status_code(status.code());
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     response

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use http_body::Body as _;
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use pontoon_transport::upgrade::AfterUpgrade;
@@ -30,7 +31,6 @@ use super::json_pieces::parse_request;
 use super::metered_socket::MeteredSocket;
 use super::{Gateway, Route, account, error_response, stream_error};
 use crate::admission::{Account, Ticket};
-use crate::http::local_stream::CONVERSION_COPIES;
 use crate::http::request_body::RequestBody;
 use crate::http::response::text_response;
 
@@ -76,7 +76,6 @@ pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<Request
                 .max_message_size(limit)
                 .max_frame_size(limit);
             let ticket: Ticket = head.extensions.get().cloned().unwrap_or_default();
-            ticket.set_extra_copies(CONVERSION_COPIES);
             let received = AtomicU64::new(0);
             let io = MeteredSocket::new(TokioIo::new(upgraded), &ticket, &received);
             let socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
@@ -124,7 +123,14 @@ where
         sent = send(gateway, route, head, received, &mut responses) => return sent,
     };
     if let Err(status) = refusal {
-        send_line(head, &mut responses, stream_error(&status).into()).await?;
+        send_piece(
+            head,
+            &mut responses,
+            stream_error(&status).into(),
+            Data::Text,
+            true,
+        )
+        .await?;
     }
     responses.close().await
 }
@@ -172,35 +178,42 @@ async fn send(
     let mut body = response
         .unwrap_or_else(|status| error_response(&status))
         .into_body();
-    if route.is_server_streaming {
-        while let Some(Ok(frame)) = body.frame().await {
-            if let Ok(line) = frame.into_data() {
-                send_line(head, responses, line).await?;
-            }
+    let mut kind = Data::Text;
+    while let Some(frame) = body.frame().await {
+        // After an error, the socket is dropped, as it may be in the middle of a message.
+        let text = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+        let is_last = text.ends_with(b"\n") || body.is_end_stream();
+        if !text.is_empty() {
+            send_piece(head, responses, text, kind, is_last).await?;
+            kind = if is_last { Data::Text } else { Data::Continue };
         }
-    } else if let Ok(whole) = body.collect().await {
-        send_line(head, responses, whole.to_bytes()).await?;
+    }
+    if kind == Data::Continue {
+        send_piece(head, responses, Bytes::new(), kind, true).await?;
     }
     responses.close().await
 }
 
-/// Sends a line as a text message without the newline. The line is JSON, so it is valid UTF-8.
-async fn send_line(
+/// Sends a piece of a text message, without any newline. The message is JSON, so it is valid UTF-8.
+async fn send_piece(
     head: &Parts,
     responses: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
-    mut line: Bytes,
+    mut text: Bytes,
+    mut kind: Data,
+    is_last: bool,
 ) -> Result<(), tungstenite::Error> {
     let ticket: Ticket = head.extensions.get().cloned().unwrap_or_default();
-    let _unsent = ticket.start_sending(line.len()).map_err(io::Error::other)?;
-    line.truncate(line.trim_ascii_end().len());
-    let mut kind = Data::Text;
-    while !line.is_empty() {
-        let fragment = line.split_to(line.len().min(FRAGMENT_BYTES));
-        let frame = Frame::message(fragment, OpCode::Data(kind), line.is_empty());
+    let _unsent = ticket.start_sending(text.len()).map_err(io::Error::other)?;
+    text.truncate(text.len() - usize::from(text.ends_with(b"\n")));
+    loop {
+        let fragment = text.split_to(text.len().min(FRAGMENT_BYTES));
+        let frame = Frame::message(fragment, OpCode::Data(kind), is_last && text.is_empty());
         responses.send(Message::Frame(frame)).await?;
+        if text.is_empty() {
+            return Ok(());
+        }
         kind = Data::Continue;
     }
-    Ok(())
 }
 
 #[cfg(test)]

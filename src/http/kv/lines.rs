@@ -11,28 +11,14 @@ use pontoon_proto::pb::pontoon::client::stamp::Cause;
 use pontoon_proto::pb::pontoon::client::{Change, Stamp};
 use tonic::Status;
 
-/// The target size of a piece of text, in bytes. The last line may exceed it.
-pub(super) const PIECE_BYTES: usize = 64 << 10;
-
-/// The lines of a list, in pieces.
-pub(super) fn list_lines(
-    mut kvs: impl Iterator<Item = KeyValue>,
-    keys_only: bool,
-) -> impl Iterator<Item = String> {
-    std::iter::from_fn(move || {
-        let mut lines = String::new();
-        while lines.len() < PIECE_BYTES
-            && let Some(kv) = kvs.next()
-        {
-            escape(&kv.key, &mut lines);
-            if !keys_only {
-                lines.push('\t');
-                escape(&kv.value, &mut lines);
-            }
-            lines.push('\n');
-        }
-        (!lines.is_empty()).then_some(lines)
-    })
+/// Appends the line of a list.
+pub(super) fn write_pair(kv: &KeyValue, keys_only: bool, lines: &mut String) {
+    escape(&kv.key, lines);
+    if !keys_only {
+        lines.push('\t');
+        escape(&kv.value, lines);
+    }
+    lines.push('\n');
 }
 
 /// The lines for one watch response: one for each event, or one with the error that ended the watch.

@@ -1,38 +1,19 @@
 //! Serves `?prefix`, with one line for each key.
-//!
-//! A decoded key takes several times the memory of an encoded one, and only the latter is charged. The range
-//! therefore stays encoded, and each key is decoded for its line.
 
-use bytes::{Buf, Bytes};
-use futures::stream;
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt, stream};
 use http::uri::PathAndQuery;
 use http::{HeaderValue, StatusCode};
-use pontoon_proto::pb::etcdserverpb::{RangeRequest, ResponseHeader};
-use pontoon_proto::pb::mvccpb::KeyValue;
-use pontoon_proto::prefix_end;
-use prost::encoding::{DecodeContext, decode_key, message, skip_field};
-use prost::{DecodeError, Message};
+use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use pontoon_proto::{message, prefix_end};
+use prost::Message;
 use tonic::Status;
 
-use super::lines::list_lines;
+use super::lines::write_pair;
 use super::request::{KvRequest, range_start};
 use super::{KvEndpoint, KvResult, lines_response, with_revision_header};
-use crate::api::status;
-use crate::http::local_call;
+use crate::http::local_call::{self, Converter, Field};
 use crate::http::response::text_response;
-use crate::server::runtimes::{BULK_RESPONSE_BYTES, LongWork};
-
-/// The number of the field `kvs` in a `RangeResponse`.
-const KVS_FIELD: u32 = 2;
-
-/// The other fields of a `RangeResponse` that a list needs.
-#[derive(Message)]
-struct Summary {
-    #[prost(message, optional, tag = "1")]
-    header: Option<ResponseHeader>,
-    #[prost(bool, tag = "3")]
-    more: bool,
-}
 
 impl KvEndpoint {
     pub(super) async fn list(&self, request: &KvRequest, revision: i64) -> KvResult {
@@ -44,42 +25,63 @@ impl KvEndpoint {
             ..request.range(revision)?
         };
         let method = PathAndQuery::from_static("/etcdserverpb.KV/Range");
-        let call = local_call::unary(self.grpc.clone(), method, request.message(stream::iter([range])));
-        // The list may be long.
-        let long_work = self.long_work.clone();
-        let listed = async move { list_response(&long_work, call.await?, keys_only) };
-        self.long_work.run(listed).await.map_err(status)?
-    }
-}
-
-fn list_response(long_work: &LongWork, mut range: Bytes, keys_only: bool) -> KvResult {
-    let len = range.len();
-    let summary = Summary::decode(&range[..]).map_err(|error| Status::internal(error.to_string()))?;
-    let kvs = std::iter::from_fn(move || next_kv(&mut range).expect("this member has encoded the range"));
-    let pieces = list_lines(kvs, keys_only);
-    let mut response = if len > BULK_RESPONSE_BYTES {
-        lines_response(long_work.pieces(len, pieces))
-    } else {
-        text_response(StatusCode::OK, pieces.collect::<String>())
-    };
-    if summary.more {
-        response
-            .headers_mut()
-            .insert("pontoon-more", HeaderValue::from_static("true"));
-    }
-    Ok(with_revision_header(response, summary.header.as_ref()))
-}
-
-/// Decodes the next key of an encoded `RangeResponse`, and skips the fields before it.
-fn next_kv(range: &mut Bytes) -> Result<Option<KeyValue>, DecodeError> {
-    while range.has_remaining() {
-        let (field, wire_type) = decode_key(range)?;
-        if field == KVS_FIELD {
-            let mut kv = KeyValue::default();
-            message::merge(wire_type, &mut kv, range, DecodeContext::default())?;
-            return Ok(Some(kv));
+        let request = request.message(stream::iter([range]));
+        let mut responses =
+            local_call::call(self.grpc.clone(), self.long_work.clone(), method, request).await?;
+        responses
+            .next_message()
+            .await?
+            .ok_or_else(message::malformed_response)?;
+        let range = RangeResponse::default();
+        // The first part has all fields other than the keys.
+        let (first, lines) = responses.convert(ListLines { keys_only, range }).await?;
+        let RangeResponse { header, more, .. } = lines.range;
+        let mut response = if responses.is_message_done() {
+            responses.finish().await?;
+            text_response(StatusCode::OK, first)
+        } else {
+            let rest = stream::try_unfold((responses, lines), |(mut responses, lines)| async move {
+                if responses.is_message_done() {
+                    return responses.finish().await.map(|()| None);
+                }
+                let (text, lines) = responses.convert(lines).await?;
+                Ok(Some((text, (responses, lines))))
+            });
+            lines_response(stream::iter([Ok(first)]).chain(rest))
+        };
+        if more {
+            response
+                .headers_mut()
+                .insert("pontoon-more", HeaderValue::from_static("true"));
         }
-        skip_field(wire_type, field, range, DecodeContext::default())?;
+        Ok(with_revision_header(response, header.as_ref()))
     }
-    Ok(None)
+}
+
+struct ListLines {
+    keys_only: bool,
+    /// The fields so far, without the keys that have been written.
+    range: RangeResponse,
+}
+
+impl Converter for ListLines {
+    fn convert(&mut self, input: &mut BytesMut, text: &mut Vec<u8>) -> Result<(), Status> {
+        let mut lines = String::new();
+        while let Some(field) = take_field(input) {
+            self.range
+                .merge(field)
+                .map_err(|_| message::malformed_response())?;
+            for kv in self.range.kvs.drain(..) {
+                write_pair(&kv, self.keys_only, &mut lines);
+            }
+        }
+        *text = lines.into();
+        Ok(())
+    }
+}
+
+/// Takes the next field, if it is complete.
+pub(super) fn take_field(input: &mut BytesMut) -> Option<Bytes> {
+    let field = Field::peek(input).filter(|field| field.end <= input.len())?;
+    Some(input.split_to(field.end).freeze())
 }

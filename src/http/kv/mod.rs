@@ -37,12 +37,10 @@ mod lines;
 mod list;
 mod request;
 
-use bytes::Bytes;
+use bytes::BytesMut;
 use futures::{Stream, StreamExt, stream};
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body::Frame;
-use http_body_util::StreamBody;
 use pontoon_proto::error::Error;
 use pontoon_proto::message::{self, Topic};
 use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
@@ -58,14 +56,14 @@ use prost::Message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use self::lines::{PIECE_BYTES, cancel_status, watch_lines};
+use self::lines::{cancel_status, watch_lines};
+use self::list::take_field;
 use self::request::KvRequest;
 use super::grpc::Grpc;
-use super::local_stream;
+use super::local_call::{self, Converter};
 use super::query::{Query, percent_decode};
 use super::request_body::RequestBody;
-use super::response::{read_body, status_code, text_response};
-use crate::api::status;
+use super::response::{read_body, status_code, streamed_body, text_response};
 use crate::server::runtimes::LongWork;
 
 /// Serves `/kv/…`.
@@ -301,29 +299,73 @@ impl KvEndpoint {
         // The request stream stays open, so that the watch continues until the client disconnects.
         let requests = stream::iter([create]).chain(stream::pending());
         let method = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        let mut replies = local_stream::call(self.grpc.clone(), method, request.message(requests)).await?;
-        let decode = |reply: Result<Bytes, Status>| {
-            WatchResponse::decode(reply?).map_err(|error| Status::internal(error.to_string()))
-        };
-        let created = replies.next().await.map(decode).transpose()?.unwrap_or_default();
+        let call = local_call::call(
+            self.grpc.clone(),
+            self.long_work.clone(),
+            method,
+            request.message(requests),
+        );
+        let mut replies = call.await?;
+        let keys_only = request.query.is_set("keys");
+        replies
+            .next_message()
+            .await?
+            .ok_or_else(message::malformed_response)?;
+        let created = replies
+            .convert_whole(WatchLines::new(keys_only))
+            .await?
+            .1
+            .response;
         if created.canceled {
             return Err(cancel_status(&created));
         }
-        let keys_only = request.query.is_set("keys");
-        let long_work = self.long_work.clone();
-        let response = lines_response(replies.then(move |reply| {
-            let long_work = long_work.clone();
-            async move {
-                if reply.as_ref().map_or(0, Bytes::len) > PIECE_BYTES {
-                    long_work
-                        .run(async move { watch_lines(decode(reply), keys_only) })
-                        .await
-                } else {
-                    Ok(watch_lines(decode(reply), keys_only))
+        let lines = stream::unfold(Some(replies), move |replies| async move {
+            let mut replies = replies?;
+            let next = match replies.next_message().await.transpose()? {
+                Ok(_) => replies.convert_whole(WatchLines::new(keys_only)).await,
+                Err(status) => Err(status),
+            };
+            Some(match next {
+                Ok((_, lines)) if lines.response.canceled => {
+                    (watch_lines(Ok(lines.response), keys_only).into(), Some(replies))
                 }
-            }
-        }));
-        Ok(with_revision_header(response, created.header.as_ref()))
+                Ok((text, _)) => (text, Some(replies)),
+                Err(status) => (watch_lines(Err(status), keys_only).into(), None),
+            })
+        });
+        Ok(with_revision_header(
+            lines_response(lines.map(Ok)),
+            created.header.as_ref(),
+        ))
+    }
+}
+
+/// Converts the events of a watch response, and keeps its other fields.
+struct WatchLines {
+    keys_only: bool,
+    response: WatchResponse,
+}
+
+impl WatchLines {
+    fn new(keys_only: bool) -> WatchLines {
+        let response = WatchResponse::default();
+        WatchLines { keys_only, response }
+    }
+}
+
+impl Converter for WatchLines {
+    fn convert(&mut self, input: &mut BytesMut, text: &mut Vec<u8>) -> Result<(), Status> {
+        while let Some(field) = take_field(input) {
+            self.response
+                .merge(field)
+                .map_err(|_| message::malformed_response())?;
+        }
+        let events = WatchResponse {
+            events: std::mem::take(&mut self.response.events),
+            ..WatchResponse::default()
+        };
+        *text = watch_lines(Ok(events), self.keys_only).into();
+        Ok(())
     }
 }
 
@@ -372,9 +414,8 @@ fn kv_status_code(status: &Status) -> StatusCode {
 }
 
 /// Builds a response that streams lines as they are produced.
-fn lines_response(lines: impl Stream<Item = Result<String, Error>> + Send + 'static) -> Response<Body> {
-    let frames = lines.map(|lines| lines.map(|lines| Frame::data(lines.into())).map_err(status));
-    text_response(StatusCode::OK, "").map(|_| Body::new(StreamBody::new(frames)))
+fn lines_response(lines: impl Stream<Item = Result<Vec<u8>, Status>> + Send + 'static) -> Response<Body> {
+    text_response(StatusCode::OK, "").map(|_| streamed_body(lines))
 }
 
 const LEASE: http::HeaderName = http::HeaderName::from_static("pontoon-lease");

@@ -11,7 +11,7 @@ use pontoon_transport::address::Stream;
 use pontoon_transport::tls::{CommonName, ServerTls};
 use tokio_rustls::server::TlsStream;
 
-use crate::admission::Account;
+use crate::admission::{Account, Demand};
 
 /// rustls buffers a handshake message of up to 64 KiB, and may keep the earlier ones for the transcript.
 const HANDSHAKE_BYTES: u64 = 128 << 10;
@@ -26,7 +26,10 @@ pub(super) async fn handshake(
 ) -> io::Result<(TlsStream<Stream>, Option<CommonName>)> {
     // The account logs refusals and evictions itself.
     let mut outcome = Err(ErrorKind::ConnectionReset.into());
-    if let Ok(_memory) = account.memory(HANDSHAKE_BYTES, WAITING_BYTES).await {
+    if let Ok(_memory) = account
+        .memory(Demand::of(HANDSHAKE_BYTES).parked(WAITING_BYTES))
+        .await
+    {
         let _transfer = account.start_transfer();
         // Boxed, so that a connection that is still waiting is small.
         let handshake = Box::pin(async { outcome = tls.handshake(stream, remote).await });

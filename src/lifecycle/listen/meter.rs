@@ -1,4 +1,4 @@
-//! Counts a connection's bytes, and charges it for the buffers that a request fills before it has a ticket.
+//! Counts a connection's bytes, and pauses reading until it has paid for the buffers that its earlier reads filled.
 //!
 //! h2 buffers a header block that spans several frames until its last frame. A client that stops in the middle
 //! holds that memory like any other stalled sender, and can be evicted for it.
@@ -8,12 +8,15 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::authority::{FRAME_HEADER_LEN, HEADERS, PREFACE};
-use crate::admission::{Account, Permit, Transfer};
+use crate::admission::{Account, MAX_MEMORY_WAIT, Need, Permit, Transfer};
 
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 0x4;
@@ -27,16 +30,26 @@ const FRAME_STEP: u64 = 32;
 const SMALL_HTTP1_BYTES: usize = 8 << 10;
 /// What the buffers of an HTTP/1 connection grow by for a larger request.
 const HTTP1_BUFFER_BYTES: u64 = 80 << 10;
+/// While memory is short, a read ends this far after the current frame, so that it starts only a few more.
+const SHORT_READ_BYTES: usize = 1 << 10;
+const PAUSE_RETRY: Duration = Duration::from_millis(20);
 
 pub(super) struct Meter<S> {
     inner: S,
     account: Account,
     scanner: Scanner,
-    block: Option<(Permit, Transfer)>,
+    /// Set while a header block is unfinished.
+    block: Option<Transfer>,
     /// The bytes that an HTTP/1 client has sent since the last write to it.
     request_bytes: usize,
-    /// The buffers that the connection keeps.
+    /// The memory of that block, or of hyper's read buffer.
+    buffer_bytes: u64,
+    /// Covers `buffer_bytes`, and the unread requests of streams.
     buffers: Permit,
+    /// Covers the largest burst.
+    frames: Permit,
+    /// Since when reading is paused, and the next attempt to pay.
+    pause: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
 impl<S> Meter<S> {
@@ -45,46 +58,59 @@ impl<S> Meter<S> {
         Meter {
             inner,
             buffers: account.no_memory(),
+            frames: account.no_memory(),
             account,
             scanner: Scanner::default(),
             block: None,
             request_bytes: 0,
+            buffer_bytes: 0,
+            pause: None,
         }
     }
 
-    fn charge(&mut self, received: &[u8]) -> io::Result<()> {
-        self.account.tally().received_bytes.add(received.len() as u64);
-        let needed = self.scanner.scan(received) * EXPANSION;
+    /// Is ready once the connection may read more.
+    fn poll_paid(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let burst = self.scanner.burst / FRAME_STEP * FRAME_STEP * FRAME_BYTES;
+        if !self.frames.try_grow_to(Need::Lasting, burst) {
+            // End the burst, so that the requests consume its frames.
+            self.scanner.burst = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let needed = self.buffer_bytes + self.account.unread().load(Relaxed);
+        self.buffers.shrink_to(needed);
+        while !self.buffers.try_grow_to(Need::Request, needed) {
+            let (since, retry) = self
+                .pause
+                .get_or_insert_with(|| (Instant::now(), Box::pin(sleep(PAUSE_RETRY))));
+            if since.elapsed() > MAX_MEMORY_WAIT {
+                self.account.evict("there is no memory for its unread requests");
+                return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
+            }
+            ready!(retry.as_mut().poll(cx));
+            retry.as_mut().reset(Instant::now() + PAUSE_RETRY);
+        }
+        self.pause = None;
+        Poll::Ready(Ok(()))
+    }
+
+    fn record(&mut self, received: &[u8]) {
+        self.account.record_received(received.len() as u64);
+        let block_bytes = self.scanner.scan(received);
         if self.scanner.is_http1 {
             self.request_bytes = self.request_bytes.saturating_add(received.len());
-            let is_large = self.request_bytes > SMALL_HTTP1_BYTES;
-            return self.charge_buffers(if is_large { HTTP1_BUFFER_BYTES } else { 0 });
+            if self.request_bytes > SMALL_HTTP1_BYTES {
+                self.buffer_bytes = HTTP1_BUFFER_BYTES;
+            }
+            return;
         }
-        self.charge_buffers(self.scanner.burst / FRAME_STEP * FRAME_STEP * FRAME_BYTES)?;
-        if needed == 0 {
+        self.buffer_bytes = block_bytes * EXPANSION;
+        if block_bytes == 0 {
             self.block = None;
-            return Ok(());
+        } else {
+            let transfer = self.block.get_or_insert_with(|| self.account.start_transfer());
+            transfer.advance(received.len());
         }
-        let account = &self.account;
-        let (permit, transfer) = self
-            .block
-            .get_or_insert_with(|| (account.no_memory(), account.start_transfer()));
-        transfer.advance(received.len());
-        permit.shrink_to(needed);
-        permit.merge(
-            account
-                .overdraw(needed - permit.amount())
-                .map_err(io::Error::other)?,
-        );
-        Ok(())
-    }
-
-    fn charge_buffers(&mut self, bytes: u64) -> io::Result<()> {
-        if bytes > self.buffers.amount() {
-            let more = self.account.overdraw(bytes - self.buffers.amount());
-            self.buffers.merge(more.map_err(io::Error::other)?);
-        }
-        Ok(())
     }
 }
 
@@ -158,12 +184,24 @@ impl<S: AsyncRead + Unpin> AsyncRead for Meter<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        ready!(self.poll_paid(cx))?;
         let before = buf.filled().len();
-        if Pin::new(&mut self.inner).poll_read(cx, buf)?.is_pending() {
+        let polled = if self.account.is_memory_short() && !self.scanner.is_http1 {
+            let len = buf.remaining().min(self.scanner.left + SHORT_READ_BYTES);
+            let mut part = ReadBuf::new(buf.initialize_unfilled_to(len));
+            let polled = Pin::new(&mut self.inner).poll_read(cx, &mut part);
+            let count = part.filled().len();
+            buf.advance(count);
+            polled
+        } else {
+            Pin::new(&mut self.inner).poll_read(cx, buf)
+        };
+        if polled?.is_pending() {
             self.scanner.burst = 0;
             return Poll::Pending;
         }
-        Poll::Ready(self.charge(&buf.filled()[before..]))
+        self.record(&buf.filled()[before..]);
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -52,7 +52,7 @@ use self::bind::{Encryption, Socket};
 use self::handshake::handshake;
 use self::meter::Meter;
 use self::warnings::Warnings;
-use crate::admission::{Account, Admission, Ticket};
+use crate::admission::{Account, Admission, Demand, Need, Ticket};
 use crate::config::Connections;
 
 /// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
@@ -332,7 +332,10 @@ async fn begins_handshake(stream: &Stream) -> io::Result<bool> {
     Ok(first[0] == TLS_HANDSHAKE)
 }
 
-/// Serves a connection for as long as there is memory for it.
+/// Serves a connection, unless there is no memory for it.
+///
+/// A connection may start on the pool's reserve, so that a full member still answers a probe or a short command.
+/// It is refused if it then gets no memory of its own.
 async fn admit_connection<B>(
     opened: Opened,
     limits: Connections,
@@ -351,11 +354,23 @@ async fn admit_connection<B>(
     } else {
         0
     };
-    let Ok(_memory) = account
-        .memory(CONNECTION_BYTES + tls, Ticket::BASE_BYTES + tls)
+    let bytes = CONNECTION_BYTES + tls;
+    let Ok(mut memory) = account
+        .memory(Demand::of(bytes).parked(Ticket::BASE_BYTES + tls))
         .await
     else {
         return;
+    };
+    let refused = async {
+        memory.settle();
+        if memory.is_from_reserve() {
+            let Ok(own) = account.memory(Demand::new(Need::Lasting, bytes)).await else {
+                return;
+            };
+            memory = own;
+            memory.settle();
+        }
+        std::future::pending().await
     };
     // Boxed, so that a connection that is still waiting is small.
     let serving = Box::pin(serve_connection(
@@ -365,7 +380,11 @@ async fn admit_connection<B>(
         service,
         stopping,
     ));
-    account.run_connection(serving).await;
+    tokio::select! {
+        biased;
+        () = refused => {}
+        () = account.run_connection(serving) => {}
+    }
 }
 
 /// Serves a connection until it closes.

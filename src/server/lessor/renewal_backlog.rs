@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::Notify;
 
-use crate::admission::{Account, Permit};
+use crate::admission::{Account, Need, Permit};
 
 /// Concurrent renewals per stream. Further ones are queued.
 pub const MAX_CONCURRENT_RENEWALS: usize = 1024;
@@ -40,7 +40,7 @@ impl RenewalBacklog {
 
     fn try_add(&self) -> bool {
         let (count, memory) = &mut *self.charged.lock().ignore_poison();
-        let fits = memory.try_grow_to(charge(*count + 1));
+        let fits = memory.try_grow_to(Need::Request, charge(*count + 1));
         *count += usize::from(fits);
         fits
     }

@@ -9,7 +9,8 @@
 //! The margin is for the allocator and the page cache. The buffers are the process itself, the log's backlog,
 //! unpersisted versions, the change feed, and snapshots that are being written. The pool has no fixed shares:
 //! memory that the state's [footprint](pontoon_store::state::Reader::footprint) does not take is available to requests.
-//! A response that needs even more borrows the memory of the caches.
+//! That is the worst case. Requests also get the memory that the other users do not take
+//! ([`Budget`](crate::admission::Budget)).
 
 const MIB: u64 = 1 << 20;
 
@@ -30,7 +31,6 @@ pub struct MemoryPlan {
     limit: u64,
     caches: u64,
     pool: u64,
-    loan: u64,
 }
 
 impl MemoryPlan {
@@ -41,14 +41,7 @@ impl MemoryPlan {
         let rest = (limit - limit / 10 - buffers).saturating_sub(caches);
         // Caches allocate only as they fill, so oversized ones must not leave a small store without memory.
         let pool = rest.max(limit / 4);
-        // The caches of the log and of sled cannot be emptied, and a size that the operator has set is kept.
-        let loan = if cache_bytes.is_none() { caches / 8 * 7 } else { 0 };
-        MemoryPlan {
-            limit,
-            caches,
-            pool,
-            loan,
-        }
+        MemoryPlan { limit, caches, pool }
     }
 
     pub fn limit(&self) -> u64 {
@@ -58,11 +51,6 @@ impl MemoryPlan {
     /// The size of all caches together.
     pub fn cache_bytes(&self) -> u64 {
         self.caches
-    }
-
-    /// The memory that requests gain while the store's caches are suspended.
-    pub fn loan_bytes(&self) -> u64 {
-        self.loan
     }
 
     /// The memory that the state, the next entry and requests share.
@@ -75,12 +63,18 @@ impl MemoryPlan {
         self.pool / 4 * 3
     }
 
-    /// The memory for requests and responses, while the state has this footprint.
-    pub fn request_bytes(&self, footprint: u64) -> u64 {
+    /// The memory for applying the next entry, while the state has this footprint.
+    pub fn entry_bytes(&self, footprint: u64) -> u64 {
         let room = self.pool.saturating_sub(footprint);
         let copies = MAX_COPY_BYTES.min(room / 5);
         let deletes = footprint.saturating_mul(DELETE_FACTOR).min(room / 2);
-        MIN_REQUEST_BYTES.max(room - copies.max(deletes))
+        copies.max(deletes)
+    }
+
+    /// The memory for requests and responses, while the state has this footprint.
+    pub fn request_bytes(&self, footprint: u64) -> u64 {
+        let room = self.pool.saturating_sub(footprint);
+        MIN_REQUEST_BYTES.max(room - self.entry_bytes(footprint))
     }
 }
 

@@ -28,9 +28,8 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, stream};
 use pontoon_proto::error::Error;
-use pontoon_store::state::{MemoryMeter, ReadBudget, ReadSize};
+use pontoon_store::state::{ReadBudget, ReadSize};
 use pontoon_store::threads;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
@@ -40,8 +39,8 @@ use self::bulk_throttle::{BulkThrottle, timed};
 use crate::admission::{Account, Admission, Resource};
 use crate::metrics::Metrics;
 
-/// Converting and sending a larger response counts as bulk work.
-pub const BULK_RESPONSE_BYTES: usize = ReadSize::Long.max_bytes() as usize;
+/// Reading, converting and sending a larger response counts as bulk work.
+pub const BULK_RESPONSE_BYTES: usize = 16 << 20;
 
 /// The interval between measurements. A delay is underestimated by at most this much.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
@@ -199,9 +198,8 @@ impl LongWork {
     }
 
     /// The budget for a read of this size class, when it is run by [`read`](Self::read).
-    pub fn budget(&self, size: ReadSize, memory: Arc<dyn MemoryMeter>) -> ReadBudget {
+    pub fn budget(&self, size: ReadSize) -> ReadBudget {
         ReadBudget {
-            memory: Some(memory),
             max_bytes: Some(size.max_bytes()),
             max_keys: size.max_keys(),
             pause: (size == ReadSize::Bulk).then(|| {
@@ -222,20 +220,6 @@ impl LongWork {
             self.throttle.pause_task(took).await;
         }
         Ok(done)
-    }
-
-    /// Streams the pieces of a response of `len` bytes. Each piece is produced as one slice when the client
-    /// is ready for it.
-    pub fn pieces<I>(&self, len: usize, pieces: I) -> impl Stream<Item = Result<I::Item, Error>> + use<I>
-    where
-        I: Iterator<Item: Send> + Send + 'static,
-    {
-        stream::try_unfold((pieces, self.clone()), move |(mut pieces, work)| async move {
-            let next = work
-                .run_slice(len, move || Some((pieces.next()?, pieces)))
-                .await?;
-            Ok(next.map(|(piece, pieces)| (piece, (pieces, work))))
-        })
     }
 
     pub fn throttle(&self) -> &BulkThrottle {

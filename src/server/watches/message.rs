@@ -11,6 +11,8 @@ use prost::Message as _;
 use prost::encoding::{WireType, bool, encode_key, encode_varint, encoded_len_varint, int64, message};
 use smallvec::SmallVec;
 
+use super::stored::StoredEvents;
+
 /// Field numbers in `WatchResponse`.
 const HEADER: u32 = 1;
 const WATCH_ID: u32 = 2;
@@ -25,7 +27,7 @@ const MAX_VARINT_FIELD_LEN: usize = 11;
 /// The maximum size of an encoded header: a key, a length and four varints.
 const MAX_HEADER_LEN: usize = 2 + 4 * MAX_VARINT_FIELD_LEN;
 
-/// Encoded events, each a complete protobuf field, or several for a large revision. The common case of one
+/// Encoded events, each a complete protobuf field. The common case of one
 /// event needs no allocation.
 pub type Events = SmallVec<[Bytes; 1]>;
 
@@ -49,6 +51,8 @@ enum Content {
         fragment: bool,
         events: Events,
     },
+    /// A watcher's events that the stream must read from the store. It is the last message of its batch.
+    Stored(Box<StoredEvents>),
 }
 
 impl Message {
@@ -65,7 +69,21 @@ impl Message {
         Message::fragment(revision, watch_id, events, false)
     }
 
-    fn fragment(revision: i64, watch_id: i64, events: Events, fragment: bool) -> Message {
+    pub fn stored(events: StoredEvents) -> Message {
+        Message {
+            revision: events.last,
+            content: Content::Stored(Box::new(events)),
+        }
+    }
+
+    pub fn as_stored(&self) -> Option<&StoredEvents> {
+        match &self.content {
+            Content::Stored(events) => Some(events),
+            _ => None,
+        }
+    }
+
+    pub(super) fn fragment(revision: i64, watch_id: i64, events: Events, fragment: bool) -> Message {
         Message {
             revision,
             content: Content::Events {
@@ -76,24 +94,19 @@ impl Message {
         }
     }
 
-    /// The number of events. Those that share a buffer count as one.
+    /// The number of events.
     pub fn count(&self) -> usize {
         self.encoded_events().len()
     }
 
     /// The approximate memory use. Shared events count in full.
     pub fn size(&self) -> usize {
-        Message::size_of(self.count(), self.events_len())
-    }
-
-    /// The size of a message with this many events, of this total length.
-    pub fn size_of(events: usize, length: usize) -> usize {
-        MESSAGE_OVERHEAD_BYTES + events * EVENT_OVERHEAD_BYTES + length
+        MESSAGE_OVERHEAD_BYTES + self.count() * EVENT_OVERHEAD_BYTES + self.events_len()
     }
 
     fn encoded_events(&self) -> &[Bytes] {
         match &self.content {
-            Content::Control(_) => &[],
+            Content::Control(_) | Content::Stored(_) => &[],
             Content::Events { events, .. } => events,
         }
     }
@@ -106,7 +119,7 @@ impl Message {
     pub fn encoded_len_at_most(&self) -> usize {
         let content = match &self.content {
             Content::Control(response) => response.encoded_len(),
-            Content::Events { .. } => 2 * MAX_VARINT_FIELD_LEN + self.events_len(),
+            _ => 2 * MAX_VARINT_FIELD_LEN + self.events_len(),
         };
         MAX_HEADER_LEN + content
     }
@@ -123,7 +136,7 @@ impl Message {
     pub fn split(self, header: &EncodedHeader, out: &mut BytesMut) -> Events {
         self.encode_head(header, out);
         match self.content {
-            Content::Control(_) => Events::new(),
+            Content::Control(_) | Content::Stored(_) => Events::new(),
             Content::Events { events, .. } => events,
         }
     }
@@ -132,6 +145,7 @@ impl Message {
         out.put_slice(header.as_slice());
         match &self.content {
             Content::Control(response) => response.encode_raw(out),
+            Content::Stored(_) => unreachable!("stored events are encoded by their cursor"),
             Content::Events {
                 watch_id, fragment, ..
             } => {
@@ -158,6 +172,7 @@ impl Message {
 }
 
 /// The encoded header field of a stream's responses.
+#[derive(Clone)]
 pub struct EncodedHeader {
     bytes: [u8; MAX_HEADER_LEN],
     /// The end of the cluster and member IDs, which never change.

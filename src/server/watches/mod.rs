@@ -2,10 +2,10 @@
 //!
 //! Apply publishes each change to a feed that never blocks it. One thread takes changes from the feed and
 //! delivers them to the watchers that are up to date (*synced*). Another reads historical changes from the
-//! store for the watchers that are behind (*unsynced*), and a third one reads very large revisions.
+//! store for the watchers that are behind (*unsynced*).
 //!
-//! Watchers and queued events are charged to the client's [account](crate::admission). A watcher that gets no
-//! memory for its events stays unsynced.
+//! Watchers and queued events are charged to the client's [account](crate::admission). Events that are very
+//! large, or that get no memory, are not queued: their stream reads them from the store in pieces.
 //!
 //! * [`hub`] delivers events, and tracks which watchers are synced
 //! * [`registry`] holds the streams and watchers
@@ -14,7 +14,7 @@
 //! * [`fan_out`] groups events by watcher
 //! * [`message`] encodes an event once for all of its watchers
 //! * [`send_queue`] is the bounded queue to a client
-//! * [`reservation`] waits for memory
+//! * [`stored`] reads the events that are not queued
 //!
 //! **Usage.** A stream has two halves. Requests and responses are etcd's, with the events already encoded:
 //!
@@ -41,8 +41,8 @@ pub mod hub;
 mod interval_tree;
 mod message;
 mod registry;
-mod reservation;
 mod send_queue;
+mod stored;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -61,12 +61,13 @@ use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use pontoon_store::state::Reader;
 use pontoon_store::storage;
 use pontoon_store::threads::Thread;
-use tokio::sync::Notify;
+pub use stored::{EventCursor, StoredEvents};
 use tokio::time::{Instant, timeout_at};
 
 use self::hub::{Hub, Options, Owner};
-use self::send_queue::{Messages, SendQueue};
-use crate::admission::{Permit, Ticket};
+pub use self::send_queue::Messages;
+use self::send_queue::SendQueue;
+use crate::admission::{Demand, Need, Permit, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::apply::change_feed::ChangeFeed;
 use crate::raft::replica::FatalErrorSignal;
@@ -122,14 +123,7 @@ impl Watches {
                 "watch-live",
                 deliver_live(hub.clone(), feed.clone(), tick).boxed(),
             ),
-            thread(
-                "watch-past",
-                deliver_past(hub.clone(), Hub::catch_up, |hub| &hub.catch_up_signal).boxed(),
-            ),
-            thread(
-                "watch-large",
-                deliver_past(hub.clone(), Hub::read_large, |hub| &hub.large_signal).boxed(),
-            ),
+            thread("watch-past", deliver_past(hub.clone()).boxed()),
         ];
         Watches {
             running: Arc::new(Running { hub, feed, threads }),
@@ -155,6 +149,11 @@ impl Watches {
             queue,
         };
         (requests, responses)
+    }
+
+    /// See [`Hub::finish_stored`].
+    pub fn finish_stored(&self, events: &StoredEvents, read: Result<u64, Error>) -> bool {
+        self.running.hub.finish_stored(events, read)
     }
 
     /// Ends all streams when the member stops.
@@ -198,18 +197,14 @@ async fn deliver_live(hub: Arc<Hub>, feed: ChangeFeed, tick: Duration) -> storag
 }
 
 /// Delay between reads while a watcher waits for the repair of a version.
-const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Delivers historical events to unsynced watchers, one `read` at a time.
-async fn deliver_past(
-    hub: Arc<Hub>,
-    read: fn(&Hub, Instant) -> storage::Result<bool>,
-    signal: fn(&Hub) -> &Notify,
-) -> storage::Result<()> {
+/// Delivers historical events to unsynced watchers, one read at a time.
+async fn deliver_past(hub: Arc<Hub>) -> storage::Result<()> {
     loop {
-        match read(&hub, Instant::now()) {
+        match hub.catch_up(Instant::now()) {
             Ok(true) => tokio::task::yield_now().await,
-            Ok(false) => signal(&hub).notified().await,
+            Ok(false) => hub.catch_up_signal.notified().await,
             Err(error) if error.is_repairable() => tokio::time::sleep(REPAIR_POLL_INTERVAL).await,
             Err(error) => return Err(error),
         }
@@ -257,7 +252,9 @@ impl Requests {
         let caller = caller?;
         let bytes =
             WATCHER_BYTES + request.key.len() + request.range_end.len() + caller.principal().user.len();
-        let memory = self.queue.ticket().account().memory(bytes as u64, 0).await?;
+        let account = self.queue.ticket().account();
+        let mut memory = account.memory(Demand::new(Need::Lasting, bytes as u64)).await?;
+        memory.settle();
         Ok((Owner::from(&caller), memory))
     }
 

@@ -13,8 +13,9 @@ use tokio::time::Instant;
 
 use super::fan_out::{Deferred, WatchFilter};
 use super::interval_tree::{Keys, WatcherIntervalTree};
-use super::reservation::Reservation;
+use super::message::Message;
 use super::send_queue::SendQueue;
+use super::stored::StoredEvents;
 use super::sweep::{self, Position};
 use crate::admission::{OpenWatch, Permit};
 use crate::server::auth::Caller;
@@ -39,8 +40,6 @@ pub(super) struct Registry {
     pub synced: WatcherIntervalTree,
     /// Unsynced watchers that are not being served. May include watchers that have been removed.
     pub unsynced: VecDeque<u64>,
-    /// The same for those that need a large revision, which each entry names.
-    pub large: VecDeque<(u64, i64)>,
     /// Synced watchers have received every event up to this revision.
     pub revision: i64,
     next_number: u64,
@@ -77,24 +76,9 @@ pub(super) struct Watcher {
     waiting_since: u64,
     /// The revision of the last event that was queued for it.
     pub last_sent: i64,
-    /// The memory for its next events, if it had to wait for that.
-    pub reservation: Option<Box<Reservation>>,
     /// The memory of the watcher itself.
     _memory: Permit,
     _count: OpenWatch,
-}
-
-impl Watcher {
-    /// Whether it can receive historical events. If not, the catch-up thread is notified when it can.
-    pub fn is_ready(&mut self) -> bool {
-        self.queue.has_room_or_notify() && self.reservation.as_mut().is_none_or(|memory| memory.is_granted())
-    }
-
-    /// Makes it wait for the memory of its events up to `revision`.
-    pub fn reserve(&mut self, revision: i64, bytes: usize, fragment_bytes: usize) {
-        let message_bytes = if self.fragment { fragment_bytes } else { bytes };
-        self.reservation = Some(Box::new(self.queue.reserve(revision, bytes, message_bytes)));
-    }
 }
 
 /// The user who owns a watcher. Empty if authentication is disabled.
@@ -159,7 +143,6 @@ impl Registry {
             watchers: ById::default(),
             synced: WatcherIntervalTree::default(),
             unsynced: VecDeque::new(),
-            large: VecDeque::new(),
             revision,
             next_number: 0,
             turn: 0,
@@ -188,7 +171,6 @@ impl Registry {
             && self.watchers.is_empty()
             && self.synced.is_empty()
             && self.unsynced.is_empty()
-            && self.large.is_empty()
     }
 
     /// Allocates a number for a stream or watcher. Numbers are never reused.
@@ -235,7 +217,6 @@ impl Registry {
             is_synced: false,
             waiting_since: self.turn,
             last_sent: 0,
-            reservation: None,
             _memory: memory,
             _count: OpenWatch::new(stream.queue.ticket().account()),
         })
@@ -307,11 +288,24 @@ impl Registry {
             return;
         };
         watcher.filter.next = deferred.first;
-        watcher.reservation = None;
         match deferred.large {
             _ if watcher.is_synced => self.mark_unsynced(number),
-            Some(revision) => self.large.push_back((number, revision)),
+            Some(revision) => self.queue_stored(number, revision),
             None => self.unsynced.push_back(number),
+        }
+    }
+
+    /// Leaves the events of an unsynced watcher up to `last` to its stream. The watcher waits meanwhile.
+    pub fn queue_stored(&self, number: u64, last: i64) {
+        if let Some(watcher) = self.watchers.get(&number) {
+            watcher.queue.push(Message::stored(StoredEvents {
+                watcher: number,
+                watch_id: watcher.id,
+                keys: watcher.keys.clone(),
+                filter: watcher.filter,
+                last,
+                fragment: watcher.fragment,
+            }));
         }
     }
 
@@ -323,7 +317,6 @@ impl Registry {
         };
         if watcher.filter.next <= last {
             watcher.filter.next = last + 1;
-            watcher.reservation = None;
             watcher.waiting_since = self.turn;
         }
         if watcher.filter.next <= self.revision {
@@ -359,7 +352,7 @@ impl Registry {
             let Some(watcher) = self.watchers.get_mut(number) else {
                 return false;
             };
-            let is_ready = watcher.is_ready();
+            let is_ready = watcher.queue.has_room_or_notify();
             if is_ready {
                 let position = Position {
                     next: watcher.filter.next,

@@ -15,8 +15,7 @@ use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use super::message::Message;
-use super::reservation::Reservation;
-use crate::admission::{Permit, Ticket};
+use crate::admission::{Need, Permit, Ticket};
 
 /// The base limit of a client's queue, in bytes.
 const LIMIT: usize = 1 << 20;
@@ -66,7 +65,9 @@ impl Inner {
 
     /// Acquires the memory for the messages and for `more` bytes, unless that would mean waiting.
     fn cover(&mut self, more: usize) -> bool {
-        let is_covered = self.memory.try_grow_to(charge(self.bytes + self.taken + more));
+        // The events are in the store too, so they do not need the pool's reserve.
+        let needed = charge(self.bytes + self.taken + more);
+        let is_covered = self.memory.try_grow_to(Need::Lasting, needed);
         self.is_short |= !is_covered && self.bytes > 0;
         is_covered
     }
@@ -131,8 +132,8 @@ impl Queue {
 pub enum Refusal {
     /// The client must read first.
     Full,
-    /// The queue is empty, but the pool does not have this many bytes.
-    NoMemory(usize),
+    /// The queue is empty, but the pool has no memory.
+    NoMemory,
 }
 
 impl SendQueue {
@@ -163,20 +164,6 @@ impl SendQueue {
     /// The ticket of the stream's request.
     pub fn ticket(&self) -> &Ticket {
         &self.ticket
-    }
-
-    /// Requests memory for the events up to `revision`, in messages of at most `message_bytes`.
-    pub fn reserve(&self, revision: i64, bytes: usize, message_bytes: usize) -> Reservation {
-        // The queue's own contents may use up the part that the ticket covers.
-        let charged = charge(bytes + Ticket::SMALL_BYTES as usize);
-        let peak = charged + bytes.min(message_bytes) as u64 * self.ticket.extra_copies();
-        Reservation::new(
-            self.ticket.account().clone(),
-            revision,
-            charged,
-            peak,
-            self.catch_up_signal.clone(),
-        )
     }
 
     /// Sets the limit according to the number of watchers.
@@ -218,14 +205,10 @@ impl SendQueue {
     pub fn offer(
         &self,
         messages: impl IntoIterator<Item = Message> + AsRef<[Message]>,
-        reserved: Option<Permit>,
     ) -> Result<Option<Waker>, Refusal> {
         let mut inner = self.lock();
-        // Events with a reservation were read when there was space, and are too costly to read again.
-        match reserved {
-            Some(permit) => inner.memory.merge(permit),
-            None if inner.bytes >= inner.limit => return Err(Refusal::Full),
-            None => {}
+        if inner.bytes >= inner.limit {
+            return Err(Refusal::Full);
         }
         let size = messages.as_ref().iter().map(Message::size).sum();
         if !inner.cover(size) {
@@ -233,7 +216,7 @@ impl SendQueue {
             return Err(if inner.is_short {
                 Refusal::Full
             } else {
-                Refusal::NoMemory(size)
+                Refusal::NoMemory
             });
         }
         messages.into_iter().for_each(|message| inner.add(message));
@@ -268,6 +251,7 @@ impl SendQueue {
         let mut taken = Messages::new();
         let mut size = 0;
         while size < bytes
+            && taken.last().is_none_or(|last| last.as_stored().is_none())
             && let Some(message) = inner.queue.pop()
         {
             size += message.size();
@@ -347,7 +331,7 @@ mod tests {
     fn the_waiting_task_is_woken_for_the_first_message() {
         let queue = SendQueue::new(Ticket::default(), Arc::default());
         assert!(take(&queue, 1).is_pending());
-        let wakes = (1..=3).map(|revision| queue.offer([message(revision)], None).unwrap().is_some());
+        let wakes = (1..=3).map(|revision| queue.offer([message(revision)]).unwrap().is_some());
         assert_eq!(wakes.collect::<Vec<_>>(), [true, false, false]);
     }
 

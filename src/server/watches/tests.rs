@@ -147,7 +147,7 @@ impl World {
         while !self.undispatched.is_empty() {
             self.dispatch();
         }
-        while self.hub.catch_up(self.now).unwrap() || self.hub.read_large(self.now).unwrap() {}
+        while self.hub.catch_up(self.now).unwrap() {}
     }
 
     fn open(&self) -> Client {

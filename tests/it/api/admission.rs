@@ -6,8 +6,9 @@ use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleGrantPermissionRequest, DeleteRangeRequest, RangeRequest, TxnRequest,
+    AuthRoleAddRequest, AuthRoleGrantPermissionRequest, PutRequest, RequestOp, TxnRequest,
 };
+use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
@@ -15,11 +16,13 @@ use tonic::{Code, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::{self, Http};
+use crate::support::leases::Leases;
 use crate::support::process::{free_port, wait_for};
 use crate::support::rpc::{channel, everything, op, put_request};
+use crate::support::watcher::{WatchStream, watch};
 
 const MIB: usize = 1 << 20;
-const SMALL_MEMORY: &[&str] = &["--memory-limit=128MiB", "--cache-bytes=64MiB"];
+const SMALL_MEMORY: &[&str] = &["--memory-limit=64MiB"];
 const USED: &str = r#"pontoon_admission_used{pool="memory"}"#;
 const WAITS: &str = r#"pontoon_admission_waits_total{pool="memory"}"#;
 const EVICTIONS: &str = "pontoon_admission_evictions_total";
@@ -27,11 +30,6 @@ const EVICTIONS: &str = "pontoon_admission_evictions_total";
 /// A member with about 25 MiB for requests, and this many values of 1 MiB.
 async fn small_member(values: usize) -> Cluster {
     let cluster = Cluster::start_with(1, SMALL_MEMORY).await;
-    fill(&cluster, values).await;
-    cluster
-}
-
-async fn fill(cluster: &Cluster, values: usize) {
     for number in 0..values {
         cluster
             .client(0)
@@ -39,21 +37,27 @@ async fn fill(cluster: &Cluster, values: usize) {
             .await
             .unwrap();
     }
+    cluster
 }
 
 fn kv(cluster: &Cluster) -> KvClient<Channel> {
     KvClient::new(channel(&cluster.members[0].client_url)).max_decoding_message_size(usize::MAX)
 }
 
-/// Reads up to `limit` keys on a new connection, and returns their number.
-async fn list(cluster: &Cluster, limit: i64) -> Result<usize, Status> {
-    let response = kv(cluster)
-        .range(RangeRequest {
-            limit,
-            ..everything()
-        })
-        .await?;
-    Ok(response.into_inner().kvs.len())
+/// Reads all keys on a new connection, and returns their number.
+async fn list(cluster: &Cluster) -> Result<usize, Status> {
+    Ok(kv(cluster).range(everything()).await?.into_inner().kvs.len())
+}
+
+/// Creates watches, which must all succeed, until that has taken the memory of a stalled connection.
+async fn await_eviction(cluster: &Cluster) {
+    wait_for(PATIENCE, "a connection to be closed", || async {
+        let mut stream = WatchStream::open(&cluster.members[0].client_url).await.unwrap();
+        assert!(!stream.create(watch("k", "", 0)).await.canceled);
+        (cluster.metric(0, EVICTIONS).await > 0).then_some(())
+    })
+    .await;
+    cluster.await_logged(0, "its client holds the most memory").await;
 }
 
 async fn await_used(cluster: &Cluster, is_expected: impl Fn(usize) -> bool) {
@@ -64,136 +68,123 @@ async fn await_used(cluster: &Cluster, is_expected: impl Fn(usize) -> bool) {
 }
 
 #[test(multi_thread)]
-async fn response_that_exceeds_the_memory_is_refused_on_every_api() {
-    let cluster = small_member(30).await;
-    let refused = list(&cluster, 0).await.unwrap_err();
-    assert_eq!(refused.code(), Code::ResourceExhausted);
-    assert!(refused.message().contains("--memory-limit"), "{refused}");
-
-    let txn = TxnRequest {
-        success: vec![op(Op::RequestRange(everything()))],
-        ..TxnRequest::default()
-    };
-    assert_eq!(
-        kv(&cluster).txn(txn).await.map(drop).unwrap_err().message(),
-        refused.message()
-    );
-    let url = &cluster.members[0].client_url;
-    for response in [
-        http::get(url, "/kv/k?prefix").await,
-        http::post(url, "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).await,
-    ] {
-        assert_eq!(response.status, 429);
-        assert!(response.text().contains(refused.message()));
-    }
-    assert_eq!(list(&cluster, 20).await.unwrap(), 20);
-
-    let delete = DeleteRangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        prev_kv: true,
-    };
-    let dropped = kv(&cluster).delete_range(delete).await.map(drop).unwrap_err();
-    assert!(dropped.message().contains("the write was applied"), "{dropped}");
-    assert_eq!(list(&cluster, 0).await.unwrap(), 0);
-    await_used(&cluster, |used| used < MIB).await;
-}
-
-#[test(multi_thread)]
 #[ignore = "timing"]
 async fn concurrent_lists_wait_for_memory_and_succeed() {
     let cluster = small_member(10).await;
-    for listed in join_all((0..30).map(|_| list(&cluster, 0))).await {
+    for listed in join_all((0..60).map(|_| list(&cluster))).await {
         assert_eq!(listed.unwrap(), 10);
     }
     assert!(cluster.metric(0, WAITS).await > 0);
     await_used(&cluster, |used| used < MIB).await;
 }
 
+/// Sends the same bytes on many connections, and reads nothing.
+async fn stall(cluster: &Cluster, connections: usize, request: &str) -> Vec<Http> {
+    let send = |_| async {
+        let mut client = Http::connect(&cluster.members[0].client_url).await;
+        client.send(request).await;
+        client
+    };
+    join_all((0..connections).map(send)).await
+}
+
 #[test(multi_thread)]
 #[ignore = "timing"]
-async fn unread_response_is_evicted_when_its_memory_is_needed() {
+async fn unread_responses_are_evicted_when_their_memory_is_needed() {
     let cluster = small_member(10).await;
-    let mut stalled = Http::connect(&cluster.members[0].client_url).await;
-    stalled.ask("GET", "/kv/k?prefix", &[], b"").await;
-    assert_eq!(stalled.head().await.unwrap().status, 200);
-
-    cluster.client(0).put("small", "v").await.unwrap();
-    assert_eq!(cluster.metric(0, EVICTIONS).await, 0);
-    assert_eq!(list(&cluster, 10).await.unwrap(), 10);
-    assert_eq!(cluster.metric(0, EVICTIONS).await, 1);
-    cluster.await_logged(0, "closed a client connection").await;
+    let _stalled = stall(
+        &cluster,
+        60,
+        "GET /kv/k?prefix HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    )
+    .await;
+    await_eviction(&cluster).await;
 }
 
 #[test(multi_thread)]
 #[ignore = "timing"]
 async fn half_sent_requests_are_evicted_when_their_memory_is_needed() {
-    let cluster = small_member(10).await;
-    let mut stalled = Vec::new();
-    for _ in 0..10 {
-        let mut client = Http::connect(&cluster.members[0].client_url).await;
-        client
-            .send(format!(
-                "PUT /kv/x HTTP/1.1\r\nHost: localhost\r\nContent-Length: {MIB}\r\n\r\nv"
-            ))
-            .await;
-        stalled.push(client);
+    let length = format!("Content-Length: {MIB}\r\n\r\nv");
+    let chunked = format!(
+        "Transfer-Encoding: chunked\r\n\r\n{MIB:x}\r\n{}",
+        "v".repeat(MIB - 1)
+    );
+    for rest in [length, chunked] {
+        let cluster = small_member(0).await;
+        let _stalled = stall(
+            &cluster,
+            30,
+            &format!("PUT /kv/x HTTP/1.1\r\nHost: localhost\r\n{rest}"),
+        )
+        .await;
+        await_eviction(&cluster).await;
     }
-    await_used(&cluster, |used| used > 20 * MIB).await;
-    assert_eq!(list(&cluster, 0).await.unwrap(), 10);
-    assert!(cluster.metric(0, EVICTIONS).await > 0);
 }
 
 #[test(multi_thread)]
 #[ignore = "timing"]
-async fn half_sent_chunked_bodies_are_evicted_when_their_memory_is_needed() {
-    let cluster = small_member(10).await;
-    let mut stalled = Vec::new();
-    for _ in 0..10 {
-        let mut client = Http::connect(&cluster.members[0].client_url).await;
-        let head = "PUT /kv/x HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n";
-        client
-            .send(format!("{head}{MIB:x}\r\n{}", "v".repeat(MIB - 1)))
-            .await;
-        stalled.push(client);
-    }
-    await_used(&cluster, |used| used > 20 * MIB).await;
-    assert_eq!(list(&cluster, 0).await.unwrap(), 10);
-    assert!(cluster.metric(0, EVICTIONS).await > 0);
+async fn full_member_serves_its_clients_and_probes_but_refuses_new_watches() {
+    let cluster = small_member(0).await;
+    let url = &cluster.members[0].client_url;
+    let mut client = cluster.client(0);
+    client.put("large", &"v".repeat(100_000)).await.unwrap();
+    let lease = Leases::new(url).grant(0, 300).await.unwrap().id;
+    let mut watches = WatchStream::open(url).await.unwrap();
+    while !watches.create(watch(&"k".repeat(20_000), "", 0)).await.canceled {}
+
+    client.put("small", "v").await.unwrap();
+    assert_eq!(client.get("large").await.unwrap().unwrap().len(), 100_000);
+    let mut renewals = Leases::new(url).open().await.unwrap();
+    assert_eq!(renewals.renew(lease).await.unwrap().ttl, 300);
+    assert_eq!(http::get(url, "/health").await.status, 200);
+    assert_eq!(cluster.metric(0, EVICTIONS).await, 0);
 }
 
-/// A transaction that puts a value under `written`, and then gets `key` several times.
-fn put_and_get(bytes: usize, key: &'static str, revision: i64, times: usize) -> TxnRequest {
-    let get = RangeRequest {
-        key: key.into(),
-        revision,
-        ..RangeRequest::default()
-    };
-    let mut success = vec![op(Op::RequestPut(put_request(b"written", &vec![0; bytes])))];
-    success.resize(1 + times, op(Op::RequestRange(get)));
-    TxnRequest {
-        success,
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn write_reserves_the_previous_values_that_it_returns() {
+    let cluster = small_member(45).await;
+    let replace = |numbers: std::ops::Range<usize>| TxnRequest {
+        success: Vec::from_iter(numbers.map(|number| {
+            op(Op::RequestPut(PutRequest {
+                prev_kv: true,
+                ..put_request(format!("k{number}").as_bytes(), b"small")
+            }))
+        })),
         ..TxnRequest::default()
+    };
+    let refused = kv(&cluster).txn(replace(0..45)).await.map(drop).unwrap_err();
+    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+
+    let write = async |number| kv(&cluster).txn(replace(number..number + 1)).await;
+    for response in join_all((0..45).map(write)).await {
+        assert!(response.unwrap().get_ref().encoded_len() > MIB);
     }
 }
 
 #[test(multi_thread)]
-#[ignore = "timing"]
-async fn write_reserves_the_values_that_it_returns() {
-    let cluster = small_member(2).await;
-    cluster.client(0).put("k0", "small").await.unwrap();
-    for txn in [put_and_get(MIB, "written", 0, 50), put_and_get(1, "k0", 2, 50)] {
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+async fn transaction_with_a_million_operations_is_rejected_before_it_is_decoded() {
+    let cluster = small_member(0).await;
+    let flat = TxnRequest {
+        success: vec![RequestOp::default(); 1_000_000],
+        ..TxnRequest::default()
+    };
+    let nested = TxnRequest {
+        success: vec![op(Op::RequestTxn(flat.clone()))],
+        ..TxnRequest::default()
+    };
+    for (txn, error) in [(flat, "too many operations"), (nested, "request is too large")] {
         let refused = kv(&cluster).txn(txn).await.map(drop).unwrap_err();
-        assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+        assert!(refused.message().contains(error), "{refused}");
     }
-    assert_eq!(cluster.client(0).get("written").await.unwrap(), None);
-
-    let client = kv(&cluster);
-    let write = |_| async { client.clone().txn(put_and_get(1, "k1", 0, 1)).await.map(drop) };
-    join_all((0..100).map(write))
-        .await
-        .into_iter()
-        .for_each(Result::unwrap);
+    let process = cluster.members[0].process_id().unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+    let kib = |name| -> usize {
+        let field = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        field.split_whitespace().next().unwrap().parse().unwrap()
+    };
+    assert!(kib("VmHWM:") - kib("RssFile:") < 64 << 10, "{status}");
 }
 
 #[test(multi_thread)]
@@ -322,17 +313,15 @@ async fn canceled_requests_do_not_close_their_connection() {
 #[test(multi_thread)]
 #[ignore = "timing"]
 async fn unfinished_metadata_is_charged_and_evicted() {
-    let cluster = small_member(10).await;
+    let cluster = small_member(0).await;
     // In HPACK, a field `x` with a value of 16,383 bytes.
     let field = [&b"\x00\x01x\x7f\x80\x7f"[..], &[b'v'; 16_383]].concat();
     let mut frames = frame(HEADERS, 0, 1, b"\x82\x86\x84");
     for part in field.repeat(50).chunks(16_384) {
         frames.extend(frame(CONTINUATION, 0, 1, part));
     }
-    let _stalled = join_all((0..7).map(|_| send_frames(&cluster, &frames))).await;
-    await_used(&cluster, |used| used > 20 * MIB).await;
-    assert_eq!(list(&cluster, 0).await.unwrap(), 10);
-    assert!(cluster.metric(0, EVICTIONS).await > 0);
+    let _stalled = join_all((0..60).map(|_| send_frames(&cluster, &frames))).await;
+    await_eviction(&cluster).await;
 }
 
 #[test(multi_thread)]
@@ -362,17 +351,14 @@ async fn unfinished_tls_handshakes_are_charged_and_evicted() {
     cluster.set_flags(&[SMALL_MEMORY, &[&urls, "--auto-tls"]].concat());
     cluster.spawn(0);
     cluster.await_ready().await;
-    fill(&cluster, 10).await;
     let mut stalled = Vec::new();
-    for _ in 0..180 {
+    for _ in 0..400 {
         let mut client = TcpStream::connect(&address).await.unwrap();
         // The start of a record with a ClientHello.
         client.write_all(b"\x16\x03\x01\x10\x00\x01").await.unwrap();
         stalled.push(client);
     }
-    await_used(&cluster, |used| used > 20 * MIB).await;
-    assert_eq!(list(&cluster, 0).await.unwrap(), 10);
-    assert!(cluster.metric(0, EVICTIONS).await > 0);
+    await_eviction(&cluster).await;
 }
 
 #[test(multi_thread)]
@@ -393,7 +379,7 @@ async fn metrics_port_bounds_unread_scrapes_and_keeps_no_idle_connections() {
     let scrape = |stream| frame(HEADERS, 5, stream, b"\x82\x86\x04\x08/metrics\x01\x09localhost");
     let frames = Vec::from_iter((1..2000).step_by(2).flat_map(scrape));
     let _unread = send_frames_to(&address, &frames).await;
-    cluster.await_logged(0, "closed a client connection").await;
+    cluster.await_logged(0, "refused a request").await;
     assert_eq!(http::get(&url, "/metrics").await.status, 200);
 }
 

@@ -10,5 +10,6 @@ mod http;
 mod lease;
 mod maintenance;
 mod range_stream;
+mod streamed;
 mod watch;
 mod websocket;

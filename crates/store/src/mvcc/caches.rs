@@ -65,14 +65,14 @@ impl Store {
         }
     }
 
-    /// Empties the caches and keeps them empty, or lets them fill again.
-    pub fn set_caches_suspended(&self, is_suspended: bool) {
-        if self.are_caches_suspended.swap(is_suspended, Relaxed) != is_suspended {
+    /// Limits each cache to this percentage of its configured size.
+    pub fn set_cache_percent(&self, percent: usize) {
+        if self.cache_percent.swap(percent, Relaxed) != percent {
             // The items are freed after the locks are released.
-            let _pairs = self.cache().reset(self.cache_limit(self.options.cache_bytes));
+            let _pairs = self.cache().set_limit(self.cache_limit(self.options.cache_bytes));
             let _ranges = self
                 .encoded_ranges()
-                .reset(self.cache_limit(self.options.encoded_range_bytes));
+                .set_limit(self.cache_limit(self.options.encoded_range_bytes));
             self.evict_recent();
         }
     }
@@ -96,10 +96,6 @@ impl Store {
     }
 
     fn cache_limit(&self, configured: usize) -> usize {
-        if self.are_caches_suspended.load(Relaxed) {
-            0
-        } else {
-            configured
-        }
+        configured.saturating_mul(self.cache_percent.load(Relaxed)) / 100
     }
 }

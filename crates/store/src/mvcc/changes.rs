@@ -59,10 +59,9 @@ impl View {
         })
     }
 
-    /// Iterates over the events starting at main revision `from`, without holding a whole revision in memory.
-    /// Each comes with whether its version is damaged, in which case it has no value.
-    pub fn events_from(&self, from: i64) -> impl Iterator<Item = Result<(Event, bool)>> {
-        let mut after = Revision::end_of(from.max(1) - 1);
+    /// Iterates over the events after a change, without holding a whole revision in memory. Each comes with its
+    /// position, and with whether its version is damaged, in which case it has no value.
+    pub fn events_after(&self, mut after: Revision) -> impl Iterator<Item = Result<(Revision, Event, bool)>> {
         let mut entries = Vec::new().into_iter();
         std::iter::from_fn(move || {
             if entries.len() == 0 {
@@ -74,9 +73,9 @@ impl View {
             let entry = entries.next()?;
             after = entry.revision();
             Some(Ok(match entry {
-                Entry::Intact(version) => (event(version.tombstone, version.kv), false),
+                Entry::Intact(version) => (after, event(version.tombstone, version.kv), false),
                 Entry::Damaged(Placeholder { key, meta, .. }) => {
-                    (event(meta.is_tombstone(), meta.without_value(&key)), true)
+                    (after, event(meta.is_tombstone(), meta.without_value(&key)), true)
                 }
             }))
         })
@@ -324,7 +323,9 @@ mod tests {
                 expected(changes.last),
                 "from {from}, enough {enough}"
             );
-            let streamed = view.events_from(from).map(|event| event.unwrap().0);
+            let streamed = view
+                .events_after(Revision::end_of(from.max(1) - 1))
+                .map(|event| event.unwrap().1);
             assert_eq!(streamed.collect::<Vec<_>>(), expected(view.revision()));
             let is_all = changes.last == view.revision();
             assert!(is_all || changes.last >= from, "at least one revision");

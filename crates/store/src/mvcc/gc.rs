@@ -210,7 +210,7 @@ impl Persister {
     /// be found again.
     fn start_gc(&self) -> Option<GcTask> {
         let inner = self.store.read();
-        let pinned = self.store.pins().keys().next().copied();
+        let pinned = self.store.oldest_pin();
         let compacted = pinned.map_or(inner.published.compacted, |pinned| {
             pinned.min(inner.published.compacted)
         });
@@ -258,7 +258,7 @@ impl Persister {
         keys: usize,
     ) -> GcTask {
         let mut inner = self.store.lock();
-        let oldest_read = self.store.pins().keys().next().copied();
+        let oldest_read = self.store.oldest_pin();
         assert!(
             compacted <= oldest_read.unwrap_or(inner.published.compacted),
             "collecting up to revision {compacted} would remove versions that can be read"

@@ -65,7 +65,7 @@ impl KeyRange {
     }
 
     /// The part of the range after a key.
-    pub(super) fn rest_after(&self, key: SplitKey<'_>) -> KeyRange {
+    pub(crate) fn rest_after(&self, key: SplitKey<'_>) -> KeyRange {
         KeyRange {
             start: Bound::Excluded(key.to_bytes()),
             end: self.end.clone(),

@@ -66,7 +66,7 @@ mod write_budget;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, ControlFlow};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use arc_swap::ArcSwap;
@@ -91,7 +91,7 @@ pub use self::key_range::KeyRange;
 pub use self::lease_index::ATTACHMENT_BYTES;
 use self::lease_index::LeaseKeyIndex;
 pub use self::persist::Persister;
-pub use self::read_budget::{MemoryMeter, ReadBudget, SLICE_BYTES};
+pub use self::read_budget::{ReadBudget, SLICE_BYTES};
 use self::revision::INITIAL_REVISION;
 pub use self::revision::{NEVER_COMPACTED, Revision};
 pub use self::snapshot::{
@@ -160,8 +160,8 @@ pub trait Versions {
     /// come from `find`.
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()>;
 
-    /// Charges memory to the [meter](MemoryMeter) of the read, if it has one.
-    fn spend_memory(&self, _response: usize, _scratch: usize) -> Result<()> {
+    /// Charges bytes that the read has copied from the index. Fails if they exceed its budget.
+    fn spend_bytes(&self, _bytes: usize) -> Result<()> {
         Ok(())
     }
 
@@ -191,8 +191,8 @@ pub struct Store {
     footprint: AtomicU64,
     cache: Mutex<ClockCache<KeyValue>>,
     encoded_ranges: Mutex<ClockCache<EncodedSegment>>,
-    /// See [`Store::set_caches_suspended`].
-    are_caches_suspended: AtomicBool,
+    /// See [`Store::set_cache_percent`].
+    cache_percent: AtomicUsize,
     /// The compacted revisions that views have pinned, each with its reference count.
     pins: Mutex<BTreeMap<i64, usize>>,
     /// The requested pace of garbage collection.

@@ -42,7 +42,7 @@ impl Store {
             engine: ArcSwap::from_pointee(engine),
             cache: Mutex::new(ClockCache::for_pairs(options.cache_bytes)),
             encoded_ranges: Mutex::new(encoded_range_cache::cache(options.encoded_range_bytes)),
-            are_caches_suspended: AtomicBool::new(false),
+            cache_percent: 100.into(),
             options,
             pins: Mutex::new(BTreeMap::new()),
             gc_pace: Mutex::default(),

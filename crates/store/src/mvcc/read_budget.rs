@@ -24,17 +24,6 @@ pub struct ReadBudget {
     /// If set, the read is a bulk read and this callback runs after each slice. A bulk read does not fill the
     /// cache of key-value pairs.
     pub pause: Option<Arc<dyn Fn() + Send + Sync>>,
-    /// If this denies memory, the read also fails with that error.
-    pub memory: Option<Arc<dyn MemoryMeter>>,
-}
-
-/// Grants memory to a running read. It must not block, because the read may hold the store's lock.
-pub trait MemoryMeter: Send + Sync {
-    /// Adds bytes of the response, and bytes that only the read itself needs.
-    fn try_add(&self, response: usize, scratch: usize) -> bool;
-
-    /// Records the likely size of the whole response, after a denial.
-    fn expect(&self, response: usize);
 }
 
 /// Calls `read` with consecutive slices of `items`, each at most `max_len` long. `read` returns the number of

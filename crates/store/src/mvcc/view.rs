@@ -49,6 +49,11 @@ impl Store {
     pub fn open_views(&self) -> usize {
         self.pins().values().sum()
     }
+
+    /// The revision beyond which the open views prevent garbage collection.
+    pub fn oldest_pin(&self) -> Option<i64> {
+        self.pins().keys().next().copied()
+    }
 }
 
 /// The store at one revision. Its versions are retained until the view is dropped.
@@ -166,32 +171,25 @@ impl Versions for View {
             Caching::of(revisions)
         };
         in_slices(revisions, VERSIONS_PER_LOCK, |slice| {
-            self.check_budget()?;
+            // A slice is far too large if its values are much larger than the earlier ones.
+            let max_bytes = self.bytes_left()?.saturating_add(SLICE_BYTES);
             let mut bytes = 0;
-            let mut unspent = 0;
-            let mut spent = Ok(());
+            let mut visited = 0;
             self.store
                 .load_each(|| self.store.read(), slice, caching, &mut |pair| {
-                    bytes += pair::max_encoded_len(pair);
-                    unspent += pair::max_encoded_len(pair);
-                    // A slice is far too large if its values are much larger than the earlier ones.
-                    if unspent > SLICE_BYTES && spent.is_ok() {
-                        spent = self.spend_pairs(std::mem::take(&mut unspent), pair::max_encoded_len(pair));
-                    }
-                    if spent.is_ok() {
+                    if bytes <= max_bytes {
+                        bytes += pair::max_encoded_len(pair);
+                        visited += 1;
                         visit(pair);
                     }
                 })?;
-            spent?;
-            self.spend_pairs(unspent, bytes / slice.len())?;
             self.end_slice(bytes);
-            Ok(bytes)
+            (visited == slice.len()).then_some(bytes).ok_or(Error::OverBudget)
         })
     }
 
-    /// One pair is not charged as memory: a compare drops it before it loads the next.
     fn load(&self, revision: Revision) -> Result<KeyValue> {
-        self.check_budget()?;
+        self.bytes_left()?;
         let caching = if self.is_bulk() {
             Caching::Bypass
         } else {
@@ -206,11 +204,9 @@ impl Versions for View {
         Ok(found)
     }
 
-    fn spend_memory(&self, response: usize, scratch: usize) -> Result<()> {
-        match &self.budget.memory {
-            Some(meter) if !meter.try_add(response, scratch) => Err(Error::OverBudget),
-            _ => Ok(()),
-        }
+    fn spend_bytes(&self, bytes: usize) -> Result<()> {
+        self.loaded_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.bytes_left().map(drop)
     }
 }
 
@@ -220,34 +216,27 @@ impl View {
         self
     }
 
-    /// Returns a view whose range reads see the store immediately after `change`, or `None` if this view does
-    /// not retain the necessary versions.
-    pub fn upto(mut self, change: Revision) -> Option<View> {
-        self.upto = change;
-        // Compacting to a revision keeps the state at the end of that revision, but not the intermediate
-        // states.
-        let retained = Revision::end_of(self.compacted)..=Revision::end_of(self.revision);
-        retained.contains(&change).then_some(self)
+    /// Makes range reads see the store immediately after `change`. Returns `None` if this view does not
+    /// [retain](Self::retains) that state.
+    pub fn move_to(&mut self, change: Revision) -> Option<()> {
+        self.retains(change).then(|| self.upto = change)
+    }
+
+    /// Whether the state immediately after `change` is readable. Compacting to a revision keeps the state at the
+    /// end of that revision, but not the intermediate states.
+    pub fn retains(&self, change: Revision) -> bool {
+        (Revision::end_of(self.compacted)..=Revision::end_of(self.revision)).contains(&change)
     }
 
     pub(super) fn is_bulk(&self) -> bool {
         self.budget.pause.is_some()
     }
 
-    pub(super) fn check_budget(&self) -> Result<()> {
-        match self.budget.max_bytes {
-            Some(max) if self.loaded_bytes.load(Ordering::Relaxed) > max => Err(Error::OverBudget),
-            _ => Ok(()),
-        }
-    }
-
-    /// Charges the memory of key-value pairs that have about `typical` bytes each.
-    pub(super) fn spend_pairs(&self, bytes: usize, typical: usize) -> Result<()> {
-        let spent = self.spend_memory(bytes, 0);
-        if let (Err(_), Some(meter)) = (&spent, &self.budget.memory) {
-            meter.expect(typical.saturating_mul(self.collected_keys.load(Ordering::Relaxed)));
-        }
-        spent
+    /// How many more bytes the read may load. Fails if it has exceeded its budget.
+    pub(super) fn bytes_left(&self) -> Result<usize> {
+        let max = self.budget.max_bytes.unwrap_or(u64::MAX);
+        let left = max.checked_sub(self.loaded_bytes.load(Ordering::Relaxed));
+        Ok(usize::try_from(left.ok_or(Error::OverBudget)?).unwrap_or(usize::MAX))
     }
 
     /// Charges a slice to the budget, and pauses a bulk read. The caller must not hold a lock.

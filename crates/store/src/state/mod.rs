@@ -83,14 +83,15 @@ use self::outcome::ApplyError;
 pub use self::outcome::{ApplyOutcome, EntryPosition, Lease, LeaseChange, LeaseChanges, TokenChange};
 pub use self::parent::with_parent;
 pub use self::range::chunks::{RangeChunks, is_in_key_order};
+pub use self::range::cursor::RangeCursor;
 pub use self::range::read_size::ReadSize;
-pub use self::range::{EncodedRange, ReadError};
+pub use self::range::{ReadError, range_upto};
 pub use self::reader::Reader;
 pub use self::txn::{defers_prev_kvs, has_deferred_prev_kvs};
 pub use crate::mvcc::{
-    Changes, DIGEST_VERSION, DefragResult, GcPace, MemoryMeter, Options, Persister, ReadBudget, Revision,
-    SLICE_BYTES, SnapshotRecord, SnapshotSource, Store, StoredRecord, UsageScan, Version, View, WriteBudget,
-    repair, snapshot_records, with_raft_meta, without_checksums,
+    Changes, DIGEST_VERSION, DefragResult, GcPace, Options, Persister, ReadBudget, Revision, SLICE_BYTES,
+    SnapshotRecord, SnapshotSource, Store, StoredRecord, UsageScan, Version, View, WriteBudget, repair,
+    snapshot_records, with_raft_meta, without_checksums,
 };
 use crate::storage::{self, Engine, ValuePointer};
 

@@ -18,11 +18,11 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use super::auth::Auth;
 use super::counts::OpCounts;
 use super::outcome::{Lease, header};
+use super::range::ReadError;
 use super::range::chunks::RangeChunks;
 use super::range::read_size::{self, ReadSize};
-use super::range::{EncodedRange, ReadError};
 use super::{alarm, cluster, feature_level, lease, range, txn};
-use crate::mvcc::{CacheUsage, GcPace, ReadBudget, Revision, Store, Versions, View};
+use crate::mvcc::{CacheUsage, GcPace, ReadBudget, Store, Versions, View};
 use crate::storage::{self, keys};
 
 /// Reads the published state. Cheap to clone, and remains valid when a snapshot is installed.
@@ -88,31 +88,18 @@ impl Reader {
         Ok(response)
     }
 
-    /// Reads a range as it was immediately after the change `upto`, even if that revision has been compacted
-    /// since `pinned` was taken. The response has no header.
-    pub fn pinned_range(
-        &self,
-        pinned: &View,
-        request: &RangeRequest,
-        upto: Revision,
-    ) -> Result<RangeResponse, ReadError> {
-        // A snapshot may have replaced the pinned store.
-        let view = pinned.extended().upto(upto).or_else(|| self.view().upto(upto));
-        let view = view.ok_or(Error::Compacted)?.with_budget(self.budget.clone());
-        Ok(range::range(&view, request, upto.main)?)
-    }
-
-    /// Reads a range and appends its encoded key-value pairs to `kvs`. Also returns the revision for the
-    /// header.
+    /// Like [`range`](Self::range), but appends the encoded key-value pairs to `kvs` instead of returning them.
     pub fn encoded_range(
         &self,
         request: &RangeRequest,
-        kvs: BytesMut,
-    ) -> Result<(i64, EncodedRange), ReadError> {
+        kvs: &mut BytesMut,
+    ) -> Result<RangeResponse, ReadError> {
         self.check_readable()?;
         let view = self.view();
         let at = range::revision_of(request, &view)?;
-        Ok((view.revision(), range::encode_range(&view, request, at, kvs)?))
+        let mut response = range::encode_range(&view, request, at, kvs)?;
+        response.header = header(view.revision());
+        Ok(response)
     }
 
     /// Reads a range as a stream of responses. The request must satisfy

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::MutexGuard;
 use std::time::Duration;
 
-use pontoon_store::mvcc::Versions;
+use pontoon_store::mvcc::{Revision, Versions};
 use pontoon_store::storage;
 use tokio::time::Instant;
 
@@ -12,6 +12,7 @@ use super::live::{Enqueued, mod_revision};
 use super::{Hub, cancel_as_compacted, cancel_as_damaged};
 use crate::server::watches::fan_out::{BatchesByWatcher, Deferred, FanOut};
 use crate::server::watches::registry::{Registry, UnsyncedGroup};
+use crate::server::watches::send_queue::Refusal;
 
 /// The amount of history that is read from the store at once, in bytes.
 const CATCH_UP_READ_BYTES: usize = 1 << 20;
@@ -56,9 +57,6 @@ impl Hub {
     /// [repairable](storage::Error::is_repairable) error, some watchers are waiting for the repair.
     pub fn catch_up(&self, now: Instant) -> storage::Result<bool> {
         let mut registry = self.lock();
-        if !registry.large.is_empty() {
-            self.large_signal.notify_one();
-        }
         let Some(group) = registry.next_unsynced_group() else {
             return Ok(false);
         };
@@ -104,10 +102,10 @@ impl Hub {
         let mut bytes = 0;
         let mut revision = from;
         let mut end = None;
-        let mut events = view.events_from(from);
+        let mut events = view.events_after(Revision::end_of(from.max(1) - 1));
         while end.is_none()
             && deferred.len() < group.keys.len()
-            && let Some((event, is_damaged)) = events.next().transpose()?
+            && let Some((_, event, is_damaged)) = events.next().transpose()?
         {
             pause.end_if_due();
             let before = std::mem::replace(&mut revision, mod_revision(&event));
@@ -169,10 +167,10 @@ impl Hub {
                 continue;
             }
             let batches = read.batches.take(number);
-            if self.enqueue(registry, number, batches, read.last, now, &mut enqueued) {
-                registry.advance(number, read.last);
-            } else {
-                registry.unsynced.push_back(number);
+            match self.enqueue(registry, number, batches, read.last, now, &mut enqueued) {
+                Ok(()) => registry.advance(number, read.last),
+                Err((Refusal::Full, _)) => registry.unsynced.push_back(number),
+                Err((Refusal::NoMemory, last)) => registry.queue_stored(number, last),
             }
         }
         self.wake_streams(enqueued);

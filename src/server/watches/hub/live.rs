@@ -78,7 +78,8 @@ impl Hub {
         let mut enqueued = Enqueued::default();
         let mut registry = self.lock();
         for (number, batches) in batches {
-            self.enqueue(&mut registry, number, batches, last, now, &mut enqueued);
+            // A watcher whose events do not fit has become unsynced.
+            let _ = self.enqueue(&mut registry, number, batches, last, now, &mut enqueued);
         }
         registry.revision = last;
         drop(registry);
@@ -86,8 +87,8 @@ impl Hub {
         Ok(last)
     }
 
-    /// Queues a watcher's events, and returns whether all of them fit. If not, the watcher becomes unsynced,
-    /// starting at the first revision that did not fit.
+    /// Queues a watcher's events. If a batch does not fit, the watcher becomes unsynced, starting at that
+    /// batch, and the error has the batch's last revision.
     pub(super) fn enqueue(
         &self,
         registry: &mut Registry,
@@ -96,27 +97,30 @@ impl Hub {
         last: i64,
         now: Instant,
         enqueued: &mut Enqueued,
-    ) -> bool {
+    ) -> Result<(), (Refusal, i64)> {
         let Some(watcher) = registry.watchers.get_mut(&number) else {
-            return true;
+            return Ok(());
         };
         if watcher.progress.is_some() && !batches.is_empty() {
             watcher.progress = Some(self.next_progress(now));
         }
         let mut batches = batches.into_iter().peekable();
         while let Some(batch) = batches.next() {
-            let (first, revision) = match batches.peek() {
-                Some(_) => (batch.first, batch.last),
-                None => (batch.first, last),
+            let first = batch.first;
+            let batch_last = batch.last;
+            let revision = if batches.peek().is_some() {
+                batch_last
+            } else {
+                last
             };
-            if !watcher.send(revision, batch, self.options.fragment_bytes, enqueued) {
+            if let Err(refusal) = watcher.send(revision, batch, self.options.fragment_bytes, enqueued) {
                 watcher.filter.next = first;
                 registry.mark_unsynced(number);
                 self.catch_up_signal.notify_one();
-                return false;
+                return Err((refusal, batch_last));
             }
         }
-        true
+        Ok(())
     }
 
     /// Wakes the streams. Waking is cheap from a task on their runtime, whereas from this thread each wake-up
@@ -137,7 +141,7 @@ impl Hub {
 pub(super) struct Enqueued {
     /// The streams that are waiting for messages. Each is woken once for all its messages.
     receivers: Vec<Waker>,
-    pub events: u64,
+    events: u64,
 }
 
 impl Enqueued {
@@ -151,14 +155,14 @@ pub(super) fn mod_revision(event: &Event) -> i64 {
 }
 
 impl Watcher {
-    /// Queues a batch if there is space, and returns whether it was queued.
+    /// Queues a batch if there is space.
     fn send(
         &mut self,
         revision: i64,
         batch: EventBatch,
         fragment_bytes: usize,
         enqueued: &mut Enqueued,
-    ) -> bool {
+    ) -> Result<(), Refusal> {
         assert!(
             batch.first > self.last_sent,
             "a watcher would receive revision {} after revision {}",
@@ -167,23 +171,16 @@ impl Watcher {
         );
         let events = batch.events.len() as u64;
         let last = batch.last;
-        let reserved = self.reservation.take().and_then(|memory| memory.into_permit());
-        let offered = if self.fragment {
-            self.queue.offer(
-                fragments(revision, self.id, batch.events, fragment_bytes),
-                reserved,
-            )
+        let receiver = if self.fragment {
+            self.queue
+                .offer(fragments(revision, self.id, batch.events, fragment_bytes))?
         } else {
             self.queue
-                .offer([Message::events(revision, self.id, batch.events)], reserved)
+                .offer([Message::events(revision, self.id, batch.events)])?
         };
-        if let Err(Refusal::NoMemory(bytes)) = offered {
-            self.reserve(last, bytes, fragment_bytes);
-        }
-        let Ok(receiver) = offered else { return false };
         self.last_sent = last;
         enqueued.receivers.extend(receiver);
         enqueued.events += events;
-        true
+        Ok(())
     }
 }

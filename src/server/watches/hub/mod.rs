@@ -3,8 +3,8 @@
 //! A watcher is either *synced* or *unsynced*. Synced watchers receive each event as apply publishes it
 //! ([`live`]). Unsynced watchers need historical events, because they started at a past revision, their
 //! client was too slow, or the feed skipped revisions. They are served from the store, one slice at a time,
-//! until they reach the current revision ([`catch_up`]). A revision with very many events has its own path
-//! ([`large`]).
+//! until they reach the current revision ([`catch_up`]). Very large revisions bypass the queues
+//! ([`stored`](super::stored)).
 //!
 //! ```text
 //!                   next = 3                revision = 7 (synced watchers have received everything up to here)
@@ -29,7 +29,6 @@
 //! therefore never receives data that was written after its read permission was revoked.
 
 mod catch_up;
-mod large;
 mod live;
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -47,6 +46,7 @@ use super::message::Message;
 pub use super::registry::Owner;
 use super::registry::{Registry, Watcher, cancel_reason};
 use super::send_queue::SendQueue;
+use super::stored::StoredEvents;
 use crate::admission::{Permit, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::apply::change_feed::ChangeFeed;
@@ -72,8 +72,6 @@ pub struct Hub {
     options: Options,
     /// Wakes the thread that serves unsynced watchers.
     pub(super) catch_up_signal: Arc<Notify>,
-    /// Wakes the thread that reads large revisions. The catch-up thread passes its own wake-ups on.
-    pub(super) large_signal: Notify,
     /// The runtime of the streams' tasks, or `None` outside tokio.
     runtime: Option<Handle>,
 }
@@ -102,7 +100,6 @@ impl Hub {
             metrics,
             options,
             catch_up_signal: Arc::default(),
-            large_signal: Notify::new(),
             runtime: Handle::try_current().ok(),
         }
     }
@@ -131,7 +128,7 @@ impl Hub {
         Counts {
             streams: registry.streams.len(),
             watchers: registry.watchers.len(),
-            unsynced: registry.unsynced.len() + registry.large.len(),
+            unsynced: registry.streams.values().map(|stream| stream.unsynced).sum(),
             pending: registry
                 .streams
                 .values()
@@ -280,21 +277,12 @@ impl Hub {
         self.tick(now);
     }
 
-    /// Sends progress notifications to idle watchers that requested them, and cancels the watchers that wait
-    /// for more memory than there is.
+    /// Sends progress notifications to idle watchers that requested them.
     pub fn tick(&self, now: Instant) {
         let mut registry = self.lock();
         self.recheck_permissions(&mut registry);
         let registry = &mut *registry;
-        let mut too_large = Vec::new();
-        for (number, watcher) in &mut registry.watchers {
-            if let Some(memory) = watcher
-                .reservation
-                .as_ref()
-                .filter(|memory| memory.exceeds_pool())
-            {
-                too_large.push((*number, memory.revision));
-            }
+        for watcher in registry.watchers.values_mut() {
             let is_due = watcher.progress.is_some_and(|due| due <= now);
             // An earlier revision would move a watcher that is waiting for a future revision backwards.
             let is_current = watcher.is_synced && watcher.filter.next <= registry.revision + 1;
@@ -307,9 +295,33 @@ impl Hub {
                 watcher.progress = Some(self.next_progress(now));
             }
         }
-        for (number, revision) in too_large {
-            large::cancel_as_too_large(registry, number, revision);
+    }
+
+    /// Continues or cancels a watcher whose stream has measured its stored events. `read` is their number. Returns
+    /// whether the stream must send them.
+    pub fn finish_stored(&self, events: &StoredEvents, read: Result<u64, Error>) -> bool {
+        let mut registry = self.lock();
+        self.recheck_permissions(&mut registry);
+        let number = events.watcher;
+        let Some(watcher) = registry.watchers.get_mut(&number) else {
+            return false;
+        };
+        match read {
+            Ok(count) => {
+                self.metrics.watch_events.add(count);
+                watcher.last_sent = events.last;
+                watcher.filter.next = events.last + 1;
+            }
+            // Clients recover as they do from a compaction: they list their keys, and watch from there.
+            Err(Error::ResponseTooLarge) => cancel_as_compacted(&mut registry, number, events.last + 1),
+            Err(Error::VersionDamaged) => cancel_as_damaged(&mut registry, number),
+            // The next read of the history finds a compaction, or waits for a repair.
+            Err(_) => {}
         }
+        // Only the delivery threads make a watcher synced.
+        registry.unsynced.push_back(number);
+        self.catch_up_signal.notify_one();
+        read.is_ok()
     }
 
     /// The time of the next progress notification. It has up to 10% jitter, so that watchers created together

@@ -1,7 +1,12 @@
 //! Delivery with little memory, and of revisions that exceed a fan-out.
 
+use bytes::{Buf, BytesMut};
+use pontoon_store::state::{ReadBudget, SLICE_BYTES};
+use prost::Message as _;
+
 use super::*;
 use crate::admission::Resource;
+use crate::server::watches::{EncodedHeader, EventCursor, StoredEvents};
 
 const MB: usize = 1_000_000;
 
@@ -54,50 +59,78 @@ impl Client {
             .flat_map(|response| response.events)
             .collect()
     }
+
+    /// Takes the next message, which must refer to the store.
+    fn stored(&self) -> StoredEvents {
+        let taken = try_take(&self.queue).unwrap().unwrap();
+        taken[0].as_stored().unwrap().clone()
+    }
+}
+
+impl World {
+    /// Reads stored events as their stream would.
+    fn read(&self, events: &StoredEvents) -> Vec<WatchResponse> {
+        let mut cursor = EventCursor::new(events.clone(), EncodedHeader::new(&Default::default()));
+        let reader = self.state.reader().with_budget(ReadBudget {
+            max_bytes: Some(SLICE_BYTES as u64),
+            ..ReadBudget::default()
+        });
+        let mut all = BytesMut::new();
+        while !cursor.is_done {
+            let before = all.len();
+            cursor.encode_next(&reader.view(), &mut all).unwrap();
+            assert!(all.len() - before < 2 * MB);
+        }
+        assert!(self.hub.finish_stored(events, Ok(cursor.count)));
+        if !events.fragment {
+            return vec![WatchResponse::decode(all).unwrap()];
+        }
+        let next = || {
+            let len = all.try_get_uint(5).ok()? as usize;
+            Some(WatchResponse::decode(all.split_to(len)).unwrap())
+        };
+        std::iter::from_fn(next).collect()
+    }
 }
 
 #[test]
-fn watcher_without_memory_stays_unsynced_and_misses_nothing() {
+fn watcher_without_memory_reads_from_the_store_and_misses_nothing() {
     let mut world = World::new();
     world.set_memory(MB);
     let client = world.watcher(watch("a", "", 0));
     let small = world.watcher(watch("b", "", 0));
-    let held = Account::open(&world.admission, "other").try_acquire(Resource::Memory, 800_000);
+    let _held = Account::open(&world.admission, "other").try_acquire(Resource::Memory, 800_000);
     world.put("a", &"x".repeat(200_000));
-    world.put("a", "2");
     world.put("b", "3");
     world.deliver_all();
-    assert_eq!((client.take().len(), world.hub.counts().unsynced), (0, 1));
-    assert_eq!(small.received(), ["0 +b=3 @4"]);
-    drop(held);
+    assert_eq!(small.received(), ["0 +b=3 @3"]);
+    assert!(world.read(&client.stored())[0].events == world.past[..1]);
     world.deliver_all();
-    assert!(client.events() == world.past[..2]);
-    assert_eq!((world.used_memory(), world.hub.counts().unsynced), (0, 0));
+    assert_eq!((world.used_memory(), world.hub.counts().unsynced), (800_000, 0));
 }
 
 #[test]
-fn watchers_of_a_large_revision_take_turns_within_the_pool() {
+fn revision_larger_than_the_pool_precedes_later_events() {
     let mut world = World::with_large_values();
-    world.set_memory(50 * MB);
+    world.set_memory(5 * MB);
     let live = world.watcher(watch("k", "l", 0));
     let revision = world.delete_all();
     world.put("k", "later");
-    let resumed = [false, true, true].map(|fragment| {
-        world.watcher(WatchCreateRequest {
-            fragment,
-            ..watch("k", "l", revision)
-        })
+    let resumed = world.watcher(WatchCreateRequest {
+        fragment: true,
+        ..watch("k", "l", revision)
     });
-    let mut received = vec![Vec::new(); 4];
-    for _ in 0..4 {
+    for (client, messages) in [(live, 1), (resumed, 20)] {
         world.deliver_all();
-        assert!(world.used_memory() < 41 * MB);
-        for (client, events) in resumed.iter().chain([&live]).zip(&mut received) {
-            events.extend(client.events());
-        }
+        let stored = client.stored();
+        assert_eq!((client.take().len(), world.used_memory()), (0, 0));
+        let responses = world.read(&stored);
+        let fragments = responses.iter().take_while(|response| response.fragment).count();
+        assert_eq!((responses.len(), fragments), (messages, messages - 1));
+        world.deliver_all();
+        let events = responses.into_iter().flat_map(|response| response.events);
+        assert!(Vec::from_iter(events.chain(client.events())) == world.past[20..]);
     }
-    assert!(received.iter().all(|events| *events == world.past[20..]));
-    assert_eq!(world.used_memory(), 0);
 }
 
 #[test]
@@ -127,36 +160,20 @@ fn revisions_that_exceed_one_fan_out_are_all_delivered_live() {
 }
 
 #[test]
-fn revision_that_exceeds_the_pool_cancels_only_its_heavy_watchers() {
-    let mut world = World::with_large_values();
-    world.set_memory(5 * MB);
-    let [all, some, one] = ["l", "k16", ""].map(|end| world.watcher(watch("k10", end, 0)));
-    assert_eq!(world.delete_all(), 22);
-    world.deliver_all();
-    world.hub.tick(world.now);
-    assert_eq!(all.received(), ["0 canceled compacted 23 @0"]);
-    assert_eq!(some.received(), ["0 canceled compacted 23 @0"]);
-    assert!(one.events() == world.past[20..21]);
-}
-
-#[test]
-fn waiting_watcher_is_cancelled_by_a_compaction_or_a_smaller_pool() {
-    for is_compacted in [false, true] {
+fn watcher_whose_stored_events_cannot_be_read_is_canceled() {
+    for (error, response) in [
+        (Error::Compacted, "0 canceled compacted 24 @0"),
+        (Error::ResponseTooLarge, "0 canceled compacted 23 @0"),
+    ] {
         let mut world = World::with_large_values();
-        world.set_memory(30 * MB);
-        let [served, waiting] = [(); 2].map(|()| world.watcher(watch("k", "l", 0)));
+        let client = world.watcher(watch("k", "l", 0));
         world.delete_all();
-        let later = world.put("other", "");
+        world.put("other", "");
+        let later = world.put("k", "later");
         world.deliver_all();
-        if is_compacted {
-            world.compact(later);
-        } else {
-            world.set_memory(10 * MB);
-        }
-        world.hub.tick(world.now);
-        assert_eq!(served.events().len(), 20);
+        world.compact(later);
+        assert!(!world.hub.finish_stored(&client.stored(), Err(error)));
         world.deliver_all();
-        assert_eq!(waiting.received(), ["0 canceled compacted 23 @0"]);
-        assert_eq!(world.used_memory(), 0);
+        assert_eq!(client.received(), [response]);
     }
 }

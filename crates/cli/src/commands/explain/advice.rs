@@ -60,10 +60,10 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "Use a shorter name.",
         ),
         Error::ResponseExceedsMemory => (
-            "One request reads more than the member has left beside its index and caches. Transactions and \
-             HTTP requests need at least twice the size of their response.",
-            "Paginate: set a limit, continue after the last key returned, and read all pages at the same \
-             revision. Or give the member more memory.",
+            "One request sorts a very large range, or returns many previous values. Such a response is held in \
+             memory, whereas a range in key order is streamed.",
+            "Read the range in key order and sort it in the client, or split the request. Or give the member \
+             more memory.",
         ),
         Error::ResponseDropped => (
             "A write returns a large range, such as a delete with prev_kv, and memory is short.",

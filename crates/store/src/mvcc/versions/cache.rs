@@ -63,6 +63,8 @@ pub struct ClockCache<T> {
     typical: usize,
     /// Upper bound for `bytes`.
     capacity: usize,
+    /// The part of the capacity that may be used.
+    limit: usize,
     bytes: usize,
     hand: usize,
 }
@@ -90,14 +92,19 @@ impl<T> ClockCache<T> {
             slots: Vec::new(),
             typical,
             capacity,
+            limit: capacity,
             bytes: 0,
             hand: 0,
         }
     }
 
-    /// Starts again with a new capacity, and returns the old contents.
-    pub fn reset(&mut self, capacity: usize) -> Self {
-        std::mem::replace(self, ClockCache::new(capacity, self.typical))
+    /// Changes the limit. If the items exceed it, they are all removed and returned, which is quicker than
+    /// evicting some of them under the caller's lock.
+    pub fn set_limit(&mut self, limit: usize) -> Option<Self> {
+        let empty = ClockCache::new(self.capacity, self.typical);
+        let removed = (self.bytes > limit).then(|| std::mem::replace(self, empty));
+        self.limit = limit;
+        removed
     }
 
     /// Total size of all items.
@@ -129,7 +136,7 @@ impl<T> ClockCache<T> {
     pub fn insert(&mut self, revision: Revision, size: usize, make: impl FnOnce() -> T) {
         let Some(small) = u32::try_from(size)
             .ok()
-            .filter(|_| size <= self.capacity / MAX_FRACTION)
+            .filter(|_| size <= self.limit / MAX_FRACTION)
         else {
             return;
         };
@@ -147,7 +154,7 @@ impl<T> ClockCache<T> {
             was_read: false,
             item: Some(Box::new(make())),
         };
-        while self.bytes > self.capacity {
+        while self.bytes > self.limit {
             self.advance_hand(Some(at));
         }
     }

@@ -20,8 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::cache::ClockCache;
 use super::pair;
-use crate::mvcc::read_budget::in_slices;
-use crate::mvcc::{Revision, Versions, View};
+use crate::mvcc::{Revision, SLICE_BYTES, Versions, View};
 use crate::storage::{Error, Result};
 
 /// Typical size of a segment in bytes.
@@ -29,10 +28,6 @@ const SEGMENT_BYTES: usize = 4 << 10;
 /// Maximum number of bytes to reserve in advance. Unused capacity costs nothing, whereas growing the buffer
 /// copies it while the store's lock is held.
 const MAX_RESERVE: usize = 16 << 20;
-/// Maximum number of key-value pairs in one piece of a bulk read.
-const MAX_PIECE_PAIRS: usize = 2000;
-/// Bytes reserved for the other fields of a response.
-const RESPONSE_TAIL: usize = 64;
 
 /// Key-value pairs encoded as the `kvs` field of a `RangeResponse`.
 #[derive(Debug)]
@@ -53,31 +48,10 @@ impl View {
         move |revision| revision.fibonacci_hash() < threshold
     }
 
-    /// Encodes the key-value pairs of revisions returned by `find`, in the same order, as the `kvs` field of
-    /// a `RangeResponse`. A normal read appends them to `out`. A bulk read returns them in pieces instead.
-    ///
-    /// The allocator reuses the memory of a piece once it has been sent. A single large buffer would be
-    /// returned to the operating system by whichever thread drops it, blocking that thread for tens of
-    /// milliseconds.
-    pub fn encode(&self, revisions: &[Revision], out: &mut BytesMut) -> Result<Vec<Bytes>> {
-        let mut pieces = Vec::new();
-        if !self.is_bulk() {
-            return self
-                .encode_piece(revisions, revisions.len(), out)
-                .map(|()| pieces);
-        }
-        in_slices(revisions, MAX_PIECE_PAIRS, |slice| {
-            let mut piece = BytesMut::new();
-            self.encode_piece(slice, revisions.len(), &mut piece)?;
-            let bytes = piece.len();
-            pieces.push(piece.freeze());
-            Ok::<_, Error>(bytes)
-        })?;
-        Ok(pieces)
-    }
-
-    /// Appends one piece of a range that has `total` key-value pairs.
-    fn encode_piece(&self, revisions: &[Revision], total: usize, out: &mut BytesMut) -> Result<()> {
+    /// Appends the key-value pairs of revisions returned by `find`, in the same order, as the `kvs` field of a
+    /// `RangeResponse`. They are part of a range that has `total` keys. Returns how many were encoded before the
+    /// view's budget was exhausted.
+    pub fn encode(&self, revisions: &[Revision], total: usize, out: &mut BytesMut) -> Result<usize> {
         let begins_segment = self.segment_starts();
         let mut at = 0;
         let mut encoded = 0;
@@ -86,11 +60,12 @@ impl View {
             if end < revisions.len()
                 && let Some(cached) = self.cached(segment)
             {
-                self.encode_uncached(revisions, encoded..at, total, out)?;
-                self.check_budget()?;
+                encoded = self.encode_uncached(revisions, encoded..at, total, out)?;
+                if self.bytes_left().is_err() {
+                    return Ok(encoded);
+                }
                 let typical = cached.len() / segment.len() + pair::OVERHEAD;
-                self.spend_pairs(cached.len(), typical)?;
-                reserve(out, cached.len(), typical * (revisions.len() - at));
+                self.reserve(out, cached.len(), typical * (revisions.len() - at));
                 out.put_slice(&cached);
                 self.end_slice(cached.len());
                 encoded = end;
@@ -111,41 +86,45 @@ impl View {
         Some(entry.encoded.clone())
     }
 
-    /// Encodes `revisions[range]`, and caches the complete segments in it.
+    /// Encodes `revisions[range]`, and caches the complete segments in it. Returns the position reached.
     fn encode_uncached(
         &self,
         revisions: &[Revision],
         range: Range<usize>,
         total: usize,
         out: &mut BytesMut,
-    ) -> Result<()> {
+    ) -> Result<usize> {
         let begins_segment = self.segment_starts();
         let mut starts = Vec::new();
         let mut at = range.start;
-        self.load_each(&revisions[range.clone()], &mut |pair| {
+        let loaded = self.load_each(&revisions[range], &mut |pair| {
             if begins_segment(&revisions[at]) {
                 starts.push((at, out.len()));
             }
             // The key-value pairs of one range are often similar in size.
             let size = pair::max_encoded_len(pair);
-            reserve(out, size, size.saturating_mul(revisions.len() - at));
+            self.reserve(out, size, size.saturating_mul(revisions.len() - at));
             pair::encode_in_range(pair, out);
             at += 1;
-        })?;
-        let expected = (out.len() / range.end.max(1)).saturating_mul(total);
+        });
+        match loaded {
+            Ok(()) | Err(Error::OverBudget) => {}
+            Err(error) => return Err(error),
+        }
+        let expected = (out.len() / at.max(1)).saturating_mul(total);
         if expected > self.store.options.encoded_range_bytes {
             // The range is larger than the cache, so its end would evict its beginning.
-            return Ok(());
+            return Ok(at);
         }
-        if revisions.get(range.end).is_some_and(begins_segment) {
-            starts.push((range.end, out.len()));
+        if revisions.get(at).is_some_and(begins_segment) {
+            starts.push((at, out.len()));
         }
         for ends in starts.windows(2) {
             let versions = ends[0].0..ends[1].0;
             let bytes = ends[0].1..ends[1].1;
             self.insert_segment(&revisions[versions], &out[bytes]);
         }
-        Ok(())
+        Ok(at)
     }
 
     fn insert_segment(&self, segment: &[Revision], encoded: &[u8]) {
@@ -157,12 +136,14 @@ impl View {
                 encoded: Bytes::copy_from_slice(encoded),
             });
     }
-}
 
-/// Ensures that `size` more bytes fit. If the buffer must grow, it grows by the full `expected` size.
-fn reserve(out: &mut BytesMut, size: usize, expected: usize) {
-    if out.capacity() - out.len() < size {
-        out.reserve(expected.saturating_add(RESPONSE_TAIL).min(MAX_RESERVE).max(size));
+    /// Ensures that `size` more bytes fit. If the buffer must grow, it grows by the `expected` size, as far as
+    /// the budget allows.
+    fn reserve(&self, out: &mut BytesMut, size: usize, expected: usize) {
+        if out.capacity() - out.len() < size {
+            let max = self.bytes_left().unwrap_or(0).min(MAX_RESERVE) + SLICE_BYTES;
+            out.reserve(expected.min(max).max(size));
+        }
     }
 }
 
@@ -201,7 +182,8 @@ mod tests {
 
     fn encoded(view: &View, revisions: &[Revision]) -> BytesMut {
         let mut out = BytesMut::from(&b"head"[..]);
-        view.encode(revisions, &mut out).unwrap();
+        let count = view.encode(revisions, revisions.len(), &mut out).unwrap();
+        assert_eq!(count, revisions.len());
         out
     }
 

@@ -8,7 +8,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::{ReadError, has_filter, load_pair, order, revision_of};
+use super::{ReadError, has_filter, order, revision_of};
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::{KeyRange, Versions, View};
 use crate::state::Reader;
@@ -69,7 +69,11 @@ impl RangeChunks {
         let mut bytes = 0;
         while bytes < CHUNK_BYTES && !self.limit_reached() && self.has_more(view) {
             if let Some((key, meta)) = self.page.pop_front() {
-                let kv = load_pair(view, &key, &meta, self.request.keys_only)?;
+                let kv = if self.request.keys_only {
+                    meta.without_value(&key)
+                } else {
+                    view.load(meta.revision)?
+                };
                 bytes += size_of_val(&kv) + kv.key.len() + kv.value.len();
                 self.returned += 1;
                 chunk.kvs.push(kv);

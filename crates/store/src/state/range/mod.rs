@@ -1,9 +1,10 @@
 //! Range requests: selection, sorting and limits.
 
 pub mod chunks;
+pub mod cursor;
 pub mod read_size;
 
-use std::cmp::Ordering;
+use std::cmp::Reverse;
 use std::mem::take;
 use std::ops::ControlFlow;
 
@@ -25,6 +26,15 @@ pub enum ReadError {
     Refused(Error),
     /// This member cannot read its state and must stop.
     Local(storage::Error),
+}
+
+impl ReadError {
+    pub fn map_refusal(self, map: fn(Error) -> Error) -> ReadError {
+        match self {
+            ReadError::Refused(error) => ReadError::Refused(map(error)),
+            local => local,
+        }
+    }
 }
 
 impl From<Error> for ReadError {
@@ -65,161 +75,116 @@ pub fn revision_in_txn(request: &RangeRequest, source: &impl Versions) -> Result
     revision_of(request, source)
 }
 
-/// A key of the range, without its value.
-struct Found {
-    /// Empty if the key will be loaded with the value.
-    key: Bytes,
-    meta: VersionMeta,
-}
-
 /// The selected keys, sorted and truncated to the limit.
-struct Selection<T = Found> {
+struct Selection<T> {
     found: Vec<T>,
     more: bool,
     count: i64,
 }
 
-/// A range response whose key-value pairs are already encoded. It has no header.
-pub struct EncodedRange {
-    /// The buffer's initial contents, followed by the repeated field `kvs` of a `RangeResponse`.
-    pub kvs: BytesMut,
-    /// For a bulk read, the rest of the `kvs` field.
-    pub pieces: Vec<Bytes>,
-    /// Whether the limit truncated the result.
-    pub more: bool,
-    /// Number of keys in the range.
-    pub count: i64,
-}
-
-impl EncodedRange {
-    /// The memory that the buffers occupy.
-    pub fn bytes(&self) -> usize {
-        self.kvs.len() + self.pieces.iter().map(Bytes::len).sum::<usize>()
-    }
-}
-
 /// Reads the range at main revision `at`. The response has no header yet.
 pub fn range(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<RangeResponse> {
+    if request.keys_only && !is_by_value(request) {
+        let (mut keys, count) = collect(source, request, at, |name, meta| (name.to_bytes(), *meta))?;
+        sort(&mut keys, request, |(_, meta)| sort_field(meta, request));
+        let more = apply_limit(&mut keys, limit(request));
+        let kvs = keys.iter().map(|(key, meta)| meta.without_value(key));
+        return Ok(response(kvs.collect(), more, count));
+    }
     let Selection { found, more, count } = select(source, request, at)?;
-    let (kvs, more) = if is_by_value(request) {
-        sorted_by_value(source, request, &found)?
-    } else {
-        (load(source, &found, request.keys_only)?, more)
-    };
-    Ok(RangeResponse {
-        kvs,
-        more,
-        count,
-        header: None,
-    })
+    let mut kvs = Vec::with_capacity(found.len());
+    source.load_each(&found, &mut |pair| kvs.push(pair.clone()))?;
+    if request.keys_only {
+        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+    }
+    Ok(response(kvs, more, count))
 }
 
-/// Like `range`, but encodes the key-value pairs directly into `kvs`, without an intermediate copy.
+/// Reads a range as it was immediately after the change `upto`. The response has no header.
+pub fn range_upto(
+    view: &mut View,
+    request: &RangeRequest,
+    upto: Revision,
+) -> Result<RangeResponse, ReadError> {
+    view.move_to(upto).ok_or(Error::Compacted)?;
+    Ok(range(view, request, upto.main)?)
+}
+
+/// Like `range`, but appends the encoded key-value pairs to `kvs` instead of returning them, without an
+/// intermediate copy.
 pub fn encode_range(
     view: &View,
     request: &RangeRequest,
     at: i64,
-    mut kvs: BytesMut,
-) -> storage::Result<EncodedRange> {
-    if is_by_value(request) {
-        let response = range(view, request, at)?;
-        let len = response.kvs.iter().map(pair::max_encoded_len).sum();
-        view.spend_memory(0, len)?;
-        kvs.reserve(len + pair::OVERHEAD);
-        response
-            .kvs
-            .iter()
-            .for_each(|pair| pair::encode_in_range(pair, &mut kvs));
-        return Ok(EncodedRange {
-            kvs,
-            pieces: Vec::new(),
-            more: response.more,
-            count: response.count,
-        });
-    }
-    if request.keys_only && order(request) == (SortOrder::Ascend, SortTarget::Key) {
-        return encode_keys(view, request, at, kvs);
-    }
-    if request.keys_only {
+    kvs: &mut BytesMut,
+) -> storage::Result<RangeResponse> {
+    if !request.keys_only {
         let Selection { found, more, count } = select(view, request, at)?;
-        for found in found {
-            pair::encode_in_range(&found.meta.without_value(&found.key), &mut kvs);
+        if view.encode(&found, found.len(), kvs)? < found.len() {
+            return Err(storage::Error::OverBudget);
         }
-        return Ok(EncodedRange {
-            kvs,
-            pieces: Vec::new(),
-            more,
-            count,
-        });
+        return Ok(response(Vec::new(), more, count));
     }
-    let Selection { found, more, count } = select_revisions(view, request, at)?;
-    let pieces = view.encode(&found, &mut kvs)?;
-    Ok(EncodedRange {
-        kvs,
-        pieces,
-        more,
-        count,
-    })
+    if order(request) == (SortOrder::Ascend, SortTarget::Key) {
+        let limit = limit(request);
+        let mut position = 0;
+        let (mut found, count) = collect(view, request, at, |name, meta| {
+            position += 1;
+            if limit == 0 || position <= limit {
+                pair::encode_in_range(&meta.without_value(&name.to_bytes()), kvs);
+            }
+        })?;
+        return Ok(response(Vec::new(), apply_limit(&mut found, limit), count));
+    }
+    let mut response = range(view, request, at)?;
+    for pair in take(&mut response.kvs) {
+        pair::encode_in_range(&pair, kvs);
+    }
+    Ok(response)
 }
 
-/// Encodes keys in the order of the index. A list of them would take several times the memory of the response.
-fn encode_keys(
-    view: &View,
-    request: &RangeRequest,
-    at: i64,
-    mut kvs: BytesMut,
-) -> storage::Result<EncodedRange> {
-    let limit = limit(request);
-    let mut position = 0;
-    let (mut found, count) = collect(view, request, at, |name, meta| {
-        position += 1;
-        if limit == 0 || position <= limit {
-            pair::encode_in_range(&meta.without_value(&name.to_bytes()), &mut kvs);
-        }
-    })?;
-    Ok(EncodedRange {
+fn response(kvs: Vec<KeyValue>, more: bool, count: i64) -> RangeResponse {
+    RangeResponse {
+        header: None,
         kvs,
-        pieces: Vec::new(),
-        more: apply_limit(&mut found, limit),
+        more,
         count,
-    })
+    }
 }
 
 fn is_by_value(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Value as i32
 }
 
-/// Selects the keys. A range that is sorted by value is neither sorted nor truncated here.
-fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<Selection> {
-    let needs_key = request.keys_only && !is_by_value(request);
-    let (mut found, count) = collect(source, request, at, |name, meta| Found {
-        key: if needs_key { name.to_bytes() } else { Bytes::new() },
-        meta: *meta,
-    })?;
-    let mut more = false;
-    if !is_by_value(request) {
-        sort(&mut found, request, |a, b, target| {
-            sort_field(&a.meta, target).cmp(&sort_field(&b.meta, target))
-        });
-        more = apply_limit(&mut found, limit(request));
-    }
+/// Selects the versions to return.
+fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<Selection<Revision>> {
+    let (mut found, count) = match request.sort_target() {
+        SortTarget::Key => {
+            let (mut found, count) = collect(source, request, at, |_, meta| meta.revision)?;
+            sort(&mut found, request, |_| ());
+            (found, count)
+        }
+        SortTarget::Value => {
+            let (found, count) = collect(source, request, at, |_, meta| meta.revision)?;
+            let mut values = Vec::with_capacity(found.len());
+            source.load_each(&found, &mut |pair| {
+                values.push((pair.value.clone(), found[values.len()]));
+            })?;
+            (sorted_revisions(values, request), count)
+        }
+        SortTarget::Version | SortTarget::Create | SortTarget::Mod => {
+            let field = |_: SplitKey<'_>, meta: &VersionMeta| (sort_field(meta, request), meta.revision);
+            let (fields, count) = collect(source, request, at, field)?;
+            (sorted_revisions(fields, request), count)
+        }
+    };
+    let more = apply_limit(&mut found, limit(request));
     Ok(Selection { found, more, count })
 }
 
-/// Like `select`, but returns only the revisions. When sorting by key, this takes a quarter of the memory.
-fn select_revisions(view: &View, request: &RangeRequest, at: i64) -> storage::Result<Selection<Revision>> {
-    let (order, target) = order(request);
-    if target != SortTarget::Key {
-        let Selection { found, more, count } = select(view, request, at)?;
-        let found = revisions(&found);
-        return Ok(Selection { found, more, count });
-    }
-    let (mut found, count) = collect(view, request, at, |_, meta| meta.revision)?;
-    if order == SortOrder::Descend {
-        found.reverse();
-    }
-    let more = apply_limit(&mut found, limit(request));
-    Ok(Selection { found, more, count })
+fn sorted_revisions<T: Ord + Clone>(mut items: Vec<(T, Revision)>, request: &RangeRequest) -> Vec<Revision> {
+    sort(&mut items, request, |(field, _)| field.clone());
+    items.into_iter().map(|(_, revision)| revision).collect()
 }
 
 /// Applies `keep` to each key that may be returned, in key order. Returns the results and the number of keys
@@ -240,20 +205,16 @@ fn collect<T>(
     let mut count = 0;
     // A key without its value is copied here. All others are charged when they are loaded.
     let mut key_bytes = 0;
-    let mut scratch = 0;
     let mut spent = Ok(());
     source.try_find(&keys, at, &mut |name, meta| {
         count += 1;
         if matches_filter(request, meta) {
             found.push(keep(name, meta));
-            // Growing and sorting the list each take half as much again.
-            scratch += size_of::<T>() * 3 / 2;
             if request.keys_only {
-                key_bytes += name.len() + pair::OVERHEAD / 2;
-                scratch += name.len();
+                key_bytes += name.len();
             }
-            if scratch > SLICE_BYTES {
-                spent = source.spend_memory(take(&mut key_bytes), take(&mut scratch));
+            if key_bytes > SLICE_BYTES {
+                spent = source.spend_bytes(take(&mut key_bytes));
             }
             if found.len() == max_found || found.len() > keys_left || spent.is_err() {
                 return ControlFlow::Break(());
@@ -262,27 +223,14 @@ fn collect<T>(
         ControlFlow::Continue(())
     });
     spent?;
-    source.spend_memory(key_bytes, scratch)?;
+    if request.keys_only {
+        source.spend_bytes(key_bytes)?;
+    }
     source.spend_keys(found.len())?;
     if found.len() == max_found {
         count = source.count(&keys, at);
     }
     Ok((found, count as i64))
-}
-
-/// Sorts by value, which requires loading all key-value pairs.
-fn sorted_by_value(
-    source: &impl Versions,
-    request: &RangeRequest,
-    found: &[Found],
-) -> storage::Result<(Vec<KeyValue>, bool)> {
-    let mut kvs = load(source, found, false)?;
-    sort(&mut kvs, request, |a, b, _| a.value.cmp(&b.value));
-    let more = apply_limit(&mut kvs, limit(request));
-    if request.keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
-    }
-    Ok((kvs, more))
 }
 
 /// 0 means no limit.
@@ -325,8 +273,8 @@ fn matches_filter(request: &RangeRequest, meta: &VersionMeta) -> bool {
     )
 }
 
-fn sort_field(meta: &VersionMeta, target: SortTarget) -> i64 {
-    match target {
+fn sort_field(meta: &VersionMeta, request: &RangeRequest) -> i64 {
+    match request.sort_target() {
         SortTarget::Version => meta.version,
         SortTarget::Create => meta.create_revision,
         SortTarget::Mod => meta.revision.main,
@@ -343,13 +291,12 @@ fn order(request: &RangeRequest) -> (SortOrder, SortTarget) {
 }
 
 /// Sorts items that are initially in key order.
-fn sort<T>(items: &mut [T], request: &RangeRequest, compare: impl Fn(&T, &T, SortTarget) -> Ordering) {
-    let (order, target) = order(request);
-    match (order, target) {
+fn sort<T, F: Ord>(items: &mut [T], request: &RangeRequest, field: impl Fn(&T) -> F) {
+    match order(request) {
         (SortOrder::Descend, SortTarget::Key) => items.reverse(),
-        (SortOrder::Descend, _) => items.sort_by(|a, b| compare(b, a, target)),
+        (SortOrder::Descend, _) => items.sort_by_key(|item| Reverse(field(item))),
         (_, SortTarget::Key) => {}
-        _ => items.sort_by(|a, b| compare(a, b, target)),
+        _ => items.sort_by_key(field),
     }
 }
 
@@ -360,35 +307,4 @@ fn apply_limit<T>(items: &mut Vec<T>, limit: usize) -> bool {
         items.truncate(limit);
     }
     more
-}
-
-fn load(source: &impl Versions, found: &[Found], keys_only: bool) -> storage::Result<Vec<KeyValue>> {
-    source.spend_memory(0, found.len() * size_of::<KeyValue>())?;
-    if keys_only {
-        return Ok(found
-            .iter()
-            .map(|found| found.meta.without_value(&found.key))
-            .collect());
-    }
-    let mut pairs = Vec::with_capacity(found.len());
-    source.load_each(&revisions(found), &mut |pair| pairs.push(pair.clone()))?;
-    Ok(pairs)
-}
-
-fn revisions(found: &[Found]) -> Vec<Revision> {
-    found.iter().map(|found| found.meta.revision).collect()
-}
-
-/// Loads the key-value pair of a selected key, omitting the value if `keys_only` is set.
-pub fn load_pair(
-    source: &impl Versions,
-    key: &Bytes,
-    meta: &VersionMeta,
-    keys_only: bool,
-) -> storage::Result<KeyValue> {
-    if keys_only {
-        Ok(meta.without_value(key))
-    } else {
-        source.load(meta.revision)
-    }
 }

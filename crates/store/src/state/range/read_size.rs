@@ -3,7 +3,8 @@
 //!
 //! Before a read starts, the index shows whether it visits only a few entries. The index does not show how
 //! many of them are deleted or filtered out, or how large the values are, so no read starts as a bulk read. A
-//! read that finds more keys or bytes than its class allows aborts, and is retried in the next class.
+//! read that finds more keys or bytes than its class allows aborts, and is retried in the next class. A range
+//! that exceeds a long read is streamed instead.
 
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, TxnRequest};
@@ -28,11 +29,11 @@ pub enum ReadSize {
 }
 
 impl ReadSize {
-    /// The maximum number of bytes that a read of this class may load.
+    /// The maximum number of bytes that a read of this class may load in one pass.
     pub const fn max_bytes(self) -> u64 {
         match self {
             ReadSize::Short => 512 << 10,
-            ReadSize::Long => 16 << 20,
+            ReadSize::Long => 2 << 20,
             ReadSize::Bulk => (MAX_RESPONSE_GIB << 30) - 1,
         }
     }

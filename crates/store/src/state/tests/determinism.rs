@@ -184,13 +184,11 @@ fn check_ranges(one: &Reader, other: &Reader, rng: &mut StdRng) {
         let revision = expected.header.take().map(|header| header.revision);
         assert_eq!(other.range(&request).unwrap().kvs, expected.kvs);
         for reader in [one, other] {
-            let (at, encoded) = reader.encoded_range(&request, BytesMut::new()).unwrap();
-            let decoded = RangeResponse {
-                more: encoded.more,
-                count: encoded.count,
-                ..RangeResponse::decode(encoded.kvs).unwrap()
-            };
-            assert_eq!((Some(at), decoded), (revision, expected.clone()), "{request:?}");
+            let mut kvs = BytesMut::new();
+            let mut decoded = reader.encoded_range(&request, &mut kvs).unwrap();
+            decoded.merge(kvs).unwrap();
+            let at = decoded.header.take().map(|header| header.revision);
+            assert_eq!((at, decoded), (revision, expected.clone()), "{request:?}");
         }
     }
 }

@@ -1,9 +1,7 @@
 //! Tests of read size classes, and of the data that reads pin.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use super::*;
-use crate::state::{ReadBudget, SLICE_BYTES};
+use crate::state::{RangeCursor, ReadBudget, SLICE_BYTES, View, range_upto};
 
 #[test]
 fn pinned_view_keeps_later_revisions_readable_after_compaction() {
@@ -31,7 +29,7 @@ fn pinned_view_keeps_later_revisions_readable_after_compaction() {
         ..RangeRequest::default()
     };
     assert!(reader.range(&request).is_err());
-    let read = |pinned, upto| reader.pinned_range(pinned, &request, upto);
+    let read = |pinned: &View, upto| range_upto(&mut pinned.extended(), &request, upto);
     assert_eq!(read(&pinned, Revision::end_of(2)).unwrap().kvs[0].value, "2");
     let too_late = reader.view();
     assert!(read(&too_late, Revision::end_of(4)).is_ok());
@@ -213,7 +211,7 @@ fn read_fails_when_its_budget_is_exhausted() {
     });
     let is_spent = |error| matches!(error, Some(ReadError::Refused(Error::ResponseTooLarge)));
     assert!(is_spent(reader.range(&all).err()));
-    assert!(is_spent(reader.encoded_range(&all, BytesMut::new()).err()));
+    assert!(is_spent(reader.encoded_range(&all, &mut BytesMut::new()).err()));
     let three = RangeRequest { limit: 3, ..all };
     assert_eq!(reader.range(&three).unwrap().kvs.len(), 3);
     let twice = TxnRequest {
@@ -231,26 +229,64 @@ fn read_fails_when_its_budget_is_exhausted() {
     );
 }
 
-#[test]
-fn bulk_read_returns_pieces_and_allows_writes_between_them() {
-    let (member, all) = with_values(3000, 500);
-    let expected = member.state.reader().range(&all).unwrap().kvs;
-    let store = member.state.store.clone();
-    let pauses = Arc::new(AtomicUsize::new(0));
-    let counted = pauses.clone();
-    let overwrite = move || {
-        let mut write = store.write();
-        write.put("k02999".into(), "later".into(), 0);
-        write.finish();
-        store.publish(Bytes::new());
-        counted.fetch_add(1, Ordering::Relaxed);
-    };
-    let reader = member.state.reader().with_budget(ReadBudget {
-        pause: Some(Arc::new(overwrite)),
+/// Runs a cursor to its end, with a write between any two steps. Returns the response and its largest piece.
+fn read_in_pieces(member: &Member, request: &RangeRequest, count: i64, at: i64) -> (RangeResponse, usize) {
+    let reader = member.state.reader();
+    let mut cursor = RangeCursor::new(request.clone(), Revision::end_of(at), count);
+    if cursor.sort_bytes().is_some() {
+        cursor.sort(reader.view()).unwrap();
+    }
+    let reader = reader.with_budget(ReadBudget {
+        max_bytes: Some(SLICE_BYTES as u64),
         ..ReadBudget::default()
     });
-    let pieces = reader.encoded_range(&all, BytesMut::new()).unwrap().1.pieces;
-    assert!(pieces.iter().all(|piece| piece.len() < 2 * SLICE_BYTES));
-    assert!(pauses.load(Ordering::Relaxed) >= pieces.len());
-    assert_eq!(RangeResponse::decode(&pieces.concat()[..]).unwrap().kvs, expected);
+    let mut response = RangeResponse::default();
+    let mut largest = 0;
+    while !cursor.is_done() {
+        let mut piece = BytesMut::new();
+        cursor.encode_next(reader.view(), &mut piece).unwrap();
+        largest = largest.max(piece.len());
+        response.merge(piece).unwrap();
+        let mut write = member.state.store.write();
+        write.put("k02999".into(), "later".into(), 0);
+        write.finish();
+        member.state.store.publish(Bytes::new());
+    }
+    response.more = cursor.more();
+    (response, largest)
+}
+
+#[test]
+fn cursor_returns_the_same_range_in_bounded_pieces() {
+    let (mut member, all) = with_values(4500, 100);
+    // Large values that follow small ones must not end up in one piece.
+    let large = |at: usize| {
+        Op::Put(PutRequest {
+            key: format!("k{:05}", 2100 + at).into(),
+            value: vec![at as u8; SLICE_BYTES].into(),
+            ..PutRequest::default()
+        })
+    };
+    applied(&mut member, (0..12).map(large).collect());
+    let revision = member.state.reader().revision();
+    let mut rng = StdRng::seed_from_u64(1);
+    for _ in 0..60 {
+        let is_sorted = rng.random_bool(0.5);
+        let request = RangeRequest {
+            revision,
+            limit: [0, 1, 2000, 4499, 4500][rng.random_range(0..5)],
+            keys_only: rng.random_bool(0.3),
+            min_mod_revision: [0, 0, 3000, revision + 1][rng.random_range(0..4)],
+            sort_order: rng.random_range(0..if is_sorted { 3 } else { 2 }),
+            sort_target: rng.random_range(0..if is_sorted { 5 } else { 1 }),
+            ..all.clone()
+        };
+        let expected = member.state.reader().range(&request).unwrap();
+        let (response, largest) = read_in_pieces(&member, &request, expected.count, revision);
+        assert!(
+            (response.kvs, response.more) == (expected.kvs, expected.more),
+            "{request:?}"
+        );
+        assert!(largest < 4 * SLICE_BYTES, "{request:?}: {largest}");
+    }
 }

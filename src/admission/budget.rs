@@ -1,0 +1,130 @@
+//! Derives the limits of the memory pool from the memory of the process. This module has no I/O and no clock.
+//!
+//! The pool may grow by whatever the process has left below 76% of its limit. Memory that is *promised*, which
+//! means granted but not allocated yet, counts as used. An estimate that is too high therefore harms no client.
+//!
+//! The allocator does not return all freed memory to the kernel, so the pool has a minimum size.
+
+use super::fair_queue::{Grant, Limits, UNLIMITED};
+
+/// Below this share of the limit, nothing is refused before it has waited.
+const SAFE_PERCENT: u64 = 70;
+/// Above this share, demands wait.
+const WAIT_PERCENT: u64 = 76;
+/// Above this share, waiting requests are refused. The reserve and the slack fit between here and 90%.
+const EXHAUSTED_PERCENT: u64 = 82;
+const RESERVE_PERCENT: u64 = 6;
+const SLACK_PERCENT: u64 = 1;
+const MIN_POOL_PERCENT: u64 = 12;
+/// The caches shrink while the pool has less than this free.
+const CACHE_HEADROOM_PERCENT: u64 = WAIT_PERCENT - SAFE_PERCENT;
+
+/// The memory of a member, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct Budget {
+    pub limit: u64,
+    /// What clients get if the caches and all buffers are full.
+    pub planned: u64,
+    pub caches: u64,
+    /// What applying one entry may take.
+    pub entry: u64,
+}
+
+impl Budget {
+    fn percent(&self, percent: u64) -> u64 {
+        self.limit / 100 * percent
+    }
+
+    /// The largest demand that can be granted.
+    pub(super) fn max_demand(&self) -> u64 {
+        (self.planned + self.caches).min(self.percent(SAFE_PERCENT))
+    }
+
+    /// How much the process may grow between two measurements.
+    pub(super) fn step(&self) -> u64 {
+        self.percent(SLACK_PERCENT)
+    }
+
+    /// `resident` is `None` if the platform does not report it.
+    pub(super) fn limits(&self, resident: Option<u64>, granted: Grant) -> Limits {
+        let Some(resident) = resident else {
+            return Limits::of(self.planned.min(UNLIMITED));
+        };
+        let used = resident + granted.promised;
+        let target = self
+            .percent(WAIT_PERCENT)
+            .min(self.limit.saturating_sub(self.entry));
+        let minimum = self.planned.min(self.percent(MIN_POOL_PERCENT));
+        let is_exhausted = resident > self.percent(SAFE_PERCENT) && used > self.percent(EXHAUSTED_PERCENT);
+        Limits {
+            shared: (granted.shared + target).saturating_sub(used).max(minimum),
+            reserve: self.percent(RESERVE_PERCENT),
+            slack: if is_exhausted {
+                self.percent(SLACK_PERCENT)
+            } else {
+                UNLIMITED
+            },
+        }
+    }
+
+    /// The next size of the caches, in percent of their full size. They halve while the pool has little `free`
+    /// memory, and grow back slowly.
+    pub(super) fn cache_percent(&self, percent: usize, free: u64, limits: Limits) -> usize {
+        let is_exhausted = limits.slack == self.percent(SLACK_PERCENT);
+        if is_exhausted || free < self.percent(CACHE_HEADROOM_PERCENT) {
+            percent / 2
+        } else {
+            100.min(percent + 5)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BUDGET: Budget = Budget {
+        limit: 1000,
+        planned: 300,
+        caches: 250,
+        entry: 100,
+    };
+
+    fn limits(resident: u64, shared: u64, promised: u64) -> Limits {
+        let granted = Grant {
+            shared,
+            reserved: 0,
+            promised,
+        };
+        BUDGET.limits(Some(resident), granted)
+    }
+
+    #[test]
+    fn nothing_waits_below_70_percent_whatever_the_accounts_hold() {
+        for (resident, shared) in (0..=700).flat_map(|resident| [(resident, 0), (resident, 50_000)]) {
+            let limits = limits(resident, shared, 0);
+            assert!(limits.shared >= shared + 60 && limits.slack == UNLIMITED);
+            assert_eq!(BUDGET.cache_percent(100, limits.shared - shared, limits), 100);
+        }
+    }
+
+    #[test]
+    fn promised_memory_makes_demands_wait_but_refuses_none() {
+        let limits = limits(100, 800, 800);
+        assert!(limits.shared < 800 && limits.slack == UNLIMITED);
+    }
+
+    #[test]
+    fn caches_shrink_before_demands_wait() {
+        let limits = limits(720, 400, 0);
+        assert!(limits.shared > 400);
+        assert_eq!(BUDGET.cache_percent(100, limits.shared - 400, limits), 50);
+    }
+
+    #[test]
+    fn exhausted_member_keeps_a_small_pool_and_no_caches() {
+        let limits = limits(950, 10, 0);
+        assert_eq!((limits.shared, limits.slack), (120, 10));
+        assert_eq!(BUDGET.cache_percent(1, 110, limits), 0);
+    }
+}

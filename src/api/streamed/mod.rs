@@ -1,0 +1,300 @@
+//! Sends a large message in pieces, without holding it in memory.
+//!
+//! gRPC needs the length of a message before its first byte. Versions are immutable, so a [`Cursor`] over them runs
+//! twice: once to [`measure`] them, and once as the client reads. A message is a list of [`Parts`], each of them
+//! either encoded already or such a cursor. It then needs memory for two or three pieces, whatever its size.
+//!
+//! Both passes run in short steps on the threads for long reads, where clients take turns. A failure in the second
+//! pass ends the call with an error before the message is complete.
+
+mod pin;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use futures::{Stream, TryStreamExt, stream};
+use pontoon_proto::error::Error;
+use pontoon_proto::message;
+use pontoon_store::state::{ReadBudget, ReadError, ReadSize, SLICE_BYTES, View};
+use pontoon_transport::grpc_frame::{PREFIX_LEN, write_prefix_before};
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use tonic::Status;
+
+pub use self::pin::Pin;
+use super::{read_error, status};
+use crate::admission::{Account, Permit, Ticket};
+use crate::server::Server;
+use crate::server::runtimes::BULK_RESPONSE_BYTES;
+
+/// A step ends after the slice that exceeds [`SLICE_BYTES`], so this is the size of most pieces.
+const PIECE_BYTES: usize = 2 * SLICE_BYTES;
+/// An encoded part of this size is sent without copying it.
+pub const SHARED_BYTES: usize = 32 << 10;
+/// The number of pieces that are measured in one turn.
+const MEASURED_PER_TURN: usize = 8;
+/// The approximate time to write [`SLICE_BYTES`] to a connection. The write happens elsewhere, so it is not
+/// measured.
+const SEND_TIME: Duration = Duration::from_micros(100);
+/// A decoded message takes about this many times its encoded size.
+const DECODED_COPIES: u64 = 4;
+
+/// Encodes stored versions. Two copies of a cursor must produce the same bytes.
+pub trait Cursor: Send + 'static {
+    /// Appends the next piece, which may be empty, within the budget of the view.
+    fn encode_next(&mut self, view: View, out: &mut BytesMut) -> Result<(), ReadError>;
+
+    fn is_done(&self) -> bool;
+
+    /// The number of keys that the cursor is known to visit.
+    fn keys(&self) -> usize;
+}
+
+/// A cursor at its start, and the size of its output.
+pub struct Measured {
+    cursor: Box<dyn Cursor>,
+    pin: Arc<Pin>,
+    /// The bytes that the cursor has yet to produce.
+    pub len: usize,
+    largest_piece: usize,
+    size: ReadSize,
+}
+
+/// The class of a read of this many keys and bytes.
+pub fn read_size(keys: usize, bytes: usize) -> ReadSize {
+    if bytes > BULK_RESPONSE_BYTES || Some(keys) > ReadSize::Long.max_keys() {
+        ReadSize::Bulk
+    } else {
+        ReadSize::Long
+    }
+}
+
+fn piece_budget(server: &Server, size: ReadSize) -> ReadBudget {
+    ReadBudget {
+        max_bytes: Some(SLICE_BYTES as u64),
+        max_keys: None,
+        ..server.long_work().budget(size)
+    }
+}
+
+/// Runs a copy of a cursor to its end, and also returns that copy.
+pub async fn measure<C: Cursor + Clone>(
+    server: &Server,
+    account: &Account,
+    pin: &Arc<Pin>,
+    mut cursor: C,
+) -> Result<(Measured, C), ReadError> {
+    let mut measured = Measured {
+        cursor: Box::new(cursor.clone()),
+        pin: pin.clone(),
+        len: 0,
+        largest_piece: 0,
+        size: read_size(cursor.keys(), 0),
+    };
+    while !cursor.is_done() {
+        let size = measured.size;
+        let budget = piece_budget(server, size);
+        let turn = async move {
+            let mut piece = BytesMut::new();
+            for _ in 0..MEASURED_PER_TURN {
+                if !cursor.is_done() {
+                    piece.clear();
+                    cursor.encode_next(measured.pin.view()?.with_budget(budget.clone()), &mut piece)?;
+                    measured.len += piece.len();
+                    measured.largest_piece = measured.largest_piece.max(piece.len());
+                }
+            }
+            Ok::<_, ReadError>((measured, cursor))
+        };
+        (measured, cursor) = server.long_work().read(account, size, turn).await??;
+        measured.size = read_size(cursor.keys(), measured.len);
+        if measured.len as u64 > ReadSize::Bulk.max_bytes() {
+            return Err(Error::ResponseTooLarge.into());
+        }
+    }
+    Ok((measured, cursor))
+}
+
+enum Part {
+    Encoded(Bytes),
+    Stored(Measured),
+}
+
+/// Consecutive parts of an encoding.
+#[derive(Default)]
+pub struct Parts {
+    parts: VecDeque<Part>,
+    len: usize,
+}
+
+impl Parts {
+    pub fn of(message: &impl Message) -> Parts {
+        let mut parts = Parts::default();
+        parts.push(message.encode_to_vec());
+        parts
+    }
+
+    pub fn push(&mut self, encoded: impl Into<Bytes>) {
+        let encoded = encoded.into();
+        self.len += encoded.len();
+        self.parts.push_back(Part::Encoded(encoded));
+    }
+
+    pub fn push_stored(&mut self, measured: Measured) {
+        self.len += measured.len;
+        self.parts.push_back(Part::Stored(measured));
+    }
+
+    /// Adds a length-delimited protobuf field.
+    pub fn push_field(&mut self, number: u32, content: Parts) {
+        let mut head = Vec::new();
+        encode_key(number, WireType::LengthDelimited, &mut head);
+        encode_varint(content.len as u64, &mut head);
+        self.push_after(head, content);
+    }
+
+    /// Adds a gRPC message.
+    pub fn push_message(&mut self, content: Parts) -> Result<(), Status> {
+        let mut prefix = vec![0; PREFIX_LEN];
+        write_prefix_before(&mut prefix, content.len)?;
+        self.push_after(prefix, content);
+        Ok(())
+    }
+
+    fn push_after(&mut self, head: Vec<u8>, mut content: Parts) {
+        self.push(head);
+        self.len += content.len;
+        self.parts.append(&mut content.parts);
+    }
+}
+
+/// The unsent part of some gRPC messages.
+pub struct Streamed {
+    server: Server,
+    ticket: Ticket,
+    parts: VecDeque<Part>,
+    len: usize,
+    /// Translates a failure for the client.
+    reported: fn(Error) -> Error,
+    /// The memory that the cursors keep.
+    _memory: Option<Permit>,
+}
+
+impl Streamed {
+    pub fn new(server: &Server, ticket: &Ticket, messages: Parts, reported: fn(Error) -> Error) -> Streamed {
+        Streamed {
+            server: server.clone(),
+            ticket: ticket.clone(),
+            parts: messages.parts,
+            len: messages.len,
+            reported,
+            _memory: None,
+        }
+    }
+
+    pub fn holding(self, memory: Option<Permit>) -> Streamed {
+        Streamed {
+            _memory: memory,
+            ..self
+        }
+    }
+
+    /// Builds each piece when the client is ready for it.
+    pub fn pieces(self) -> impl Stream<Item = Result<Bytes, Status>> + Send + 'static {
+        stream::try_unfold(self, |mut this| async move {
+            while !this.parts.is_empty() {
+                match this.next_piece().await {
+                    Ok(piece) if piece.is_empty() => {}
+                    Ok(piece) => return Ok(Some((piece, this))),
+                    Err(error) => return Err(read_error(&this.server, error.map_refusal(this.reported))),
+                }
+            }
+            this.ticket.take_piece();
+            Ok(None)
+        })
+    }
+
+    /// Decodes a single message as a whole, for a caller in this process.
+    pub async fn decode<T: Message + Default>(self) -> Result<T, Status> {
+        let memory = self.ticket.reserve(DECODED_COPIES * self.len as u64).await;
+        let _memory = memory.map_err(self.reported).map_err(status)?;
+        let whole: BytesMut = self.pieces().try_collect().await?;
+        decode(whole.freeze())
+    }
+
+    /// Takes a slice of a large encoded part. Otherwise joins the small ones, and a step of the cursor after them.
+    async fn next_piece(&mut self) -> Result<Bytes, ReadError> {
+        let mut small = 0;
+        let mut bytes = 0;
+        while let Some(Part::Encoded(part)) = self.parts.get(small)
+            && part.len() < SHARED_BYTES
+            && bytes < SLICE_BYTES
+        {
+            small += 1;
+            bytes += part.len();
+        }
+        let stored_bytes = match self.parts.get_mut(small) {
+            Some(Part::Encoded(large)) if small == 0 => {
+                let piece = large.split_to(large.len().min(PIECE_BYTES));
+                self.ticket.reserve_piece(piece.len()).await?;
+                return Ok(piece);
+            }
+            Some(Part::Stored(measured)) => measured.largest_piece,
+            _ => 0,
+        };
+        self.ticket.reserve_piece(bytes + stored_bytes).await?;
+        let mut piece = BytesMut::with_capacity(bytes + stored_bytes.min(PIECE_BYTES));
+        for part in self.parts.drain(..small) {
+            if let Part::Encoded(part) = part {
+                piece.put(part);
+            }
+        }
+        match self.parts.pop_front() {
+            Some(Part::Stored(measured)) => piece = self.read_step(measured, piece).await?,
+            Some(other) => self.parts.push_front(other),
+            None => {}
+        }
+        Ok(piece.freeze())
+    }
+
+    async fn read_step(
+        &mut self,
+        mut measured: Measured,
+        mut piece: BytesMut,
+    ) -> Result<BytesMut, ReadError> {
+        let long_work = self.server.long_work();
+        let size = measured.size;
+        let budget = piece_budget(&self.server, size);
+        let before = piece.len();
+        let step = async move {
+            let view = measured.pin.view()?.with_budget(budget);
+            measured.cursor.encode_next(view, &mut piece)?;
+            Ok::<_, ReadError>((measured, piece))
+        };
+        (measured, piece) = long_work.read(self.ticket.account(), size, step).await??;
+        let left = measured.len.checked_sub(piece.len() - before);
+        let Some(left) = left.filter(|left| *left == 0 || !measured.cursor.is_done()) else {
+            tracing::error!("aborted a response whose length changed between two reads of the same versions");
+            return Err(Error::Timeout.into());
+        };
+        if left > 0 {
+            measured.len = left;
+            self.parts.push_front(Part::Stored(measured));
+        }
+        if size == ReadSize::Bulk {
+            let slices = piece.len() as f64 / SLICE_BYTES as f64;
+            long_work.throttle().pause_task(SEND_TIME.mul_f64(slices)).await;
+        } else {
+            long_work.throttle().note_other_request();
+        }
+        Ok(piece)
+    }
+}
+
+/// Decodes a message that this member has encoded, with its prefix.
+pub fn decode<T: Message + Default>(mut framed: Bytes) -> Result<T, Status> {
+    framed.advance(PREFIX_LEN);
+    T::decode(framed).map_err(|_| message::malformed_response())
+}
