@@ -85,8 +85,20 @@ impl Member {
 
     /// The resident memory that the kernel cannot reclaim, or `None` if the process has exited.
     pub fn anonymous_bytes(&self) -> Option<u64> {
+        self.status_bytes("RssAnon:")
+    }
+
+    /// The most that [`anonymous_bytes`](Self::anonymous_bytes) has been, including peaks that polling would
+    /// miss. The kernel records only the peak of all resident memory, so this is too high after it has reclaimed
+    /// pages of the binary, as in a cgroup, and too low after the process has loaded more of them.
+    pub fn peak_anonymous_bytes(&self) -> Option<u64> {
+        let peak = self.status_bytes("VmHWM:")?;
+        Some(peak.saturating_sub(self.status_bytes("RssFile:")? + self.status_bytes("RssShmem:")?))
+    }
+
+    fn status_bytes(&self, name: &str) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process_id()?)).ok()?;
-        let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+        let field = status.lines().find_map(|line| line.strip_prefix(name))?;
         let kib: u64 = field.split_whitespace().next()?.parse().ok()?;
         Some(kib << 10)
     }

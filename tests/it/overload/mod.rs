@@ -1,14 +1,19 @@
-//! Careless clients can neither kill a member nor starve another client.
+//! Careless clients can neither kill a member nor starve another client, and the limits that ensure this never
+//! hurt an ordinary client.
 //!
 //! `PONTOON_OVERLOAD_BINARY` selects another binary for the members, such as an optimized one.
 
 mod bystander;
 mod call;
 mod careless;
+mod connection;
+mod dataset;
 mod flood;
 mod floods;
 mod generator;
 mod leases;
+mod list;
+mod ordinary;
 mod passwords;
 mod site;
 mod watches;

@@ -11,7 +11,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::bystander::Bystander;
 use super::call::{bulk_load, range_of};
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::cluster::{Cluster, Member, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, channel};
 
@@ -21,21 +21,23 @@ const CACHE_MIB: u64 = 128;
 const IDLE_MEMORY_BYTES: u64 = 256 << 10;
 
 /// Prepares a cluster of the selected binary that has the machine to itself.
-async fn prepare(size: usize, flags: &[&str]) -> Cluster {
+pub async fn prepare(size: usize, flags: &[&str]) -> Cluster {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files).unwrap();
     let mut cluster = Cluster::prepare_alone(size, flags).await;
-    for member in &mut cluster.members {
-        // A proxy in this process would delay heartbeats.
-        member.peer_url = member.listen_peer_url.clone();
-        if let Some(binary) = std::env::var_os("PONTOON_OVERLOAD_BINARY") {
-            member.binary = binary.into();
-        }
-    }
+    cluster.members.iter_mut().for_each(prepare_member);
     let all = cluster.initial_cluster();
     (0..size).for_each(|member| cluster.set_bootstrap_flags(member, &["--initial-cluster", &all]));
     cluster
+}
+
+/// Selects a member's binary, and bypasses its proxy, which runs in this process and would delay heartbeats.
+pub fn prepare_member(member: &mut Member) {
+    member.peer_url = member.listen_peer_url.clone();
+    if let Some(binary) = std::env::var_os("PONTOON_OVERLOAD_BINARY") {
+        member.binary = binary.into();
+    }
 }
 
 /// Starts a cluster without cgroups and volumes, which needs no root.
