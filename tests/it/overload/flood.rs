@@ -76,17 +76,15 @@ impl Flood {
         }
     }
 
-    /// Floods a client URL. The flood has its own runtime, so that it does not delay the test's other
-    /// clients, and so that all its connections are closed at the end.
+    /// Floods a client URL.
     pub async fn run(self, url: &str) -> Outcomes {
         let address = url.trim_start_matches("http://").parse().unwrap();
-        let thread = tokio::task::spawn_blocking(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let outcomes = runtime.unwrap().block_on(self.send_all(address));
+        on_own_runtime(async move || {
+            let outcomes = self.send_all(address).await;
             println!("{self}: {outcomes:?}");
             outcomes
-        });
-        thread.await.unwrap()
+        })
+        .await
     }
 
     async fn send_all(&self, address: SocketAddr) -> Outcomes {
@@ -203,6 +201,16 @@ impl Flood {
         {}
         Ok("ok".to_string())
     }
+}
+
+/// Runs a heavy client so that it does not delay the test's other clients, and so that all its connections
+/// are closed at the end.
+pub async fn on_own_runtime<T: Send + 'static>(client: impl AsyncFnOnce() -> T + Send + 'static) -> T {
+    let thread = tokio::task::spawn_blocking(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(client())
+    });
+    thread.await.unwrap()
 }
 
 impl fmt::Display for Flood {

@@ -49,64 +49,6 @@ async fn withstand(stored_mb: usize, flood: Flood) -> Outcomes {
 
 #[test(multi_thread)]
 #[ignore = "needs root"]
-async fn concurrent_lists_stay_within_memory() {
-    assert!(
-        withstand(10, Flood::of(300, Call::list("data/")))
-            .await
-            .contains_key("ok")
-    );
-}
-
-#[test(multi_thread)]
-#[ignore = "needs root"]
-async fn list_larger_than_memory_is_refused() {
-    let outcomes = withstand(
-        600,
-        Flood {
-            limit: PATIENCE,
-            ..Flood::of(1, Call::list("data/"))
-        },
-    )
-    .await;
-    assert!(
-        outcomes.keys().any(|error| error.contains("memory")),
-        "{outcomes:?}"
-    );
-}
-
-#[test(multi_thread)]
-#[ignore = "needs root"]
-async fn list_larger_than_the_pool_borrows_from_full_caches() {
-    let site = Site::start(1, 1024, 1280).await;
-    fill(&site.cluster.client(0), "data/", 21_000, MB / 100).await;
-    fill(&site.cluster.client(0), "more/", 3000, MB / 100).await;
-    let list = |prefix| {
-        Flood {
-            limit: PATIENCE,
-            ..Flood::of(1, Call::list(prefix))
-        }
-        .run(site.url(0))
-    };
-    let is_cached = || async {
-        site.cluster
-            .metric(0, r#"pontoon_cache_bytes{cache="ranges"}"#)
-            .await
-            > 0
-    };
-    for _ in 0..2 {
-        wait_for(PATIENCE, "a range to be cached", || async {
-            list("more/").await;
-            is_cached().await.then_some(())
-        })
-        .await;
-        let outcomes = site.withstand(list("data/")).await;
-        assert!(outcomes.contains_key("ok"), "{outcomes:?}");
-        assert!(!is_cached().await);
-    }
-}
-
-#[test(multi_thread)]
-#[ignore = "needs root"]
 async fn unread_responses_stay_within_memory() {
     withstand(
         50,

@@ -16,4 +16,5 @@ mod list;
 mod ordinary;
 mod passwords;
 mod site;
+mod streaming;
 mod watches;

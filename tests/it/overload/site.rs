@@ -15,7 +15,7 @@ use crate::support::cluster::{Cluster, Member, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, channel};
 
-const MEMORY_MIB: u64 = 512;
+const DEFAULT_MEMORY_MIB: u64 = 512;
 const CACHE_MIB: u64 = 128;
 /// More than the connection of a scrape holds.
 const IDLE_MEMORY_BYTES: u64 = 256 << 10;
@@ -67,10 +67,11 @@ pub async fn delete(client: &mut Client, prefix: &str) -> Result<i64, tonic::Sta
     Ok(client.call(Request::Delete(request)).await?.revision())
 }
 
-/// Members that each have a cgroup of 512 MiB and a volume.
+/// Members that each have a cgroup and a volume.
 pub struct Site {
     pub cluster: Cluster,
     pub quota: u64,
+    memory: u64,
     volume: u64,
     /// The most anonymous memory that a member has used during a flood.
     peak: Cell<u64>,
@@ -80,17 +81,22 @@ pub struct Site {
 
 impl Site {
     pub async fn start(size: usize, quota_mib: u64, volume_mib: u64) -> Site {
+        Site::with_memory(size, DEFAULT_MEMORY_MIB, quota_mib, volume_mib).await
+    }
+
+    pub async fn with_memory(size: usize, memory_mib: u64, quota_mib: u64, volume_mib: u64) -> Site {
         let quota = quota_mib << 20;
         let mut cluster = prepare(size, &["--quota-backend-bytes", &quota.to_string()]).await;
         for member in 0..size {
             cluster.limit_disk(member, volume_mib);
-            cluster.limit_memory(member, MEMORY_MIB);
+            cluster.limit_memory(member, memory_mib);
         }
         (0..size).for_each(|member| cluster.spawn(member));
         cluster.await_ready().await;
         Site {
             cluster,
             quota,
+            memory: memory_mib << 20,
             volume: volume_mib << 20,
             peak: Cell::default(),
             max_memory_percent: 90,
@@ -148,7 +154,7 @@ impl Site {
     pub fn assert_room_for_caches(&self) {
         let peak_mib = self.peak.get() >> 20;
         assert!(
-            peak_mib + CACHE_MIB < MEMORY_MIB * 9 / 10,
+            peak_mib + CACHE_MIB < DEFAULT_MEMORY_MIB * 9 / 10,
             "a member used {peak_mib} MiB"
         );
     }
@@ -159,7 +165,7 @@ impl Site {
                 let name = &member.name;
                 let used = member.anonymous_bytes().unwrap_or_else(|| panic!("{name} died"));
                 assert!(
-                    used < (MEMORY_MIB << 20) * self.max_memory_percent / 100,
+                    used < self.memory * self.max_memory_percent / 100,
                     "{name} uses {} MiB",
                     used >> 20
                 );

@@ -73,28 +73,6 @@ async fn watchers_resume_across_a_deletion_of_many_keys() {
 }
 
 #[test(multi_thread)]
-#[ignore = "needs root"]
-async fn revision_larger_than_memory_cancels_its_watch_as_compacted() {
-    let site = Site::start(1, 1024, 2048).await;
-    let request = large_deletion(&site, 520, 1_000_000).await;
-    site.withstand(async {
-        let mut stream = WatchStream::open(site.url(0)).await.unwrap();
-        stream.create(request.clone()).await;
-        let response = stream.next().await.unwrap();
-        assert!(response.canceled && response.events.is_empty());
-        assert_eq!(response.compact_revision, request.start_revision + 1);
-        stream
-            .create(WatchCreateRequest {
-                prev_kv: false,
-                ..request
-            })
-            .await;
-        assert_eq!(stream.events(520).await.len(), 520);
-    })
-    .await;
-}
-
-#[test(multi_thread)]
 #[ignore = "slow"]
 async fn watchers_are_refused_while_they_fill_the_pool() {
     let cluster = unconfined(1, &["--memory-limit=256MiB"]).await;
