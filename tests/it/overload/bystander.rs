@@ -22,6 +22,8 @@ use crate::support::watcher::{WatchStream, watch};
 pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 const TTL: i64 = 5;
+/// The longest that a request may take. Unoptimized members on a very busy machine need almost four seconds.
+pub const MAX_LATENCY: Duration = Duration::from_secs(5);
 const LISTED_KEYS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -53,7 +55,7 @@ impl<'a> Bystander<'a> {
         }
     }
 
-    /// Works until `floods` has ended. Panics at any failure other than a justified NOSPACE.
+    /// Works until `floods` has ended. Panics at a slow request, and at any failure but a justified NOSPACE.
     pub async fn work_during<T>(self, floods: impl Future<Output = T>) -> T {
         let floods = async {
             let result = floods.await;
@@ -139,7 +141,8 @@ impl<'a> Bystander<'a> {
                 .unwrap();
             let holder = holders.get_ref().kvs.first().map(|kv| &kv.key);
             assert_eq!(holder, Some(&self.lock_key), "the bystander lost its lock");
-            let probe = http::get(url, "/readyz").await;
+            let probe = async { Ok(http::get(url, "/readyz").await) };
+            let probe = self.expect("probe", probe).await.unwrap();
             assert_eq!(probe.status, 200, "{}", probe.text());
             sleep(PAUSE).await;
         }
@@ -152,9 +155,9 @@ impl<'a> Bystander<'a> {
         request: impl Future<Output = Result<T, Status>>,
     ) -> Option<T> {
         let began = Instant::now();
-        let response = timeout(PATIENCE, request).await;
+        let response = timeout(MAX_LATENCY, request).await;
         self.slowest.set(self.slowest.get().max((began.elapsed(), what)));
-        match response.unwrap_or_else(|_| panic!("the bystander's {what} got no response")) {
+        match response.unwrap_or_else(|_| panic!("the bystander's {what} took more than {MAX_LATENCY:?}")) {
             Ok(response) => Some(response),
             Err(status) if status.message() == NO_SPACE => {
                 self.check_space().await;

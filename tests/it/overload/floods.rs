@@ -6,7 +6,7 @@ use futures::future::join_all;
 use http::Method;
 use pontoon::pb::etcdserverpb::LeaseKeepAliveRequest;
 
-use super::bystander::NO_SPACE;
+use super::bystander::{MAX_LATENCY, NO_SPACE};
 use super::call::{Call, Protocol};
 use super::flood::{Behavior, Flood, Outcomes};
 use super::site::{Site, delete, fill};
@@ -27,9 +27,11 @@ async fn withstand(stored_mb: usize, flood: Flood) -> Outcomes {
         let lease = Leases::new(site.url(leader)).grant(0, 3).await.unwrap().id;
         let mut client = site.cluster.client(leader);
         client.call(Request::Put(attach("dead", lease))).await.unwrap();
-        wait_for(PATIENCE, "the lease to expire", || async {
-            client.clone().get("dead").await.unwrap().is_none().then_some(())
-        })
+        wait_for(
+            Duration::from_secs(3) + 2 * MAX_LATENCY,
+            "the lease to expire",
+            || async { client.clone().get("dead").await.unwrap().is_none().then_some(()) },
+        )
         .await;
     };
     let (outcomes, ()) = site
