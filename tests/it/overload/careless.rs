@@ -53,9 +53,6 @@ async fn careless_clients_harm_neither_members_nor_other_clients() {
     let seed = from_env("PONTOON_SEED", 1);
     println!("seed {seed}");
     let mut site = Site::start(3, 128, 512).await;
-    // These floods fill the caches, the buffers and the pool at once, and those add up to 90% of the limit. The
-    // rest is the allocator's margin.
-    site.max_memory_percent = 100;
     for directory in 0..DIRECTORIES {
         let prefix = format!("careless/{directory}/");
         fill(

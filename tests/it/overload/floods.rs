@@ -111,8 +111,8 @@ async fn half_sent_bodies_without_a_length_stay_within_memory() {
         ..Flood::of(900, call)
     };
     let site = Site::start(1, 1024, 1280).await;
+    site.fill_caches().await;
     site.withstand(flood.run(site.url(0))).await;
-    site.assert_room_for_caches();
     site.await_permits_returned().await;
 }
 
@@ -124,9 +124,9 @@ async fn bursts_of_tiny_frames_stay_within_memory() {
         &[LeaseKeepAliveRequest { id: 1 }],
     );
     let site = Site::start(1, 1024, 1280).await;
+    site.fill_caches().await;
     site.withstand(Flood::of(400, renewal.repeated(6000)).run(site.url(0)))
         .await;
-    site.assert_room_for_caches();
     site.await_permits_returned().await;
 }
 

@@ -16,7 +16,8 @@ use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, channel};
 
 const DEFAULT_MEMORY_MIB: u64 = 512;
-const CACHE_MIB: u64 = 128;
+/// The share of the memory limit that no member may reach.
+const MAX_MEMORY_PERCENT: u64 = 90;
 /// More than the connection of a scrape holds.
 const IDLE_MEMORY_BYTES: u64 = 256 << 10;
 
@@ -75,8 +76,6 @@ pub struct Site {
     volume: u64,
     /// The most anonymous memory that a member has used during a flood.
     peak: Cell<u64>,
-    /// The share of the memory limit that no member may reach.
-    pub max_memory_percent: u64,
 }
 
 impl Site {
@@ -99,7 +98,6 @@ impl Site {
             memory: memory_mib << 20,
             volume: volume_mib << 20,
             peak: Cell::default(),
-            max_memory_percent: 90,
         }
     }
 
@@ -150,13 +148,26 @@ impl Site {
         result
     }
 
-    /// Asserts that floods which read and write no values have left the memory of the caches unused.
-    pub fn assert_room_for_caches(&self) {
-        let peak_mib = self.peak.get() >> 20;
-        assert!(
-            peak_mib + CACHE_MIB < DEFAULT_MEMORY_MIB * 9 / 10,
-            "a member used {peak_mib} MiB"
-        );
+    /// Fills most of the first member's caches, so that a flood which reads no values cannot use their memory
+    /// unnoticed.
+    pub async fn fill_caches(&self) {
+        let client = self.cluster.client(0);
+        fill(&client, "cached/", 1000, 100_000).await;
+        wait_for(PATIENCE, "the caches to fill", || async {
+            for digit in 1..=9 {
+                let range = range_of(&format!("cached/{digit}"));
+                client.clone().call(Request::Range(range)).await.unwrap();
+            }
+            let mut cached = 0;
+            for cache in ["recent", "pairs", "ranges"] {
+                cached += self
+                    .cluster
+                    .metric(0, &format!("pontoon_cache_bytes{{cache=\"{cache}\"}}"))
+                    .await;
+            }
+            (cached > self.memory / 6).then_some(())
+        })
+        .await;
     }
 
     async fn monitor(&self) -> ! {
@@ -165,7 +176,7 @@ impl Site {
                 let name = &member.name;
                 let used = member.anonymous_bytes().unwrap_or_else(|| panic!("{name} died"));
                 assert!(
-                    used < self.memory * self.max_memory_percent / 100,
+                    used < self.memory * MAX_MEMORY_PERCENT / 100,
                     "{name} uses {} MiB",
                     used >> 20
                 );
