@@ -13,7 +13,6 @@ use tonic::Status;
 
 use super::call::range_of;
 use super::site::{Site, fill};
-use crate::support::cluster::PATIENCE;
 use crate::support::http;
 use crate::support::leases::Leases;
 use crate::support::rpc::{channel, put_request};
@@ -31,8 +30,6 @@ pub struct Bystander<'a> {
     site: &'a Site,
     lease: i64,
     lock_key: Bytes,
-    /// When a member was last seen to be nearly full.
-    full_at: Cell<Option<Instant>>,
     slowest: Cell<(Duration, &'static str)>,
     is_done: Cell<bool>,
 }
@@ -49,7 +46,6 @@ impl<'a> Bystander<'a> {
             site,
             lease,
             lock_key: lock.unwrap().into_inner().key,
-            full_at: Cell::default(),
             slowest: Cell::default(),
             is_done: Cell::default(),
         }
@@ -89,16 +85,8 @@ impl<'a> Bystander<'a> {
 
     async fn observe_space(&self) -> ! {
         loop {
-            self.check_space().await;
-            sleep(5 * PAUSE).await;
-        }
-    }
-
-    async fn check_space(&self) {
-        for member in 0..self.site.size() {
-            if self.site.is_nearly_full(member).await {
-                self.full_at.set(Some(Instant::now()));
-            }
+            self.site.observe_space().await;
+            sleep(PAUSE).await;
         }
     }
 
@@ -160,12 +148,9 @@ impl<'a> Bystander<'a> {
         match response.unwrap_or_else(|_| panic!("the bystander's {what} took more than {MAX_LATENCY:?}")) {
             Ok(response) => Some(response),
             Err(status) if status.message() == NO_SPACE => {
-                self.check_space().await;
-                let was_full = self.full_at.get().is_some_and(|at| at.elapsed() < PATIENCE);
-                assert!(
-                    was_full,
-                    "the bystander's {what} got NOSPACE, but no member was nearly full"
-                );
+                self.site
+                    .assert_recently_full(&format!("the bystander's {what}"))
+                    .await;
                 None
             }
             Err(status) => panic!("the bystander's {what} failed: {status:?}"),

@@ -200,6 +200,10 @@ async fn withstand_bursts(site: &Site) {
             .run(site.url(member))
         };
         let outcomes = join_all((0..site.size()).map(burst)).await;
+        let is_refused = outcomes.iter().any(|outcomes| outcomes.contains_key(NO_SPACE));
+        if is_refused {
+            site.assert_recently_full("a burst").await;
+        }
         for member in 0..site.size() {
             site.cluster.await_serving(member).await;
             // A batch counts twice while it is persisted. Writes beyond the quota would stay.
@@ -209,7 +213,7 @@ async fn withstand_bursts(site: &Site) {
             })
             .await;
         }
-        if outcomes.iter().any(|outcomes| outcomes.contains_key(NO_SPACE)) {
+        if is_refused {
             refused += 1;
             let revision = delete(&mut client, "data/").await.unwrap();
             client.compact(revision).await.unwrap();

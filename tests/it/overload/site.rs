@@ -1,7 +1,7 @@
 //! A cluster with little memory and disk, and the checks that it must pass under any flood.
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use pontoon::internals::free_bytes;
@@ -76,6 +76,8 @@ pub struct Site {
     volume: u64,
     /// The most anonymous memory that a member has used during a flood.
     peak: Cell<u64>,
+    /// When a member was last seen to be nearly full.
+    full_at: Cell<Option<Instant>>,
 }
 
 impl Site {
@@ -98,6 +100,7 @@ impl Site {
             memory: memory_mib << 20,
             volume: volume_mib << 20,
             peak: Cell::default(),
+            full_at: Cell::default(),
         }
     }
 
@@ -109,10 +112,23 @@ impl Site {
         &self.cluster.members[member].client_url
     }
 
-    /// Whether a member is full enough that the writes in flight can cause NOSPACE.
-    pub async fn is_nearly_full(&self, member: usize) -> bool {
-        let free = free_bytes(&self.cluster.members[member].data_dir()).unwrap();
-        free < self.volume / 3 || self.cluster.status(member).await.db_size as u64 > self.quota / 2
+    /// Records whether a member is nearly at its quota, or nearly at the disk reserve of an eighth of its volume.
+    /// The margins are for the writes in flight.
+    pub async fn observe_space(&self) {
+        for member in 0..self.size() {
+            let free = free_bytes(&self.cluster.members[member].data_dir()).unwrap();
+            let size = self.cluster.status(member).await.db_size as u64;
+            if free < self.volume / 6 || size > self.quota * 9 / 10 {
+                self.full_at.set(Some(Instant::now()));
+            }
+        }
+    }
+
+    /// Asserts that a NOSPACE error is justified. The alarm outlasts its cause.
+    pub async fn assert_recently_full(&self, request: &str) {
+        self.observe_space().await;
+        let was_full = self.full_at.get().is_some_and(|at| at.elapsed() < PATIENCE);
+        assert!(was_full, "{request} got NOSPACE, but no member was nearly full");
     }
 
     /// Clears NOSPACE after space was freed. The members would wait longer each time before they did.
