@@ -33,6 +33,8 @@ type Connection = OnceCell<http2::SendRequest<Body>>;
 
 /// The number of calls with each outcome: `ok`, or an error. Unfinished calls are not counted.
 pub type Outcomes = BTreeMap<String, usize>;
+/// The outcomes of a flood whose calls were all still open when it disconnected.
+pub const NONE_ENDED: Outcomes = Outcomes::new();
 
 /// What the client does with each call.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -43,7 +45,7 @@ pub enum Behavior {
     Cancel(Duration),
     /// Never sends the end of the last message.
     HalfSend,
-    /// Never reads the body of the response.
+    /// Never reads the body of the response, unless the call is refused.
     Stall,
 }
 
@@ -162,10 +164,11 @@ impl Flood {
     }
 
     async fn receive(&self, response: Response<Incoming>) -> Result<String> {
-        if self.behavior == Behavior::Stall {
+        let (mut head, mut body) = response.into_parts();
+        let is_refused = !head.status.is_success() || head.headers.contains_key(Status::GRPC_STATUS);
+        if self.behavior == Behavior::Stall && !is_refused {
             return pending().await;
         }
-        let (mut head, mut body) = response.into_parts();
         while let Some(frame) = body.frame().await {
             head.headers.extend(frame?.into_trailers().unwrap_or_default());
         }

@@ -8,7 +8,7 @@ use pontoon::pb::etcdserverpb::LeaseKeepAliveRequest;
 
 use super::bystander::{MAX_LATENCY, NO_SPACE};
 use super::call::{Call, Protocol};
-use super::flood::{Behavior, Flood, Outcomes};
+use super::flood::{Behavior, Flood, NONE_ENDED, Outcomes};
 use super::site::{Site, delete, fill};
 use crate::support::cluster::PATIENCE;
 use crate::support::leases::{Leases, attach};
@@ -17,6 +17,18 @@ use crate::support::rpc::Request;
 use crate::support::watcher::watch;
 
 const MB: usize = 1_000_000;
+
+/// Asserts that all calls have ended, that enough succeeded, and that the others were refused as overload.
+/// The minimum is what three unoptimized members write on a busy machine before the waiting calls time out.
+fn assert_served_or_refused(outcomes: &Outcomes, total: usize, min_served: usize) {
+    let count = |outcome| outcomes.get(outcome).copied().unwrap_or(0);
+    assert_eq!(
+        count("ok") + count("etcdserver: too many requests"),
+        total,
+        "{outcomes:?}"
+    );
+    assert!(count("ok") >= min_served, "{outcomes:?}");
+}
 
 /// Floods the leader of a store with this many MB under `data/`, while the lease of a dead client expires.
 async fn withstand(stored_mb: usize, flood: Flood) -> Outcomes {
@@ -52,24 +64,21 @@ async fn withstand(stored_mb: usize, flood: Flood) -> Outcomes {
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn unread_responses_stay_within_memory() {
-    withstand(
-        50,
-        Flood {
-            behavior: Behavior::Stall,
-            ..Flood::of(20, Call::list("data/"))
-        },
-    )
-    .await;
+    let flood = Flood {
+        behavior: Behavior::Stall,
+        ..Flood::of(20, Call::list("data/"))
+    };
+    assert_eq!(withstand(50, flood).await, NONE_ENDED);
 }
 
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn burst_of_large_puts_stays_within_memory() {
-    assert!(
-        withstand(0, Flood::of(900, Call::put("data/0", MB)))
-            .await
-            .contains_key("ok")
-    );
+    let flood = Flood {
+        limit: 2 * PATIENCE,
+        ..Flood::of(900, Call::put("data/0", MB))
+    };
+    assert_served_or_refused(&withstand(0, flood).await, 900, 45);
 }
 
 #[test(multi_thread)]
@@ -78,9 +87,10 @@ async fn bulk_load_on_one_connection_starves_no_other_client() {
     let flood = Flood {
         connections: 1,
         total: 600,
+        limit: 2 * PATIENCE,
         ..Flood::of(200, Call::put("data/0", MB))
     };
-    assert!(withstand(0, flood).await.contains_key("ok"));
+    assert_served_or_refused(&withstand(0, flood).await, 600, 60);
 }
 
 #[test(multi_thread)]
@@ -141,7 +151,7 @@ async fn open_request_streams_end_with_their_connections() {
         ..Flood::of(300, Call::grpc(path, &[()]))
     };
     let site = Site::start(1, 1024, 1280).await;
-    site.withstand(open.run(site.url(0))).await;
+    assert_eq!(site.withstand(open.run(site.url(0))).await, NONE_ENDED);
     site.await_permits_returned().await;
 }
 
@@ -166,7 +176,7 @@ async fn unread_lists_of_small_keys_stay_within_memory() {
         behavior: Behavior::Stall,
         ..Flood::of(100, list)
     };
-    site.withstand(unread.run(site.url(0))).await;
+    assert_eq!(site.withstand(unread.run(site.url(0))).await, NONE_ENDED);
 }
 
 #[test(multi_thread)]
@@ -176,15 +186,12 @@ async fn stalled_watchers_stay_within_memory() {
         .map(|start| Call::watch(watch("data/", "data0", start)))
         .collect();
     let flood = Flood::of(300, calls[0].clone());
-    withstand(
-        100,
-        Flood {
-            calls,
-            behavior: Behavior::Stall,
-            ..flood
-        },
-    )
-    .await;
+    let stalled = Flood {
+        calls,
+        behavior: Behavior::Stall,
+        ..flood
+    };
+    assert_eq!(withstand(100, stalled).await, NONE_ENDED);
 }
 
 /// Sends bursts of 60 MB through all members at once, and frees the space after each one that is refused.

@@ -45,14 +45,18 @@ async fn expiry_keeps_up_with_grants() {
         "/etcdserverpb.Lease/LeaseGrant",
         &[LeaseGrantRequest { id: 0, ttl: 5 }],
     );
-    Flood {
+    let grants = Flood {
         total: 60_000,
         connections: 4,
         limit: PATIENCE,
         ..Flood::of(500, call)
-    }
-    .run(url)
-    .await;
+    };
+    let outcomes = grants.run(url).await;
+    // A slow machine does not finish them all, but even this many would take minutes to expire one by one.
+    assert!(
+        outcomes.len() == 1 && outcomes.get("ok") > Some(&10_000),
+        "{outcomes:?}"
+    );
     let lease = Leases::new(url).grant(0, 5).await.unwrap().id;
     let mut client = cluster.client(0);
     client.call(Request::Put(attach("lock", lease))).await.unwrap();

@@ -4,7 +4,7 @@ use futures::future::join_all;
 use pontoon::pb::etcdserverpb::WatchCreateRequest;
 
 use super::call::Call;
-use super::flood::{Behavior, Flood};
+use super::flood::{Behavior, Flood, NONE_ENDED};
 use super::site::{Site, delete, fill, unconfined};
 use crate::support::stressed;
 use crate::support::watcher::{WatchStream, watch};
@@ -50,7 +50,7 @@ async fn resume_across(keys: usize, value_bytes: usize) {
         })
     };
     site.withstand(async {
-        stalled.run(site.url(0)).await;
+        assert_eq!(stalled.run(site.url(0)).await, NONE_ENDED);
         join_all((0..5).map(read))
             .await
             .into_iter()
@@ -74,14 +74,19 @@ async fn watchers_resume_across_a_deletion_of_many_keys() {
 
 #[test(multi_thread)]
 #[ignore = "slow"]
-async fn watchers_are_refused_while_they_fill_the_pool() {
+async fn watchers_are_refused_only_when_they_fill_the_memory() {
     let cluster = unconfined(1, &["--memory-limit=256MiB"]).await;
     let mut stream = WatchStream::open(&cluster.members[0].client_url).await.unwrap();
     let request = watch(&"k".repeat(1 << 20), "", 0);
     let refused = loop {
         let response = stream.create(request.clone()).await;
-        assert!(response.watch_id < 256, "the keys exceed the memory limit");
+        let used_percent = cluster.members[0].anonymous_bytes().unwrap() * 100 / (256 << 20);
+        assert!(used_percent < 90, "the member uses {used_percent}% of its limit");
         if response.canceled {
+            assert!(
+                used_percent >= 50,
+                "a watch was refused at {used_percent}% of the limit"
+            );
             break response;
         }
     };
