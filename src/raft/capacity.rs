@@ -1,12 +1,16 @@
-//! The memory of all members, which limits the effect of an entry.
+//! The memory of the voters, which limits the effect of an entry.
 //!
-//! Every member must be able to apply and replay a committed entry. Members report their memory pools in their
-//! replies to probes, and the leader writes what the smallest pool can take into each command. It assumes its own
-//! footprint for all members, because a lagging member has that state by the time that it applies the command.
+//! Every voter must be able to apply and replay a committed entry. Members report their memory pools in their
+//! replies to probes, and the leader writes what the smallest voter's pool can take into each command. It
+//! assumes its own footprint for all voters, because a lagging one has that state by the time that it applies
+//! the command.
+//!
+//! Read replicas and learners do not count, because the cluster does not depend on them. A learner that is
+//! too small stops catching up, and so is not promoted.
 //!
 //! A report stays valid while its member is down, but does not survive a restart of the receiver.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -25,6 +29,7 @@ pub struct Capacity {
     reader: Reader,
     pool: u64,
     peers: Mutex<BTreeMap<u64, Report>>,
+    /// The smallest pool among the other voters.
     smallest_pool: AtomicU64,
 }
 
@@ -40,7 +45,7 @@ impl Capacity {
             reader,
             pool,
             peers: Mutex::default(),
-            smallest_pool: pool.into(),
+            smallest_pool: u64::MAX.into(),
         }
     }
 
@@ -50,7 +55,7 @@ impl Capacity {
 
     /// The limit for commands that are appended now.
     pub fn max_effect(&self) -> u64 {
-        let pool = self.smallest_pool.load(Ordering::Relaxed);
+        let pool = self.pool().min(self.smallest_pool.load(Ordering::Relaxed));
         max_effect(pool.saturating_sub(self.reader.footprint()), || {
             self.reader.store().reclaimable_keys()
         })
@@ -61,30 +66,25 @@ impl Capacity {
         if pool == 0 {
             return;
         }
-        self.update(|peers| {
-            peers.insert(
-                peer,
-                Report {
-                    pool,
-                    footprint: reply.footprint,
-                },
-            )
-        });
+        let footprint = reply.footprint;
+        self.peers
+            .lock()
+            .ignore_poison()
+            .insert(peer, Report { pool, footprint });
         // A member with more memory than its peer would defer the collection that allows deletes again.
         if self.max_effect() == NO_EFFECT {
             self.reader.request_gc(GcPace::Quick);
         }
     }
 
-    /// Discards the report of a removed member.
-    pub fn forget(&self, peer: u64) {
-        self.update(|peers| peers.remove(&peer));
-    }
-
-    fn update(&self, change: impl FnOnce(&mut BTreeMap<u64, Report>) -> Option<Report>) {
+    /// Brings the limit up to date with the membership and the reports. The supervisor calls this at every
+    /// poll.
+    pub fn update(&self, members: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) {
         let mut peers = self.peers.lock().ignore_poison();
-        change(&mut peers);
-        let smallest = peers.values().map(|report| report.pool).fold(self.pool, u64::min);
+        peers.retain(|id, _| members.contains(id));
+        let pools = peers.iter().map(|(id, report)| (*id, report.pool));
+        let pools = pools.filter(|(id, _)| voter_sets.iter().any(|set| set.contains(id)));
+        let smallest = pools.map(|(_, pool)| pool).fold(u64::MAX, u64::min);
         self.smallest_pool.store(smallest, Ordering::Relaxed);
     }
 

@@ -20,7 +20,7 @@
 //! | [`peer_service`] | the server side |
 //! | [`leadership`] | elections, leader placement and availability, as a state machine without I/O |
 //! | [`health`] | shares that machine, and publishes its state |
-//! | [`capacity`] | the memory of all members, which limits the effect of an entry |
+//! | [`capacity`] | the memory of the voters, which limits the effect of an entry |
 //! | [`read_index`] | linearizable reads |
 //! | [`membership`] | membership changes, one at a time |
 //! | [`replica`] | opens and runs all of this: the handle that the server uses |

@@ -29,7 +29,6 @@ use crate::raft::network::ChannelKind;
 pub(super) async fn run(replica: Replica, peer: u64) {
     let health = replica.health();
     let node = replica.view().node(peer).unwrap_or_default();
-    let _report = CapacityReport(&replica, peer);
     let mut pause = Duration::ZERO;
     loop {
         let url = replica.peers().url(peer, &node);
@@ -67,15 +66,6 @@ pub(super) async fn run(replica: Replica, peer: u64) {
         let known = health.link(peer, |link| link.inbound_stream);
         let peer_connected = health.wait_for_link(peer, |link| Some(link.inbound_stream) != known);
         let _ = timeout(pause, peer_connected).await;
-    }
-}
-
-/// Discards a peer's reported memory when its probes stop.
-struct CapacityReport<'a>(&'a Replica, u64);
-
-impl Drop for CapacityReport<'_> {
-    fn drop(&mut self) {
-        self.0.inner.capacity.forget(self.1);
     }
 }
 

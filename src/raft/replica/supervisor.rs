@@ -29,7 +29,9 @@ pub(super) async fn run(replica: Replica) {
     let mut probes: BTreeMap<u64, AbortHandle> = BTreeMap::new();
     loop {
         replica.peers().set_voter(replica.view().is_voter());
-        let (actions, next_poll) = health.poll(replica.observe());
+        let local = replica.observe();
+        replica.inner.capacity.update(&local.members, &local.voters);
+        let (actions, next_poll) = health.poll(local);
         // The journal shows the loss of a leader before the election that follows.
         replica.journal_transitions(&mut transitions);
         let journal = &replica.metrics().journal;

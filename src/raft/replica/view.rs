@@ -99,7 +99,7 @@ impl RaftView {
     }
 
     /// Whether this member is in a voter set of its latest membership.
-    pub(super) fn is_voter(&self) -> bool {
+    pub fn is_voter(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let sets = metrics.membership_config.membership().get_joint_config();

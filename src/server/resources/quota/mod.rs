@@ -20,7 +20,7 @@
 //!   down to a hard floor ([`DiskBudget`](pontoon_store::storage::DiskBudget)), because a put that is already in the
 //!   log must not block the deletes after it.
 //!
-//! **A read replica** never raises the alarm. While it is short of space it reports itself as not ready, and
+//! **Only a voter raises the alarm.** A read replica that is short of space reports itself as not ready, and
 //! while it exceeds its quota it rejects writes that add data.
 //!
 //! Before a limit raises the alarm, space is reclaimed as fast as possible from compacted versions, the
@@ -337,7 +337,7 @@ impl QuotaGuard {
         let Inner { replica, limits, .. } = &*self.inner;
         // The last garbage may have been collected since the previous measurement.
         let space = self.refresh();
-        if !space.is_exhausted() || replica.is_read_replica() {
+        if !space.is_exhausted() || !replica.view().is_voter() {
             return;
         }
         let is_only_disk = !space.quota.is_exhausted() && !space.memory.is_exhausted();

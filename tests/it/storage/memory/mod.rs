@@ -3,6 +3,7 @@
 mod cgroup;
 
 use std::ops::Range;
+use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -86,6 +87,14 @@ pub async fn count(cluster: &Cluster, member: usize) -> i64 {
     .await
 }
 
+/// Deleting 300 of these keys exceeds the effect limit of a [`SMALL`] voter, although their index is tiny.
+const LONG_KEYS: Keys = Keys {
+    prefix_bytes: 100_000,
+    suffix_bytes: 0,
+    value_bytes: 0,
+    lease: 0,
+};
+
 /// The batch size that a refusal recommends.
 fn batch_size(refusal: &Status) -> Option<usize> {
     let (_, advice) = refusal.message().split_once("retry in batches of ")?;
@@ -95,6 +104,17 @@ fn batch_size(refusal: &Status) -> Option<usize> {
 async fn await_effect_limits(cluster: &Cluster) {
     wait_for(PATIENCE, "feature level 6", || async {
         (cluster.metric(0, "pontoon_feature_level").await >= 6).then_some(())
+    })
+    .await;
+}
+
+/// Waits until `member` has received a report of the memory of `peer`.
+async fn await_probe_reply(cluster: &Cluster, member: usize, peer: usize) {
+    let id = cluster.status(peer).await.header.unwrap().member_id;
+    let replies = format!("etcd_network_peer_round_trip_time_seconds_count{{To=\"{id:x}\"}}");
+    let before = cluster.metric(member, &replies).await;
+    wait_for(PATIENCE, "replies to probes", || async {
+        (cluster.metric(member, &replies).await > before + 2).then_some(())
     })
     .await;
 }
@@ -128,10 +148,7 @@ async fn delete_is_limited_by_the_smallest_member_until_it_is_removed() {
     cluster.set_flags(&[SMALL]);
     cluster.restart(small).await;
     let leader = cluster.leader().await;
-    let keys = Keys {
-        prefix_bytes: 100_000,
-        ..Keys::default()
-    };
+    let keys = LONG_KEYS;
     keys.put(&mut kv(&cluster, leader), 0..300).await.unwrap();
 
     let mut batch = 0;
@@ -157,6 +174,59 @@ async fn delete_is_limited_by_the_smallest_member_until_it_is_removed() {
     })
     .await;
     wait_for(PATIENCE, "the limit to rise", delete_rest).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn small_read_replica_does_not_limit_deletes() {
+    let mut cluster = Cluster::start(1).await;
+    await_effect_limits(&cluster).await;
+    let replica = cluster.add_read_replica(&[SMALL]).await;
+    await_probe_reply(&cluster, 0, replica).await;
+    LONG_KEYS.put(&mut kv(&cluster, 0), 0..600).await.unwrap();
+    assert_eq!(LONG_KEYS.delete(&mut kv(&cluster, 0), 0..300).await.unwrap(), 300);
+    cluster.kill(replica);
+    assert_eq!(LONG_KEYS.delete(&mut kv(&cluster, 0), 0..600).await.unwrap(), 300);
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn small_learner_raises_nospace_only_once_it_is_promoted() {
+    let mut cluster = Cluster::start(1).await;
+    let keys = Keys {
+        suffix_bytes: 100_000,
+        ..Keys::default()
+    };
+    keys.put(&mut kv(&cluster, 0), 0..300).await.unwrap();
+    let learner = cluster.one_more().await;
+    let url = cluster.members[learner].peer_url.clone();
+    cluster
+        .pontoon(0, &["member", "add", "n2", "--learner", "--peer-urls", &url])
+        .await;
+    let all = cluster.initial_cluster();
+    cluster.set_bootstrap_flags(
+        learner,
+        &[
+            "--initial-cluster",
+            &all,
+            "--initial-cluster-state=existing",
+            SMALL,
+        ],
+    );
+    cluster.spawn(learner);
+    cluster
+        .await_logged(learner, "the index nearly fills its memory")
+        .await;
+    // An alarm would follow within a quarter of a second.
+    for _ in 0..20 {
+        cluster.client(0).put("key", "v").await.unwrap();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    wait_for(PATIENCE, "the promotion", || async {
+        cluster.try_pontoon(0, &["member", "promote", "n2"]).await.ok()
+    })
+    .await;
+    cluster.await_logged(learner, "raised its NOSPACE alarm").await;
 }
 
 #[test(multi_thread)]
