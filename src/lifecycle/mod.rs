@@ -383,6 +383,8 @@ async fn serve(
     let mut background = background::start(config, &server, bootstrap);
     let store_locations = data_dir::archive_locations::load(data_dir.path(), server.metrics().clone());
     background.push(tokio::spawn(store_locations));
+    let store_pools = data_dir::voter_pools::store(data_dir.path().into(), server.replica().voter_pools());
+    background.push(tokio::spawn(store_pools));
     server
         .metrics()
         .serving_since_ms

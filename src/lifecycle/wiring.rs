@@ -11,7 +11,7 @@ use pontoon_store::storage::{DiskBudget, EngineDirs};
 use pontoon_transport::tls::ClientTls;
 
 use super::bootstrap::BootstrapConfig;
-use super::data_dir::{DataDir, RestoreOrigin, aside, force_new_cluster};
+use super::data_dir::{DataDir, RestoreOrigin, aside, force_new_cluster, voter_pools};
 use super::environment::Environment;
 use super::kubernetes::Pod;
 use super::listen::bind::Socket;
@@ -135,6 +135,7 @@ fn replica_options(
         },
         store: environment.store.clone(),
         memory_pool: environment.memory.pool(),
+        voter_pools: voter_pools::load(data_dir.path()),
         purge_limits: environment.purge_limits,
         fs: Arc::new(InstrumentedFs::new(
             environment.fs.clone(),

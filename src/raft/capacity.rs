@@ -8,7 +8,8 @@
 //! Read replicas and learners do not count, because the cluster does not depend on them. A learner that is
 //! too small stops catching up, and so is not promoted.
 //!
-//! A report stays valid while its member is down, but does not survive a restart of the receiver.
+//! A report stays valid until its member sends another or is removed. Each member stores the pools of the
+//! other voters in its data directory, so that a voter that is down still counts after they restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -17,6 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use pontoon_proto::pb::pontoon::peer::ProbeReply;
 use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{GcPace, Reader};
+use tokio::sync::watch;
 
 /// A member's fixed buffers cover an entry with this effect.
 const MIN_EFFECT: u64 = 4 << 20;
@@ -25,11 +27,15 @@ const NO_EFFECT: u64 = 1;
 /// The number of deleted keys that may await a compaction after the pool is exhausted.
 const MAX_OVERDRAWN_KEYS: u64 = 100_000;
 
+/// Memory pools by member ID.
+pub type Pools = BTreeMap<u64, u64>;
+
 pub struct Capacity {
     reader: Reader,
     pool: u64,
     peers: Mutex<BTreeMap<u64, Report>>,
-    /// The smallest pool among the other voters.
+    voter_pools: watch::Sender<Pools>,
+    /// The smallest of `voter_pools`.
     smallest_pool: AtomicU64,
 }
 
@@ -39,18 +45,28 @@ struct Report {
 }
 
 impl Capacity {
-    /// `pool` is the memory that this member has for its state, entries and requests.
-    pub fn new(reader: Reader, pool: u64) -> Capacity {
+    /// `pool` is the memory that this member has for its state, entries and requests. `voter_pools` are those
+    /// of the other voters, as its previous run stored them.
+    pub fn new(reader: Reader, pool: u64, voter_pools: Pools) -> Capacity {
+        let reports = voter_pools
+            .iter()
+            .map(|(id, &pool)| (*id, Report { pool, footprint: 0 }));
         Capacity {
             reader,
             pool,
-            peers: Mutex::default(),
-            smallest_pool: u64::MAX.into(),
+            peers: Mutex::new(reports.collect()),
+            smallest_pool: smallest(&voter_pools).into(),
+            voter_pools: watch::Sender::new(voter_pools),
         }
     }
 
     pub fn pool(&self) -> u64 {
         self.pool
+    }
+
+    /// The pools of the other voters.
+    pub fn voter_pools(&self) -> watch::Receiver<Pools> {
+        self.voter_pools.subscribe()
     }
 
     /// The limit for commands that are appended now.
@@ -80,12 +96,22 @@ impl Capacity {
     /// Brings the limit up to date with the membership and the reports. The supervisor calls this at every
     /// poll.
     pub fn update(&self, members: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) {
+        // Raft has not published its membership yet.
+        if members.is_empty() {
+            return;
+        }
         let mut peers = self.peers.lock().ignore_poison();
         peers.retain(|id, _| members.contains(id));
         let pools = peers.iter().map(|(id, report)| (*id, report.pool));
         let pools = pools.filter(|(id, _)| voter_sets.iter().any(|set| set.contains(id)));
-        let smallest = pools.map(|(_, pool)| pool).fold(u64::MAX, u64::min);
-        self.smallest_pool.store(smallest, Ordering::Relaxed);
+        if !pools
+            .clone()
+            .eq(self.voter_pools.borrow().iter().map(|(id, pool)| (*id, *pool)))
+        {
+            let pools = pools.collect();
+            self.smallest_pool.store(smallest(&pools), Ordering::Relaxed);
+            self.voter_pools.send_replace(pools);
+        }
     }
 
     /// Whether this member must release its state before it loads a snapshot from `sender`.
@@ -98,6 +124,10 @@ impl Capacity {
             .map(|report| report.footprint);
         must_release_state(self.pool, self.reader.footprint(), reported.unwrap_or(0))
     }
+}
+
+fn smallest(pools: &Pools) -> u64 {
+    pools.values().copied().fold(u64::MAX, u64::min)
 }
 
 /// The largest effect that fits into `room`, the part of a pool that the state leaves. Requests are granted up

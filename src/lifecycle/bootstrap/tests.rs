@@ -99,6 +99,7 @@ async fn member_without_cluster(
         token_sink: Arc::new(|_| {}),
         metrics: Arc::default(),
         memory_pool: u64::MAX,
+        voter_pools: BTreeMap::new(),
         resources: Arc::new(Default::default),
     };
     let replica = Replica::open(options).await.unwrap();

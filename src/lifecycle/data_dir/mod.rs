@@ -10,6 +10,7 @@
 //! diverged            present while the state is known to differ from the majority's (see `diverged`)
 //! diverged-state/     the last such state, for diagnosis
 //! archives.json       the locations that archivers have registered
+//! voter-pools.json    the memory that the other voters have reported
 //! restored.snapshot   state restored from a backup, kept until its cluster exists
 //! restoring           present while a restore is in progress
 //! spool/              backups being sent to clients
@@ -44,6 +45,7 @@ mod running_marker;
 pub mod takeover_record;
 #[cfg(test)]
 mod tests;
+pub mod voter_pools;
 mod wal_dir;
 
 use std::io;

@@ -104,7 +104,7 @@ use super::snapshot::SnapshotStore;
 use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
 use crate::journal::status::member::Resources;
 use crate::metrics::Metrics;
-use crate::raft::capacity::Capacity;
+use crate::raft::capacity::{Capacity, Pools};
 
 /// Returns the current resources.
 pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
@@ -126,6 +126,8 @@ pub struct Options {
     pub store: state::Options,
     /// The memory for the state, entries and requests.
     pub memory_pool: u64,
+    /// That of the other voters, as the previous run stored it.
+    pub voter_pools: Pools,
     /// How much of the log is retained after a snapshot.
     pub purge_limits: purge::Limits,
     /// The file system for the log and the snapshots.
@@ -319,7 +321,11 @@ impl Replica {
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
         let raft =
             raft.map_err(|error| OpenError::Raft(reader.store().damage().unwrap_or(error.to_string())))?;
-        let capacity = Arc::new(Capacity::new(reader.clone(), options.memory_pool));
+        let capacity = Arc::new(Capacity::new(
+            reader.clone(),
+            options.memory_pool,
+            options.voter_pools,
+        ));
         let limits = capacity.clone();
         let batcher = ProposalBatcher::start(raft.clone(), &options.consensus, move || limits.max_effect());
         let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.patience());
@@ -584,6 +590,11 @@ impl Replica {
     /// Commands that were forwarded to a leader and are not resolved yet.
     pub fn forwarded_proposals(&self) -> &Arc<ForwardedProposals> {
         &self.inner.forwarded_proposals
+    }
+
+    /// The memory pools of the other voters, which must be stored for the next run.
+    pub fn voter_pools(&self) -> watch::Receiver<Pools> {
+        self.inner.capacity.voter_pools()
     }
 
     /// The space for new writes.

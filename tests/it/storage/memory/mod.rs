@@ -178,6 +178,36 @@ async fn delete_is_limited_by_the_smallest_member_until_it_is_removed() {
 
 #[test(multi_thread)]
 #[ignore = "gate"]
+async fn limit_of_a_stopped_voter_survives_restarts_until_it_is_raised() {
+    const STOPPED: usize = 2;
+    let mut cluster = Cluster::start(3).await;
+    await_effect_limits(&cluster).await;
+    cluster.kill(STOPPED);
+    cluster.set_flags(&[SMALL]);
+    cluster.restart(STOPPED).await;
+    cluster.set_flags(&[]);
+    for member in 0..2 {
+        await_probe_reply(&cluster, member, STOPPED).await;
+    }
+    cluster.terminate(STOPPED).await;
+    for member in 0..2 {
+        cluster.kill(member);
+        cluster.spawn(member);
+    }
+    cluster.await_ready().await;
+    LONG_KEYS.put(&mut kv(&cluster, 0), 0..300).await.unwrap();
+    let refusal = LONG_KEYS.delete(&mut kv(&cluster, 0), 0..300).await.unwrap_err();
+    assert!(batch_size(&refusal).is_some(), "{refusal}");
+
+    cluster.restart(STOPPED).await;
+    wait_for(PATIENCE, "the limit to rise", || async {
+        LONG_KEYS.delete(&mut kv(&cluster, 0), 0..300).await.ok()
+    })
+    .await;
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
 async fn small_read_replica_does_not_limit_deletes() {
     let mut cluster = Cluster::start(1).await;
     await_effect_limits(&cluster).await;
