@@ -346,9 +346,6 @@ impl Proposer {
 
 /// The growth that the leader may refuse. Tombstones are exempt, because deletes must remain possible.
 pub fn growth(estimate: &Estimate) -> Growth {
-    if estimate.tombstone_bytes > 0 && estimate.tombstone_bytes == estimate.stored_bytes {
-        return Growth::default();
-    }
     Growth {
         stored: estimate.stored_bytes - estimate.tombstone_bytes,
         memory: estimate.footprint,

@@ -42,7 +42,7 @@ pub struct Estimate {
     pub stored_bytes: u64,
     /// The part of `stored_bytes` that deletes add. The quota must not refuse it.
     pub tombstone_bytes: u64,
-    /// The growth of the [footprint](Reader::footprint).
+    /// The growth of the [footprint](Reader::footprint), without tombstones, which the effect limit bounds.
     pub footprint: u64,
     /// The keys that the command visits, including deleted keys that are still in the index.
     pub keys_scanned: u64,
@@ -56,7 +56,7 @@ impl Estimate {
         Estimate {
             stored_bytes: bytes,
             tombstone_bytes: bytes,
-            footprint: count * VERSION_FOOTPRINT,
+            footprint: 0,
             keys_scanned: count,
             loaded_bytes: 0,
         }
@@ -154,10 +154,7 @@ impl<'a> Estimator<'a> {
 
     fn revoke(&self, lease: i64) -> Estimate {
         let count = self.reader.store().count_lease_keys(lease, MAX_LEASE_KEYS);
-        Estimate {
-            footprint: 0,
-            ..Estimate::of_tombstones(count as u64, 0)
-        }
+        Estimate::of_tombstones(count as u64, 0)
     }
 
     fn txn(&mut self, request: &TxnRequest) -> Estimate {

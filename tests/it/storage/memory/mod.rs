@@ -54,13 +54,20 @@ impl Keys {
         Ok(())
     }
 
-    pub async fn delete(self, client: &mut KvClient<Channel>, numbers: Range<usize>) -> Result<i64, Status> {
-        let request = DeleteRangeRequest {
+    pub fn delete_request(self, numbers: Range<usize>) -> DeleteRangeRequest {
+        DeleteRangeRequest {
             key: self.key(numbers.start).into(),
             range_end: self.key(numbers.end).into(),
             prev_kv: false,
-        };
-        Ok(client.delete_range(request).await?.into_inner().deleted)
+        }
+    }
+
+    pub async fn delete(self, client: &mut KvClient<Channel>, numbers: Range<usize>) -> Result<i64, Status> {
+        Ok(client
+            .delete_range(self.delete_request(numbers))
+            .await?
+            .into_inner()
+            .deleted)
     }
 }
 
@@ -257,6 +264,20 @@ async fn small_learner_raises_nospace_only_once_it_is_promoted() {
     })
     .await;
     cluster.await_logged(learner, "raised its NOSPACE alarm").await;
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn transaction_is_not_charged_for_earlier_tombstones() {
+    let cluster = Cluster::start_with(1, &[SMALL, LARGE_TXNS]).await;
+    let keys = Keys::default();
+    keys.put(&mut kv(&cluster, 0), 0..10_000).await.unwrap();
+    keys.delete(&mut kv(&cluster, 0), 0..10_000).await.unwrap();
+    // Repeating the empty range has the same estimate as a range with many more tombstones.
+    let mut request = txn([put_request(b"marker", b"")].into_iter());
+    let delete = op(Request::RequestDeleteRange(keys.delete_request(0..10_000)));
+    request.success.extend(vec![delete; 40]);
+    kv(&cluster, 0).txn(request).await.unwrap();
 }
 
 #[test(multi_thread)]
