@@ -5,6 +5,11 @@
 //! assumes its own footprint for all voters, because a lagging one has that state by the time that it applies
 //! the command.
 //!
+//! **Large commands take turns.** The footprint does not include the entries that are still in the log, so
+//! only one of those may use the free memory. A command first gets [`MIN_EFFECT`]. If apply refuses it, its
+//! proposer repeats it as a *large* command, which the leader accepts once it has applied the previous one.
+//! No estimate is involved, so a small command never waits for a turn.
+//!
 //! Read replicas and learners do not count, because the cluster does not depend on them. A learner that is
 //! too small stops catching up, and so is not promoted.
 //!
@@ -21,7 +26,7 @@ use pontoon_store::state::{GcPace, Reader};
 use tokio::sync::watch;
 
 /// A member's fixed buffers cover an entry with this effect.
-const MIN_EFFECT: u64 = 4 << 20;
+pub const MIN_EFFECT: u64 = 4 << 20;
 /// Refuses every delete. A limit of 0 would mean no limit.
 const NO_EFFECT: u64 = 1;
 /// The number of deleted keys that may await a compaction after the pool is exhausted.
@@ -69,7 +74,7 @@ impl Capacity {
         self.voter_pools.subscribe()
     }
 
-    /// The limit for commands that are appended now.
+    /// The limit for a large command that is appended now.
     pub fn max_effect(&self) -> u64 {
         let pool = self.pool().min(self.smallest_pool.load(Ordering::Relaxed));
         max_effect(pool.saturating_sub(self.reader.footprint()), || {

@@ -16,14 +16,15 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use openraft::raft::responder::Responder as _;
 use pontoon_proto::pb::pontoon::command::{Command, Header};
-use pontoon_proto::pb::pontoon::peer::ForwardStreamId;
+use pontoon_proto::pb::pontoon::peer::{ForwardStreamId, Shortage};
 use prost::Message;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit, mpsc, oneshot};
 
 use super::fence::Fences;
 use super::forwarded::ProposalOutcome;
 use crate::raft::ProposeError;
+use crate::raft::capacity::MIN_EFFECT;
 use crate::raft::entry::LeaderId;
 use crate::raft::{CommandBytes, LogId, Raft, Reply, Types};
 use crate::tasks::batch::gather;
@@ -40,6 +41,15 @@ type Responder = ProgressResponder<Types, ClientWriteResult<Types>>;
 /// Receives openraft's result for a command. Closed without one if Raft stops.
 pub type WriteResultReceiver = oneshot::Receiver<ClientWriteResult<Types>>;
 
+/// The [effect](crate::raft::capacity) that a command may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Allowance {
+    /// At most [`MIN_EFFECT`].
+    Small,
+    /// All that the voters have memory for.
+    Large,
+}
+
 enum Request {
     Propose(Proposal),
     /// Returns the last entry after all earlier proposals, and optionally fences a stream.
@@ -54,6 +64,7 @@ struct Proposal {
     leader: Option<LeaderId>,
     /// The stream on which a follower forwarded the command.
     stream: Option<ForwardStreamId>,
+    allowance: Allowance,
     /// Has spare capacity for the suffix.
     command: Vec<u8>,
     responder: Responder,
@@ -65,6 +76,8 @@ pub struct ProposalBatcher {
     queue: mpsc::Sender<Request>,
     /// Proposals are refused while its only permit is held.
     pause: Arc<Semaphore>,
+    /// No large command follows this entry, if it is set and of the current term.
+    last_large: Arc<Mutex<Option<LogId>>>,
 }
 
 impl ProposalBatcher {
@@ -77,13 +90,17 @@ impl ProposalBatcher {
         let (queue, proposals) = mpsc::channel(QUEUE_CAPACITY);
         let pause = Arc::new(Semaphore::new(1));
         consensus.spawn(run_batches(raft, proposals, pause.clone(), max_effect));
-        ProposalBatcher { queue, pause }
+        ProposalBatcher {
+            queue,
+            pause,
+            last_large: Arc::default(),
+        }
     }
 
     /// Proposes a command. If `leader` is set, the command is appended only if this member is still that
     /// leader, in that term.
     pub async fn propose(&self, leader: Option<LeaderId>, command: Bytes) -> WriteResultReceiver {
-        self.propose_from(None, leader, command).await
+        self.propose_from(None, leader, command, Allowance::Small).await
     }
 
     /// Like `propose`, but the command is refused if `stream` is fenced.
@@ -92,6 +109,7 @@ impl ProposalBatcher {
         stream: Option<ForwardStreamId>,
         leader: Option<LeaderId>,
         command: Bytes,
+        allowance: Allowance,
     ) -> WriteResultReceiver {
         let (responder, result) = ProgressResponder::complete_only();
         // The caller's thread makes the copy, so that large commands do not delay consensus.
@@ -100,12 +118,41 @@ impl ProposalBatcher {
         let proposal = Proposal {
             leader,
             stream,
+            allowance,
             command: copy,
             responder,
         };
         // If Raft has stopped, the responder is dropped, which closes the receiver.
         let _ = self.queue.send(Request::Propose(proposal)).await;
         result
+    }
+
+    /// Proposes a large command, unless an earlier one may follow the entry `applied`. It does not wait for
+    /// that entry, because the commands after it in a forwarded batch would wait too.
+    pub async fn propose_large(
+        &self,
+        stream: Option<ForwardStreamId>,
+        leader: Option<LeaderId>,
+        command: Bytes,
+        applied: u64,
+    ) -> Result<WriteResultReceiver, ProposeError> {
+        let not_leader = || ProposeError::NotProposed("this member is not the leader".to_string());
+        let leader = leader.ok_or_else(not_leader)?;
+        let mut last_large = self.last_large.lock().await;
+        // Taking it leaves it unset if this call is canceled after it has queued the command.
+        let last = match last_large.take().filter(|last| last.leader_id == leader) {
+            Some(last) => last,
+            None => self.last_entry(leader, None).await.ok_or_else(not_leader)?,
+        };
+        if last.index > applied {
+            *last_large = Some(last);
+            return Err(ProposeError::NoSpace(Shortage::Busy));
+        }
+        let result = self
+            .propose_from(stream, Some(leader), command, Allowance::Large)
+            .await;
+        *last_large = self.last_entry(leader, None).await;
+        Ok(result)
     }
 
     /// Fences a stream, and returns the last entry that may have one of its commands. Returns `None` unless
@@ -146,7 +193,9 @@ async fn run_batches(
     let mut requests = Vec::new();
     let mut fences = Fences::default();
     while gather(&mut queue, &mut requests, BATCH_MAX).await {
-        let suffix = encode_suffix(SystemTime::now(), max_effect());
+        let now = SystemTime::now();
+        let max_effect = max_effect();
+        let suffix = encode_suffix(now, max_effect.min(MIN_EFFECT));
         let is_paused = pause.available_permits() == 0;
         for request in requests.drain(..) {
             match request {
@@ -157,7 +206,10 @@ async fn run_batches(
                     proposal.responder.on_complete(Err(refused));
                 }
                 Request::Propose(mut proposal) => {
-                    proposal.command.extend_from_slice(&suffix);
+                    match proposal.allowance {
+                        Allowance::Small => proposal.command.extend_from_slice(&suffix),
+                        Allowance::Large => proposal.command.extend(encode_suffix(now, max_effect)),
+                    }
                     let mut write = raft
                         .write(CommandBytes(proposal.command.into()))
                         .responder(proposal.responder);

@@ -531,6 +531,20 @@ impl Replica {
         await_outcome(self.inner.batcher.propose(leader, command).await).await
     }
 
+    /// Like `propose`, for a [large command](super::capacity). Fails while another one is not applied yet.
+    pub async fn propose_large(&self, command: Bytes) -> Result<Reply, ProposeError> {
+        self.admit_proposals().await?;
+        let leader = self.view().leader_id();
+        let applied = *self.inner.applied.borrow();
+        await_outcome(
+            self.inner
+                .batcher
+                .propose_large(None, leader, command, applied)
+                .await?,
+        )
+        .await
+    }
+
     /// Waits until the log has room. A leader that has lost its quorum refuses proposals, so that they can be
     /// retried safely.
     async fn admit_proposals(&self) -> Result<(), ProposeError> {

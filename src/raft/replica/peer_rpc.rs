@@ -11,7 +11,7 @@ use tonic::Streaming;
 use super::{ProposeError, Replica};
 use crate::raft::entry::{LeaderId, from_wire_log_id, leader_id, to_wire_vote};
 use crate::raft::network::{ChannelKind, append_coalescing, with_timeout};
-use crate::raft::proposals::batcher::await_entry;
+use crate::raft::proposals::batcher::{Allowance, await_entry};
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::proposals::forwarded::ProposalOutcome;
 use crate::raft::proposals::forwarded_traces::ForwardedTraces;
@@ -32,6 +32,8 @@ impl Replica {
             stream,
             stored_bytes,
             memory_bytes,
+            marks_large,
+            large,
             ..
         } = batch;
         let mut traces = ForwardedTraces::start(&self.metrics().traces, traces);
@@ -44,15 +46,26 @@ impl Replica {
         // A member that is not the leader refuses the commands for that reason, whatever its space.
         let is_leader = self.is_leader();
         let mut sizes = stored_bytes.into_iter().zip(memory_bytes);
-        for command in commands {
+        let allowance = if marks_large {
+            Allowance::Small
+        } else {
+            Allowance::Large
+        };
+        let batcher = &self.inner.batcher;
+        for (position, command) in (0..).zip(commands) {
             let (stored, memory) = sizes.next().filter(|_| is_leader).unwrap_or_default();
             let growth = Growth {
                 stored: stored.into(),
                 memory: memory.into(),
             };
             proposed.push(match self.space().charge(growth) {
+                Ok(charge) if large.contains(&position) => {
+                    let applied = *self.inner.applied.borrow();
+                    let result = Box::pin(batcher.propose_large(stream, leader, command, applied)).await;
+                    result.map(|result| (result, charge))
+                }
                 Ok(charge) => Ok((
-                    self.inner.batcher.propose_from(stream, leader, command).await,
+                    batcher.propose_from(stream, leader, command, allowance).await,
                     charge,
                 )),
                 Err(shortage) => Err(ProposeError::NoSpace(shortage)),

@@ -21,7 +21,7 @@ use super::cluster::{Cluster, until, versions};
 use crate::raft::ProposeError;
 use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::network::append_coalescing::advance_commit_index;
-use crate::raft::proposals::batcher::{await_entry, await_outcome};
+use crate::raft::proposals::batcher::{Allowance, await_entry, await_outcome};
 use crate::raft::proposals::forwarded::ProposalOutcome;
 
 const ELECTION: Duration = Duration::from_millis(500);
@@ -148,8 +148,14 @@ async fn fence_follows_queued_commands_and_refuses_later_ones() {
     let (cluster, leader) = led_by_0().await;
     let proposals = &cluster.members[0].proposals;
     let stream = |number| ForwardStreamId { forwarder: 7, number };
-    let propose =
-        |number, key| proposals.propose_from(Some(stream(number)), Some(leader), put_command(1, key));
+    let propose = |number, key| {
+        proposals.propose_from(
+            Some(stream(number)),
+            Some(leader),
+            put_command(1, key),
+            Allowance::Small,
+        )
+    };
     let queued = propose(1, "queued").await;
     let last = proposals.fence(leader, stream(1)).await;
     assert_eq!(last, Some(await_entry(queued).await.unwrap().0));

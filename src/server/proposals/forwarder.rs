@@ -41,6 +41,8 @@ pub(crate) struct Proposal {
     pub id: u64,
     pub command: Bytes,
     pub growth: Growth,
+    /// See [`crate::raft::capacity`].
+    pub is_large: bool,
 }
 
 /// A command to forward, and the channel for its outcome.
@@ -188,6 +190,7 @@ impl LeaderStream {
             target: Some(self.target),
             term: self.leader.term,
             stream: Some(self.id),
+            marks_large: true,
             ..peer::ForwardRequest::default()
         };
         let ids = register_all(forwarded, self.leader, batch, &mut request);
@@ -220,6 +223,9 @@ fn register_all(
         if let Some(traceparent) = pending.traceparent {
             let command = ids.len() as u32;
             request.traces.push(peer::ForwardedTrace { command, traceparent });
+        }
+        if pending.proposal.is_large {
+            request.large.push(ids.len() as u32);
         }
         ids.push(pending.proposal.id);
         let Growth { stored, memory } = pending.proposal.growth;
@@ -327,6 +333,7 @@ mod tests {
                     id,
                     command,
                     growth: Growth::default(),
+                    is_large: false,
                 },
                 traceparent: None,
                 outcome_tx: oneshot::channel().0,

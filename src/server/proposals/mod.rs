@@ -13,7 +13,8 @@
 //! stays unknown and the request times out.
 //!
 //! **Admission.** A client's write first waits for its turn in the [`window`]. The leader then charges it
-//! against its [space](crate::raft::proposals::space).
+//! against its [space](crate::raft::proposals::space). A write that apply refuses for its effect is proposed
+//! again as a [large command](crate::raft::capacity).
 
 pub mod forwarder;
 pub mod window;
@@ -193,7 +194,43 @@ impl Proposer {
             id: header.id,
             command: self.encode(op, header)?,
             growth: writer.map_or_else(Growth::default, |writer| growth(writer.estimate)),
+            is_large: false,
         };
+        match self.propose_in_window(&proposal, writer).await {
+            Err(Error::EffectTooLarge(_)) => Box::pin(self.repeat_as_large(proposal, writer)).await,
+            response => response,
+        }
+    }
+
+    /// Retries until no other large command is in flight. The write leaves the window between attempts, so
+    /// that small ones do not wait for its turn.
+    async fn repeat_as_large(
+        &self,
+        mut proposal: Proposal,
+        writer: Option<Writer<'_>>,
+    ) -> Result<Response, Error> {
+        // With the same ID, a late response to the refused entry would count for this one.
+        proposal.id = rand::random();
+        let mut command = Command::decode(proposal.command).expect("this member encoded the command");
+        command.header.get_or_insert_default().id = proposal.id;
+        proposal.command = command.encode_to_vec().into();
+        proposal.is_large = true;
+        drop(command);
+        let deadline = Instant::now() + self.limits.timeout;
+        let mut backoff = LeaderBackoff::default();
+        loop {
+            match self.propose_in_window(&proposal, writer).await {
+                Err(Error::TooManyRequests) if Instant::now() < deadline => backoff.wait(&self.replica).await,
+                response => return response,
+            }
+        }
+    }
+
+    async fn propose_in_window(
+        &self,
+        proposal: &Proposal,
+        writer: Option<Writer<'_>>,
+    ) -> Result<Response, Error> {
         let mut place = Place {
             replica: &self.replica,
             timeout: self.limits.timeout,
@@ -211,7 +248,7 @@ impl Proposer {
         let began = Instant::now();
         let deadline = began + self.limits.timeout;
         let response = {
-            let attempts = pin!(self.propose_with_retries(&proposal, began, &mut place.is_in_flight));
+            let attempts = pin!(self.propose_with_retries(proposal, began, &mut place.is_in_flight));
             self.replica.health().limit(deadline, attempts).await
         };
         match response {
@@ -265,6 +302,7 @@ impl Proposer {
                 Err(ProposeError::NoSpace(shortage)) => {
                     let is_late = began.elapsed() + LAST_ATTEMPT >= self.limits.timeout;
                     match shortage {
+                        Shortage::Busy if proposal.is_large => return Err(Error::TooManyRequests),
                         _ if self.has_no_space() => return Err(Error::NoSpace),
                         Shortage::Busy | Shortage::Full if !is_late => {}
                         Shortage::Busy => return Err(Error::TooManyRequests),
@@ -311,7 +349,11 @@ impl Proposer {
                 .space()
                 .charge(proposal.growth)
                 .map_err(ProposeError::NoSpace)?;
-            self.replica.propose(proposal.command).await
+            if proposal.is_large {
+                Box::pin(self.replica.propose_large(proposal.command)).await
+            } else {
+                self.replica.propose(proposal.command).await
+            }
         } else {
             self.forward(proposal, phase.traceparent()).await
         };

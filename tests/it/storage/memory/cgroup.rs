@@ -1,7 +1,5 @@
 //! Three members, each in a cgroup, survive the largest entries and the largest state that they accept.
 
-use futures::future::join_all;
-
 use super::*;
 use crate::storage::reclaim::{await_writes, compact};
 

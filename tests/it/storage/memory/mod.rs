@@ -5,6 +5,7 @@ mod cgroup;
 use std::ops::Range;
 use std::time::Duration;
 
+use futures::future::join_all;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon::pb::etcdserverpb::request_op::Request;
@@ -211,6 +212,53 @@ async fn limit_of_a_stopped_voter_survives_restarts_until_it_is_raised() {
         LONG_KEYS.delete(&mut kv(&cluster, 0), 0..300).await.ok()
     })
     .await;
+}
+
+/// Each delete fits alone. Their tombstones reduce the free memory, so only the first one is applied.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn concurrent_deletes_share_the_free_memory() {
+    const KEYS: usize = 270_000;
+    let flags = [SMALL, LARGE_TXNS, "--election-timeout=10000"];
+    let cluster = Cluster::start_with(3, &flags).await;
+    await_effect_limits(&cluster).await;
+    let keys = Keys::default();
+    keys.put(&mut kv(&cluster, 0), 0..KEYS).await.unwrap();
+    let refusal = keys.delete(&mut kv(&cluster, 0), 0..KEYS).await.unwrap_err();
+    // The refusal recommends half of what fits.
+    let size = batch_size(&refusal).unwrap() * 19 / 10;
+    assert!(3 * size <= KEYS, "{refusal}");
+
+    let delete = async |member| {
+        keys.delete(&mut kv(&cluster, member), member * size..(member + 1) * size)
+            .await
+    };
+    let results = join_all((0..3).map(delete)).await;
+    let refusals = Vec::from_iter(results.iter().filter_map(|result| result.as_ref().err()));
+    assert_eq!(refusals.len(), 2, "{results:?}");
+    assert!(
+        refusals.iter().all(|refusal| batch_size(refusal).is_some()),
+        "{results:?}"
+    );
+    assert_eq!(
+        keys.delete(&mut kv(&cluster, 1), KEYS - 1..KEYS).await.unwrap(),
+        1
+    );
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn concurrent_large_deletes_that_fit_all_succeed() {
+    let cluster = Cluster::start_with(3, &["--election-timeout=5000"]).await;
+    await_effect_limits(&cluster).await;
+    LONG_KEYS.put(&mut kv(&cluster, 0), 0..300).await.unwrap();
+    let delete = async |part: usize| {
+        let deleted = LONG_KEYS
+            .delete(&mut kv(&cluster, part % 3), part * 50..(part + 1) * 50)
+            .await;
+        deleted.unwrap()
+    };
+    assert_eq!(join_all((0..6).map(delete)).await, [50; 6]);
 }
 
 #[test(multi_thread)]
