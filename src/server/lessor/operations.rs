@@ -77,6 +77,8 @@ impl Server {
     /// Renews a lease and returns its TTL, 0 if there is no such lease. If it has expired, this waits until
     /// it is revoked.
     pub async fn keep_lease_alive(&self, credentials: &Credentials, id: i64) -> Result<i64, Error> {
+        // A renewal must not wait for a long command. At worst, a part of that command lets one renewal
+        // through.
         let leased = |id, from: &[u8]| self.reader().next_lease_key(id, from);
         self.permit(credentials, |auth, principal| {
             auth.permit_lease_keys(principal, id, &leased)
@@ -123,21 +125,39 @@ impl Server {
         if !self.reader().auth().enabled() {
             return Ok(ids);
         }
-        let server = self.clone();
-        let account = credentials.ticket.account();
-        let credentials = credentials.clone();
-        let visible = async move {
-            let caller = server.authenticator.identify(&credentials).await?;
-            let auth = server.reader().auth();
-            let principal = caller.principal();
-            if auth.permit_root(&principal).is_ok() {
-                return Ok(ids);
-            }
-            let is_visible = |id: &i64| auth.may_see_lease(&principal, &server.reader().lease_keys(*id).0);
-            Ok(ids.into_iter().filter(is_visible).collect())
-        };
-        // There may be many leases, each with many keys.
-        self.long_work.read(account, ReadSize::Long, visible).await?
+        let caller = self.authenticator.identify(credentials).await?;
+        let auth = self.reader().auth();
+        if auth.permit_root(&caller.principal()).is_ok() {
+            return Ok(ids);
+        }
+        let mut rest = ids.into_iter();
+        let mut visible = Vec::new();
+        while !rest.as_slice().is_empty() {
+            self.wait_between_commands().await?;
+            let (reader, auth, caller) = (self.reader().clone(), auth.clone(), caller.clone());
+            let filter = async move {
+                while let Some((keys, _)) = rest.as_slice().first().and_then(|id| reader.lease_keys(*id)) {
+                    visible.extend(
+                        rest.next()
+                            .filter(|_| auth.may_see_lease(&caller.principal(), &keys)),
+                    );
+                }
+                (rest, visible)
+            };
+            // There may be many leases, each with many keys.
+            (rest, visible) = self
+                .long_work
+                .read(credentials.ticket.account(), ReadSize::Long, filter)
+                .await?;
+        }
+        Ok(visible)
+    }
+
+    /// Waits until the keys of leases can be listed. A long command ends with a change of the applied index.
+    async fn wait_between_commands(&self) -> Result<(), Error> {
+        self.lessor
+            .wait_applied(|_| !self.reader().store().has_unfinished_command())
+            .await
     }
 
     /// The keys attached to a lease, in order. They are visible to reads on this member by the time this
@@ -158,8 +178,11 @@ impl Server {
     async fn read_lease_keys(&self, credentials: &Credentials, id: i64) -> Result<(Vec<Bytes>, i64), Error> {
         let ticket = &credentials.ticket;
         let reader = self.reader().clone();
-        if listed_key_bytes(&reader, id, Ticket::SMALL_BYTES).is_some() {
-            return Ok(reader.lease_keys(id));
+        self.wait_between_commands().await?;
+        if listed_key_bytes(&reader, id, Ticket::SMALL_BYTES).is_some()
+            && let Some(keys) = reader.lease_keys(id)
+        {
+            return Ok(keys);
         }
         let bytes = {
             let reader = reader.clone();
@@ -173,13 +196,18 @@ impl Server {
         ticket
             .reserve_response(bytes.ok_or(Error::ResponseExceedsMemory)?)
             .await?;
-        self.long_work
-            .read(
-                ticket.account(),
-                ReadSize::Long,
-                async move { reader.lease_keys(id) },
-            )
-            .await
+        loop {
+            let reader = reader.clone();
+            let read = async move { reader.lease_keys(id) };
+            if let Some(keys) = self
+                .long_work
+                .read(ticket.account(), ReadSize::Long, read)
+                .await?
+            {
+                return Ok(keys);
+            }
+            self.wait_between_commands().await?;
+        }
     }
 
     /// Whether the member is shutting down, so that clients should use other members.

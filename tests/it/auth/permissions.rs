@@ -2,12 +2,17 @@
 //! A second test sends the same calls to a real etcd.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::time::Duration;
+use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use tonic::Code;
 
+use crate::storage::memory::{Keys, kv};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::http::ask;
@@ -434,4 +439,66 @@ async fn check_idle_token_expires(cluster: &mut Cluster) {
         pause *= 2;
     };
     assert_eq!(refused, "16 etcdserver: invalid auth token");
+}
+
+/// Each of these requests reads the keys of a lease. If one blocked the only worker, no renewal would
+/// succeed.
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn renewals_continue_while_lease_lookups_wait_for_a_long_delete() {
+    let mut cluster = Cluster::prepare(1, &["--bcrypt-cost=4", "--max-txn-ops=10000"]).await;
+    cluster.env.push(("TOKIO_WORKER_THREADS", "1".to_string()));
+    cluster.restart(0).await;
+    Keys::default()
+        .put(&mut kv(&cluster, 0), 0..10_000)
+        .await
+        .unwrap();
+    let mut server = Server::new(&cluster.members[0].client_url);
+    server.enable_auth().await;
+    server.attach().await;
+    // Every repetition visits the tombstones of the first.
+    let delete = async |repetitions: usize| {
+        let range = json!({"request_delete_range": {"key": bytes("data/"), "range_end": bytes("data0")}});
+        let mut ops = vec![json!({"request_put": {"key": bytes("marker")}})];
+        ops.extend(vec![range; repetitions]);
+        let began = Instant::now();
+        // A request that times out is still applied.
+        let _ = server.call("root", "kv/txn", &json!({"success": ops})).await;
+        began.elapsed().as_secs_f64()
+    };
+    delete(1).await;
+    let repetitions = (3.0 * 20.0 / delete(20).await) as usize;
+
+    let applied = || cluster.metric(0, "etcd_server_proposals_applied_total");
+    let before = applied().await;
+    let requests = async {
+        cluster
+            .await_metric(0, "etcd_server_proposals_committed_total", before + 1)
+            .await;
+        let mut lookups = Vec::new();
+        let mut waiting = FuturesUnordered::new();
+        for _ in 0..10 {
+            waiting.push(server.must("alice", "lease/timetolive", json!({"ID": OWN, "keys": true})));
+            waiting.push(server.must("alice", "lease/leases", json!({})));
+            let mut renewal = pin!(server.must("alice", "lease/keepalive", json!({"ID": OWN})));
+            loop {
+                tokio::select! {
+                    Some(response) = waiting.next() => lookups.push(response),
+                    _ = &mut renewal => break,
+                }
+            }
+        }
+        assert_eq!(applied().await, before, "the renewals waited for the delete");
+        lookups.extend(waiting.collect::<Vec<_>>().await);
+        for response in lookups {
+            let has_visible_leases = response["leases"]
+                .as_array()
+                .is_some_and(|leases| leases.len() == 3);
+            assert!(
+                has_visible_leases || response["keys"] == json!([bytes("a")]),
+                "{response}"
+            );
+        }
+    };
+    tokio::join!(delete(repetitions.min(9000)), requests);
 }

@@ -5,7 +5,7 @@ mod copies;
 mod divergence;
 pub mod fixtures;
 mod log_damage;
-mod memory;
+pub mod memory;
 mod nospace;
 mod random_damage;
 mod read_errors;

@@ -185,8 +185,6 @@ pub struct Store {
     /// Replaced when a defragmentation completes.
     engine: ArcSwap<Arc<dyn Engine>>,
     options: Options,
-    /// Held by a command that has released `inner` after it changed a key.
-    unfinished_command: RwLock<()>,
     /// See [`Store::footprint`].
     footprint: AtomicU64,
     cache: Mutex<ClockCache<KeyValue>>,
@@ -210,6 +208,8 @@ struct Inner {
     index: Index,
     /// Derived from the index.
     lease_keys: LeaseKeyIndex,
+    /// Whether a command has released the lock after it changed a key, and has not ended yet.
+    has_unfinished_command: bool,
     /// The number of keys that currently exist. Also derived from the index.
     live_keys: usize,
     /// Derived from the index and the records.
@@ -264,6 +264,7 @@ impl Inner {
         Inner {
             index: Index::new(sizes),
             lease_keys: LeaseKeyIndex::default(),
+            has_unfinished_command: false,
             live_keys: 0,
             terms: Terms::default(),
             recent: RecentVersions::new(sizes),
@@ -460,18 +461,22 @@ impl Store {
     }
 
     /// Returns the keys attached to a lease, in key order, and the revision at which they were read. This is
-    /// the writer's revision, which may not be published yet.
-    pub fn lease_keys(&self, lease: i64) -> (Vec<Bytes>, i64) {
-        let inner = self.read_between_commands();
-        (
-            inner.lease_keys.keys(lease).map(Key::to_bytes).collect(),
-            inner.revision,
-        )
+    /// the writer's revision, which may not be published yet. Returns `None` while a command is partly
+    /// applied.
+    pub fn lease_keys(&self, lease: i64) -> Option<(Vec<Bytes>, i64)> {
+        let inner = self.read();
+        let keys = inner.lease_keys.keys(lease).map(Key::to_bytes);
+        (!inner.has_unfinished_command).then(|| (keys.collect(), inner.revision))
     }
 
-    /// The first key of a lease that is not less than `from`.
+    /// Whether a long command is partly applied.
+    pub fn has_unfinished_command(&self) -> bool {
+        self.read().has_unfinished_command
+    }
+
+    /// The first key of a lease that is not less than `from`. It may reflect a part of an unfinished command.
     pub fn next_lease_key(&self, lease: i64, from: &[u8]) -> Option<Bytes> {
-        self.read_between_commands()
+        self.read()
             .lease_keys
             .keys_from(lease, from)
             .next()

@@ -47,7 +47,6 @@ impl Store {
             pins: Mutex::new(BTreeMap::new()),
             gc_pace: Mutex::default(),
             is_gc_eager: AtomicBool::new(false),
-            unfinished_command: RwLock::default(),
             rewrite_gate: RwLock::default(),
             is_discarded: Mutex::default(),
         })

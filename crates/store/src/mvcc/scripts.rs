@@ -53,7 +53,7 @@ impl Runner {
                 return outline(heading, changes.events.iter().map(format_event));
             }
             "versions" => return self.versions(&args.word()),
-            "lease_keys" => return format!("{:?}", self.store.lease_keys(args.number()).0),
+            "lease_keys" => return format!("{:?}", self.store.lease_keys(args.number()).unwrap().0),
             "publish" => self.store.publish(Bytes::new()),
             "pin" => self.pinned = Some(self.store.view()),
             "unpin" => self.pinned = None,

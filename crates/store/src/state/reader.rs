@@ -204,8 +204,8 @@ impl Reader {
     }
 
     /// Returns the keys attached to a lease, in key order, and the revision at which they were read, which
-    /// may not be published yet.
-    pub fn lease_keys(&self, lease: i64) -> (Vec<Bytes>, i64) {
+    /// may not be published yet. Returns `None` while a command is partly applied.
+    pub fn lease_keys(&self, lease: i64) -> Option<(Vec<Bytes>, i64)> {
         self.current.load().lease_keys(lease)
     }
 

@@ -216,18 +216,15 @@ mod tests {
             )
         };
         let before = totals();
-        std::thread::scope(|scope| {
-            let mut write = store.write();
-            assert_eq!(write.delete_lease_keys(LEASE), 23);
-            let attached = scope.spawn(|| store.lease_keys(LEASE).0.len());
-            let count = |view: &crate::mvcc::View| view.count(&all(), view.revision());
-            assert_eq!(
-                write.read_unlocked(|own| (count(own), count(&store.view()))),
-                Some((0, 23))
-            );
-            write.roll_back();
-            assert_eq!(attached.join().unwrap(), 23);
-        });
+        let mut write = store.write();
+        assert_eq!(write.delete_lease_keys(LEASE), 23);
+        let count = |view: &crate::mvcc::View| view.count(&all(), view.revision());
+        assert_eq!(
+            write.read_unlocked(|own| (count(own), count(&store.view()), store.lease_keys(LEASE))),
+            Some((0, 23, None))
+        );
+        write.roll_back();
+        assert_eq!(store.lease_keys(LEASE).unwrap().0.len(), 23);
         store.publish("mark".into());
         assert_eq!(totals(), before);
     }

@@ -1,12 +1,11 @@
 //! The writer's lock on the store, which a long command releases between its steps.
 //!
 //! Views read only published revisions, so they cannot see an unfinished command. The keys of leases have no
-//! revisions, so their readers wait for the command to end.
+//! revisions, so they cannot be listed until the command ends. No thread blocks on that, because a command
+//! can take many seconds.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::{RwLockReadGuard, RwLockWriteGuard, TryLockError};
-
-use pontoon_proto::poison::IgnorePoison;
+use std::sync::RwLockWriteGuard;
 
 use crate::mvcc::{Inner, Store};
 
@@ -15,7 +14,6 @@ const HELD: &str = "the lock is released only within `unlocked`";
 pub(super) struct WriteLock<'a> {
     store: &'a Store,
     inner: Option<RwLockWriteGuard<'a, Inner>>,
-    unfinished: Option<RwLockWriteGuard<'a, ()>>,
 }
 
 impl WriteLock<'_> {
@@ -23,15 +21,12 @@ impl WriteLock<'_> {
         WriteLock {
             store,
             inner: Some(store.lock()),
-            unfinished: None,
         }
     }
 
     /// Runs `work` while other threads can use the store. `has_changes` is whether the command has changed a key.
     pub fn unlocked<T>(&mut self, has_changes: bool, work: impl FnOnce() -> T) -> T {
-        if has_changes && self.unfinished.is_none() {
-            self.unfinished = Some(self.store.unfinished_command.write().ignore_poison());
-        }
+        self.has_unfinished_command |= has_changes;
         self.inner = None;
         let result = work();
         self.inner = Some(self.store.lock());
@@ -53,16 +48,10 @@ impl DerefMut for WriteLock<'_> {
     }
 }
 
-impl Store {
-    /// Locks the store for reading, at a moment when no command is partly applied.
-    pub(in crate::mvcc) fn read_between_commands(&self) -> RwLockReadGuard<'_, Inner> {
-        loop {
-            let inner = self.read();
-            if !matches!(self.unfinished_command.try_read(), Err(TryLockError::WouldBlock)) {
-                return inner;
-            }
-            drop(inner);
-            drop(self.unfinished_command.read());
+impl Drop for WriteLock<'_> {
+    fn drop(&mut self) {
+        if let Some(inner) = &mut self.inner {
+            inner.has_unfinished_command = false;
         }
     }
 }

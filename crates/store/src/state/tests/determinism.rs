@@ -159,7 +159,7 @@ fn leases_with_keys(reader: &Reader) -> Vec<(Lease, Vec<Bytes>)> {
     let with_keys = leases.into_iter().map(|lease| {
         let named = kvs.iter().filter(|kv| kv.lease == lease.id);
         let named: Vec<Bytes> = named.map(|kv| kv.key.clone()).collect();
-        let (keys, revision) = reader.lease_keys(lease.id);
+        let (keys, revision) = reader.lease_keys(lease.id).unwrap();
         assert_eq!((&keys, revision), (&named, reader.revision()));
         (lease, keys)
     });
