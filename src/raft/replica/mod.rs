@@ -328,7 +328,12 @@ impl Replica {
         ));
         let limits = capacity.clone();
         let batcher = ProposalBatcher::start(raft.clone(), &options.consensus, move || limits.max_effect());
-        let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.patience());
+        let read_indexes = {
+            // Renewals and other members' reads need the rounds, so this member's clients must not delay
+            // them.
+            let _on_consensus = options.consensus.enter();
+            ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.patience())
+        };
         tokio::spawn(watch_core(raft.clone(), failure.clone()));
         let view = RaftView::new(options.identity.member_id(), raft.clone(), log.clone());
         let parts = Parts::new(Handles {

@@ -17,6 +17,7 @@ use pontoon_store::state::State;
 use pontoon_store::storage::EngineDirs;
 use pontoon_store::storage::fs::SimFs;
 use pontoon_store::storage::wal::WalOptions;
+use tokio::runtime::{Handle, Runtime};
 
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::state_machine::{StateMachine, StateMachineContext};
@@ -33,6 +34,10 @@ const ME: u64 = 1;
 
 /// The leader of a cluster with one member.
 async fn single_member(dir: &Path) -> Replica {
+    single_member_on(Handle::current(), dir).await
+}
+
+async fn single_member_on(consensus: Handle, dir: &Path) -> Replica {
     let options = Options {
         wal_dir: "/wal".into(),
         has_log: false,
@@ -51,7 +56,7 @@ async fn single_member(dir: &Path) -> Replica {
         leader_priority: 0,
         peer_tls: None,
         dial_overrides: BTreeMap::new(),
-        consensus: tokio::runtime::Handle::current(),
+        consensus,
         snapshot_count: 0,
         identity: Arc::new(Identity::new(ME, 1, Box::new(|_| Ok(())))),
         lease_sink: Arc::new(|_| {}),
@@ -81,6 +86,21 @@ async fn unappliable_command_stops_the_member() {
     let failure = tokio::time::timeout(TIMEOUT, replica.failure().wait()).await;
     let why = failure.unwrap();
     assert!(why.starts_with("cannot apply an entry: "), "{why}");
+}
+
+#[test]
+fn read_index_is_confirmed_while_the_main_runtime_is_stalled() {
+    let dir = tempfile::tempdir().unwrap();
+    let consensus = Runtime::new().unwrap();
+    // Its tasks run only within its own `block_on`.
+    let main = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
+    let replica = main.block_on(single_member_on(consensus.handle().clone(), dir.path()));
+    let confirmed = async { while replica.read_index().await.is_err() {} };
+    consensus.block_on(async { tokio::time::timeout(TIMEOUT, confirmed).await.unwrap() });
+    main.block_on(replica.close()).unwrap();
 }
 
 #[test(multi_thread)]
