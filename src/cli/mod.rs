@@ -90,7 +90,7 @@ pub fn run() -> ExitCode {
     };
     #[cfg(target_os = "linux")]
     if matches!(invocation, Invocation::Serve(_))
-        && let Err(error) = allocator::exec_with_short_purge_delay()
+        && let Err(error) = allocator::exec_with_options()
     {
         return cannot_start(error);
     }

@@ -406,3 +406,17 @@ async fn delete_and_revocation_take_at_most_200_bytes_per_key() {
         assert!(per_key <= 200);
     }
 }
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+async fn member_disables_huge_pages_even_with_its_own_purge_delay() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    for env in [vec![], vec![("MIMALLOC_PURGE_DELAY", "10".to_string())]] {
+        cluster.env = env;
+        cluster.restart(0).await;
+        let id = cluster.members[0].process_id().unwrap();
+        let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
+        assert!(status.contains("THP_enabled:\t0"), "{status}");
+        cluster.kill(0);
+    }
+}
