@@ -251,7 +251,8 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    let memory_limit = config.memory_limit.unwrap_or_else(memory::available);
+    let memory_limit = config.memory_limit.map_or_else(memory::available, Ok);
+    let memory_limit = memory_limit.context("cannot read the memory limit")?;
     memory_warning::start(memory_limit).context("cannot start a thread")?;
     let mut environment = Environment::of_process(MemoryPlan::new(memory_limit, config.cache_bytes))?;
     if let Some(fs) = faulty_fs {

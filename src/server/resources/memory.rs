@@ -1,8 +1,10 @@
 //! The memory that this process uses, and may use.
 
+use std::io;
 use std::path::Path;
 
 use pontoon_store::threads;
+use rustix::io::Errno;
 
 /// The limit if neither a cgroup nor the operating system reports one.
 pub const UNLIMITED: u64 = 1 << 60;
@@ -12,49 +14,65 @@ pub fn resident() -> Option<u64> {
     if threads::is_single_threaded() {
         return None;
     }
-    read_size(Path::new("/proc/self/status"), "RssAnon:")
+    let status = read(Path::new("/proc/self/status")).ok()?;
+    Some(field(&status, "RssAnon:")? << 10)
 }
 
 /// The default of `--memory-limit`: the cgroup's limit or the physical memory, whichever is less.
-pub fn available() -> u64 {
+pub fn available() -> io::Result<u64> {
     available_under(Path::new("/"))
 }
 
-fn available_under(root: &Path) -> u64 {
-    let physical = read_size(&root.join("proc/meminfo"), "MemTotal:");
-    cgroup_limit(root)
-        .into_iter()
-        .chain(physical)
-        .fold(UNLIMITED, u64::min)
+fn available_under(root: &Path) -> io::Result<u64> {
+    let physical = field(&read(&root.join("proc/meminfo"))?, "MemTotal:");
+    Ok(cgroup_limit(root)?.min(physical.map_or(UNLIMITED, |kib| kib << 10)))
 }
 
-/// Reads a line such as `MemTotal: 16 kB`, and returns bytes.
-fn read_size(file: &Path, name: &str) -> Option<u64> {
-    let text = std::fs::read_to_string(file).ok()?;
-    let field = text.lines().find_map(|line| line.strip_prefix(name))?;
-    let kib: u64 = field.split_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
+/// A file that this system does not provide is empty. A temporary failure must not look like a missing limit.
+fn read(file: &Path) -> io::Result<String> {
+    std::fs::read_to_string(file).or_else(|error| match Errno::from_io_error(&error) {
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM) => Err(error),
+        _ => Ok(String::new()),
+    })
+}
+
+/// The number in a line such as `MemTotal: 16 kB`.
+fn field(text: &str, name: &str) -> Option<u64> {
+    let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
+    rest.split_whitespace().next()?.parse().ok()
 }
 
 /// The lowest memory limit of this process's cgroup and its ancestors, as set by a container runtime or by
-/// systemd's `MemoryMax`.
-fn cgroup_limit(root: &Path) -> Option<u64> {
-    let cgroups = std::fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let limit_of = |line: &str| {
-        let (controllers, cgroup) = line.split_once(':')?.1.split_once(":/")?;
-        let (mount, file) = match controllers {
-            "" => ("sys/fs/cgroup", "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                ("sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
-            _ => return None,
+/// systemd's `MemoryMax` and `MemoryHigh`. Above the latter, the kernel throttles the process.
+fn cgroup_limit(root: &Path) -> io::Result<u64> {
+    let mut lowest = UNLIMITED;
+    for line in read(&root.join("proc/self/cgroup"))?.lines() {
+        let Some((controllers, cgroup)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(":/"))
+        else {
+            continue;
         };
-        // In a container, the mount may show only its own cgroup, at the top. An unlimited one reads `max`.
-        let read = |dir: &Path| std::fs::read_to_string(root.join(mount).join(dir).join(file)).ok();
-        let limits = Path::new(cgroup).ancestors().filter_map(read);
-        limits.filter_map(|limit| limit.trim().parse::<u64>().ok()).min()
-    };
-    cgroups.lines().filter_map(limit_of).min()
+        // In a container, the mount may show only its own cgroup, at the top.
+        let ancestors = Path::new(cgroup).ancestors();
+        if controllers.is_empty() {
+            for dir in ancestors.map(|dir| root.join("sys/fs/cgroup").join(dir)) {
+                for file in ["memory.max", "memory.high"] {
+                    // An unlimited cgroup has `max`.
+                    lowest = lowest.min(field(&read(&dir.join(file))?, "").unwrap_or(UNLIMITED));
+                }
+            }
+        } else if controllers.split(',').any(|name| name == "memory") {
+            for dir in ancestors.map(|dir| root.join("sys/fs/cgroup/memory").join(dir)) {
+                lowest =
+                    lowest.min(field(&read(&dir.join("memory.limit_in_bytes"))?, "").unwrap_or(UNLIMITED));
+                // This covers all ancestors, including those that the mount hides.
+                if let Some(limit) = field(&read(&dir.join("memory.stat"))?, "hierarchical_memory_limit ") {
+                    lowest = lowest.min(limit);
+                    break;
+                }
+            }
+        }
+    }
+    Ok(lowest)
 }
 
 #[cfg(test)]
@@ -72,7 +90,7 @@ mod tests {
             std::fs::write(file, text).unwrap();
         }
         std::fs::write(root.path().join("proc/meminfo"), "MemTotal:  16 kB\n").unwrap();
-        available_under(root.path())
+        available_under(root.path()).unwrap()
     }
 
     #[test]
@@ -92,10 +110,25 @@ mod tests {
     }
 
     #[test]
+    fn memory_high_applies() {
+        let limits = [("a/memory.max", "9000\n"), ("a/memory.high", "4000\n")];
+        assert_eq!(available_with("0::/a\n", &limits), 4000);
+    }
+
+    #[test]
+    fn limit_of_a_hidden_v1_parent_applies() {
+        let limits = [
+            ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("memory/memory.stat", "rss 1\nhierarchical_memory_limit 4000\n"),
+        ];
+        assert_eq!(available_with("4:memory:/task/container\n", &limits), 4000);
+    }
+
+    #[test]
     fn physical_memory_applies_without_a_cgroup_limit() {
         assert_eq!(available_with("0::/\n", &[("memory.max", "max\n")]), 16 << 10);
         let unlimited = [("memory/memory.limit_in_bytes", "9223372036854771712\n")];
         assert_eq!(available_with("4:memory:/\n", &unlimited), 16 << 10);
-        assert_eq!(available_under(Path::new("/nonexistent")), UNLIMITED);
+        assert_eq!(available_under(Path::new("/nonexistent")).unwrap(), UNLIMITED);
     }
 }
