@@ -14,7 +14,7 @@ mod go_flags;
 mod help;
 mod local_data;
 mod logging;
-mod memory_warning;
+mod memory_monitor;
 mod partial_file;
 mod recover;
 mod reference;
@@ -40,8 +40,7 @@ use rustix::fs::Mode;
 use self::local_data::Files;
 use crate::config::{self, Values};
 use crate::lifecycle::environment::Environment;
-use crate::server::resources::memory;
-use crate::server::resources::memory_plan::MemoryPlan;
+use crate::server::resources::memory::{self, MemoryLimit};
 use crate::traces::Tracer;
 
 /// Invoked under this name, the binary runs `serve` without a subcommand, as etcd manifests expect.
@@ -253,8 +252,10 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     }
     let memory_limit = config.memory_limit.map_or_else(memory::available, Ok);
     let memory_limit = memory_limit.context("cannot read the memory limit")?;
-    memory_warning::start(memory_limit).context("cannot start a thread")?;
-    let mut environment = Environment::of_process(MemoryPlan::new(memory_limit, config.cache_bytes))?;
+    let memory_limit = MemoryLimit::new(memory_limit, config.cache_bytes);
+    memory_monitor::start(memory_limit.clone(), config.memory_limit.is_some())
+        .context("cannot start a thread")?;
+    let mut environment = Environment::of_process(memory_limit)?;
     if let Some(fs) = faulty_fs {
         environment.fs = fs;
     }

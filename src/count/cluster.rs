@@ -20,7 +20,7 @@ use super::memory_tree::MemoryTree;
 use super::network::proxy;
 use crate::config::{self, Config, Values};
 use crate::lifecycle::environment::Environment;
-use crate::server::resources::memory_plan::MemoryPlan;
+use crate::server::resources::memory::MemoryLimit;
 
 pub const MEMBERS: usize = 3;
 /// The time that a message takes. A lone put then takes about a millisecond, as on a fast disk.
@@ -92,7 +92,7 @@ impl Member {
                 open_tree: Arc::new(|_| Ok(Box::<MemoryTree>::default())),
                 disk_budget: Some(DiskBudget::default()),
                 stop: Some(stop),
-                ..Environment::of_process(MemoryPlan::new(4 << 30, None))?
+                ..Environment::of_process(MemoryLimit::new(4 << 30, None))?
             };
             crate::lifecycle::run(config, environment).await
         });

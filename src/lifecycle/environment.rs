@@ -14,7 +14,7 @@ use crate::admission::Admission;
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
 use crate::server::resources::cache_budget::CacheBudget;
-use crate::server::resources::memory_plan::MemoryPlan;
+use crate::server::resources::memory::MemoryLimit;
 use crate::server::runtimes::ConsensusRuntime;
 use crate::traces::Tracer;
 
@@ -29,7 +29,7 @@ pub struct Environment {
     /// Settings of the log, except its segment size.
     pub wal: WalOptions,
     /// The memory limit, and its shares.
-    pub memory: MemoryPlan,
+    pub memory: MemoryLimit,
     /// The sizes of the store's caches and slices.
     pub store: state::Options,
     /// How much of the log is retained after a snapshot.
@@ -52,8 +52,8 @@ pub struct Environment {
 
 impl Environment {
     /// The environment of a real process.
-    pub fn of_process(memory: MemoryPlan) -> io::Result<Environment> {
-        let caches = CacheBudget::new(memory.cache_bytes());
+    pub fn of_process(memory: MemoryLimit) -> io::Result<Environment> {
+        let caches = CacheBudget::new(memory.plan().cache_bytes());
         Ok(Environment {
             fs: Arc::new(RealFs),
             open_tree: sled_trees(caches.engine),

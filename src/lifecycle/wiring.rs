@@ -95,7 +95,7 @@ pub async fn start(
         jwt,
         lease_clock,
         quota: quota_config(config, data_dir, environment),
-        memory: environment.memory,
+        memory: environment.memory.clone(),
         spool: data_dir.join("spool"),
         certificates: certificates.presented(),
     };
@@ -117,6 +117,7 @@ fn replica_options(
         Box::new(data_dir.persist_cluster_id()),
     );
     let tokens = tokens.clone();
+    let memory = environment.memory.clone();
     let budget = disk_budget(config, data_dir, environment);
     Ok(Options {
         wal_dir: data_dir.join("wal"),
@@ -134,7 +135,7 @@ fn replica_options(
             ..environment.wal.clone()
         },
         store: environment.store.clone(),
-        memory_pool: environment.memory.pool(),
+        memory_pool: Arc::new(move || memory.plan().pool()),
         voter_pools: voter_pools::load(data_dir.path()),
         purge_limits: environment.purge_limits,
         fs: Arc::new(InstrumentedFs::new(
@@ -168,13 +169,12 @@ fn resource_report(
 ) -> ResourceReport {
     let space = quota_config(config, data_dir, environment);
     let presented = certificates.presented();
-    let plan = environment.memory;
     Arc::new(move || Resources {
         quota: space.quota.unwrap_or(0),
         free_disk: space.free_bytes().ok(),
         memory: memory::resident(),
-        memory_limit: Some(plan.limit()).filter(|limit| *limit < memory::UNLIMITED),
-        index_limit: Some(plan.index_limit()),
+        memory_limit: Some(space.memory.plan().limit()).filter(|limit| *limit < memory::UNLIMITED),
+        index_limit: Some(space.index_limit()),
         certificate_expires: presented.iter().map(|(_, tls)| tls.not_after()).min(),
     })
 }
@@ -215,7 +215,7 @@ fn quota_config(config: &Config, data_dir: &DataDir, environment: &Environment) 
     QuotaConfig {
         fs: environment.fs.clone(),
         quota: config.quota_bytes,
-        index_limit: environment.memory.index_limit(),
+        memory: environment.memory.clone(),
         auto_recover: config.auto_recover_space,
         reserve: config.disk_reserve_bytes.unwrap_or(default_reserve),
         data_dir: data_dir.path().to_path_buf(),

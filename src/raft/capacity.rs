@@ -17,8 +17,8 @@
 //! other voters in its data directory, so that a voter that is down still counts after they restart.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use pontoon_proto::pb::pontoon::peer::ProbeReply;
 use pontoon_proto::poison::IgnorePoison;
@@ -32,12 +32,14 @@ const NO_EFFECT: u64 = 1;
 /// The number of deleted keys that may await a compaction after the pool is exhausted.
 const MAX_OVERDRAWN_KEYS: u64 = 100_000;
 
+/// Returns the memory that this member has for its state, entries and requests.
+pub type OwnPool = Arc<dyn Fn() -> u64 + Send + Sync>;
 /// Memory pools by member ID.
 pub type Pools = BTreeMap<u64, u64>;
 
 pub struct Capacity {
     reader: Reader,
-    pool: u64,
+    pool: OwnPool,
     peers: Mutex<BTreeMap<u64, Report>>,
     voter_pools: watch::Sender<Pools>,
     /// The smallest of `voter_pools`.
@@ -50,9 +52,8 @@ struct Report {
 }
 
 impl Capacity {
-    /// `pool` is the memory that this member has for its state, entries and requests. `voter_pools` are those
-    /// of the other voters, as its previous run stored them.
-    pub fn new(reader: Reader, pool: u64, voter_pools: Pools) -> Capacity {
+    /// `voter_pools` are those of the other voters, as this member's previous run stored them.
+    pub fn new(reader: Reader, pool: OwnPool, voter_pools: Pools) -> Capacity {
         let reports = voter_pools
             .iter()
             .map(|(id, &pool)| (*id, Report { pool, footprint: 0 }));
@@ -66,7 +67,7 @@ impl Capacity {
     }
 
     pub fn pool(&self) -> u64 {
-        self.pool
+        (self.pool)()
     }
 
     /// The pools of the other voters.
@@ -127,7 +128,7 @@ impl Capacity {
             .ignore_poison()
             .get(&sender)
             .map(|report| report.footprint);
-        must_release_state(self.pool, self.reader.footprint(), reported.unwrap_or(0))
+        must_release_state(self.pool(), self.reader.footprint(), reported.unwrap_or(0))
     }
 }
 

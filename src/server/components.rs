@@ -19,7 +19,7 @@ use super::members::{self, Members, Rules};
 use super::proposals::window::WINDOW_BYTES;
 use super::proposals::{Limits, Proposer};
 use super::read_barrier::ReadBarrier;
-use super::resources::memory_plan::MemoryPlan;
+use super::resources::memory::MemoryLimit;
 use super::resources::quota::{QuotaConfig, QuotaGuard};
 use super::runtimes::{LeaseRuntime, LongWork};
 use super::watches::{self, Watches};
@@ -39,7 +39,7 @@ pub struct Inputs {
     /// Receives the replica's lease changes.
     pub lease_clock: Arc<LeaseClockHandle>,
     pub quota: QuotaConfig,
-    pub memory: MemoryPlan,
+    pub memory: MemoryLimit,
     /// The directory for backups that are being sent.
     pub spool: PathBuf,
     pub certificates: PresentedCertificates,
@@ -99,7 +99,7 @@ impl Components {
             watches: watches(config, &replica),
             cluster_monitor: ClusterMonitor::start(replica.clone()),
             metrics,
-            memory_plan: inputs.memory,
+            memory: inputs.memory,
             certificates: inputs.certificates,
             long_work: LongWork::start(config.bulk_read_cpu_percent, &inputs.admission)
                 .context("cannot start a thread")?,

@@ -53,6 +53,7 @@ use self::maintenance::backup::Backups;
 use self::members::Members;
 use self::proposals::{Limits, Proposer, Writer};
 use self::read_barrier::ReadBarrier;
+use self::resources::memory::MemoryLimit;
 use self::resources::memory_plan::MemoryPlan;
 use self::resources::quota::QuotaGuard;
 use self::runtimes::LongWork;
@@ -86,7 +87,7 @@ pub struct Server {
     quota_guard: QuotaGuard,
     cluster_monitor: ClusterMonitor,
     metrics: Arc<Metrics>,
-    memory_plan: MemoryPlan,
+    memory: MemoryLimit,
     certificates: PresentedCertificates,
     long_work: LongWork,
     admission: Arc<Admission>,
@@ -155,9 +156,9 @@ impl Server {
         &self.cluster_monitor
     }
 
-    /// The memory limit, and its shares.
+    /// The current memory limit, and its shares.
     pub fn memory_plan(&self) -> MemoryPlan {
-        self.memory_plan
+        self.memory.plan()
     }
 
     /// Limits on proposals.

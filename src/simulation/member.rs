@@ -25,7 +25,7 @@ use crate::lifecycle::Restart;
 use crate::lifecycle::environment::Environment;
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
-use crate::server::resources::memory_plan::MemoryPlan;
+use crate::server::resources::memory::MemoryLimit;
 use crate::server::runtimes::ConsensusRuntime;
 
 pub struct Member {
@@ -141,7 +141,7 @@ impl Member {
                 open_tree,
                 disk_budget: Some(disk_budget),
                 wal,
-                memory: MemoryPlan::new(4 << 30, None),
+                memory: MemoryLimit::new(4 << 30, None),
                 store: pontoon_store::state::Options::small(),
                 purge_limits,
                 feature_level,

@@ -98,7 +98,7 @@ async fn member_without_cluster(
         feature_level_sink: Arc::new(|_| Ok(())),
         token_sink: Arc::new(|_| {}),
         metrics: Arc::default(),
-        memory_pool: u64::MAX,
+        memory_pool: Arc::new(|| u64::MAX),
         voter_pools: BTreeMap::new(),
         resources: Arc::new(Default::default),
     };

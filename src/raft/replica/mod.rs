@@ -104,7 +104,7 @@ use super::snapshot::SnapshotStore;
 use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
 use crate::journal::status::member::Resources;
 use crate::metrics::Metrics;
-use crate::raft::capacity::{Capacity, Pools};
+use crate::raft::capacity::{Capacity, OwnPool, Pools};
 
 /// Returns the current resources.
 pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
@@ -125,7 +125,7 @@ pub struct Options {
     /// Sizes of the store's caches.
     pub store: state::Options,
     /// The memory for the state, entries and requests.
-    pub memory_pool: u64,
+    pub memory_pool: OwnPool,
     /// That of the other voters, as the previous run stored it.
     pub voter_pools: Pools,
     /// How much of the log is retained after a snapshot.

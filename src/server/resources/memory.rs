@@ -2,12 +2,47 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use pontoon_store::threads;
 use rustix::io::Errno;
 
+use super::memory_plan::MemoryPlan;
+
 /// The limit if neither a cgroup nor the operating system reports one.
 pub const UNLIMITED: u64 = 1 << 60;
+
+/// A member's memory limit, which changes when its container is resized. Clones share it.
+#[derive(Clone)]
+pub struct MemoryLimit {
+    bytes: Arc<AtomicU64>,
+    cache_bytes: Option<u64>,
+}
+
+impl MemoryLimit {
+    /// `cache_bytes` is `--cache-bytes`, if it is set.
+    pub fn new(bytes: u64, cache_bytes: Option<u64>) -> MemoryLimit {
+        MemoryLimit {
+            bytes: Arc::new(bytes.into()),
+            cache_bytes,
+        }
+    }
+
+    /// The shares of the current limit.
+    pub fn plan(&self) -> MemoryPlan {
+        MemoryPlan::new(self.bytes.load(Ordering::Relaxed), self.cache_bytes)
+    }
+
+    /// Adopts the [`available`] memory. If that cannot be read now, the limit stays.
+    pub fn refresh(&self) {
+        if let Ok(bytes) = available()
+            && self.bytes.swap(bytes, Ordering::Relaxed) != bytes
+        {
+            tracing::info!(limit = %bytesize::ByteSize(bytes), "adopted a new memory limit");
+        }
+    }
+}
 
 /// Resident bytes that the kernel cannot reclaim. Simulated members share a process, and report none.
 pub fn resident() -> Option<u64> {

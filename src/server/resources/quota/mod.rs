@@ -47,6 +47,7 @@ use tokio::time::Instant;
 
 use self::own_alarm::OwnAlarm;
 use self::recovery::Recovery;
+use super::memory::MemoryLimit;
 use crate::journal::event::TransferReason;
 use crate::raft::proposals::space::{Growth, Room, Space};
 use crate::raft::replica::{DiskSpace, Replica};
@@ -64,8 +65,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub struct QuotaConfig {
     /// `--quota-backend-bytes`. `None` means no quota.
     pub quota: Option<u64>,
-    /// The memory that the index and the leases may take.
-    pub index_limit: u64,
+    pub memory: MemoryLimit,
     /// `--disk-reserve-bytes`. 0 disables the check of free disk space.
     pub reserve: u64,
     /// `--auto-recover-space`.
@@ -77,6 +77,11 @@ pub struct QuotaConfig {
 }
 
 impl QuotaConfig {
+    /// The memory that the index and the leases may take.
+    pub fn index_limit(&self) -> u64 {
+        self.memory.plan().index_limit()
+    }
+
     /// The free space on the data disk or the WAL disk, whichever is lower.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let of_log = self.fs.free_bytes(&self.data_dir.join("wal")).unwrap_or(u64::MAX);
@@ -256,7 +261,7 @@ impl QuotaGuard {
                 quota: limits.quota.map_or_else(Room::default, |quota| {
                     policy::room(self.counted_bytes(quota), quota)
                 }),
-                memory: policy::room(replica.reader().quota_footprint(), limits.index_limit),
+                memory: policy::room(replica.reader().quota_footprint(), limits.index_limit()),
                 disk: self.measure_disk(appending + unapplied).unwrap_or_default(),
                 unapplied,
             }
@@ -358,7 +363,7 @@ impl QuotaGuard {
         } else if space.memory.is_exhausted() {
             tracing::warn!(
                 index_bytes = replica.reader().footprint(),
-                limit_bytes = limits.index_limit,
+                limit_bytes = limits.index_limit(),
                 "the index is too large for this member's memory: raising NOSPACE; delete keys and compact \
                  history, or give the member more memory (--memory-limit)"
             );

@@ -11,6 +11,7 @@ use super::policy::{EAGER_PERCENT, Policy, Space};
 use crate::journal::Event;
 use crate::raft::leadership::Link;
 use crate::raft::replica::{DiskSpace, Replica};
+use crate::server::resources::memory::MemoryLimit;
 
 /// A shortage is journaled again only after the size has fallen below this share of the quota.
 const RELIEVED_PERCENT: u64 = 60;
@@ -18,7 +19,7 @@ const RELIEVED_PERCENT: u64 = 60;
 pub(super) struct Recovery {
     replica: Replica,
     quota: Option<u64>,
-    index_limit: u64,
+    memory: MemoryLimit,
     /// `--auto-recover-space`.
     is_enabled: bool,
     policy: Policy,
@@ -31,7 +32,7 @@ impl Recovery {
         Recovery {
             replica,
             quota: limits.quota,
-            index_limit: limits.index_limit,
+            memory: limits.memory.clone(),
             is_enabled: limits.auto_recover,
             policy: Policy::default(),
             is_shortage_recorded: false,
@@ -78,7 +79,8 @@ impl Recovery {
                 .saturating_sub(store.compacted_tombstones().stored_bytes),
             usage: store.usage(),
             tree_files: on_disk.saturating_sub(store.linkable_bytes()),
-            index_percent: 100 * self.replica.reader().quota_footprint() / self.index_limit.max(1),
+            index_percent: 100 * self.replica.reader().quota_footprint()
+                / self.memory.plan().index_limit().max(1),
             is_disk_low: self.replica.headroom().disk_space() != DiskSpace::Enough,
             is_needed,
         })

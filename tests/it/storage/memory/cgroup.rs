@@ -219,3 +219,44 @@ async fn memory_full_of_leases_recovers() {
     }
     assert_compaction_resumes_writes(&mut cluster).await;
 }
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn running_member_follows_a_resize_of_its_cgroup() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    cluster.limit_memory(0, 1024);
+    cluster.restart(0).await;
+    let id = cluster.members[0].process_id().unwrap();
+    let cgroups = std::fs::read_to_string(format!("/proc/{id}/cgroup")).unwrap();
+    let file = match cgroups.lines().find_map(|line| line.split_once(":memory:/")) {
+        // In a container, the mount may show only the end of the path.
+        Some((_, own)) => [own, own.rsplit('/').next().unwrap()]
+            .map(|dir| format!("/sys/fs/cgroup/memory/{dir}/memory.limit_in_bytes"))
+            .into_iter()
+            .find(|file| std::fs::exists(file).unwrap())
+            .unwrap(),
+        None => format!(
+            "/sys/fs/cgroup/{}/memory.max",
+            cgroups.trim().trim_start_matches("0::/")
+        ),
+    };
+    assert!(file.contains("pontoon-test-"), "{file}");
+    let resize = async |mib: u64| {
+        std::fs::write(&file, (mib << 20).to_string()).unwrap();
+        cluster
+            .await_metric(0, "pontoon_memory_limit_bytes", mib << 20)
+            .await;
+    };
+
+    resize(256).await;
+    let keys = Keys {
+        suffix_bytes: 100_000,
+        ..Keys::default()
+    };
+    let refusal = keys.put(&mut kv(&cluster, 0), 0..1500).await.unwrap_err();
+    assert!(refusal.message().contains("space exceeded"), "{refusal}");
+    cluster.await_logged(0, "raised its NOSPACE alarm").await;
+    resize(1024).await;
+    await_writes(&cluster, 0).await;
+    assert_eq!(cluster.members[0].log().matches("ready to serve").count(), 1);
+}

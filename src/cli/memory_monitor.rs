@@ -1,30 +1,44 @@
-//! Logs an error shortly before the process reaches its memory limit.
+//! Follows the memory limit of the process's cgroup, and logs an error shortly before the process reaches its
+//! limit.
 //!
 //! The kernel kills a process without leaving anything in its log. A member can still get there: its limit was
 //! lowered, or its store or its log was written without limits. It is not stopped, because the data may just fit.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 
-use crate::server::resources::memory;
+use crate::server::resources::memory::{self, MemoryLimit};
 
 /// The error is logged above this share of the limit, and again after the use has fallen below the second.
 const WARN_PERCENT: u64 = 90;
 const RELIEVED_PERCENT: u64 = 75;
 /// Loading an index or applying an entry allocates less than this per millisecond.
 const MAX_BYTES_PER_MS: u64 = 2 << 20;
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts a thread that runs until the process exits. A task could be stalled by the work that it must report.
-pub fn start(limit: u64) -> io::Result<()> {
+/// `is_fixed` means that `--memory-limit` is set.
+pub fn start(limit: MemoryLimit, is_fixed: bool) -> io::Result<()> {
     let thread = std::thread::Builder::new().name("memory".to_string());
-    thread.spawn(move || watch(limit)).map(drop)
+    thread.spawn(move || watch(&limit, is_fixed)).map(drop)
 }
 
-fn watch(limit: u64) {
+fn watch(current: &MemoryLimit, is_fixed: bool) {
     let mut has_warned = false;
-    while let Some(used) = memory::resident() {
+    let mut refreshed_at = Instant::now();
+    loop {
+        if !is_fixed && refreshed_at.elapsed() >= REFRESH_INTERVAL {
+            current.refresh();
+            refreshed_at = Instant::now();
+        }
+        let limit = current.plan().limit();
+        // The read also fails while the process has no free file descriptor.
+        let Some(used) = memory::resident() else {
+            std::thread::sleep(REFRESH_INTERVAL);
+            continue;
+        };
         has_warned &= used > limit / 100 * RELIEVED_PERCENT;
         if !has_warned && used > limit / 100 * WARN_PERCENT {
             has_warned = true;
