@@ -394,6 +394,32 @@ async fn restart_with_a_larger_quota_clears_only_an_automatic_alarm() {
     );
 }
 
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn alarm_clears_after_its_member_catches_up_from_a_snapshot() {
+    const SMALL: usize = 2;
+    let mut cluster = Cluster::start_with(3, &["--snapshot-count=20"]).await;
+    restart_with(&mut cluster, SMALL, &[QUOTA]).await;
+    fill(&cluster).await;
+    cluster.await_logged(SMALL, "raised its NOSPACE alarm").await;
+    cluster.terminate(SMALL).await;
+
+    // Deletes are accepted during the alarm, and these are large enough to be purged from the log.
+    let leader = cluster.leader().await;
+    let missed = cluster.figure(leader, "last").await.unwrap() + 10;
+    let filler = DeleteRangeRequest {
+        key: vec![b'x'; 1 << 20].into(),
+        ..DeleteRangeRequest::default()
+    };
+    while cluster.figure(leader, "first").await.unwrap() < missed {
+        kv(&cluster).delete_range(filler.clone()).await.unwrap();
+    }
+    cluster.set_flags(&[LARGER_QUOTA]);
+    cluster.restart(SMALL).await;
+    assert!(cluster.figure(SMALL, "first").await.unwrap() >= missed);
+    await_writes(&cluster).await;
+}
+
 async fn restart_with(cluster: &mut Cluster, member: usize, flags: &[&str]) {
     cluster.terminate(member).await;
     cluster.set_flags(flags);

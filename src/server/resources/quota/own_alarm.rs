@@ -3,7 +3,11 @@
 //! An operator can activate the same alarm to make the cluster read-only, and it must then stay. The alarm
 //! does not record its author, so the member keeps a claim in the file `nospace`. The file is created before
 //! the alarm is proposed, and gets the applied index once the alarm is active. The member follows the log
-//! from there. Any later activation is an operator's, and ends the claim. So does a gap that could hide one.
+//! from there. Any later activation is an operator's, and ends the claim.
+//!
+//! The claim survives a snapshot from the leader, although that may hide such an activation. Otherwise the
+//! alarm of a member that was down would outlast the shortage, and stop all writes until an operator disarms
+//! it.
 //!
 //! If the file cannot be written or is lost, the claim ends at the next restart, and the alarm stays until it
 //! is disarmed.
@@ -33,7 +37,7 @@ const FILE: &str = "nospace";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Claim {
     Proposed,
-    /// Up to this log index, only the member has activated the alarm.
+    /// Up to this log index, the member has found no other activation of the alarm.
     Applied(u64),
 }
 
@@ -129,7 +133,7 @@ impl OwnAlarm {
     }
 }
 
-/// Whether the log has all entries in `after + 1..=upto`, and none of them activates this member's alarm.
+/// Whether no entry in `after + 1..=upto` that is still in the log activates this member's alarm.
 fn has_no_activation(replica: &Replica, mut after: u64, upto: u64) -> io::Result<bool> {
     let activation = Some(Op::Alarm(request(replica, AlarmAction::Activate)));
     let activates = |entry: &Entry| match &entry.payload {
@@ -140,14 +144,10 @@ fn has_no_activation(replica: &Replica, mut after: u64, upto: u64) -> io::Result
     };
     while after < upto {
         let entries = replica.log().entries(after + 1, upto + 1)?;
-        if entries
-            .first()
-            .is_none_or(|first| first.log_id.index != after + 1)
-            || entries.iter().any(activates)
-        {
+        if entries.iter().any(activates) {
             return Ok(false);
         }
-        after += entries.len() as u64;
+        after = entries.last().map_or(upto, |last| last.log_id.index);
     }
     Ok(true)
 }
