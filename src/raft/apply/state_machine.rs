@@ -28,7 +28,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{Reader, SnapshotSource, State};
-use pontoon_store::storage::fs::ReadFailure;
+use pontoon_store::storage::fs::{ReadFailure, is_disk_full};
 use pontoon_store::threads::{self, Thread};
 use tokio::sync::{mpsc, oneshot};
 
@@ -355,7 +355,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             .await
             .map_err(io::Error::other)?;
         if let Err(error) = &built
-            && error.kind() == io::ErrorKind::StorageFull
+            && is_disk_full(error)
             && let Some(fallback) = self.fallback.take()
         {
             tracing::warn!("{SKIPPED_SNAPSHOT}");

@@ -13,8 +13,8 @@ use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use pontoon_store::progress::Progress;
 use pontoon_store::state::feature_level;
 use pontoon_store::state::{SnapshotRecord, SnapshotSource};
-use pontoon_store::storage::fs::{Fs, ReadFailure, unless_damaged, write_paced};
-use pontoon_store::storage::{DiskBudget, LinkTargets};
+use pontoon_store::storage::fs::{Fs, ReadFailure, is_disk_full, unless_damaged, write_paced};
+use pontoon_store::storage::{self, DiskBudget, LinkTargets};
 use pontoon_store::threads::block_in_place;
 use tonic::{Status, Streaming};
 
@@ -245,23 +245,21 @@ impl SnapshotStore {
             of: &|number| self.dir.join(value_file_name(meta, number)),
         };
         let mut writer = SnapshotWriter::create(&*self.fs, path, format_of(source), meta)?;
-        let mut is_disk_full = false;
         let exported = source.export_records(&targets, |record| {
             let written = writer.written();
             match record {
                 SnapshotRecord::Inline(record) => writer.record(&record)?,
                 SnapshotRecord::Linked(kind, pointer) => writer.linked(kind, &pointer)?,
             }
-            is_disk_full = need == Need::Optional && writer.written() > written && !self.has_space(0, 0);
-            if is_disk_full {
+            if need == Need::Optional && writer.written() > written && !self.has_space(0, 0) {
                 return Err(io::Error::from(io::ErrorKind::StorageFull).into());
             }
             Ok(())
         });
-        if is_disk_full {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        exported.map_err(io::Error::other)?;
+        exported.map_err(|error| match error {
+            storage::Error::DiskFull(why) => io::Error::new(io::ErrorKind::StorageFull, why),
+            error => io::Error::other(error),
+        })?;
         writer.finish()?;
         // The links must be durable before the snapshot is renamed.
         self.fs.sync_dir(&self.dir)?;
@@ -340,7 +338,7 @@ impl SnapshotStore {
         self.fs.remove(&one)?;
         match linked {
             Ok(()) => self.fs.remove(&other).map(|()| true),
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(error),
+            Err(error) if is_disk_full(&error) => Err(error),
             Err(_) => Ok(false),
         }
     }

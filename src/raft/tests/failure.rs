@@ -156,6 +156,15 @@ async fn disk_that_fills_during_a_snapshot_does_not_stop_the_member() {
     assert_eq!(fs.used(), used);
 
     fs.set_capacity(None);
+    // A quota of the file system shows only when a write fails.
+    for bytes in [0, 3 << 20] {
+        let mut builder = machine.try_create_snapshot_builder(false).await.unwrap();
+        fs.limit_space(bytes);
+        assert_eq!(builder.build_snapshot().await.unwrap().meta, first.meta);
+        assert_eq!(fs.used(), used);
+    }
+
+    fs.limit_space(u64::MAX);
     let mut builder = machine.try_create_snapshot_builder(false).await.unwrap();
     let last = builder.build_snapshot().await.unwrap().meta.last_log_id;
     assert_eq!(last.unwrap().index, 41);

@@ -45,6 +45,9 @@ pub use self::sizes::Sizes;
 pub enum Error {
     #[error("storage engine: {0}")]
     Engine(String),
+    /// See [`fs::is_disk_full`].
+    #[error("storage engine: {0}")]
+    DiskFull(String),
     /// The data read differs from the data written.
     #[error("corrupt state: {0}")]
     Corrupt(String),
@@ -97,6 +100,9 @@ pub struct DamagedBlock {
 
 impl From<std::io::Error> for Error {
     fn from(error: std::io::Error) -> Error {
+        if fs::is_disk_full(&error) {
+            return Error::DiskFull(error.to_string());
+        }
         Error::Engine(error.to_string())
     }
 }

@@ -70,6 +70,14 @@ pub trait File: Send + Sync {
     fn sync_data(&self) -> io::Result<()>;
 }
 
+/// Whether a write failed for lack of space, on the disk or within a quota of the file system.
+pub fn is_disk_full(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
+}
+
 /// A large file is synced whenever it has grown by this much. Durability does not depend on that. Gigabytes
 /// of dirty pages would be written at once, and delay the syncs of the log by seconds.
 const PACE_BYTES: u64 = 8 << 20;

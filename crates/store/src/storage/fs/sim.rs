@@ -112,7 +112,7 @@ struct Inner {
     from: Disk,
     /// Number of syncs until one fails.
     syncs_until_failure: Option<u32>,
-    /// Bytes that can be written until the disk is full.
+    /// Bytes that can be written until the quota is reached.
     room: Option<u64>,
     /// Limit on the total size of all files.
     capacity: Option<u64>,
@@ -230,7 +230,7 @@ impl SimFs {
         self.lock().is_unreadable = is_unreadable;
     }
 
-    /// Sets the number of bytes that can still be written.
+    /// Sets the number of bytes that can still be written, as a quota that `free_bytes` does not show.
     pub fn limit_space(&self, bytes: u64) {
         self.lock().room = Some(bytes);
     }
@@ -547,7 +547,7 @@ impl File for SimFile {
         if let Some(room) = &mut self.fs.lock().room {
             match room.checked_sub(data.len() as u64) {
                 Some(left) => *room = left,
-                None => return Err(io::ErrorKind::StorageFull.into()),
+                None => return Err(io::ErrorKind::QuotaExceeded.into()),
             }
         }
         self.fs.apply(Op::Write {
