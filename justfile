@@ -5,8 +5,8 @@ set shell := ["bash", "-euo", "pipefail", "-c"]
 # `just setup` installs here what Debian does not package.
 export PATH := justfile_directory() / "target/tools/bin" + ":" + env("PATH")
 
-# The last release, 0.3.0, which the rolling upgrade test starts from.
-previous_release := "c1a475f"
+# The last release, 0.4.0, which the rolling upgrade test starts from.
+previous_release := "6b56e55"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
 # The Python scripts in bench/ that have type annotations.

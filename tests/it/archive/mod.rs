@@ -29,7 +29,6 @@ struct Archive {
     /// Added to every `archive` command.
     flags: Vec<String>,
     dir: PathBuf,
-    binary: String,
 }
 
 impl Archive {
@@ -40,7 +39,6 @@ impl Archive {
             location: text(&cluster.dir().join("archive")).to_string(),
             env: vec![("PONTOONCTL_ENDPOINTS", endpoints.join(","))],
             flags: Vec::new(),
-            binary: BINARY.to_string(),
             dir: cluster.dir().to_path_buf(),
         }
     }
@@ -56,7 +54,7 @@ impl Archive {
     }
 
     fn pontoon(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(&self.binary);
+        let mut command = Command::new(BINARY);
         command.args(args).env_clear().envs(self.env.clone());
         command
     }

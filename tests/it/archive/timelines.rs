@@ -106,8 +106,8 @@ async fn commands_follow_restores_and_no_revision_is_reused() {
 }
 
 #[test]
-#[ignore = "needs the previous release"]
-async fn unrelated_cluster_is_refused_unless_the_previous_release_has_admitted_it() {
+#[ignore = "gate"]
+async fn unrelated_cluster_is_refused_unless_it_already_shares_the_location() {
     let (first, second) = (Cluster::start(1).await, Cluster::start(1).await);
     let archive = Archive::of(&first).with_key('a');
     put_and_archive(&first, &archive, "first").await;
@@ -122,11 +122,19 @@ async fn unrelated_cluster_is_refused_unless_the_previous_release_has_admitted_i
     let error = fails(other.command("run", &[])).await;
     assert!(error.contains("belongs to the unrelated cluster"), "{error}");
 
-    let previous = Archive {
-        binary: crate::cluster::upgrade::previous_release(),
-        ..other.clone()
+    // Releases before 0.4.0 let a second cluster write its timeline into the same location.
+    let separate = Archive {
+        flags: archive.flags.clone(),
+        ..Archive::of(&second)
     };
-    put_and_archive(&second, &previous, "second").await;
+    put_and_archive(&second, &separate, "second").await;
+    for timeline in std::fs::read_dir(&separate.location).unwrap().map(Result::unwrap) {
+        std::fs::rename(
+            timeline.path(),
+            Path::new(&archive.location).join(timeline.file_name()),
+        )
+        .unwrap();
+    }
     let archiver = other.start(&[]);
     archiver
         .await_logged("found another cluster in the location")

@@ -12,7 +12,7 @@
 //! its log.
 //! `data-dir-4-killed.tar.gz` has format 4. It has 20 large values and a snapshot. Its log ends with a
 //! transaction that exceeded its effect limit by copying those values, and a put.
-//! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.3.0.
+//! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.4.0.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,6 +28,7 @@ use crate::faults::crash::{assert_members_equal, await_progress, check_history};
 use crate::faults::failover::move_leader;
 use crate::storage::backup::succeeds;
 use crate::storage::fixtures::unpack;
+use crate::storage::memory::{LONG_KEYS, kv};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::history::Tally;
 use crate::support::leases::Leases;
@@ -332,8 +333,8 @@ pub fn previous_release() -> String {
         .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-ignored`")
 }
 
-/// This release accepts the directories and snapshots of the previous one. The previous release has a lower
-/// feature level, so it refuses this release's directory, but restores its backup.
+/// Both releases have the same feature level, so each opens the other's directory. The previous one also
+/// restores this release's backup, and sends it a snapshot.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn previous_release_and_this_one_exchange_their_data() {
@@ -356,9 +357,8 @@ async fn previous_release_and_this_one_exchange_their_data() {
     succeeds(&["snapshot", "save", backup, "--endpoints", &url]);
     cluster.kill(0);
     cluster.members[0].binary = previous.clone().into();
-    cluster.spawn(0);
-    assert!(!cluster.ends(0).await.success());
-    assert!(cluster.members[0].log().contains("has format 4"));
+    cluster.restart(0).await;
+    assert_eq!(summaries(&all_changes(channel(&url), 0).await), expected);
     cluster.kill(0);
 
     cluster.wipe(0);
@@ -376,7 +376,29 @@ async fn previous_release_and_this_one_exchange_their_data() {
     assert_eq!(summaries(&history), expected);
 }
 
-/// Upgrades two of three members, downgrades them, and then upgrades all three, while clients keep working.
+/// Only this release repeats a command as a large one, and only its leader requires that.
+#[test(multi_thread)]
+#[ignore = "needs the previous release"]
+async fn large_deletes_succeed_between_the_previous_release_and_this_one() {
+    let mut cluster = Cluster::prepare(2, &[]).await;
+    cluster.members[0].binary = previous_release().into();
+    (0..2).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
+    await_feature_level(&cluster, 6).await;
+    for [leader, follower] in [[0, 1], [1, 0]] {
+        move_leader(&cluster, leader).await;
+        LONG_KEYS.put(&mut kv(&cluster, leader), 0..60).await.unwrap();
+        assert_eq!(
+            LONG_KEYS
+                .delete(&mut kv(&cluster, follower), 0..60)
+                .await
+                .unwrap(),
+            60
+        );
+    }
+}
+
+/// Upgrades all members, downgrades them, and upgrades them again, while clients keep working.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
@@ -392,8 +414,8 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_url.clone()).collect();
     let workload = Workload::start(&endpoints, 2, seed);
     let lease = Leases::new(&endpoints[0]).grant(0, 600).await.unwrap().id;
-    for (binary, count) in [(BINARY, 2), (&previous, 2), (BINARY, 3)] {
-        for member in 0..count {
+    for binary in [BINARY, &previous, BINARY] {
+        for member in 0..3 {
             let writes = Tally::of(&workload.recorder.operations()).writes;
             await_progress(&workload.recorder, writes).await;
             cluster.terminate(member).await;

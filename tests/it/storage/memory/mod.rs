@@ -96,7 +96,7 @@ pub async fn count(cluster: &Cluster, member: usize) -> i64 {
 }
 
 /// Deleting 300 of these keys exceeds the effect limit of a [`SMALL`] voter, although their index is tiny.
-const LONG_KEYS: Keys = Keys {
+pub const LONG_KEYS: Keys = Keys {
     prefix_bytes: 100_000,
     suffix_bytes: 0,
     value_bytes: 0,
