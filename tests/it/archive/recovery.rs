@@ -339,13 +339,22 @@ async fn format_2_archive_stays_readable() {
     }
 }
 
-/// c1a475f wrote the fixture without encryption, and a checkpoint of it. It has bases at revisions 3 and 5.
-/// The leased key and the user `anna` were added after the second base.
 #[test]
 async fn archive_of_0_3_0_verifies_and_restores() {
+    assert_verifies_and_restores("archive-0.3.0.tar.gz").await;
+}
+
+#[test]
+async fn archive_of_0_4_0_verifies_and_restores() {
+    assert_verifies_and_restores("archive-0.4.0.tar.gz").await;
+}
+
+/// The release wrote the fixture without encryption, and a checkpoint of it. It has bases at revisions 3 and
+/// 5. The leased key and the user `anna` were added after the second base.
+async fn assert_verifies_and_restores(fixture: &str) {
     let mut cluster = Cluster::prepare(1, &[]).await;
     let archive = Archive::of(&cluster);
-    crate::storage::fixtures::unpack("archive-0.3.0.tar.gz", Path::new(&archive.location));
+    crate::storage::fixtures::unpack(fixture, Path::new(&archive.location));
     let checkpoint = Path::new(&archive.location).join("checkpoint.json");
     assert!(checkpoint.exists());
     succeeds(archive.command("verify", &["--checkpoint", text(&checkpoint)])).await;

@@ -12,6 +12,8 @@
 //! its log.
 //! `data-dir-4-killed.tar.gz` has format 4. It has 20 large values and a snapshot. Its log ends with a
 //! transaction that exceeded its effect limit by copying those values, and a put.
+//! `data-dir-0.4.0.tar.gz` has the keys, lease, user and role of the format 1 fixtures. 0.4.0 wrote it, and
+//! was killed.
 //! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.4.0.
 
 use std::path::{Path, PathBuf};
@@ -160,6 +162,21 @@ async fn data_directory_of_0_2_0_opens_intact() {
         assert_eq!(cluster.client(0).get("new").await.unwrap().unwrap(), "value");
         let changes = all_changes(channel(&cluster.members[0].client_url), 0).await;
         assert!(changes.len() > 100 && changes.iter().all(|change| change.stamp.is_some()));
+    }
+}
+
+/// Both with the stored applied state, and without it.
+#[test]
+async fn data_directory_of_0_4_0_opens_intact() {
+    for is_state_deleted in [false, true] {
+        let mut cluster = Cluster::prepare(1, &[]).await;
+        unpack("data-dir-0.4.0.tar.gz", &cluster.members[0].data_dir());
+        if is_state_deleted {
+            std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
+        }
+        cluster.restart(0).await;
+        assert_fixture_contents(&cluster).await;
+        cluster.client(0).put("new", "value").await.unwrap();
     }
 }
 
