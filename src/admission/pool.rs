@@ -330,6 +330,17 @@ impl Permit {
         self.shrink_to(u64::MAX);
     }
 
+    /// Moves up to `amount` into a new permit, and settles this one.
+    pub fn split(&mut self, amount: u64) -> Permit {
+        self.settle();
+        let reserved = amount.min(self.grant.reserved);
+        let mut part = Permit::empty(self.account.clone(), self.resource);
+        part.grant.reserved = reserved;
+        part.grant.shared = (amount - reserved).min(self.grant.shared);
+        self.grant.subtract(part.grant);
+        part
+    }
+
     /// Adds another permit for the same account and resource.
     pub fn merge(&mut self, mut other: Permit) {
         debug_assert!(self.account == other.account && self.resource == other.resource);

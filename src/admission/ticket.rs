@@ -9,7 +9,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::Notify;
 
-use super::fair_queue::SMALL_COST;
+use super::fair_queue::{SMALL_COST, UNLIMITED};
 use super::{Account, Demand, Need, Permit, Transfer};
 use crate::traces::RequestSummary;
 
@@ -32,6 +32,8 @@ struct Inner {
     next_piece: Mutex<Option<Permit>>,
     unsent: AtomicU64,
     has_sent: Notify,
+    /// How many times its size a piece needs.
+    copies: AtomicU64,
     summary: RequestSummary,
 }
 
@@ -52,6 +54,7 @@ impl Ticket {
             next_piece: Mutex::default(),
             unsent: AtomicU64::default(),
             has_sent: Notify::new(),
+            copies: 1.into(),
             summary: RequestSummary::default(),
         }))
     }
@@ -108,16 +111,20 @@ impl Ticket {
         self.account().memory(Demand::new(need, bytes)).await
     }
 
+    /// Makes the memory of each piece include its conversion to text, so that no piece waits a second time.
+    pub fn set_copies(&self, copies: u64) {
+        self.0.copies.store(copies, Relaxed);
+    }
+
     /// Acquires the memory for the next piece of the response, which the caller builds at once. Returns `false` if
     /// that would mean waiting for the client or for memory.
     #[inline]
     pub fn try_reserve_piece(&self, bytes: usize) -> bool {
-        let unsent = self.0.unsent.load(Relaxed);
-        if self.uncovered(unsent + bytes as u64) == 0 {
+        let Some(demand) = self.piece_demand(bytes) else {
             return true;
-        }
+        };
         let mut permit = self.account().no_memory();
-        let is_granted = unsent <= MAX_UNSENT_BYTES && permit.try_add(Demand::of(bytes as u64));
+        let is_granted = self.0.unsent.load(Relaxed) <= MAX_UNSENT_BYTES && permit.try_add(demand);
         self.hold_piece(is_granted.then_some(permit));
         is_granted
     }
@@ -125,28 +132,39 @@ impl Ticket {
     /// Waits until the client is ready for the next piece of the response, and then for its memory.
     pub async fn reserve_piece(&self, bytes: usize) -> Result<(), Error> {
         self.take_piece();
-        loop {
-            let has_sent = self.0.has_sent.notified();
-            if self.0.unsent.load(SeqCst) <= MAX_UNSENT_BYTES {
-                break;
-            }
-            has_sent.await;
-        }
-        if self.uncovered(self.0.unsent.load(Relaxed) + bytes as u64) > 0 {
-            let demand = Demand::of(bytes as u64);
+        self.wait_for_client().await;
+        if let Some(demand) = self.piece_demand(bytes) {
             self.hold_piece(Some(self.account().memory_within(MAX_PIECE_WAIT, demand).await?));
         }
         Ok(())
+    }
+
+    /// Returns `None` if the ticket covers the piece already.
+    fn piece_demand(&self, bytes: usize) -> Option<Demand> {
+        let copies = self.0.copies.load(Relaxed);
+        let bytes = bytes as u64 * copies;
+        let is_covered = self.uncovered(self.0.unsent.load(Relaxed) + bytes) == 0;
+        (!is_covered).then(|| Demand::of(bytes).promise(copies > 1))
+    }
+
+    /// Waits until the client has read most of the earlier pieces.
+    pub async fn wait_for_client(&self) {
+        loop {
+            let has_sent = self.0.has_sent.notified();
+            if self.0.unsent.load(SeqCst) <= MAX_UNSENT_BYTES {
+                return;
+            }
+            has_sent.await;
+        }
     }
 
     /// Reserves a piece that is built from smaller ones. Its memory covers those, so that they never wait.
     pub async fn build_piece<T>(&self, bytes: usize, build: impl Future<Output = T>) -> Result<T, Error> {
         self.reserve_piece(bytes).await?;
         let permit = self.take_piece();
-        let amount = permit.as_ref().map_or(0, Permit::amount);
-        self.0.prepaid.fetch_add(amount, Relaxed);
+        self.0.prepaid.fetch_add(UNLIMITED, Relaxed);
         let piece = build.await;
-        self.0.prepaid.fetch_sub(amount, Relaxed);
+        self.0.prepaid.fetch_sub(UNLIMITED, Relaxed);
         self.hold_piece(permit);
         Ok(piece)
     }
@@ -156,7 +174,8 @@ impl Ticket {
         self.0.next_piece.lock().ignore_poison().take()
     }
 
-    fn hold_piece(&self, permit: Option<Permit>) {
+    /// Holds the memory of the next piece.
+    pub fn hold_piece(&self, permit: Option<Permit>) {
         *self.0.next_piece.lock().ignore_poison() = permit;
     }
 

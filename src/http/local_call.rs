@@ -3,7 +3,7 @@
 //! A response can have gigabytes, so it stays encoded, and is converted to text in parts as the client reads.
 //! Large parts are converted on the threads for [long work](LongWork).
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method};
@@ -22,8 +22,8 @@ use crate::admission::{Permit, Ticket};
 use crate::api::status;
 use crate::server::runtimes::LongWork;
 
-/// A part of a message, and its text, which is about twice as long.
-pub(super) const CONVERSION_COPIES: usize = 3;
+/// A message, its copy while it is incomplete, and its text, which is about twice as long.
+pub(super) const CONVERSION_COPIES: u64 = 4;
 /// Messages up to this size are converted inline, in the connection's task.
 pub(super) const SHORT_BYTES: usize = 16 << 10;
 /// The size of the parts that are converted in one step.
@@ -90,12 +90,9 @@ pub(super) async fn call(
     let Ok(response) = grpc.call(request).await;
     check_status(response.headers())?;
     Ok(Responses {
-        body: Frames {
-            body: response.into_body(),
-            ticket: ticket.clone(),
-            data: Bytes::new(),
-            memory: None,
-        },
+        body: response.into_body(),
+        frame: Bytes::new(),
+        memory: None,
         ticket,
         long_work,
         len: 0,
@@ -118,7 +115,11 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
 
 /// The encoded responses of a call.
 pub(super) struct Responses {
-    body: Frames,
+    body: CountedBody<Body>,
+    /// The unread part of the latest frame.
+    frame: Bytes,
+    /// The memory of that frame, and of its conversion.
+    memory: Option<Permit>,
     ticket: Ticket,
     long_work: LongWork,
     /// The size of the current message, and the part of it that is unread.
@@ -131,20 +132,22 @@ pub(super) struct Responses {
 impl Responses {
     /// Starts the next message, and returns its size. Returns `None` at the end of a successful call.
     pub async fn next_message(&mut self) -> Result<Option<usize>, Status> {
-        // An idle stream holds nothing.
         self.input = BytesMut::new();
-        self.ticket.take_piece();
-        let Some(&[_, a, b, c, d]) = self.body.read(PREFIX_LEN).await?.as_deref() else {
-            return Ok(None);
-        };
-        self.len = u32::from_be_bytes([a, b, c, d]) as usize;
+        let mut prefix = Vec::new();
+        while prefix.len() < PREFIX_LEN {
+            let Some(part) = self.read(PREFIX_LEN - prefix.len()).await? else {
+                return Ok(None);
+            };
+            prefix.extend(part);
+        }
+        self.len = (&prefix[1..]).get_u32() as usize;
         self.left = self.len;
         Ok(Some(self.len))
     }
 
     /// Reads the status of a call whose only message is done.
     pub async fn finish(mut self) -> Result<(), Status> {
-        while let Some(frame) = self.body.body.frame().await.transpose()? {
+        while let Some(frame) = self.body.frame().await.transpose()? {
             frame.trailers_ref().map(check_status).transpose()?;
         }
         Ok(())
@@ -154,44 +157,20 @@ impl Responses {
         self.left == 0
     }
 
-    /// Converts the next part of the current message.
-    pub async fn convert<C: Converter>(&mut self, mut converter: C) -> Result<(Vec<u8>, C), Status> {
-        let part = self.body.read(self.left.min(PART_BYTES)).await?;
-        let part = part.ok_or_else(message::malformed_response)?;
-        self.left -= part.len();
-        let mut input = std::mem::take(&mut self.input);
-        input.extend_from_slice(&part);
-        self.ticket
-            .reserve_piece(CONVERSION_COPIES * input.len())
-            .await
-            .map_err(status)?;
-        let step = move || {
-            let mut text = Vec::new();
-            converter
-                .convert(&mut input, &mut text)
-                .map(|()| (text, converter, input))
-        };
-        let text;
-        (text, converter, self.input) = if self.len <= SHORT_BYTES {
-            step()?
-        } else {
-            self.long_work.run_slice(self.len, step).await.map_err(status)??
-        };
-        if self.left == 0 && !self.input.is_empty() {
-            return Err(message::malformed_response());
-        }
-        Ok((text, converter))
+    /// Converts the next part of the current message, once the client is ready for it.
+    pub async fn convert<C: Converter>(&mut self, converter: C) -> Result<(Vec<u8>, C), Status> {
+        self.convert_up_to(PART_BYTES, converter).await
     }
 
     /// Converts the current message into one piece.
     pub async fn convert_whole<C: Converter>(&mut self, mut converter: C) -> Result<(Vec<u8>, C), Status> {
-        if self.len <= PART_BYTES {
-            return self.convert(converter).await;
+        if self.left <= self.frame.len() {
+            return self.convert_up_to(self.left, converter).await;
         }
         let ticket = self.ticket.clone();
-        let bytes = CONVERSION_COPIES * (self.len + PART_BYTES);
+        let len = self.len;
         let convert = async {
-            let mut whole = Vec::with_capacity(self.len / 2 * 3);
+            let mut whole = Vec::with_capacity(len / 2 * 3);
             while !self.is_message_done() {
                 let text;
                 (text, converter) = self.convert(converter).await?;
@@ -199,43 +178,59 @@ impl Responses {
             }
             Ok((whole, converter))
         };
-        ticket.build_piece(bytes, convert).await.map_err(status)?
+        ticket.build_piece(len, convert).await.map_err(status)?
     }
-}
 
-struct Frames {
-    body: CountedBody<Body>,
-    ticket: Ticket,
-    /// The unread part of the latest frame, and the memory of that frame.
-    data: Bytes,
-    memory: Option<Permit>,
-}
+    async fn convert_up_to<C: Converter>(
+        &mut self,
+        max: usize,
+        mut converter: C,
+    ) -> Result<(Vec<u8>, C), Status> {
+        self.ticket.wait_for_client().await;
+        let part = self.read(self.left.min(max)).await?;
+        let part = part.ok_or_else(message::malformed_response)?;
+        self.left -= part.len();
+        let mut input = std::mem::take(&mut self.input);
+        input.extend_from_slice(&part);
+        let step = move || {
+            let mut text = Vec::new();
+            converter.convert(&mut input, &mut text)?;
+            // The rest must not keep the buffer of a large field.
+            Ok::<_, Status>((
+                if text.is_empty() { input } else { input[..].into() },
+                text,
+                converter,
+            ))
+        };
+        let text;
+        (self.input, text, converter) = if self.len <= SHORT_BYTES {
+            step()?
+        } else {
+            self.long_work.run_slice(self.len, step).await.map_err(status)??
+        };
+        if self.left == 0 && !self.input.is_empty() {
+            return Err(message::malformed_response());
+        }
+        if let Some(memory) = self.memory.as_mut().filter(|_| !text.is_empty()) {
+            self.ticket.hold_piece(Some(memory.split(text.len() as u64)));
+        }
+        Ok((text, converter))
+    }
 
-impl Frames {
-    /// Reads exactly `len` bytes, unless the body ends first.
-    async fn read(&mut self, len: usize) -> Result<Option<Bytes>, Status> {
-        let mut whole = BytesMut::new();
-        loop {
-            let part = self.data.split_to(self.data.len().min(len - whole.len()));
-            if self.data.is_empty() {
-                self.data = Bytes::new();
-                self.memory = None;
-            }
-            if part.len() == len {
-                return Ok(Some(part));
-            }
-            whole.extend_from_slice(&part);
-            if whole.len() == len {
-                return Ok(Some(whole.freeze()));
-            }
-            drop(part);
+    /// Reads up to `max` bytes from one frame. Returns `None` at the end of the body.
+    async fn read(&mut self, max: usize) -> Result<Option<Bytes>, Status> {
+        while self.frame.is_empty() && max > 0 {
+            // An idle stream holds nothing.
+            self.frame = Bytes::new();
+            self.memory = None;
+            self.ticket.take_piece();
             let Some(frame) = self.body.frame().await.transpose()? else {
                 return Ok(None);
             };
             frame.trailers_ref().map(check_status).transpose()?;
-            self.data = frame.into_data().unwrap_or_default();
+            self.frame = frame.into_data().unwrap_or_default();
             self.memory = self.ticket.take_piece();
-            self.memory.iter_mut().for_each(Permit::settle);
         }
+        Ok(Some(self.frame.split_to(self.frame.len().min(max))))
     }
 }

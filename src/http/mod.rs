@@ -137,6 +137,7 @@ impl PortService {
             };
             return grpc.clone().call(RequestBody::wrap(request, ticket, messages));
         }
+        ticket.set_copies(local_call::CONVERSION_COPIES);
         let messages = Messages {
             is_grpc: false,
             max_bytes: gateway::json_limit(limit) as u64,

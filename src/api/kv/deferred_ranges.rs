@@ -16,10 +16,11 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_store::state::{
     RangeCursor, ReadBudget, ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs, range_upto,
 };
+use prost::Message;
 use prost::encoding::{WireType, decode_varint, encode_key};
 
 use super::reply::PREV_KVS;
-use crate::admission::{Permit, Ticket};
+use crate::admission::{Permit, Resource, Ticket};
 use crate::api::streamed::{Cursor, Measured, Pin, measure, read_size};
 use crate::server::Server;
 use crate::traces::{Phase, phase};
@@ -187,8 +188,8 @@ impl<'a> PendingReads<'a> {
         self.changes.checked_sub(1).map(|sub| Revision { main, sub })
     }
 
-    /// Reads the key-value pairs into the response if they are few, and memory is not short. Otherwise the
-    /// response gets a placeholder for each of the returned cursors, which need the returned memory.
+    /// Reads the key-value pairs into the response if they are few, and there is memory. Otherwise the response
+    /// gets a placeholder for each of the returned cursors. Either needs the returned permit.
     pub async fn read(
         mut self,
         server: &Server,
@@ -199,17 +200,17 @@ impl<'a> PendingReads<'a> {
         let Some(oldest) = self.reads.iter().map(|read| read.upto).min() else {
             return Ok((Vec::new(), None));
         };
-        if may_be_small && !ticket.account().is_memory_short() {
+        if may_be_small {
             match self.read_in_one_pass(server, ticket).await {
                 // After a snapshot, only the pin can reach the new store.
                 Err(ReadError::Refused(Error::ResponseTooLarge | Error::Compacted)) => {}
-                read => return read.map(|()| (Vec::new(), None)),
+                read => return read.map(|memory| (Vec::new(), Some(memory))),
             }
         }
         let pin = Pin::new(server.reader().clone(), self.pinned, oldest);
         let cursor = |read: &PendingRead<'_>| RangeCursor::new(read.request.clone(), read.upto, read.count);
         let mut cursors = Vec::from_iter(self.reads.iter().map(cursor));
-        let memory = sort(server, ticket, &pin, &mut cursors).await?;
+        let memory = prepare(server, ticket, &pin, &mut cursors).await?;
         let mut stored = Vec::new();
         for (read, cursor) in self.reads.iter_mut().zip(cursors) {
             let is_prev_kvs = read.more.is_none();
@@ -218,10 +219,10 @@ impl<'a> PendingReads<'a> {
             read.fill(vec![KeyValue::default()], end.cursor.more());
             stored.push(measured);
         }
-        Ok((stored, memory))
+        Ok((stored, Some(memory)))
     }
 
-    async fn read_in_one_pass(&mut self, server: &Server, ticket: &Ticket) -> Result<(), ReadError> {
+    async fn read_in_one_pass(&mut self, server: &Server, ticket: &Ticket) -> Result<Permit, ReadError> {
         let is_short = |read: &PendingRead<'_>| server.reader().range_size(&read.request) == ReadSize::Short;
         let size = if self.reads.iter().all(is_short) {
             ReadSize::Short
@@ -233,37 +234,34 @@ impl<'a> PendingReads<'a> {
             .extended()
             .with_budget(server.long_work().budget(size));
         let requests = Vec::from_iter(self.reads.iter().map(|read| (read.request.clone(), read.upto)));
+        let account = ticket.account().clone();
         let read_all = async move {
             let ranges = requests
                 .iter()
                 .map(|(request, upto)| range_upto(&mut view, request, *upto));
-            ranges.collect::<Result<Vec<_>, _>>()
+            let ranges = ranges.collect::<Result<Vec<_>, _>>()?;
+            let bytes = ranges.iter().map(Message::encoded_len).sum::<usize>();
+            let memory = account.try_acquire(Resource::Memory, bytes as u64);
+            Ok::<_, ReadError>((ranges, memory.ok_or(Error::ResponseTooLarge)?))
         };
-        let ranges = server
+        let (ranges, memory) = server
             .long_work()
             .read(ticket.account(), size, read_all)
             .await??;
         for (read, range) in self.reads.iter_mut().zip(ranges) {
             read.fill(range.kvs, range.more);
         }
-        Ok(())
+        Ok(memory)
     }
 }
 
-/// Sorts the cursors that are not in key order. Their memory is reserved at once, so that none waits for more.
-async fn sort(
+/// Reserves the memory of all cursors at once, so that none waits for more, and sorts those that need it.
+async fn prepare(
     server: &Server,
     ticket: &Ticket,
     pin: &Arc<Pin>,
     cursors: &mut [RangeCursor],
-) -> Result<Option<Permit>, ReadError> {
-    let Some(key_bytes) = cursors
-        .iter()
-        .filter_map(RangeCursor::sort_bytes)
-        .reduce(|sum, next| sum + next)
-    else {
-        return Ok(None);
-    };
+) -> Result<Permit, ReadError> {
     let mut value_bytes = 0;
     for cursor in Vec::from_iter(cursors.iter().filter_map(RangeCursor::values_to_sort)) {
         let values = Pairs {
@@ -272,9 +270,9 @@ async fn sort(
         };
         value_bytes = value_bytes.max(measure(server, ticket.account(), pin, values).await?.0.len);
     }
-    let mut memory = ticket.reserve(key_bytes + value_bytes as u64).await?;
-    let mut kept = 0;
-    for cursor in cursors.iter_mut().filter(|cursor| cursor.sort_bytes().is_some()) {
+    let mut kept: u64 = cursors.iter().map(RangeCursor::memory_bytes).sum();
+    let mut memory = ticket.reserve(kept + value_bytes as u64).await?;
+    for cursor in cursors.iter_mut().filter(|cursor| cursor.needs_sort()) {
         let size = read_size(cursor.max_keys(), value_bytes);
         let budget = ReadBudget {
             pause: server.long_work().budget(size).pause,
@@ -284,13 +282,13 @@ async fn sort(
         let mut sorted = cursor.clone();
         // The permit moves along, because the sort continues if the request is canceled.
         let sort = async move {
-            let bytes = sorted.sort(pin.view()?.with_budget(budget))?;
-            Ok::<_, ReadError>((sorted, kept + bytes, memory))
+            let freed = sorted.sort(pin.view()?.with_budget(budget))?;
+            Ok::<_, ReadError>((sorted, kept - freed, memory))
         };
         (*cursor, kept, memory) = server.long_work().read(ticket.account(), size, sort).await??;
     }
     memory.shrink_to(kept);
-    Ok(Some(memory))
+    Ok(memory)
 }
 
 /// The `kvs` of a range, or the `prev_kvs` of a delete.

@@ -178,7 +178,7 @@ pub struct Streamed {
     len: usize,
     /// Translates a failure for the client.
     reported: fn(Error) -> Error,
-    /// The memory that the cursors keep.
+    /// The memory of the parts.
     _memory: Option<Permit>,
 }
 

@@ -42,7 +42,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<'_, S> {
         let count = (buf.filled().len() - before) as u64;
         let growth = (self.received.fetch_add(count, Relaxed) + count).saturating_sub(self.covered);
         self.covered += growth;
-        if !self.ticket.try_add(Demand::of(growth * CONVERSION_COPIES as u64)) {
+        if !self.ticket.try_add(Demand::of(growth * CONVERSION_COPIES)) {
             return Poll::Ready(Err(io::Error::other(
                 self.ticket.account().refuse(Resource::Memory),
             )));

@@ -262,28 +262,6 @@ impl View {
         }
     }
 
-    /// Returns up to `count` keys that exist at a main revision, in key order. Also returns the remaining
-    /// range if there may be more keys.
-    pub fn page(
-        &self,
-        range: &KeyRange,
-        main: i64,
-        count: usize,
-    ) -> (Vec<(Bytes, VersionMeta)>, Option<KeyRange>) {
-        let inner = self.store.read();
-        let Some(bounds) = range.bounds() else {
-            return (Vec::new(), None);
-        };
-        let mut page = Vec::new();
-        let mut last = None;
-        // Deleted keys count towards `count` too, which bounds how long the lock is held.
-        for (key, versions) in inner.index.range(bounds).take(count) {
-            page.extend(versions.at(main).map(|meta| (key.to_bytes(), meta)));
-            last = Some(key);
-        }
-        (page, last.map(|last| range.rest_after(last)))
-    }
-
     /// The versions that the keys had at the compacted revision. All other versions before it are garbage.
     pub(super) fn oldest_readable(&self) -> RevisionSet {
         let all_keys = KeyRange::new(&Bytes::new(), &Bytes::from_static(&[0]));

@@ -1,23 +1,20 @@
 //! Streams a range in chunks, all at one revision, so that memory use is bounded by the chunk size rather
 //! than the range size.
 
-use std::collections::VecDeque;
-
-use bytes::Bytes;
+use bytes::BytesMut;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use prost::Message;
 
+use super::cursor::RangeCursor;
 use super::{ReadError, has_filter, order, revision_of};
-use crate::mvcc::index::key_versions::VersionMeta;
-use crate::mvcc::{KeyRange, Versions, View};
+use crate::mvcc::{KeyRange, ReadBudget, Revision, SLICE_BYTES, Versions};
 use crate::state::Reader;
 use crate::state::outcome::header;
 
-/// Target size of a chunk in bytes. The last key-value pair of a chunk may exceed it.
-const CHUNK_BYTES: usize = 512 << 10;
-/// Number of keys to fetch from the index at a time.
-const PAGE: usize = 1000;
+/// Target size of a chunk in bytes. The last slice of a chunk may exceed it.
+const CHUNK_BYTES: usize = 3 * SLICE_BYTES;
 
 /// Whether a range can be streamed, which requires key order and no filters.
 pub fn is_in_key_order(request: &RangeRequest) -> bool {
@@ -30,29 +27,29 @@ pub struct RangeChunks {
     reader: Reader,
     /// The store's revision when the stream started.
     revision: i64,
-    request: RangeRequest,
+    keys: KeyRange,
     at: i64,
-    /// The part of the range that has not been looked up yet.
-    rest: Option<KeyRange>,
-    /// Keys that have been looked up but not loaded yet.
-    page: VecDeque<(Bytes, VersionMeta)>,
-    /// Number of key-value pairs returned so far.
-    returned: i64,
+    /// `None` if the request only counts.
+    cursor: Option<RangeCursor>,
     is_finished: bool,
 }
 
 impl RangeChunks {
     pub fn new(reader: Reader, request: &RangeRequest) -> Result<RangeChunks, ReadError> {
         let view = reader.view();
+        let at = revision_of(request, &view)?;
+        // The keys are counted last, so the cursor must assume that they are many.
+        let cursor = || RangeCursor::new(request.clone(), Revision::end_of(at), i64::MAX);
         Ok(RangeChunks {
-            at: revision_of(request, &view)?,
-            rest: Some(KeyRange::new(&request.key, &request.range_end)),
             revision: view.revision(),
-            reader,
-            request: request.clone(),
-            page: VecDeque::new(),
-            returned: 0,
+            keys: KeyRange::new(&request.key, &request.range_end),
+            at,
+            cursor: (!request.count_only).then(cursor),
             is_finished: false,
+            reader: reader.with_budget(ReadBudget {
+                max_bytes: Some(SLICE_BYTES as u64),
+                ..ReadBudget::default()
+            }),
         })
     }
 
@@ -61,53 +58,23 @@ impl RangeChunks {
         if self.is_finished {
             return Ok(None);
         }
-        let view = &self.reader.view();
+        let view = self.reader.view();
         if self.at < view.compacted() {
             return Err(Error::Compacted.into());
         }
-        let mut chunk = RangeResponse::default();
-        let mut bytes = 0;
-        while bytes < CHUNK_BYTES && !self.limit_reached() && self.has_more(view) {
-            if let Some((key, meta)) = self.page.pop_front() {
-                let kv = if self.request.keys_only {
-                    meta.without_value(&key)
-                } else {
-                    view.load(meta.revision)?
-                };
-                bytes += size_of_val(&kv) + kv.key.len() + kv.value.len();
-                self.returned += 1;
-                chunk.kvs.push(kv);
-            }
+        let mut kvs = BytesMut::new();
+        while let Some(cursor) = self.cursor.as_mut().filter(|cursor| !cursor.is_done())
+            && kvs.len() < CHUNK_BYTES
+        {
+            cursor.encode_next(self.reader.view(), &mut kvs)?;
         }
-        if self.limit_reached() || !self.has_more(view) {
-            let remaining = self.count_rest(view);
+        let mut chunk = RangeResponse::decode(kvs.freeze()).expect("the cursor has encoded the chunk");
+        if self.cursor.as_ref().is_none_or(RangeCursor::is_done) {
             self.is_finished = true;
             chunk.header = header(self.revision);
-            chunk.count = self.returned + remaining;
-            chunk.more = remaining > 0 && !self.request.count_only;
+            chunk.count = view.count(&self.keys, self.at) as i64;
+            chunk.more = self.cursor.as_ref().is_some_and(RangeCursor::more);
         }
         Ok(Some(chunk))
-    }
-
-    fn limit_reached(&self) -> bool {
-        let limit = self.request.limit;
-        self.request.count_only || (limit > 0 && self.returned >= limit)
-    }
-
-    /// Whether another key follows. Fetches the next page if necessary.
-    fn has_more(&mut self, view: &View) -> bool {
-        while self.page.is_empty()
-            && let Some(range) = self.rest.take()
-        {
-            let (page, rest) = view.page(&range, self.at, PAGE);
-            self.page = page.into();
-            self.rest = rest;
-        }
-        !self.page.is_empty()
-    }
-
-    fn count_rest(&mut self, view: &View) -> i64 {
-        let rest = self.rest.take().map_or(0, |rest| view.count(&rest, self.at));
-        (self.page.len() + rest) as i64
     }
 }

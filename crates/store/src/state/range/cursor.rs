@@ -16,7 +16,7 @@ use crate::mvcc::versions::pair;
 use crate::mvcc::{KeyRange, Revision, SLICE_BYTES, Versions, View};
 
 /// The number of keys that one step looks up or encodes.
-const PAGE_KEYS: usize = 2000;
+const PAGE_KEYS: usize = 2048;
 /// The memory for sorting one key, excluding its value: its field, its revision, and the scratch space.
 const SORT_BYTES: u64 = 64;
 
@@ -58,11 +58,18 @@ impl RangeCursor {
         self.count.min(collected.unwrap_or(usize::MAX))
     }
 
-    /// The memory that [`sort`](Self::sort) needs in addition to the [values](Self::values_to_sort), or `None` if
-    /// the request is in key order.
-    pub fn sort_bytes(&self) -> Option<u64> {
-        let is_sorted = order(&self.request) == (SortOrder::Ascend, SortTarget::Key);
-        (!is_sorted).then(|| SORT_BYTES * self.max_keys() as u64)
+    /// Whether the request is in another order than the index, so that the cursor must be [sorted](Self::sort).
+    pub fn needs_sort(&self) -> bool {
+        order(&self.request) != (SortOrder::Ascend, SortTarget::Key)
+    }
+
+    /// The most memory that the cursor takes, excluding the [values](Self::values_to_sort).
+    pub fn memory_bytes(&self) -> u64 {
+        if self.needs_sort() {
+            SORT_BYTES * self.max_keys() as u64
+        } else {
+            (size_of::<Revision>() * self.max_keys().min(PAGE_KEYS)) as u64
+        }
     }
 
     /// A cursor over the key-value pairs that a sort by value holds in memory.
@@ -75,7 +82,7 @@ impl RangeCursor {
         is_by_value(&self.request).then(|| RangeCursor::new(request, self.upto, self.count as i64))
     }
 
-    /// Puts the cursor into the order of its request. Returns the memory that the cursor keeps.
+    /// Puts the cursor into the order of its request. Returns how much of its memory is free afterwards.
     pub fn sort(&mut self, mut view: View) -> Result<u64, ReadError> {
         view.move_to(self.upto).ok_or(Error::Compacted)?;
         let mut selection = select(&view, &self.request, self.upto.main)?;
@@ -83,7 +90,7 @@ impl RangeCursor {
         self.page = Arc::new(selection.found);
         self.more = selection.more;
         self.rest = None;
-        Ok(size_of_val(&self.page[..]) as u64)
+        Ok(self.memory_bytes() - size_of_val(&self.page[..]) as u64)
     }
 
     pub fn is_done(&self) -> bool {
@@ -127,6 +134,7 @@ impl RangeCursor {
         let limit = limit(&self.request);
         let mut page = Vec::new();
         let mut visited = 0;
+        let max_len = out.len() + SLICE_BYTES;
         view.try_find(&range, self.upto.main, &mut |key, meta| {
             if matches_filter(&self.request, meta) {
                 if limit > 0 && self.selected == limit {
@@ -141,7 +149,7 @@ impl RangeCursor {
                 }
             }
             visited += 1;
-            if visited < PAGE_KEYS && out.len() < SLICE_BYTES {
+            if visited < PAGE_KEYS && out.len() < max_len {
                 return ControlFlow::Continue(());
             }
             self.rest = Some(range.rest_after(key));

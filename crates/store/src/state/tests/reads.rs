@@ -233,7 +233,7 @@ fn read_fails_when_its_budget_is_exhausted() {
 fn read_in_pieces(member: &Member, request: &RangeRequest, count: i64, at: i64) -> (RangeResponse, usize) {
     let reader = member.state.reader();
     let mut cursor = RangeCursor::new(request.clone(), Revision::end_of(at), count);
-    if cursor.sort_bytes().is_some() {
+    if cursor.needs_sort() {
         cursor.sort(reader.view()).unwrap();
     }
     let reader = reader.with_budget(ReadBudget {
