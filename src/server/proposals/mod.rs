@@ -170,24 +170,9 @@ impl Proposer {
         header: Header,
         writer: Option<Writer<'_>>,
     ) -> Result<Response, Error> {
-        let response = self.propose_until(op, header, writer).await;
-        let failed = |error: &Error| {
-            error.outcome_unknown() || matches!(error, Error::NoLeader | Error::TooManyRequests)
-        };
-        if response.as_ref().is_err_and(failed) {
-            self.metrics.proposals_failed.increment();
-        }
-        response
-    }
-
-    async fn propose_until(
-        &self,
-        op: Op,
-        header: Header,
-        writer: Option<Writer<'_>>,
-    ) -> Result<Response, Error> {
         let counted = self.in_flight.try_acquire();
         if counted.is_err() && !header.system {
+            self.metrics.proposals_failed.increment();
             return Err(Error::TooManyRequests);
         }
         let proposal = Proposal {
@@ -196,10 +181,17 @@ impl Proposer {
             growth: writer.map_or_else(Growth::default, |writer| growth(writer.estimate)),
             is_large: false,
         };
-        match self.propose_in_window(&proposal, writer).await {
+        let response = match self.propose_in_window(&proposal, writer).await {
             Err(Error::EffectTooLarge(_)) => Box::pin(self.repeat_as_large(proposal, writer)).await,
             response => response,
+        };
+        let failed = |error: &Error| {
+            error.outcome_unknown() || matches!(error, Error::NoLeader | Error::TooManyRequests)
+        };
+        if response.as_ref().is_err_and(failed) {
+            self.metrics.proposals_failed.increment();
         }
+        response
     }
 
     /// Retries until no other large command is in flight. The write leaves the window between attempts, so
