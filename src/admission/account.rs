@@ -17,7 +17,7 @@ use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 use super::eviction::Sample;
-use super::fair_queue::{Demand, Grant, Owner, SMALL_COST};
+use super::fair_queue::{Demand, Grant, LAST, Owner, SMALL_COST};
 use super::tally::Tally;
 use super::{Admission, Permit, Pool, Resource};
 
@@ -189,8 +189,12 @@ impl Account {
             return None;
         }
         self.tally().waits.add(1);
-        // A very large demand may never fit, and would block all others at the front of the queue.
-        let is_queued = demand.cost <= pool.limits().reserve || demand.parked > 0;
+        // A very large demand may never fit, so it must not block the others at the front of the queue.
+        let weight = if demand.cost > pool.limits().reserve {
+            LAST
+        } else {
+            demand.weight
+        };
         let retries = async {
             let mut delay = FIRST_RETRY;
             loop {
@@ -203,13 +207,13 @@ impl Account {
         };
         tokio::select! {
             biased;
-            grant = pool.wait(self.owner(), demand), if is_queued => grant,
+            grant = pool.wait(self.owner(), Demand { weight, ..demand }) => grant,
             grant = retries => Some(grant),
         }
     }
 
     /// Charges memory that is allocated already. If memory is exhausted, the caller must free it.
-    pub(super) fn overdraw(&self, bytes: u64) -> Result<Permit, Error> {
+    pub fn overdraw(&self, bytes: u64) -> Result<Permit, Error> {
         let mut permit = self.no_memory();
         let grant = self.pool(Resource::Memory).try_overdraw(self.owner(), bytes);
         permit.add(grant.ok_or_else(|| self.refuse(Resource::Memory))?);

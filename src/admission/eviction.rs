@@ -1,11 +1,11 @@
 //! Chooses the connections to close when demands for memory starve. This module has no I/O and no clock.
 //!
-//! Taking turns does not help against a client that never releases its memory. Only the client that holds the
-//! most loses connections, largest first, and only in two cases:
+//! Taking turns does not help against a client that never releases its memory. Connections are closed in two
+//! cases, beginning with the largest ones of the client that holds the most:
 //!
-//! * Its *stalled* connections hold a quarter of its memory, and any other connection starves. A connection is
-//!   stalled if it has waited for its client for four seconds, and has moved less than 64 KiB in that time.
-//! * It holds more than half of all memory, and another client starves.
+//! * *Stalled* connections hold a quarter of all memory, and any other connection starves. A connection is stalled
+//!   if it has waited for its client for four seconds, and has moved less than 64 KiB in that time.
+//! * One client holds more than half of all memory, and a client starves that would hold less than half as much.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,29 +36,33 @@ pub(super) struct Stalls(BTreeMap<u64, (u64, u64)>);
 
 impl Stalls {
     /// Records one round of samples, and returns the connections to close in order to free `shortage` bytes.
-    pub fn victims(&mut self, samples: &[Sample], starving: &[Owner], shortage: u64) -> Vec<u64> {
+    pub fn victims(&mut self, samples: &[Sample], starving: &[(Owner, u64)], shortage: u64) -> Vec<u64> {
         self.record(samples);
         let mut clients = BTreeMap::<u64, u64>::new();
         for sample in samples {
             *clients.entry(sample.owner.client).or_default() += sample.held;
         }
-        let Some((&heaviest, &held)) = clients.iter().max_by_key(|(_, held)| **held) else {
-            return Vec::new();
-        };
-        let own = || samples.iter().filter(|sample| sample.owner.client == heaviest);
-        let stalled = own().filter(|sample| {
+        let total: u64 = clients.values().sum();
+        let mut largest_first = Vec::from_iter(samples);
+        largest_first.sort_by_key(|sample| Reverse((clients[&sample.owner.client], sample.held)));
+
+        let stalled = largest_first.iter().filter(|sample| {
             let stall = self.0.get(&sample.owner.connection);
             stall.is_some_and(|(_, samples)| *samples >= STALL_SAMPLES)
-                && starving.iter().any(|waiter| *waiter != sample.owner)
+                && starving.iter().any(|(waiter, _)| *waiter != sample.owner)
         });
-        if stalled.clone().map(|sample| sample.held).sum::<u64>() > held / 4 {
-            return largest(stalled.collect(), shortage);
+        let stalled_bytes: u64 = stalled.clone().map(|sample| sample.held).sum();
+        if stalled_bytes > total / 4 {
+            // The shortage includes the demands of the stalled clients, so it does not justify closing all of them.
+            return first_holding(shortage.min(stalled_bytes / 2), stalled);
         }
-        if starving.iter().all(|waiter| waiter.client == heaviest) {
+        let held = clients.values().copied().max().unwrap_or(0);
+        let has_claim =
+            |(waiter, cost): &(Owner, u64)| clients.get(&waiter.client).unwrap_or(&0) + cost < held / 2;
+        if !starving.iter().any(has_claim) {
             return Vec::new();
         }
-        let excess = held.saturating_sub(clients.values().sum::<u64>() / 2);
-        largest(own().collect(), shortage.min(excess))
+        first_holding(shortage.min(held.saturating_sub(total / 2)), largest_first.iter())
     }
 
     fn record(&mut self, samples: &[Sample]) {
@@ -74,9 +78,8 @@ impl Stalls {
     }
 }
 
-/// The fewest connections that hold `bytes` together, or else all of them.
-fn largest(mut samples: Vec<&Sample>, mut bytes: u64) -> Vec<u64> {
-    samples.sort_by_key(|sample| Reverse(sample.held));
+/// The first connections that hold `bytes` together, or else all of them.
+fn first_holding<'a>(mut bytes: u64, samples: impl Iterator<Item = &'a &'a Sample>) -> Vec<u64> {
     let mut victims = Vec::new();
     for sample in samples {
         if bytes == 0 {
@@ -100,7 +103,7 @@ mod tests {
 
     /// Each connection is given with its memory, and with whether it is stalled.
     fn victims(connections: &[(u64, u64, bool)], starving: &[u64], shortage: u64) -> Vec<u64> {
-        let starving = Vec::from_iter(starving.iter().copied().map(owner));
+        let starving = Vec::from_iter(starving.iter().map(|id| (owner(*id), 1)));
         let mut stalls = Stalls::default();
         let round = |number| {
             let samples = connections.iter().map(|&(id, held, is_stalled)| Sample {
@@ -115,24 +118,33 @@ mod tests {
     }
 
     #[test]
-    fn heaviest_client_loses_its_largest_stalled_connections() {
+    fn stalled_connections_of_the_heaviest_client_are_closed_first() {
         let connections = [
             (11, 10, true),
             (12, 20, true),
             (13, 30, false),
             (21, 40, true),
-            (31, 40, false),
+            (31, 70, false),
         ];
         assert_eq!(victims(&connections, &[13], 1), [12]);
-        assert_eq!(victims(&connections, &[31], 100), [12, 11]);
+        assert_eq!(victims(&connections, &[31], 100), [12, 11, 21]);
         assert!(victims(&connections, &[], 100).is_empty());
     }
 
     #[test]
-    fn client_with_most_of_the_memory_yields_only_to_another_client() {
+    fn half_of_many_stalled_clients_are_closed_at_once() {
+        let mut connections = Vec::from_iter((1..=100).map(|client| (10 * client, 5, true)));
+        connections.extend([(2000, 9, false), (2010, 1, true)]);
+        let victims = victims(&connections, &[2000], u64::MAX);
+        assert!(victims.len() == 50 && victims.iter().all(|id| *id < 2000));
+    }
+
+    #[test]
+    fn client_with_most_of_the_memory_yields_only_to_a_much_lighter_one() {
         let connections = [(11, 30, false), (12, 40, false), (21, 10, false)];
         assert_eq!(victims(&connections, &[21], 100), [12]);
         assert!(victims(&connections, &[11], 100).is_empty());
+        assert!(victims(&[(11, 60, false), (21, 40, false)], &[21], 100).is_empty());
     }
 
     #[test]

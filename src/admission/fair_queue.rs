@@ -19,6 +19,8 @@ use super::turns::Turns;
 
 /// The capacity of a new pool. Sums of such amounts do not overflow.
 pub const UNLIMITED: u64 = 1 << 56;
+/// The weight of a demand that all others pass. Once it is granted, it counts with its cost.
+pub const LAST: u64 = UNLIMITED;
 /// The largest demand that may use all of the reserve.
 pub const SMALL_COST: u64 = 16 << 10;
 
@@ -226,7 +228,14 @@ impl FairQueue {
     pub fn poll(&mut self) -> Option<(Place, Option<Grant>)> {
         let (place, demand) = self.front()?;
         if self.fits(demand.cost) || self.used.shared == 0 {
-            self.remove(place, demand.weight);
+            self.remove(
+                place,
+                if demand.weight == LAST {
+                    demand.cost
+                } else {
+                    demand.weight
+                },
+            );
             return Some((place, Some(self.grant(demand, 0))));
         }
         if self.parked <= self.limits.slack {

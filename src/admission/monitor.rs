@@ -46,7 +46,7 @@ impl Admission {
                 let samples: Vec<_> = accounts.values().map(Account::sample).collect();
                 let (starving, shortage) = pool.waiting_for(STARVATION);
                 for id in stalls.victims(&samples, &starving, shortage) {
-                    accounts[&id].evict("its client holds the most memory, and other connections need some");
+                    accounts[&id].evict("other connections need its memory");
                 }
             }
             tokio::time::sleep(if is_short { SHORTAGE_INTERVAL } else { INTERVAL }).await;

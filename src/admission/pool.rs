@@ -136,15 +136,15 @@ impl Pool {
         }
     }
 
-    /// The owners of the demands that have waited this long, and how much must be released to grant them.
-    pub(super) fn waiting_for(&self, time: Duration) -> (Vec<Owner>, u64) {
+    /// The owner and cost of each demand that has waited this long, and how much must be released for them.
+    pub(super) fn waiting_for(&self, time: Duration) -> (Vec<(Owner, u64)>, u64) {
         let now = Instant::now();
         let state = self.lock();
         let waiters = state.waiters.values();
         let old = waiters.take_while(|waiter| now >= waiter.since + time);
         let needed = state.queue.used().shared + old.clone().map(|waiter| waiter.cost).sum::<u64>();
-        let owners = old.map(|waiter| waiter.owner).collect();
-        (owners, needed.saturating_sub(state.queue.limits.shared))
+        let demands = old.map(|waiter| (waiter.owner, waiter.cost)).collect();
+        (demands, needed.saturating_sub(state.queue.limits.shared))
     }
 
     pub(super) fn try_acquire(&self, owner: Owner, demand: Demand) -> Option<Grant> {
@@ -313,24 +313,35 @@ impl Permit {
     /// Releases everything beyond `amount`, and records that the rest is allocated.
     pub fn shrink_to(&mut self, amount: u64) {
         let excess = self.amount().saturating_sub(amount);
-        if excess + self.grant.promised > 0 {
-            let reserved = excess.min(self.grant.reserved);
-            let released = Grant {
-                shared: excess - reserved,
-                reserved,
-                promised: self.grant.promised,
-            };
-            self.grant.subtract(released);
-            self.account.release(self.resource, released);
-        }
+        let reserved = excess.min(self.grant.reserved);
+        self.release(Grant {
+            shared: excess - reserved,
+            reserved,
+            promised: self.grant.promised,
+        });
     }
 
     /// Records that the promised memory is allocated, so that the process's own figure includes it.
     pub fn settle(&mut self) {
-        self.shrink_to(u64::MAX);
+        self.settle_except(0);
     }
 
-    /// Moves up to `amount` into a new permit, and settles this one.
+    pub(super) fn settle_except(&mut self, bytes: u64) {
+        self.release(Grant {
+            promised: self.grant.promised.saturating_sub(bytes),
+            ..Grant::default()
+        });
+    }
+
+    #[inline]
+    fn release(&mut self, part: Grant) {
+        if part != Grant::default() {
+            self.grant.subtract(part);
+            self.account.release(self.resource, part);
+        }
+    }
+
+    /// Moves up to `amount` into a new permit. Both are settled.
     pub fn split(&mut self, amount: u64) -> Permit {
         self.settle();
         let reserved = amount.min(self.grant.reserved);

@@ -79,9 +79,9 @@ impl Ticket {
         Ok(())
     }
 
-    /// Records that the request is in memory.
-    pub fn settle(&self) {
-        self.0.request.lock().ignore_poison().settle();
+    /// Records that all but `bytes` of the request's memory is allocated.
+    pub fn settle_except(&self, bytes: u64) {
+        self.0.request.lock().ignore_poison().settle_except(bytes);
     }
 
     /// Holds the memory of the response, instead of that of any earlier one.

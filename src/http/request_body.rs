@@ -150,11 +150,19 @@ impl RequestBody {
         self.scanner.left > 0 || self.scanner.unannounced > 0
     }
 
+    /// The data that has arrived must not count both as promised and as resident.
     fn settle(&mut self) {
-        if self.is_promised && !self.is_incomplete() {
-            self.is_promised = false;
-            self.ticket.settle();
+        if !self.is_promised {
+            return;
         }
+        self.is_promised = self.is_incomplete();
+        let missing = self.scanner.left.max(self.covered.min(self.scanner.unannounced));
+        let later_copies = self.covered * (self.messages.copies - 1);
+        self.ticket.settle_except(if self.is_promised {
+            missing + later_copies
+        } else {
+            0
+        });
     }
 
     /// How much of the body can pile up in the connection's buffers during a wait.
