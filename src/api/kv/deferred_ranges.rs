@@ -262,18 +262,25 @@ async fn prepare(
     pin: &Arc<Pin>,
     cursors: &mut [RangeCursor],
 ) -> Result<Permit, ReadError> {
-    let mut value_bytes = 0;
-    for cursor in Vec::from_iter(cursors.iter().filter_map(RangeCursor::values_to_sort)) {
-        let values = Pairs {
-            cursor,
-            is_prev_kvs: false,
-        };
-        value_bytes = value_bytes.max(measure(server, ticket.account(), pin, values).await?.0.len);
-    }
-    let mut kept: u64 = cursors.iter().map(RangeCursor::memory_bytes).sum();
-    let mut memory = ticket.reserve(kept + value_bytes as u64).await?;
+    // The sorts run one after another.
+    let mut sort_bytes = 0;
     for cursor in cursors.iter_mut().filter(|cursor| cursor.needs_sort()) {
-        let size = read_size(cursor.max_keys(), value_bytes);
+        let mut input_bytes = 0;
+        if let Some(input) = cursor.sort_input() {
+            let input = Pairs {
+                cursor: input,
+                is_prev_kvs: false,
+            };
+            let (measured, end) = measure(server, ticket.account(), pin, input).await?;
+            cursor.limit_to(&end.cursor);
+            input_bytes = measured.len as u64;
+        }
+        sort_bytes = sort_bytes.max(input_bytes + cursor.sort_bytes());
+    }
+    let kept: u64 = cursors.iter().map(RangeCursor::memory_bytes).sum();
+    let mut memory = ticket.reserve(kept + sort_bytes).await?;
+    for cursor in cursors.iter_mut().filter(|cursor| cursor.needs_sort()) {
+        let size = read_size(cursor.max_keys(), sort_bytes as usize);
         let budget = ReadBudget {
             pause: server.long_work().budget(size).pause,
             ..ReadBudget::default()
@@ -282,10 +289,10 @@ async fn prepare(
         let mut sorted = cursor.clone();
         // The permit moves along, because the sort continues if the request is canceled.
         let sort = async move {
-            let freed = sorted.sort(pin.view()?.with_budget(budget))?;
-            Ok::<_, ReadError>((sorted, kept - freed, memory))
+            sorted.sort(pin.view()?.with_budget(budget))?;
+            Ok::<_, ReadError>((sorted, memory))
         };
-        (*cursor, kept, memory) = server.long_work().read(ticket.account(), size, sort).await??;
+        (*cursor, memory) = server.long_work().read(ticket.account(), size, sort).await??;
     }
     memory.shrink_to(kept);
     Ok(memory)

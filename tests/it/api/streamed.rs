@@ -196,6 +196,31 @@ async fn write_returns_one_value_more_often_than_it_fits() {
 
 #[test(multi_thread)]
 #[ignore = "gate"]
+async fn sorts_of_one_transaction_share_their_memory() {
+    let cluster = member_with(0).await;
+    let put = |number: usize| Op::RequestPut(put_request(format!("k{number:05}").as_bytes(), b""));
+    for first in (0..12_000).step_by(120) {
+        kv(&cluster)
+            .txn(txn((first..first + 120).map(put)))
+            .await
+            .unwrap();
+    }
+    let newest = Op::RequestRange(RangeRequest {
+        sort_target: SortTarget::Mod.into(),
+        sort_order: SortOrder::Descend.into(),
+        limit: 1,
+        ..all()
+    });
+    let response = kv(&cluster)
+        .txn(txn([vec![put(5)], vec![newest; 70]].concat()))
+        .await;
+    for op in &response.unwrap().get_ref().responses[1..] {
+        assert!(matches!(&op.response, Some(Response::ResponseRange(range)) if range.kvs[0].key == "k00005"));
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
 async fn http_routes_convert_a_streamed_response() {
     const KEYS: usize = 40;
     let cluster = member_with(KEYS).await;

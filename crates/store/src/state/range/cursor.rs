@@ -11,7 +11,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-use super::{ReadError, is_by_value, keys_to_collect, limit, matches_filter, order, select};
+use super::{ReadError, has_filter, is_by_value, keys_to_collect, limit, matches_filter, order, select};
 use crate::mvcc::versions::pair;
 use crate::mvcc::{KeyRange, Revision, SLICE_BYTES, Versions, View};
 
@@ -19,6 +19,8 @@ use crate::mvcc::{KeyRange, Revision, SLICE_BYTES, Versions, View};
 const PAGE_KEYS: usize = 2048;
 /// The memory for sorting one key, excluding its value: its field, its revision, and the scratch space.
 const SORT_BYTES: u64 = 64;
+/// The same for descending keys: a revision, in a list that grows by doubling.
+const REVERSAL_BYTES: u64 = 32;
 
 /// A position in a range.
 #[derive(Clone)]
@@ -63,34 +65,48 @@ impl RangeCursor {
         order(&self.request) != (SortOrder::Ascend, SortTarget::Key)
     }
 
-    /// The most memory that the cursor takes, excluding the [values](Self::values_to_sort).
+    /// The most memory that the cursor keeps between steps.
     pub fn memory_bytes(&self) -> u64 {
-        if self.needs_sort() {
-            SORT_BYTES * self.max_keys() as u64
-        } else {
-            (size_of::<Revision>() * self.max_keys().min(PAGE_KEYS)) as u64
-        }
+        let held = match limit(&self.request) {
+            _ if !self.needs_sort() => PAGE_KEYS,
+            0 => usize::MAX,
+            limit => limit,
+        };
+        (size_of::<Revision>() * self.max_keys().min(held)) as u64
     }
 
-    /// A cursor over the key-value pairs that a sort by value holds in memory.
-    pub fn values_to_sort(&self) -> Option<RangeCursor> {
+    /// The further memory that a sort needs while it runs, excluding the values of a sort by value.
+    pub fn sort_bytes(&self) -> u64 {
+        let is_reversal = self.request.sort_target() == SortTarget::Key;
+        self.max_keys() as u64 * if is_reversal { REVERSAL_BYTES } else { SORT_BYTES }
+    }
+
+    /// A cursor over what a sort holds in memory, if the count does not determine that. It has values only for a
+    /// sort by value.
+    pub fn sort_input(&self) -> Option<RangeCursor> {
         let request = RangeRequest {
             limit: self.max_keys() as i64,
-            keys_only: false,
+            keys_only: !is_by_value(&self.request),
             ..self.request.clone()
         };
-        is_by_value(&self.request).then(|| RangeCursor::new(request, self.upto, self.count as i64))
+        let is_unknown = is_by_value(&self.request) || has_filter(&self.request);
+        is_unknown.then(|| RangeCursor::new(request, self.upto, self.count as i64))
     }
 
-    /// Puts the cursor into the order of its request. Returns how much of its memory is free afterwards.
-    pub fn sort(&mut self, mut view: View) -> Result<u64, ReadError> {
+    /// Lowers the estimates to the keys that the finished [`sort_input`](Self::sort_input) has selected.
+    pub fn limit_to(&mut self, input: &RangeCursor) {
+        self.count = input.selected;
+    }
+
+    /// Puts the cursor into the order of its request.
+    pub fn sort(&mut self, mut view: View) -> Result<(), ReadError> {
         view.move_to(self.upto).ok_or(Error::Compacted)?;
         let mut selection = select(&view, &self.request, self.upto.main)?;
         selection.found.shrink_to_fit();
         self.page = Arc::new(selection.found);
         self.more = selection.more;
         self.rest = None;
-        Ok(self.memory_bytes() - size_of_val(&self.page[..]) as u64)
+        Ok(())
     }
 
     pub fn is_done(&self) -> bool {
