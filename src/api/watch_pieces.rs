@@ -10,7 +10,7 @@ use pontoon_store::state::{ReadError, Revision, View};
 use tonic::Status;
 
 use super::streamed::{Cursor, Parts, Pin, Streamed, measure};
-use super::{header, read_error};
+use super::{header, read_error, status};
 use crate::admission::Ticket;
 use crate::server::Server;
 use crate::server::watches::{
@@ -46,6 +46,9 @@ pub(super) async fn decode(
     message: Message,
 ) -> Result<Option<WatchResponse>, Status> {
     let Some(events) = message.as_stored() else {
+        // The events are shared with other watchers until here. The caller may respond with them.
+        let memory = ticket.reserve_piece(2 * message.encoded_len_at_most()).await;
+        memory.map_err(interrupted).map_err(status)?;
         return Ok(Some(message.into_response()));
     };
     let mut parts = Parts::default();

@@ -1,7 +1,7 @@
 //! Calls a gRPC method in this process, on behalf of an HTTP client.
 //!
-//! A response can have gigabytes, so it stays encoded, and is converted to text in parts as the client reads.
-//! Large parts are converted on the threads for [long work](LongWork).
+//! A response can have gigabytes, so it stays encoded, and is converted to text one frame at a time, as the client reads.
+//! Large messages are converted on the threads for [long work](LongWork).
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
@@ -9,6 +9,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, Method};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
+use pontoon_proto::error::Error;
 use pontoon_proto::message;
 use pontoon_transport::grpc_frame::{PREFIX_LEN, write_length_prefix};
 use prost::Message;
@@ -26,8 +27,6 @@ use crate::server::runtimes::LongWork;
 pub(super) const CONVERSION_COPIES: u64 = 4;
 /// Messages up to this size are converted inline, in the connection's task.
 pub(super) const SHORT_BYTES: usize = 16 << 10;
-/// The size of the parts that are converted in one step.
-const PART_BYTES: usize = 128 << 10;
 
 /// Converts one message to text.
 pub(super) trait Converter: Send + 'static {
@@ -147,9 +146,12 @@ impl Responses {
 
     /// Reads the status of a call whose only message is done.
     pub async fn finish(mut self) -> Result<(), Status> {
+        // The end of a streamed message would release the memory of the text.
+        let memory = self.ticket.take_piece();
         while let Some(frame) = self.body.frame().await.transpose()? {
             frame.trailers_ref().map(check_status).transpose()?;
         }
+        self.ticket.hold_piece(memory);
         Ok(())
     }
 
@@ -157,15 +159,10 @@ impl Responses {
         self.left == 0
     }
 
-    /// Converts the next part of the current message, once the client is ready for it.
-    pub async fn convert<C: Converter>(&mut self, converter: C) -> Result<(Vec<u8>, C), Status> {
-        self.convert_up_to(PART_BYTES, converter).await
-    }
-
     /// Converts the current message into one piece.
     pub async fn convert_whole<C: Converter>(&mut self, mut converter: C) -> Result<(Vec<u8>, C), Status> {
         if self.left <= self.frame.len() {
-            return self.convert_up_to(self.left, converter).await;
+            return self.convert(converter).await;
         }
         let ticket = self.ticket.clone();
         let len = self.len;
@@ -181,18 +178,15 @@ impl Responses {
         ticket.build_piece(len, convert).await.map_err(status)?
     }
 
-    async fn convert_up_to<C: Converter>(
-        &mut self,
-        max: usize,
-        mut converter: C,
-    ) -> Result<(Vec<u8>, C), Status> {
+    /// Converts the part of the current message that the next frame has, once the client is ready for it.
+    pub async fn convert<C: Converter>(&mut self, mut converter: C) -> Result<(Vec<u8>, C), Status> {
         self.ticket.wait_for_client().await;
-        let part = self.read(self.left.min(max)).await?;
+        let part = self.read(self.left).await?;
         let part = part.ok_or_else(message::malformed_response)?;
         self.left -= part.len();
         let mut input = std::mem::take(&mut self.input);
-        input.extend_from_slice(&part);
         let step = move || {
+            input.extend_from_slice(&part);
             let mut text = Vec::new();
             converter.convert(&mut input, &mut text)?;
             // The rest must not keep the buffer of a large field.
@@ -211,9 +205,15 @@ impl Responses {
         if self.left == 0 && !self.input.is_empty() {
             return Err(message::malformed_response());
         }
-        if let Some(memory) = self.memory.as_mut().filter(|_| !text.is_empty()) {
-            self.ticket.hold_piece(Some(memory.split(text.len() as u64)));
-        }
+        // The text takes over the memory of the frame, or its share if other messages follow in that frame.
+        let memory = if self.frame.is_empty() {
+            self.frame = Bytes::new();
+            self.memory.take()
+        } else {
+            self.memory.as_mut().map(|memory| memory.split(text.len() as u64))
+        };
+        self.ticket
+            .hold_piece(memory.filter(|_| text.len() as u64 > Ticket::SMALL_BYTES));
         Ok((text, converter))
     }
 
@@ -223,14 +223,26 @@ impl Responses {
             // An idle stream holds nothing.
             self.frame = Bytes::new();
             self.memory = None;
-            self.ticket.take_piece();
             let Some(frame) = self.body.frame().await.transpose()? else {
                 return Ok(None);
             };
             frame.trailers_ref().map(check_status).transpose()?;
             self.frame = frame.into_data().unwrap_or_default();
-            self.memory = self.ticket.take_piece();
+            self.memory = match self.ticket.take_piece() {
+                None => self.reserve_conversion().await.map_err(status)?,
+                reserved => reserved,
+            };
         }
         Ok(Some(self.frame.split_to(self.frame.len().min(max))))
+    }
+
+    /// For a frame that its service has built without a reservation.
+    async fn reserve_conversion(&mut self) -> Result<Option<Permit>, Error> {
+        let len = self.frame.len();
+        if !self.ticket.try_reserve_piece(len) {
+            let _frame = self.ticket.account().overdraw(len as u64)?;
+            self.ticket.reserve_piece(len).await?;
+        }
+        Ok(self.ticket.take_piece())
     }
 }

@@ -219,12 +219,15 @@ impl Streamed {
     /// Decodes a single message as a whole, for a caller in this process.
     pub async fn decode<T: Message + Default>(self) -> Result<T, Status> {
         let memory = self.ticket.reserve(DECODED_COPIES * self.len as u64).await;
-        let _memory = memory.map_err(self.reported).map_err(status)?;
+        let memory = memory.map_err(self.reported).map_err(status)?;
+        let ticket = self.ticket.clone();
         let whole: BytesMut = self.pieces().try_collect().await?;
+        // The caller usually responds with the contents.
+        ticket.hold_piece(Some(memory));
         decode(whole.freeze())
     }
 
-    /// Takes a slice of a large encoded part. Otherwise joins the small ones, and a step of the cursor after them.
+    /// Takes a large encoded part. Otherwise joins the small ones, and a step of the cursor after them.
     async fn next_piece(&mut self) -> Result<Bytes, ReadError> {
         let mut small = 0;
         let mut bytes = 0;
@@ -237,7 +240,7 @@ impl Streamed {
         }
         let stored_bytes = match self.parts.get_mut(small) {
             Some(Part::Encoded(large)) if small == 0 => {
-                let piece = large.split_to(large.len().min(PIECE_BYTES));
+                let piece = std::mem::take(large);
                 self.ticket.reserve_piece(piece.len()).await?;
                 return Ok(piece);
             }

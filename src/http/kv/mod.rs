@@ -327,7 +327,7 @@ impl KvEndpoint {
             };
             Some(match next {
                 Ok((_, lines)) if lines.response.canceled => {
-                    (watch_lines(Ok(lines.response), keys_only).into(), Some(replies))
+                    (watch_lines(Ok(lines.response), keys_only).into(), None)
                 }
                 Ok((text, _)) => (text, Some(replies)),
                 Err(status) => (watch_lines(Err(status), keys_only).into(), None),

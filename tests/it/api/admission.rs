@@ -57,7 +57,17 @@ async fn await_eviction(cluster: &Cluster) {
         (cluster.metric(0, EVICTIONS).await > 0).then_some(())
     })
     .await;
-    cluster.await_logged(0, "its client holds the most memory").await;
+    cluster.await_logged(0, "other connections need its memory").await;
+}
+
+fn assert_peak_within_limit(cluster: &Cluster) {
+    let process = cluster.members[0].process_id().unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+    let kib = |name| -> usize {
+        let field = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        field.split_whitespace().next().unwrap().parse().unwrap()
+    };
+    assert!(kib("VmHWM:") - kib("RssFile:") < 64 << 10, "{status}");
 }
 
 async fn await_used(cluster: &Cluster, is_expected: impl Fn(usize) -> bool) {
@@ -99,6 +109,19 @@ async fn unread_responses_are_evicted_when_their_memory_is_needed() {
     )
     .await;
     await_eviction(&cluster).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn concurrent_gateway_gets_of_a_large_value_stay_within_memory() {
+    let cluster = small_member(1).await;
+    let url = &cluster.members[0].client_url;
+    let get = async |_| {
+        let response = http::post(url, "/v3/kv/range", r#"{"key":"azA="}"#).await;
+        assert!(response.body.len() > MIB, "{}", response.text());
+    };
+    join_all((0..100).map(get)).await;
+    assert_peak_within_limit(&cluster);
 }
 
 #[test(multi_thread)]
@@ -178,13 +201,7 @@ async fn transaction_with_a_million_operations_is_rejected_before_it_is_decoded(
         let refused = kv(&cluster).txn(txn).await.map(drop).unwrap_err();
         assert!(refused.message().contains(error), "{refused}");
     }
-    let process = cluster.members[0].process_id().unwrap();
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let kib = |name| -> usize {
-        let field = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-        field.split_whitespace().next().unwrap().parse().unwrap()
-    };
-    assert!(kib("VmHWM:") - kib("RssFile:") < 64 << 10, "{status}");
+    assert_peak_within_limit(&cluster);
 }
 
 #[test(multi_thread)]
