@@ -575,3 +575,17 @@ async fn burst_of_connections_fits_the_listen_backlog() {
     cluster.resume(0);
     assert_eq!(get(url, "/livez").await.status, 200);
 }
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn kv_watch_ends_after_its_error() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0);
+    client.put("w", "1").await.unwrap();
+    let revision = client.put("w", "2").await.unwrap();
+    client.compact(revision).await.unwrap();
+    let mut http = Http::connect(&cluster.members[0].client_url).await;
+    http.ask("GET", "/kv/w?watch&rev=2", &[], b"").await;
+    let lines = http.answer().await.unwrap().text();
+    assert_eq!(lines, "3\tERROR\thistory before revision 3 is compacted\n");
+}
