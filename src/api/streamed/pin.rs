@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use pontoon_proto::error::Error;
 use pontoon_proto::poison::IgnorePoison;
-use pontoon_store::mvcc::Versions;
 use pontoon_store::state::{Reader, Revision, View};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+
+use crate::server::Versions;
 
 /// A pin that is not used for this long stops holding back garbage collection.
 const MAX_STALL: Duration = Duration::from_secs(60);
