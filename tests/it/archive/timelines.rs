@@ -128,6 +128,10 @@ async fn unrelated_cluster_is_refused_unless_it_already_shares_the_location() {
         ..Archive::of(&second)
     };
     put_and_archive(&second, &separate, "second").await;
+    let second_id = separate.status().await["cluster_id"]
+        .as_str()
+        .unwrap()
+        .to_string();
     for timeline in std::fs::read_dir(&separate.location).unwrap().map(Result::unwrap) {
         std::fs::rename(
             timeline.path(),
@@ -139,7 +143,10 @@ async fn unrelated_cluster_is_refused_unless_it_already_shares_the_location() {
     archiver
         .await_logged("found another cluster in the location")
         .await;
-    other
+    // The status lists unrelated clusters in the order of their random IDs.
+    let mut selected = other.clone();
+    selected.flags.extend(["--cluster".to_string(), second_id]);
+    selected
         .await_revision(second.client(0).put("k", "upgraded").await.unwrap())
         .await;
 
