@@ -239,15 +239,16 @@ impl Account {
         &self.0.unread
     }
 
-    /// Waits for a slot on the threads for reads. The duration of a read is unknown in advance, so each one
-    /// weighs as much as the [previous one](Self::record_read).
-    pub async fn read_slot(&self, threads: Resource) -> Result<Permit, Error> {
-        self.acquire(threads, 1, self.0.read_time.load(Relaxed) + 1).await
-    }
-
-    pub fn record_read(&self, took: Duration) {
-        self.tally().read_us.add(took.as_micros() as u64);
-        self.0.read_time.store(took.as_micros() as u64, Relaxed);
+    /// Waits for a slot on the threads for reads. The duration of a read is unknown in advance, so it first
+    /// weighs as much as the connection's previous one.
+    pub async fn read_slot(&self, threads: Resource) -> Result<ReadSlot, Error> {
+        let weight = self.0.read_time.load(Relaxed) + 1;
+        Ok(ReadSlot {
+            _permit: self.acquire(threads, 1, weight).await?,
+            account: self.clone(),
+            threads,
+            weight,
+        })
     }
 
     /// Records a refusal. Clients match the exact text of the error, so the details go to the log.
@@ -422,6 +423,27 @@ impl Drop for Inner {
 impl WeakAccount {
     pub fn upgrade(&self) -> Option<Account> {
         self.0.upgrade().map(Account)
+    }
+}
+
+/// A slot on the threads for reads.
+pub struct ReadSlot {
+    _permit: Permit,
+    account: Account,
+    threads: Resource,
+    weight: u64,
+}
+
+impl ReadSlot {
+    /// Charges the time that the read took beyond its weight. Otherwise a client that opens a connection for each
+    /// read would never use up its turn.
+    pub fn release(self, took: Duration) {
+        let account = &self.account;
+        let micros = took.as_micros() as u64;
+        account.tally().read_us.add(micros);
+        account.0.read_time.store(micros, Relaxed);
+        let excess = micros.saturating_sub(self.weight);
+        account.pool(self.threads).charge(account.owner(), excess);
     }
 }
 

@@ -346,10 +346,10 @@ impl FairQueue {
         }
     }
 
-    /// Reorders an owner whose demands have changed, and forgets it if it has none left.
-    fn update_turns(&mut self, owner: Owner, served: u64) {
+    /// Reorders an owner that was served or whose demands have changed, and forgets it if it has none left.
+    pub fn update_turns(&mut self, owner: Owner, served: u64) {
         let Some(client) = self.clients.get_mut(&owner.client) else {
-            return;
+            return self.turns.update(owner.client, served, None);
         };
         let connection = client.connections.get(&owner.connection);
         let next = connection.and_then(|one| Some(one.demands.values().next()?.weight));

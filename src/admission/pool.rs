@@ -207,6 +207,11 @@ impl Pool {
         self.wake(&mut state);
     }
 
+    /// Counts more weight toward an owner's turns.
+    pub(super) fn charge(&self, owner: Owner, weight: u64) {
+        self.lock().queue.update_turns(owner, weight);
+    }
+
     /// Counts a refusal, and returns whether to log it.
     pub(super) fn count_refusal(&self) -> bool {
         let mut state = self.lock();

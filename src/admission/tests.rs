@@ -178,6 +178,32 @@ fn busy_clients_get_equal_shares_whatever_their_sizes_and_connections() {
     }
 }
 
+#[test]
+async fn long_reads_on_new_connections_use_up_their_clients_turn() {
+    let admission = Arc::<Admission>::default();
+    admission.pool(Resource::Reads).set_capacity(1);
+    let bystander = Account::open(&admission, "bystander");
+    let slot = bystander.read_slot(Resource::Reads).await.unwrap();
+    slot.release(Duration::from_millis(1));
+
+    let long_reads = Cell::new(0);
+    let flood = |_| async {
+        loop {
+            let connection = Account::open(&admission, "flood");
+            let slot = connection.read_slot(Resource::Reads).await.unwrap();
+            tokio::task::yield_now().await;
+            slot.release(Duration::from_millis(100));
+            long_reads.set(long_reads.get() + 1);
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = futures::future::join_all((0..8).map(flood)) => {}
+        _ = bystander.read_slot(Resource::Reads) => {}
+    }
+    assert_eq!(long_reads.get(), 1);
+}
+
 const MB: u64 = 1_000_000;
 
 thread_local! {

@@ -54,8 +54,7 @@ impl ChunkReader {
         let slot = account.read_slot(Resource::Reads).await.map_err(status)?;
         let began = Instant::now();
         let (chunk, took) = timed(|| self.chunks.next_chunk());
-        account.record_read(began.elapsed());
-        drop(slot);
+        slot.release(began.elapsed());
         let Some(mut chunk) = chunk.map_err(|error| read_error(&self.server, error))? else {
             return Ok(None);
         };

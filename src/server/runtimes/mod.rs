@@ -186,12 +186,10 @@ impl LongWork {
             ReadSize::Bulk => (&self.bulk, Resource::BulkReads),
         };
         let slot = account.read_slot(threads).await?;
-        let account = account.clone();
         let timed = async move {
-            let _slot = slot;
             let began = Instant::now();
             let result = read.await;
-            account.record_read(began.elapsed());
+            slot.release(began.elapsed());
             result
         };
         runtime.run(timed).await

@@ -179,6 +179,28 @@ async fn unread_lists_of_small_keys_stay_within_memory() {
     assert_eq!(site.withstand(unread.run(site.url(0))).await, NONE_ENDED);
 }
 
+/// The member cannot estimate the duration of a connection's first read.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn scans_on_new_connections_starve_no_other_client() {
+    let site = Site::start(1, 1024, 1280).await;
+    fill(&site.cluster.client(0), "data/", 500_000, 0).await;
+    let scan = Call {
+        protocol: Protocol::Http1,
+        method: Method::POST,
+        path: "/v3/history/summarize".to_string(),
+        // From `data/` to `data0`.
+        messages: vec![r#"{"key": "ZGF0YS8=", "range_end": "ZGF0YTA="}"#.into()],
+    };
+    let flood = Flood {
+        total: usize::MAX,
+        limit: 3 * MAX_LATENCY,
+        ..Flood::of(50, scan)
+    };
+    let outcomes = site.withstand(flood.run(site.url(0))).await;
+    assert!(outcomes.keys().eq(["ok"]), "{outcomes:?}");
+}
+
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn stalled_watchers_stay_within_memory() {
