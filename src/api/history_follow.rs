@@ -20,13 +20,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::stall_timeout::MAX_STALL;
 use super::{header, read_error, status};
 use crate::server::Server;
 use crate::server::auth::Credentials;
 use crate::server::runtimes::bulk_throttle::timed;
 
-/// How long a client may read nothing, or stay behind the compacted revision.
-const MAX_STALL: Duration = Duration::from_secs(60);
 /// The pause after the stream has caught up. Polling batches the changes, and costs writes nothing.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,6 +12,9 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 
+/// How long a reader that makes no progress may hold back garbage collection.
+pub const MAX_STALL: Duration = Duration::from_secs(60);
+
 /// Returns the task that reads `source`, which the caller must spawn, and the stream for the client.
 pub fn with_stall_timeout<T>(
     source: impl Stream<Item = Result<T, Status>>,
@@ -47,8 +50,6 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-
-    const MAX_STALL: Duration = Duration::from_secs(60);
 
     /// Reads the messages, with a pause after each.
     async fn read(source: Vec<Result<u8, Status>>, pause: Duration) -> Vec<Result<u8, Code>> {

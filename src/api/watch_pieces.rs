@@ -5,16 +5,16 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::WatchResponse;
-use pontoon_store::state::{ReadError, Revision, View};
+use pontoon_store::state::{ReadError, Revision, Versions, View};
 use tonic::Status;
 
 use super::streamed::{Cursor, Parts, Pin, Streamed, measure};
 use super::{header, read_error, status};
 use crate::admission::Ticket;
+use crate::server::Server;
 use crate::server::watches::{
     EncodedHeader, EventCursor, Message, Messages, REPAIR_POLL_INTERVAL, StoredEvents,
 };
-use crate::server::{Server, Versions};
 
 pub(super) async fn in_pieces(
     server: Arc<Server>,

@@ -42,7 +42,6 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
-pub use pontoon_store::mvcc::Versions;
 use pontoon_store::state::auth::{Auth, Principal};
 use pontoon_store::state::{Estimate, ReadSize, Reader};
 use pontoon_transport::tls::ServerTls;

@@ -2,8 +2,6 @@
 //!
 //! Chunks are read as the client consumes them, off the thread that serves small requests.
 
-use std::time::Duration;
-
 use futures::Stream;
 use pontoon_proto::pb::etcdserverpb::RangeStreamResponse;
 use pontoon_store::state::RangeChunks;
@@ -12,14 +10,11 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::admission::{Resource, Ticket};
-use crate::api::stall_timeout::with_stall_timeout;
+use crate::api::stall_timeout::{MAX_STALL, with_stall_timeout};
 use crate::api::{header, read_error, status};
 use crate::server::Server;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
 use crate::server::runtimes::bulk_throttle::timed;
-
-/// How long a client may stall without reading a message.
-const MAX_STALL: Duration = Duration::from_secs(60);
 
 /// Starts reading the chunks, and returns them as a stream.
 pub fn stream(

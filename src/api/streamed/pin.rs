@@ -8,14 +8,12 @@ use std::time::Duration;
 
 use pontoon_proto::error::Error;
 use pontoon_proto::poison::IgnorePoison;
-use pontoon_store::state::{Reader, Revision, View};
+use pontoon_store::state::{Reader, Revision, Versions, View};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::server::Versions;
+use crate::api::stall_timeout::MAX_STALL;
 
-/// A pin that is not used for this long stops holding back garbage collection.
-const MAX_STALL: Duration = Duration::from_secs(60);
 /// How long a response may continue after its revision was compacted.
 const MAX_COMPACTED: Duration = Duration::from_secs(3600);
 
