@@ -129,6 +129,9 @@ pub fn describe(event: &Event, names: &Names) -> String {
             }
         }
         Event::LeaderElected { leader, term } => format!("{} became leader in term {term}", name(leader)),
+        Event::FirstCommit { term, index } => {
+            format!("made the first commit of term {term}, up to entry {index}")
+        }
         Event::LeaderBack { leader, term } => {
             format!("{}, leader of term {term}, is responding again", name(leader))
         }
@@ -400,6 +403,10 @@ pub fn explain(event: &Event) -> &'static str {
         }
         Event::LeaderElected { .. } => {
             "A majority voted for it. Their logs contain every acknowledged write, and so does the leader's."
+        }
+        Event::FirstCommit { .. } => {
+            "A new leader appends an empty entry. Once a majority has stored it, all earlier entries are \
+             committed too."
         }
         Event::LeaderBack { .. } => {
             "The leader was only slow or partitioned, and no other member was elected in the meantime."

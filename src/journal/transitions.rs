@@ -16,6 +16,8 @@ pub struct Observation<'a> {
     pub term: u64,
     /// The established leader and its term.
     pub leader: Option<(Id, u64)>,
+    /// The term and the index of the last committed entry.
+    pub committed: Option<(u64, u64)>,
     /// Why the last established leader was lost.
     pub loss_reason: Option<LeaderLossReason>,
     /// The time since the last contact with a leader.
@@ -34,6 +36,8 @@ pub struct Transitions {
     term: u64,
     leader: Option<(Id, u64)>,
     lost_leader: Option<(Id, u64)>,
+    /// The term of the last `first-commit` record.
+    committed_term: u64,
     /// Voters and learners.
     members: (Vec<Id>, Vec<Id>),
     problems: Vec<Problem>,
@@ -41,6 +45,11 @@ pub struct Transitions {
 }
 
 impl Transitions {
+    /// Whether this member is the established leader, and the journal lacks the first commit of its term.
+    pub fn awaits_first_commit(&self) -> bool {
+        self.role == Some(Role::Leader) && self.leader.is_some() && self.committed_term < self.term
+    }
+
     /// Records the differences from the previous observation.
     pub fn record(&mut self, journal: &Journal, now: Observation) {
         let ids = now.names.keys().copied().map(Id);
@@ -76,6 +85,13 @@ impl Transitions {
                 Event::LeaderElected { leader, term }
             });
         }
+        if let Some((_, index)) = now
+            .committed
+            .filter(|(of, _)| *of == term && self.awaits_first_commit())
+        {
+            self.committed_term = term;
+            journal.record(Event::FirstCommit { term, index });
+        }
 
         let before = std::mem::replace(&mut self.problems, now.problems);
         only_in(&self.problems, &before).for_each(|problem| journal.record(Event::Problem(problem)));
@@ -94,4 +110,40 @@ fn only_in(these: &[Problem], those: &[Problem]) -> impl Iterator<Item = Problem
     let key = |problem: &Problem| (problem.member, problem.problem);
     let is_new = move |problem: &&Problem| those.iter().all(|other| key(other) != key(problem));
     these.iter().filter(is_new).cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_leader_journals_the_first_commit_of_its_term() {
+        let (mut transitions, journal) = (Transitions::default(), Journal::default());
+        for (role, term, committed) in [
+            (Role::Follower, 1, (1, 7)),
+            (Role::Leader, 2, (1, 7)),
+            (Role::Leader, 2, (2, 8)),
+            (Role::Leader, 2, (2, 9)),
+        ] {
+            let observation = Observation {
+                role,
+                term,
+                leader: Some((Id(term), term)),
+                committed: Some(committed),
+                loss_reason: None,
+                silence: None,
+                voters: BTreeSet::new(),
+                names: BTreeMap::new(),
+                problems: Vec::new(),
+                unavailable: None,
+            };
+            transitions.record(&journal, observation);
+        }
+        let events = journal
+            .records_after(0, 99)
+            .into_iter()
+            .map(|record| record.event);
+        let commits: Vec<_> = events.filter(|event| event.kind() == "first-commit").collect();
+        assert_eq!(commits, [Event::FirstCommit { term: 2, index: 8 }]);
+    }
 }

@@ -13,8 +13,8 @@ use super::progress::role;
 use super::{DiskSpace, Replica, next_change, probes};
 use crate::journal::transitions::{Observation, Transitions};
 use crate::journal::{self, Id};
-use crate::raft::StoredMembership;
 use crate::raft::leadership::{Action, Event, Leader, Local};
+use crate::raft::{LogId, StoredMembership};
 
 /// Runs until Raft stops.
 pub(super) async fn run(replica: Replica) {
@@ -23,6 +23,7 @@ pub(super) async fn run(replica: Replica) {
     let mut votes = replica.log().vote_writes();
     let mut server_metrics = replica.raft().server_metrics();
     let mut durable_votes = replica.raft().watch_vote_progress();
+    let mut data_metrics = replica.raft().data_metrics();
     let mut pre_votes = FuturesUnordered::new();
     // These tasks end with this one.
     let mut tasks = JoinSet::new();
@@ -32,8 +33,9 @@ pub(super) async fn run(replica: Replica) {
         let local = replica.observe();
         replica.inner.capacity.update(&local.members, &local.voters);
         let (actions, next_poll) = health.poll(local);
+        let committed = data_metrics.borrow_and_update().local_committed;
         // The journal shows the loss of a leader before the election that follows.
-        replica.journal_transitions(&mut transitions);
+        replica.journal_transitions(&mut transitions, committed);
         let journal = &replica.metrics().journal;
         // Calls to Raft fail only if it has stopped. They get their own tasks, as its queue may be full.
         for action in actions {
@@ -81,6 +83,7 @@ pub(super) async fn run(replica: Replica) {
             Some(response) = pre_votes.next() => health.handle(response),
             () = health.wait_for_event() => {}
             () = next_change(replica.raft().data_metrics()), if awaits_quorum => {}
+            Ok(()) = data_metrics.changed(), if transitions.awaits_first_commit() => {}
             () = sleep_until(next_poll) => {}
         }
     }
@@ -128,7 +131,7 @@ impl Replica {
         }
     }
 
-    fn journal_transitions(&self, transitions: &mut Transitions) {
+    fn journal_transitions(&self, transitions: &mut Transitions, committed: Option<LogId>) {
         let metrics = self.raft().server_metrics().borrow_watched().clone();
         let state = self.health().state();
         let membership = metrics.membership_config.membership();
@@ -140,6 +143,7 @@ impl Replica {
                 Leader::Established(leader) => Some((Id(leader.node_id), leader.term)),
                 _ => None,
             },
+            committed: committed.map(|entry| (entry.leader_id.term, entry.index)),
             loss_reason: state.loss_reason,
             silence: state.contact_at.map(|at| Instant::now() - at),
             voters: membership.voter_ids().collect(),

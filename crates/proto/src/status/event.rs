@@ -291,6 +291,8 @@ pub enum Event {
     },
     /// There is a new leader.
     LeaderElected { leader: Id, term: u64 },
+    /// This leader has committed an entry of its own term; `index` is its commit index.
+    FirstCommit { term: u64, index: u64 },
     /// The lost leader is responding again.
     LeaderBack { leader: Id, term: u64 },
     /// The leader was lost.
@@ -364,6 +366,7 @@ impl Event {
             Event::Vote { .. } => "vote",
             Event::Asked { .. } => "asked",
             Event::LeaderElected { .. } => "leader-elected",
+            Event::FirstCommit { .. } => "first-commit",
             Event::LeaderBack { .. } => "leader-back",
             Event::LeaderLost { .. } => "leader-lost",
             Event::HandingOver { .. } => "handing-over",
