@@ -53,6 +53,8 @@ pub struct Journal {
 struct Records {
     records: VecDeque<Record>,
     last: u64,
+    /// The number of `leader-lost` records so far.
+    leader_losses: u64,
     /// The names of members, by id.
     names: BTreeMap<u64, String>,
 }
@@ -109,6 +111,7 @@ impl Journal {
         };
         log(&record);
         journal.last = record.seq;
+        journal.leader_losses += u64::from(matches!(record.event, Event::LeaderLost { .. }));
         if journal.records.len() == CAPACITY {
             journal.records.pop_front();
         }

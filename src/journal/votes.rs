@@ -1,5 +1,6 @@
 //! Journals elections without repetitions. A partitioned member repeats its pre-vote at every heartbeat, in
-//! the same term and with the same result.
+//! the same term and with the same result. The loss of a leader starts a new election, which is journaled in
+//! full, even if an earlier pre-vote was for the same term.
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
@@ -14,9 +15,12 @@ use super::{Event, Id, Journal};
 /// request.
 type Summary = (u64, bool, Option<VoteOutcome>, Option<Discriminant<VoteRefusal>>);
 
-/// The last event of each kind and peer.
+/// The kind of an event, and the peer.
+type Subject = (&'static str, Option<Id>);
+
+/// The last event of each subject, with the number of leaders that had been lost before it.
 #[derive(Default)]
-pub struct VoteEvents(Mutex<BTreeMap<(&'static str, Option<Id>), Summary>>);
+pub struct VoteEvents(Mutex<BTreeMap<Subject, (u64, Summary)>>);
 
 impl VoteEvents {
     /// Records `event`, unless it repeats the last campaign, or the last vote exchanged with that peer.
@@ -41,6 +45,7 @@ impl VoteEvents {
             } => (Some(candidate), (term, pre, None, kind(refusal))),
             _ => return journal.record(event),
         };
+        let summary = (journal.lock().leader_losses, summary);
         let mut last = self.0.lock().ignore_poison();
         if last.insert((event.kind(), peer), summary) != Some(summary) {
             journal.record(event);
@@ -73,5 +78,21 @@ mod tests {
         let records = journal.records_after(0, 99);
         let kinds: Vec<_> = records.iter().map(|record| record.event.kind()).collect();
         assert_eq!(kinds, ["campaign", "asked", "campaign"]);
+    }
+
+    #[test]
+    fn campaign_is_journaled_again_after_the_loss_of_a_leader() {
+        let (events, journal) = (VoteEvents::default(), Journal::default());
+        events.record(&journal, Event::Campaign { term: 7, pre: true });
+        journal.record(Event::LeaderLost {
+            leader: Id(3),
+            term: 6,
+            why: crate::journal::event::LeaderLossReason::Crashed,
+            silent_ms: 0,
+        });
+        events.record(&journal, Event::Campaign { term: 7, pre: true });
+        let records = journal.records_after(0, 99);
+        let kinds: Vec<_> = records.iter().map(|record| record.event.kind()).collect();
+        assert_eq!(kinds, ["campaign", "leader-lost", "campaign"]);
     }
 }
