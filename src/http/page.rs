@@ -44,6 +44,8 @@ files! {
     "/ui/confirm.js", "confirm.js", SCRIPT;
     "/ui/connection.js", "connection.js", SCRIPT;
     "/ui/dom.js", "dom.js", SCRIPT;
+    "/ui/election-player.js", "election-player.js", SCRIPT;
+    "/ui/election.js", "election.js", SCRIPT;
     "/ui/events.js", "events.js", SCRIPT;
     "/ui/failover.js", "failover.js", SCRIPT;
     "/ui/faults.js", "faults.js", SCRIPT;
@@ -80,7 +82,9 @@ files! {
     "/ui/revert-writer.js", "revert-writer.js", SCRIPT;
     "/ui/revert.js", "revert.js", SCRIPT;
     "/ui/revision.js", "revision.js", SCRIPT;
+    "/ui/ring.js", "ring.js", SCRIPT;
     "/ui/route.js", "route.js", SCRIPT;
+    "/ui/scenarios.js", "scenarios.js", SCRIPT;
     "/ui/selection.js", "selection.js", SCRIPT;
     "/ui/summaries.js", "summaries.js", SCRIPT;
     "/ui/tabs.js", "tabs.js", SCRIPT;
@@ -156,7 +160,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_loads_nothing_from_other_sites() {
         let size: usize = FILES.iter().map(|(_, _, text)| text.len()).sum();
-        assert!(size < 280_000, "{size} bytes");
+        assert!(size < 310_000, "{size} bytes");
         for (path, _, text) in FILES.iter().filter(|(path, _, _)| *path != "/ui/icon.svg") {
             let text = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://"), "{path}");

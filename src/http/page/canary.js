@@ -138,6 +138,14 @@ export class Canary {
     target.isBusy = false;
   }
 
+  /** Waits briefly for an acknowledged write, because a gap is measured from one. */
+  async warmUp() {
+    const deadline = localTime() + 2 * WRITE_TIMEOUT_MS;
+    const hasAck = () => this.since(localTime() - WRITE_TIMEOUT_MS).some((write) => write.term);
+    while (this.on && !hasAck() && localTime() < deadline)
+      await new Promise((done) => setTimeout(done, FAST_INTERVAL_MS));
+  }
+
   /** The writes that started at or after a local time. */
   since(time) {
     return this.writes.slice(this.writes.findLastIndex((write) => write.at < time) + 1);

@@ -1,6 +1,5 @@
-// The last failover: its cause, how long the election took, and the longest gap between acknowledged writes.
-//
-// The member derives its start and cause (crates/proto/src/status/failover.rs).
+// The last failover: its cause, how long the election took, the longest gap between acknowledged writes, and
+// how many of them were lost.
 
 import { $, el, formatDuration, setChildren } from "./dom.js";
 
@@ -9,7 +8,7 @@ export class Failover {
   constructor(closeUp, announce) {
     this.closeUp = closeUp;
     this.announce = announce;
-    /** The canary's measurements of the last live failover: {term, gap, check}. */
+    /** The canary's measurements of the last live failover: {key, gap, check}. */
     this.measured = {};
   }
 
@@ -28,19 +27,22 @@ export class Failover {
       Math.max(failover.elected.at, gap?.to ?? 0),
     ];
     const margin = Math.max(25, (to - from) * 0.6);
-    this.closeUp.setModel(model, canary);
+    $("close-up-writes").hidden = !gap;
+    this.closeUp.setModel(model, gap && canary);
     Object.assign(this.closeUp, {
       window: to - from + 2 * margin,
       origin: failover.at,
-      highlight: gap ?? { from, to },
+      gap,
     });
     this.closeUp.draw(to + margin, members, canary ? null : now);
   }
 
   measure(model, canary, failover) {
     const { term, leader } = failover.elected;
-    if (this.measured.term !== term) {
-      this.measured = { term };
+    // A leader that comes back keeps its term.
+    const key = term === failover.term ? failover.elected.key : term;
+    if (this.measured.key !== key) {
+      this.measured = { key };
       this.announce(`${model.name(leader)} is the leader in term ${term}`);
     }
     const measured = this.measured;
@@ -64,16 +66,9 @@ export class Failover {
 }
 
 function describe(model, failover, { gap, check }, now, isLive) {
-  if (!failover)
-    return [
-      el(
-        "p",
-        { class: "quiet" },
-        isLive ? "No failover yet. Kill or pause the leader to measure one." : "None up to this moment.",
-      ),
-    ];
+  if (!failover) return [el("p", { class: "quiet" }, isLive ? "No failover yet." : "None up to this moment.")];
   const big = (value, what, kind = "") =>
-    el("div", {}, el("span", { class: `big ${kind}` }, value), el("small", {}, what));
+    el("div", {}, el("span", { class: `big ${kind}` }, value), " ", el("small", {}, what));
   const { elected } = failover;
   const cause = `${model.name(failover.leader)} (term ${failover.term}) ${failover.cause}.`;
   if (!elected) {
@@ -87,12 +82,15 @@ function describe(model, failover, { gap, check }, now, isLive) {
     ];
   }
   const stopwatch = el("div", { class: "watch" });
-  if (gap) stopwatch.append(big(formatDuration(gap.to - gap.from), "longest gap between writes", "gap"));
-  stopwatch.append(big(formatDuration(Math.max(0, elected.at - failover.at)), "until the new leader"));
   if (check)
     stopwatch.append(
       big(String(check.lost), `writes lost, of ${check.checked} checked`, check.lost ? "bad" : "good"),
     );
+  const isBack = elected.term === failover.term;
+  const took = formatDuration(Math.max(0, elected.at - failover.at));
+  stopwatch.append(big(took, isBack ? "without a leader" : "until the new leader"));
+  if (gap) stopwatch.append(big(formatDuration(gap.to - gap.from), "longest gap between writes"));
+  const outcome = isBack ? "is the leader again" : `was elected in term ${elected.term}`;
   const resolution = gap?.usual
     ? ` Before the failover, writes were ${formatDuration(gap.usual)} apart.`
     : "";
@@ -101,7 +99,7 @@ function describe(model, failover, { gap, check }, now, isLive) {
     el(
       "p",
       {},
-      `${cause} ${model.name(elected.leader)} was elected in term ${elected.term}.`,
+      `${cause} ${model.name(elected.leader)} ${outcome}.`,
       el("span", { class: "quiet" }, resolution),
     ),
   ];

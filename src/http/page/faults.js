@@ -2,7 +2,7 @@
 // API; the token comes with the URL of this page.
 
 import { $, el, setText, sync } from "./dom.js";
-import { currentRoute, remember } from "./route.js";
+import { remember } from "./route.js";
 
 /** The faults of a member that have modes: the control API's name, a label, and the modes, healthy first. */
 const DEVICES = [
@@ -30,35 +30,44 @@ export class Faults {
   constructor(announce) {
     this.announce = announce;
     this.state = null;
-    const { token } = currentRoute().params;
-    if (token) {
-      sessionStorage.setItem("pontoon-token", token);
-      // The token must not stay in the address bar or in the history.
-      remember("raft");
-    }
+    /** Whether there is a control API that the page cannot use: the token is missing, or is an old one. */
+    this.isLocked = false;
     this.token = sessionStorage.getItem("pontoon-token");
+  }
+
+  /** Takes the token from the URL. */
+  setToken(token) {
+    this.token = token;
+    sessionStorage.setItem("pontoon-token", token);
+    // The token must not stay in the address bar or in the history.
+    remember("raft");
   }
 
   /** Uses the control API at `control`; without one, or without the token, no faults can be injected. */
   connect(control) {
     if (!control || this.control === control) return;
     this.control = control;
-    clearInterval(this.timer);
-    if (!this.token) return;
     this.refresh();
-    this.timer = setInterval(() => this.refresh(), 500);
+    this.timer ??= setInterval(() => this.refresh(), 500);
   }
 
   async refresh() {
+    if (!this.token) {
+      this.isLocked = true;
+      return;
+    }
     try {
       const response = await fetch(`${this.control}/state`, {
         headers: { authorization: `Bearer ${this.token}` },
         signal: AbortSignal.timeout(2000),
       });
       this.state = response.ok ? await response.json() : null;
-    } catch {
+    } catch (error) {
+      // A slow response changes nothing. The browser reports a refused token as a network error.
+      if (error.name === "TimeoutError") return;
       this.state = null;
     }
+    this.isLocked = this.state === null;
     this.draw();
   }
 
@@ -74,7 +83,33 @@ export class Faults {
     } catch (error) {
       this.announce(`pontoon cluster is not responding: ${error.message}`);
     }
-    this.refresh();
+    await this.refresh();
+  }
+
+  /** Cuts all links of a member. */
+  isolate(name) {
+    const links = this.state.links.filter(({ from, to }) => from === name || to === name);
+    return Promise.all(links.map(({ from, to }) => this.request("link", { from, to, mode: "cut" })));
+  }
+
+  /** The requests that would end all faults, as [act, fields]. */
+  repairs() {
+    const { members = [], links = [] } = this.state ?? {};
+    const repairs = links
+      .filter((link) => link.mode !== "up")
+      .map(({ from, to }) => ["link", { from, to, mode: "up" }]);
+    for (const process of members) {
+      const member = process.name;
+      for (const [act, , [[mode]]] of DEVICES)
+        if (process[act] !== mode) repairs.push([act, { member, mode }]);
+      if (process.state !== "running")
+        repairs.push([process.state === "paused" ? "resume" : "start", { member }]);
+    }
+    return repairs;
+  }
+
+  heal() {
+    for (const [act, fields] of this.repairs()) this.request(act, fields);
   }
 
   /** Shows the actions that are possible on a member in its current state. */

@@ -1,4 +1,4 @@
-// The members as cards, and as a ring with the links between them.
+// The members as cards.
 
 import {
   $,
@@ -9,13 +9,14 @@ import {
   setTermColour,
   setText,
   formatDuration,
-  svg,
   sync,
 } from "./dom.js";
 import { problemLabel, reportedProblems } from "./problems.js";
 
 /** A symbol for each role, so that it does not depend on colour. */
 const ROLE_SYMBOLS = { leader: "★", follower: "●", candidate: "?", learner: "◇", stopped: "■" };
+
+export const roleSymbol = (alive, role) => (alive ? (ROLE_SYMBOLS[role] ?? "") : "✕");
 
 /** A member's role or its failure, as text. */
 export function roleText(member) {
@@ -53,7 +54,6 @@ export class Members {
         );
       },
     );
-    drawRing(sample, leader);
   }
 
   card(member) {
@@ -82,7 +82,7 @@ export class Members {
 
   update(card, member, leader, head) {
     const figures = member.figures;
-    const shape = member.alive ? ROLE_SYMBOLS[figures.role] : "✕";
+    const shape = roleSymbol(member.alive, figures?.role);
     card.classList.toggle("gone", !member.alive);
     const name = card.querySelector(".role");
     name.classList.toggle("leader", member.alive && figures.role === "leader");
@@ -129,6 +129,7 @@ export class Members {
       expires ? `certificate expires ${new Date(expires * 1000).toISOString().slice(0, 10)}` : "",
     );
     const [acts, devices] = card.querySelectorAll(".acts");
+    const hadFocus = card.contains(document.activeElement);
     if (this.faults) {
       this.faults.buttons(acts, member);
       this.faults.devices(devices, member);
@@ -136,6 +137,8 @@ export class Members {
       acts.replaceChildren();
       devices.replaceChildren();
     }
+    // A button such as "Kill -9" disappears once it has worked. The card has the keys for the next action.
+    if (hadFocus && !card.contains(document.activeElement)) card.focus({ preventScroll: true });
   }
 }
 
@@ -156,64 +159,4 @@ function drawProblems(card, member, problems) {
 export function lastContact(member) {
   if (member.downSince) return `down since ${formatMoment(member.downSince)}`;
   return member.age_ms === null ? "no contact yet" : `last contact ${formatDuration(member.age_ms)} ago`;
-}
-
-/** The position of member number `at` of `count` on the ring. */
-function ringPosition(at, count) {
-  const angle = (2 * Math.PI * at) / count - Math.PI / 2;
-  return count === 1 ? [120, 120] : [120 + 78 * Math.cos(angle), 120 + 78 * Math.sin(angle)];
-}
-
-/** Whether two members reach each other, as reported by those of the two that respond. */
-function linkState(a, b) {
-  const reported = (from, to) => (from.alive ? from.figures.links[to.id]?.up : undefined);
-  const reports = [reported(a, b), reported(b, a)].filter((report) => report === true || report === false);
-  if (reports.includes(false)) return reports.includes(true) ? "one-way" : "down";
-  if (reports.length > 0) return "up";
-  return a.alive && b.alive ? "" : "down";
-}
-
-function drawRing(sample, leader) {
-  const parts = [];
-  const positions = sample.members.map((_, at) => ringPosition(at, sample.members.length));
-  sample.members.forEach((a, i) => {
-    sample.members.slice(i + 1).forEach((b, j) => {
-      const state = linkState(a, b);
-      // Heartbeats run along the leader's links.
-      const other = leader && (leader.id === a.id ? i + 1 + j : leader.id === b.id ? i : -1);
-      const [from, to] = other === i ? [i + 1 + j, i] : [i, i + 1 + j];
-      const beat = state === "up" && leader && other >= 0 ? " beat" : "";
-      parts.push(
-        svg("path", {
-          class: `link ${state}${beat}`,
-          d: `M${positions[from].join(" ")}L${positions[to].join(" ")}`,
-        }),
-      );
-    });
-  });
-  sample.members.forEach((member, at) => {
-    const [x, y] = positions[at];
-    const isLeader = leader?.id === member.id;
-    const group = svg("g", {});
-    if (member.figures) setTermColour(group, member.figures.term);
-    if (isLeader) group.append(svg("circle", { class: "crown", cx: x, cy: y, r: 25 }));
-    const inside = svg("text", { class: "in", x, y: y + 1 });
-    setText(inside, member.alive ? ROLE_SYMBOLS[member.figures.role] : "✕");
-    const name = svg("text", { x, y: y < 110 ? y - 30 : y + 40 });
-    setText(name, member.name);
-    group.append(
-      svg("circle", { class: `node${member.alive ? "" : " gone"}`, cx: x, cy: y, r: 20 }),
-      inside,
-      name,
-    );
-    parts.push(group);
-  });
-  // Replaced only when it changed, so that the animation is not restarted.
-  const picture = $("ring");
-  const text = parts.map((part) => part.outerHTML).join("");
-  if (picture.dataset.drawn === text) return;
-  picture.dataset.drawn = text;
-  picture.replaceChildren(...parts);
-  const label = sample.members.map((member) => `${member.name}: ${roleText(member)}`).join(", ");
-  picture.setAttribute("aria-label", label);
 }

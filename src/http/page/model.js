@@ -11,6 +11,8 @@ const DETECTION_MS = 3000;
 const SKEW_SAMPLES = 240;
 /** Clocks that differ by less are treated as equal. */
 const MIN_CLOCK_DIFFERENCE_MS = 500;
+/** A rate over a shorter time would show as a spike. */
+const MIN_RATE_INTERVAL_MS = 250;
 
 /** The browser's monotonic clock, in milliseconds since 1970. */
 export const localTime = () => performance.timeOrigin + performance.now();
@@ -30,6 +32,7 @@ export class Model {
     /** How far the connected member's clock is ahead of `localTime`. */
     this.skew = 0;
     this.skews = [];
+    this.cachedOutages = null;
   }
 
   /** The time by the clock of the member that the page is connected to. */
@@ -73,6 +76,7 @@ export class Model {
       if (Math.max(...times) > seenAt + DETECTION_MS) member.downSince = Math.max(...times);
     }
     this.samples.push(sample);
+    this.cachedOutages = null;
     if (this.samples.length > MAX_SAMPLES) this.samples.shift();
   }
 
@@ -95,6 +99,7 @@ export class Model {
       }
     }
     if (added.length === 0) return added;
+    this.cachedOutages = null;
     added.sort((a, b) => a.at - b.at || a.seq - b.seq);
     this.records = [...this.records, ...added].sort((a, b) => a.at - b.at || a.seq - b.seq);
     for (const old of this.records.splice(0, Math.max(0, this.records.length - MAX_RECORDS)))
@@ -102,19 +107,62 @@ export class Model {
     return added;
   }
 
-  /** The last failover up to `time`, as {leader, term, at, cause, elected}; undefined if there is none. */
-  lastFailover(time) {
-    const known = this.failovers.findLast((failover) => failover.noticed_at <= time);
-    const ofKind = (kind) => this.records.filter((record) => record.kind === kind && record.at <= time);
-    const elections = ofKind("leader-elected");
-    const term = Math.max(...elections.map((record) => record.term));
-    const loss = ofKind("leader-lost").findLast((record) => record.term < term);
-    if (loss && loss.term > (known?.term ?? 0)) {
-      // Members and files of 0.2.0 list no failovers, so the cause is unknown.
-      const elected = elections.find((record) => record.term > loss.term);
-      return { leader: loss.leader, term: loss.term, at: lossTime(loss), cause: "lost leadership", elected };
+  /** The periods without a leader, oldest first, as {leader, term, at, noticed_at, cause, elected}. `elected`
+   * is null while the period lasts, and has the old term if the same leader came back.
+   *
+   * The member lists the terms that have ended (crates/proto/src/status/failover.rs). The others are derived
+   * here. A follower that loses its leader may only be partitioned, so its record alone proves nothing. */
+  outages() {
+    return (this.cachedOutages ??= this.findOutages());
+  }
+
+  findOutages() {
+    const sample = this.samples.at(-1);
+    const gains = this.records.filter(({ kind }) => kind === "leader-elected" || kind === "leader-back");
+    const derived = new Map();
+    for (const loss of this.records.filter(({ kind }) => kind === "leader-lost")) {
+      const { leader, term, member, at } = loss;
+      const back = gains.find((gain) => gain.term === term && gain.member === member && gain.at >= at);
+      const elected = back ?? gains.find((gain) => gain.term > term) ?? null;
+      if (back ? member !== leader : this.failovers.some((failover) => failover.term === term)) continue;
+      const isWitness = sample?.members.some(({ id, alive }) => id === member && alive);
+      if (!elected && (!isWitness || Model.leader(sample))) continue;
+      // Members and files of 0.2.0 list no failovers, so the cause may be unknown.
+      const cause = back
+        ? "lost contact with the majority"
+        : elected
+          ? "lost leadership"
+          : `is unreachable from ${this.name(member)}`;
+      derived.set(back ?? term, { leader, term, at: lossTime(loss), noticed_at: at, cause, elected });
     }
-    return known?.elected?.at > time ? { ...known, elected: null } : known;
+    const all = [...this.failovers, ...derived.values()];
+    return all.sort((a, b) => a.term - b.term || a.noticed_at - b.noticed_at);
+  }
+
+  /** The last of the outages up to `time`; undefined if there is none. */
+  lastFailover(time) {
+    const last = this.outages().findLast((outage) => outage.noticed_at <= time);
+    return last?.elected?.at > time ? { ...last, elected: null } : last;
+  }
+
+  /** The write rate between the leader's reports, as {from, to, rate}. Each write adds one revision. */
+  writeRates() {
+    const ends = this.outages().map(({ elected }) => elected?.at);
+    const rates = [];
+    let before;
+    for (const sample of this.samples) {
+      const leader = Model.leader(sample);
+      if (leader?.figures.revision === undefined) continue;
+      const report = { at: sample.now - leader.age_ms, revision: leader.figures.revision };
+      if (report.revision > before?.revision) {
+        // Writes that follow an outage must not be drawn in it.
+        const from = Math.max(before.at, ends.findLast((at) => at < report.at) ?? 0);
+        const seconds = Math.max(MIN_RATE_INTERVAL_MS, report.at - from) / 1000;
+        rates.push({ from, to: report.at, rate: (report.revision - before.revision) / seconds });
+      }
+      before = report;
+    }
+    return rates;
   }
 
   /** The last sample at or before `time`. */
@@ -168,8 +216,9 @@ export class Model {
         if (record.kind === "started") return { at, role: "follower", alive: true };
         return record.kind === "stopping" && at < first ? { at, alive: false } : [];
       });
+    const all = [...this.reportedTerms(id), ...recorded, ...changes];
     const segments = [];
-    for (const { at, ...change } of [...recorded, ...changes].sort((a, b) => a.at - b.at)) {
+    for (const { at, ...change } of all.sort((a, b) => a.at - b.at)) {
       const last = segments.at(-1);
       const next = {
         role: "follower",
@@ -184,6 +233,20 @@ export class Model {
       segments.push(next);
     }
     return segments;
+  }
+
+  /** The starts and ends of a member's terms as the leader, according to the other members. Its own journal
+   * is lost when it dies, and samples exist only since the page was opened. */
+  reportedTerms(id) {
+    const isSampled = (at) =>
+      at >= this.samples[0]?.now && this.sampleAt(at).members.some((one) => one.id === id && one.figures);
+    const unsampled = this.outages().filter(({ leader, at }) => leader === id && !isSampled(at));
+    return unsampled.flatMap(({ term, at }) => {
+      const start = this.records.find((record) => record.kind === "leader-elected" && record.term === term);
+      const next = this.records.find((record) => record.member === id && record.at >= at);
+      const end = !next || next.kind === "started" ? [{ at, alive: false }] : [];
+      return [{ at: start?.at ?? this.startTime(), role: "leader", term, alive: true }, ...end];
+    });
   }
 
   /** The leader in a sample: of the members that claim to be the leader, the one in the highest term. */

@@ -1,16 +1,19 @@
-// The Raft view: members, timeline, log and fault buttons, for the live cluster or a saved incident.
+// The Raft view: scenarios, members, elections, timeline and log, for the live cluster or a saved incident.
 
 import { feed, gateway, model } from "./connection.js";
 import { $, announce, formatTime, formatNumber, isShortcut, setText, formatDuration } from "./dom.js";
 import { withoutSlash } from "./feed.js";
 import { Model } from "./model.js";
 import { Members } from "./members.js";
-import { Timeline } from "./timeline.js";
+import { drawRing } from "./ring.js";
+import { ElectionPlayer } from "./election-player.js";
+import { Timeline, markLegend } from "./timeline.js";
 import { Canary } from "./canary.js";
 import { Failover } from "./failover.js";
 import { Events } from "./events.js";
 import { Log } from "./log.js";
 import { Faults } from "./faults.js";
+import { Scenarios } from "./scenarios.js";
 import { reportedProblems } from "./problems.js";
 import { Incident } from "./incident.js";
 import { navigate } from "./route.js";
@@ -19,7 +22,13 @@ const faults = new Faults(announce);
 const members = new Members();
 const canary = new Canary(gateway);
 const timeline = new Timeline($("lanes"), $("lanes-hint"), seek);
-timeline.setModel(model, canary);
+timeline.setModel(model, canary, true);
+$("legend").append(...markLegend());
+const scenarios = new Scenarios(faults, () => {
+  backToNow();
+  return canary.warmUp();
+});
+const player = new ElectionPlayer(draw);
 const failover = new Failover(new Timeline($("close-up"), $("close-up-hint"), seek), announce);
 const events = new Events(model);
 const log = new Log();
@@ -34,13 +43,15 @@ let windowSeconds = 60;
 let isShown = false;
 
 export const raftView = {
-  show() {
+  show({ token }) {
+    if (token) faults.setToken(token);
     isShown = true;
     setCanary($("canary").checked);
     draw();
   },
   hide() {
     isShown = false;
+    player.reset();
     // Canary writes would distort the traffic that the other views show.
     canary.set(false);
   },
@@ -56,7 +67,9 @@ function draw() {
   const sample = selectedTime ? model.sampleAt(selectedTime) : now;
   const leader = Model.leader(sample);
   drawHeadline(sample, leader);
+  scenarios.draw(now);
   members.draw(sample, leader, faults);
+  if (!player.draw(model, now.members)) drawRing(sample, leader);
   drawTimeline(now.now, now.members);
   failover.draw(model, canary, now.members, model.now());
   events.draw(selectedTime ?? Infinity);
@@ -65,7 +78,8 @@ function draw() {
   setText(
     $("canary-says"),
     !canary.on && all === 0
-      ? "Canary writes measure availability with up to 100 small writes per second, under pontoon/canary/."
+      ? "Turn on canary writes before a failover, to measure the gap and check for lost writes. " +
+          "The page then writes up to 100 times a second, under pontoon/canary/."
       : `${good} of ${all} canary writes in the last minute ` +
           `were acknowledged within 0.9 s. ${canary.lastError}`,
   );
@@ -76,6 +90,7 @@ function drawReplay() {
   const leader = Model.leader(sample);
   drawHeadline(sample, leader);
   members.draw(sample, leader, null);
+  if (!player.draw(replay, replay.allMembers)) drawRing(sample, leader);
   drawTimeline(replay.now(), replay.allMembers);
   failover.draw(replay, null, replay.allMembers, selectedTime);
   events.draw(selectedTime);
@@ -86,7 +101,7 @@ function showIncident(saved) {
   replay = saved;
   navigate("raft");
   $("view-raft").classList.toggle("replaying", replay !== null);
-  timeline.setModel(currentModel(), replay ? null : canary);
+  timeline.setModel(currentModel(), replay ? null : canary, !replay);
   events.setModel(currentModel());
   seek(replay ? replay.initialTime() : model.now());
 }
@@ -151,6 +166,7 @@ addEventListener("resize", draw);
 /** Shows the state at `time`. In the live view the newest moment means "follow the present". */
 function seek(time) {
   const [begin, now] = [currentModel().startTime(), currentModel().now()];
+  player.reset();
   selectedTime = !replay && time >= now - 400 ? null : time;
   $("live").hidden = selectedTime === null || replay !== null;
   $("scrub").value =
@@ -222,6 +238,7 @@ addEventListener("keydown", (event) => {
   const action = {
     e: () => setExplain(!$("explain").checked),
     c: () => setCanary(!$("canary").checked),
+    r: () => player.toggle(),
     n: backToNow,
     ",": () => step(false),
     ".": () => step(true),

@@ -1,23 +1,23 @@
-// A timeline: a row for the canary writes, then one for each member, coloured by term. Its window can be as
-// short as some tens of milliseconds.
+// A timeline: rows for the cluster's writes and for the canary's, then one for each member, coloured by term.
+// Periods without a leader are shaded. Its window can be as short as some tens of milliseconds.
 
-import { formatTime, hue, setText } from "./dom.js";
+import { el, formatNumber, formatTime, hue, setText } from "./dom.js";
 
 const ROW_HEIGHT = 30;
 const LABEL_WIDTH = 74;
 const AXIS_HEIGHT = 22;
 const DAY = 86_400_000;
-/** The symbol for each kind of event that is marked on a row. */
+/** The symbol and the meaning of each kind of event that is marked on a row. */
 const MARKS = {
-  campaign: "?",
-  "leader-lost": "!",
-  started: "▸",
-  stopping: "■",
-  "link-down": "↯",
-  "slow-sync": "~",
-  problem: "△",
-  "handing-over": "→",
-  "snapshot-received": "↓",
+  campaign: ["?", "requested votes"],
+  "leader-lost": ["!", "lost the leader"],
+  started: ["▸", "started"],
+  stopping: ["■", "shut down"],
+  "link-down": ["↯", "lost a link"],
+  "slow-sync": ["~", "slow disk sync"],
+  problem: ["△", "reported a problem"],
+  "handing-over": ["→", "transferred leadership"],
+  "snapshot-received": ["↓", "received a snapshot"],
 };
 /** Steps of the axis, in milliseconds. */
 const STEPS = [
@@ -33,6 +33,10 @@ const STEPS = [
 /** From this scale on, each write is drawn as a bar from request to response. */
 const DETAIL_PIXELS_PER_MS = 0.15;
 
+/** The entries of the legend that explain the symbols. */
+export const markLegend = () =>
+  Object.values(MARKS).map(([symbol, meaning]) => el("li", {}, el("b", {}, symbol), ` ${meaning}`));
+
 export class Timeline {
   /** `hint` is the element that describes the events under the pointer. `seek` gets the time that was
    * clicked. */
@@ -41,8 +45,8 @@ export class Timeline {
     this.hintBox = hint;
     /** If set, the axis counts from this time instead of showing the time of day. */
     this.origin = null;
-    /** A period to shade: {from, to}. */
-    this.highlight = null;
+    /** The period to shade on the canary's row: {from, to}. */
+    this.gap = null;
     this.window = 60_000;
     this.canvas.addEventListener("click", (event) => this.view && seek(this.timeAt(event)));
     this.canvas.addEventListener("pointermove", (event) => this.describe(event));
@@ -51,10 +55,9 @@ export class Timeline {
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.redraw?.());
   }
 
-  /** Shows another model; without a canary there is no row for writes. */
-  setModel(model, canary) {
-    this.model = model;
-    this.canary = canary;
+  /** Shows another model, with a row for `canary` once it has written, and one for the write rate. */
+  setModel(model, canary, hasRates = false) {
+    Object.assign(this, { model, canary, hasRates });
   }
 
   /** Draws the window that ends at `end`; `mark` is the selected time, or null for now. */
@@ -62,7 +65,8 @@ export class Timeline {
     this.redraw = () => this.draw(end, members, mark);
     this.canvas.hidden = false;
     const width = this.canvas.clientWidth;
-    const rowsAbove = this.canary ? 1 : 0;
+    const hasCanary = this.canary?.writes.length > 0;
+    const rowsAbove = Number(this.hasRates) + Number(hasCanary);
     const height = ROW_HEIGHT * (members.length + rowsAbove) + AXIS_HEIGHT;
     const scale = devicePixelRatio || 1;
     if (
@@ -81,14 +85,14 @@ export class Timeline {
     const view = { ctx, x, begin, end, width, height, colours: colours() };
     this.view = { ...view, members, rowsAbove };
     this.drawAxis(view);
-    if (this.highlight) {
-      const { from, to } = this.highlight;
-      ctx.fillStyle = view.colours.bad;
-      ctx.globalAlpha = 0.14;
-      ctx.fillRect(x(from), 0, x(to) - x(from), height - AXIS_HEIGHT);
-      ctx.globalAlpha = 1;
+    this.drawOutages(view, ROW_HEIGHT * rowsAbove);
+    if (this.hasRates) this.drawRates(view);
+    if (hasCanary) {
+      ctx.save();
+      ctx.translate(0, ROW_HEIGHT * (rowsAbove - 1));
+      this.drawWrites(view);
+      ctx.restore();
     }
-    if (this.canary) this.drawWrites(view);
     members.forEach((member, at) => this.drawMember(view, member, ROW_HEIGHT * (at + rowsAbove)));
     if (mark && mark >= begin) {
       ctx.fillStyle = view.colours.text;
@@ -104,9 +108,45 @@ export class Timeline {
     ctx.fillText(text, 2, y + ROW_HEIGHT / 2, LABEL_WIDTH - 6);
   }
 
+  /** Shades a period, with a solid line below it, so that a short one is visible too. */
+  shade({ ctx, x, begin, end }, { from, to }, colour, top, bottom) {
+    if (to < begin || from > end) return;
+    const left = x(Math.max(begin, from));
+    const width = Math.max(3, x(Math.min(end, to)) - left);
+    ctx.fillStyle = colour;
+    ctx.globalAlpha = 0.14;
+    ctx.fillRect(left, top, width, bottom - top);
+    ctx.globalAlpha = 1;
+    ctx.fillRect(left, bottom - 2, width, 2);
+  }
+
+  drawOutages(view, top) {
+    for (const { at, elected } of this.model.outages()) {
+      const period = { from: at, to: elected?.at ?? view.end };
+      this.shade(view, period, view.colours.bad, top, view.height - AXIS_HEIGHT + 2);
+    }
+  }
+
+  /** The writes of all clients, as bars that are scaled to the highest rate in the window. */
+  drawRates(view) {
+    const { ctx, x, begin, end, colours } = view;
+    const rates = this.model.writeRates().filter(({ from, to }) => to > begin && from < end);
+    const peak = Math.max(0, ...rates.map(({ rate }) => rate));
+    this.drawLabel(view, "Writes", -6, false);
+    ctx.font = '10px system-ui, "DejaVu Sans", sans-serif';
+    ctx.fillStyle = colours.quiet;
+    ctx.fillText(peak ? `peak ${formatNumber(Math.ceil(peak))}/s` : "none", 2, 23, LABEL_WIDTH - 6);
+    for (const { from, to, rate } of rates) {
+      const [left, right] = [Math.max(begin, from), Math.min(end, to)].map((time) => Math.round(x(time)));
+      const height = Math.max(3, (rate / peak) * (ROW_HEIGHT - 6));
+      ctx.fillRect(left, ROW_HEIGHT - 2 - height, Math.max(1, right - left), height);
+    }
+  }
+
   drawWrites(view) {
     const { ctx, x, begin, colours } = view;
-    this.drawLabel(view, "Writes", 0, false);
+    this.drawLabel(view, "Canary", 0, false);
+    if (this.gap) this.shade(view, this.gap, colours.slow, 0, ROW_HEIGHT);
     const { skew } = this.model;
     const isDetailed = this.origin !== null || x(begin + 1) - x(begin) >= DETAIL_PIXELS_PER_MS;
     // A write that started before the window may end in it.
@@ -177,6 +217,8 @@ export class Timeline {
     ctx.textAlign = "center";
     ctx.font = '600 13px system-ui, "DejaVu Sans", sans-serif';
     ctx.fillStyle = colours.text;
+    // An outline keeps a symbol readable on a leader's bar.
+    Object.assign(ctx, { strokeStyle: colours.panel, lineWidth: 3, lineJoin: "round" });
     const drawn = [];
     const own = this.model.records.filter(
       (record) => MARKS[record.kind] && record.member === member.id && record.at >= begin && record.at <= end,
@@ -187,7 +229,8 @@ export class Timeline {
       const at = x(record.at);
       if (drawn.some((other) => Math.abs(other - at) < 11)) continue;
       drawn.push(at);
-      ctx.fillText(MARKS[record.kind], at, y + 7);
+      ctx.strokeText(MARKS[record.kind][0], at, y + 7);
+      ctx.fillText(MARKS[record.kind][0], at, y + 7);
     }
     ctx.textAlign = "left";
   }
