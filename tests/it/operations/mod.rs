@@ -6,6 +6,7 @@ mod key_browser;
 mod metrics;
 mod page;
 mod page_driver;
+mod scenarios;
 mod settings;
 mod slow_requests;
 #[cfg(feature = "otlp")]

@@ -80,7 +80,7 @@ async fn screenshot(browser: &Browser, name: &str) {
 #[ignore = "needs Chromium"]
 async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     let _machine = machine().await;
-    let browser = Browser::open(1300, 1240).await;
+    let browser = Browser::open(1366, 1240).await;
     let playground = Playground::start();
     browser.go(playground.page()).await;
     browser
@@ -146,9 +146,6 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     browser
         .wait("node1 to become the leader", &is_shown_as("node1", "leader"))
         .await;
-    browser
-        .run("document.getElementById('explain').checked || document.getElementById('explain').click()")
-        .await;
     browser.run(&choose("#window", "10")).await;
     let script = "return parseInt(document.getElementById('canary-says').textContent, 10)";
     let earlier = browser.wait("the canary to start", script).await;
@@ -201,6 +198,10 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
         (share > 0.1 && share < 0.6).then_some(())
     })
     .await;
+    let show_vote = "const steps = [...document.querySelectorAll('#steps button')]; \
+        const vote = steps.find((step) => /grants .* its vote/.test(step.textContent)); \
+        vote?.click(); return vote !== undefined";
+    browser.wait("a vote in the replay", show_vote).await;
     for (dark, kind) in [(false, "light"), (true, "dark")] {
         browser.prefer_dark(dark).await;
         let seen = format!("return matchMedia('(prefers-color-scheme: dark)').matches === {dark}");

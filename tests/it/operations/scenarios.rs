@@ -1,0 +1,232 @@
+//! The Raft view's scenarios, their measured results and the replay of their elections, in a real browser.
+
+use std::process::Command;
+
+use serde_json::json;
+
+use super::page_driver::ENTER;
+use crate::support::browser::Browser;
+use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
+use crate::support::playground::Playground;
+use crate::support::process::wait_for;
+
+const LAPTOP: (u32, u32) = (1366, 800);
+const PHONE: (u32, u32) = (400, 800);
+/// The steps of any election after the loss of a leader, in this order. The group is the winner.
+const ELECTION: &str = r"(node\d) starts a pre-vote.* grants \1 its pre-vote.*\1 starts term .* grants \1 its vote.*\1 has a majority.*\1 commits";
+
+/// Waits until the visible text of an element matches a regular expression.
+async fn shows(browser: &Browser, selector: &str, pattern: &str) {
+    let script = format!(
+        r"const element = document.querySelector({});
+          return element?.checkVisibility() && RegExp({}).test(element.innerText.replace(/\s+/g, ' '))",
+        json!(selector),
+        json!(pattern)
+    );
+    browser.wait(&format!("/{pattern}/ in {selector}"), &script).await;
+}
+
+async fn wait_until_enabled(browser: &Browser, scenario: &str) {
+    let script = format!("return document.getElementById('scenario-{scenario}').ariaDisabled === 'false'");
+    browser.wait(&format!("{scenario} to be enabled"), &script).await;
+}
+
+async fn play(browser: &Browser, scenario: &str) {
+    wait_until_enabled(browser, scenario).await;
+    browser.click(&format!("#scenario-{scenario}")).await;
+}
+
+/// A script that returns whether a row of pixels has a solid bar, which is wider than a grid line or a
+/// symbol. `y` is an expression that may use `height`. The labels on the left are skipped.
+fn has_bar(canvas: &str, y: &str) -> String {
+    format!(
+        "const canvas = document.getElementById('{canvas}'), {{width, height}} = canvas;
+         const row = canvas.getContext('2d').getImageData(74, {y}, width - 74, 1).data;
+         return /(255,){{16}}/.test(row.filter((_, at) => at % 4 === 3).join())"
+    )
+}
+
+/// Loads a member's page from scratch, and shows the last ten seconds.
+async fn open(browser: &Browser, url: &str) {
+    browser.go("about:blank").await;
+    browser.go(url).await;
+    shows(browser, "#head-leader", r"n\w*\d").await;
+    let script = "const select = document.getElementById('window'); select.value = '10'; \
+                  select.dispatchEvent(new Event('change'))";
+    browser.run(script).await;
+}
+
+/// Makes node1 the leader, and returns its term.
+async fn make_node1_leader(playground: &Playground) -> u64 {
+    wait_for(PATIENCE, "node1 to be the leader", || async {
+        if playground.leader().await == 1 {
+            return playground.status(1).await["term"].as_u64();
+        }
+        let request = json!({"act": "lead", "member": "node1"});
+        playground.control("POST /do", &request.to_string()).await;
+        None
+    })
+    .await
+}
+
+/// Waits for the result of node1's failover, which must be visible without scrolling.
+async fn shows_no_lost_writes(browser: &Browser, term: u64) {
+    let result = format!(r"^0 writes lost, of [1-9].* node1 \(term {term}\)");
+    shows(browser, "#failover", &result).await;
+    for (width, height) in [PHONE, LAPTOP] {
+        browser.resize(width, height).await;
+        let script = format!(
+            "scrollTo(0, 0); return innerWidth === {width} && document.documentElement.scrollWidth <= {width} \
+             && document.querySelector('#failover .watch').getBoundingClientRect().bottom < {height}"
+        );
+        browser.wait("the result to be above the fold", &script).await;
+    }
+}
+
+async fn assert_no_script_errors(browser: &Browser) {
+    for error in browser.complaints().await {
+        // Requests fail while members are dead or have no leader.
+        let is_request = error.contains("Failed to load resource") || error.contains("net::ERR_");
+        assert!(is_request, "{error}");
+    }
+}
+
+/// Plays each scenario on a fresh page of this member, while node1 is the leader.
+async fn play_all_scenarios(member: u16) {
+    let _machine = machine().await;
+    let browser = Browser::open(LAPTOP.0, LAPTOP.1).await;
+    let playground = Playground::start();
+    let page = format!("{}/#/raft?token={}", playground.url(member), playground.token());
+    let put = |member| {
+        let mut command = Command::new(BINARY);
+        command.args(["put", "key", "value", "--endpoints", &playground.url(member)]);
+        command.output().unwrap().status.success()
+    };
+
+    for (scenario, process, cause) in [("kill", "stopped", "crashed"), ("isolate", "running", "")] {
+        let term = make_node1_leader(&playground).await;
+        open(&browser, &page).await;
+        shows(&browser, "#head-term", &format!("^{term}$")).await;
+        play(&browser, scenario).await;
+        shows_no_lost_writes(&browser, term).await;
+        shows(&browser, "#head-leader", "node[23]").await;
+        let loss = format!("^before node1 is the leader in term {term}. .0 ms node1 {cause}");
+        shows(&browser, "#steps", &format!("{loss}.*{ELECTION}")).await;
+        assert_eq!(playground.member_state(1).await["state"], process);
+        assert!(put(2) && !put(1), "only the majority accepts writes");
+        play(&browser, "heal").await;
+        wait_until_enabled(&browser, "kill").await;
+    }
+
+    let term = make_node1_leader(&playground).await;
+    open(&browser, &page).await;
+    shows(&browser, "#head-term", &format!("^{term}$")).await;
+    play(&browser, "majority").await;
+    let outage = format!(r"^[\d.]+ m?s without a leader node1 \(term {term}\)");
+    shows(&browser, "#failover", &outage).await;
+    let is_shaded = has_bar("lanes", "height - 21");
+    browser.wait("the outage on the timeline", &is_shaded).await;
+    assert_eq!(playground.member_state(member).await["state"], "running");
+    assert!(!put(member), "a minority accepted a write");
+    play(&browser, "heal").await;
+    shows_no_lost_writes(&browser, term).await;
+    wait_until_enabled(&browser, "kill").await;
+    assert!((1..=3).all(put), "all members accept writes again");
+    assert_no_script_errors(&browser).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn scenarios_lose_no_writes_on_the_page_of_the_leader() {
+    play_all_scenarios(1).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn scenarios_lose_no_writes_on_the_page_of_node2() {
+    play_all_scenarios(2).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn scenarios_lose_no_writes_on_the_page_of_node3() {
+    play_all_scenarios(3).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn failover_is_replayed_by_keyboard_after_the_old_leader_restarted() {
+    let _machine = machine().await;
+    let browser = Browser::open(LAPTOP.0, LAPTOP.1).await;
+    let playground = Playground::start();
+    make_node1_leader(&playground).await;
+    // No page is open, so the journal of node1 is lost.
+    playground.act(json!({"act": "kill", "member": "node1"})).await;
+    wait_for(PATIENCE, "a failover, and node1 to restart", || async {
+        playground.try_pontoon(&["put", "key", "value"]).ok()?;
+        let request = json!({"act": "start", "member": "node1"}).to_string();
+        (playground.control("POST /do", &request).await.0 == 200).then_some(())
+    })
+    .await;
+
+    let page = format!("{}/#/raft", playground.url(2));
+    open(&browser, &page).await;
+    shows(&browser, "article[aria-label=node1] .role", "follower").await;
+    let is_leader = has_bar("close-up", "6");
+    browser.wait("node1 in its own failover", &is_leader).await;
+
+    shows(&browser, "#steps", ELECTION).await;
+    browser.type_into("#steps button", ENTER).await;
+    let ring = "return document.getElementById('ring').textContent";
+    assert_eq!(browser.run(ring).await, "Replay★node1●node2●node3");
+    browser.type_into("#steps button", "r").await;
+    let has_vote = "return document.querySelector('#ring .message.granted') !== null";
+    browser.wait("a vote on the ring", has_vote).await;
+    shows(&browser, "#steps [aria-current]", "commits").await;
+    let last = browser.run(ring).await;
+    assert!(
+        last == "Replay✕node1★node2●node3" || last == "Replay✕node1●node2★node3",
+        "{last}"
+    );
+    browser.type_into("#play-end", ENTER).await;
+    assert!(browser.run(ring).await.as_str().unwrap().starts_with("●node1"));
+
+    // The page has no token at first.
+    shows(&browser, "#scenarios", "link that pontoon cluster printed").await;
+    browser.go(&format!("{page}?token={}", playground.token())).await;
+    shows(&browser, "article[aria-label=node1] .acts", "Kill").await;
+    assert_eq!(browser.run("return location.href").await, page);
+    browser.type_into("[aria-label='Kill -9: node1']", ENTER).await;
+    shows(&browser, "article[aria-label=node1]:focus .acts", "Start").await;
+    assert_no_script_errors(&browser).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn compose_cluster_shows_commands_and_the_writes_of_other_clients() {
+    let mut cluster = Cluster::prepare(3, &[]).await;
+    for (at, member) in cluster.members.iter_mut().enumerate() {
+        member.name = format!("node{}", at + 1);
+    }
+    let all = cluster.initial_cluster();
+    for member in 0..3 {
+        cluster.set_bootstrap_flags(member, &["--initial-cluster", &all]);
+        cluster.spawn(member);
+    }
+    cluster.await_ready().await;
+    let browser = Browser::open(LAPTOP.0, LAPTOP.1).await;
+    let leader = cluster.leader().await;
+    let [name, other] = [leader, (leader + 2) % 3].map(|at| cluster.members[at].name.clone());
+    let url = &cluster.members[(leader + 1) % 3].client_url;
+    open(&browser, &format!("{url}/#/raft")).await;
+    let commands = format!("compose kill {name} .*disconnect .* {name}.*compose kill {other} {name}$");
+    shows(&browser, "#scenarios", &commands).await;
+
+    let has_writes = has_bar("lanes", "26");
+    assert_eq!(browser.run(&has_writes).await, false);
+    cluster.pontoon(leader, &["put", "key", "value"]).await;
+    browser.wait("the write on the timeline", &has_writes).await;
+
+    cluster.kill(leader);
+    shows(&browser, "#scenarios", &format!("docker compose start {name} ")).await;
+}
