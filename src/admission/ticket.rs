@@ -17,6 +17,8 @@ use crate::traces::RequestSummary;
 const MAX_UNSENT_BYTES: u64 = 256 << 10;
 /// How long a response waits for the memory of a piece. Other responses free theirs at the pace of their links.
 const MAX_PIECE_WAIT: Duration = Duration::from_secs(60);
+/// A message of about 1 MiB, while it is read: small keys take several times their size as structs.
+const MESSAGE_BYTES: u64 = 4 << 20;
 
 /// Holds a request's memory until the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -92,7 +94,7 @@ impl Ticket {
         }
     }
 
-    /// Waits for the memory of a response that is held as a whole, or one page at a time.
+    /// Waits for the memory of a response that is held as a whole.
     pub async fn reserve_response(&self, bytes: u64) -> Result<(), Error> {
         if bytes > Self::SMALL_BYTES {
             self.hold_response(self.reserve(bytes).await?);
@@ -109,6 +111,14 @@ impl Ticket {
         let is_large = self.0.request.lock().ignore_poison().amount() > SMALL_COST;
         let need = if is_large { Need::Finishing } else { Need::Request };
         self.account().memory(Demand::new(need, bytes)).await
+    }
+
+    /// Waits for the memory to read the next message of a stream. The caller then shrinks the permit to the size of
+    /// the message, and holds it until the message is encoded.
+    pub async fn reserve_message(&self) -> Result<Permit, Error> {
+        self.account()
+            .memory_within(MAX_PIECE_WAIT, Demand::of(MESSAGE_BYTES))
+            .await
     }
 
     /// Makes the memory of each piece include its conversion to text, so that no piece waits a second time.

@@ -15,6 +15,9 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{Api, credentials, history_follow, read_error, status};
 use crate::server::auth::Credentials;
 
+/// A page of about 1 MiB, as structs and encoded. Larger values are an overdraft.
+const PAGE_BYTES: u64 = 2 << 20;
+
 impl Api {
     /// Runs a linearizable read away from small requests, as it may scan many keys or wait for the disk.
     async fn read_history<T: Send + 'static>(
@@ -26,7 +29,11 @@ impl Api {
         self.server.barrier().wait_linearizable().await.map_err(status)?;
         let visible = self.visible_authors(&credentials).await?;
         let read = move |reader: &Reader| read(reader, &visible);
-        self.reserve_page(&credentials).await?;
+        credentials
+            .ticket
+            .reserve_response(PAGE_BYTES)
+            .await
+            .map_err(status)?;
         let account = credentials.ticket.account().clone();
         let server = self.server.clone();
         let read = async move { server.read_as(&credentials, permit, read).await };
@@ -84,7 +91,6 @@ impl Service for Api {
         request: Request<Streaming<FollowRequest>>,
     ) -> Result<Response<Self::FollowStream>, Status> {
         let credentials = credentials(&request);
-        self.reserve_page(&credentials).await?;
         let responses = history_follow::start(self.server.clone(), credentials, request.into_inner());
         Ok(Response::new(responses.await?))
     }

@@ -15,6 +15,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, StreamStart};
 use pontoon_store::state::ChangeCursor;
+use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,6 +23,7 @@ use tonic::{Status, Streaming};
 
 use super::stall_timeout::MAX_STALL;
 use super::{header, read_error, status};
+use crate::admission::Permit;
 use crate::server::Server;
 use crate::server::auth::Credentials;
 use crate::server::runtimes::bulk_throttle::timed;
@@ -70,21 +72,25 @@ pub async fn start(
             let _ = end.send(error);
         }
     });
+    let responses = ReceiverStream::new(responses).map(|(response, _memory)| Ok(response));
     let error = futures::stream::once(error).filter_map(|error| std::future::ready(error.ok().map(Err)));
-    Ok(Box::pin(ReceiverStream::new(responses).map(Ok).chain(error)))
+    Ok(Box::pin(responses.chain(error)))
 }
 
 async fn send_changes(
     server: &Server,
     credentials: &Credentials,
     mut cursor: ChangeCursor,
-    to: &mpsc::Sender<FollowResponse>,
+    to: &mpsc::Sender<(FollowResponse, Permit)>,
 ) -> Result<(), Status> {
-    let send = |mut response: FollowResponse| async move {
+    let send = |mut response: FollowResponse, mut memory: Permit| async move {
+        memory.shrink_to(response.encoded_len() as u64);
         // The caller may have lost the root role since the stream started.
         server.permit_root(credentials).await.map_err(status)?;
         response.header = Some(header(server, server.reader().revision()));
-        to.send_timeout(response, MAX_STALL).await.map_err(|_| stalled())
+        to.send_timeout((response, memory), MAX_STALL)
+            .await
+            .map_err(|_| stalled())
     };
     let metrics = server.metrics();
     let archived = metrics
@@ -99,7 +105,8 @@ async fn send_changes(
         locations: metrics.archives.locations().into_iter().collect(),
         ..StreamStart::default()
     };
-    send(cursor.first_response(start)).await?;
+    let ticket = &credentials.ticket;
+    send(cursor.first_response(start), ticket.account().no_memory()).await?;
     let mut barrier_passed: Option<Instant> = None;
     let mut pin_moved = Instant::now();
     loop {
@@ -111,6 +118,11 @@ async fn send_changes(
             barrier_passed = Some(Instant::now());
         }
         let newest = server.reader().revision();
+        let memory = if cursor.position() < newest {
+            ticket.reserve_message().await.map_err(status)?
+        } else {
+            ticket.account().no_memory()
+        };
         let (response, took) = timed(|| cursor.next_response());
         let response = response.map_err(|error| read_error(server, error))?;
         if !cursor.is_behind_compaction() {
@@ -123,7 +135,7 @@ async fn send_changes(
             || response.auth.is_some()
             || response.complete_ms != 0
         {
-            send(response).await?;
+            send(response, memory).await?;
         }
         if cursor.position() >= newest {
             sleep(POLL_INTERVAL).await;

@@ -95,12 +95,6 @@ impl Api {
         Some(header(&self.server, self.server.reader().revision()))
     }
 
-    /// Waits for the memory of a response that is read in pages of about 1 MiB: one page as structs, and one
-    /// encoded. Larger values are an overdraft.
-    async fn reserve_page(&self, credentials: &Credentials) -> Result<(), Status> {
-        credentials.ticket.reserve_response(2 << 20).await.map_err(status)
-    }
-
     /// Completes a response header: the revision comes from the state machine, the rest from this member.
     fn complete(&self, given: Option<ResponseHeader>) -> Option<ResponseHeader> {
         Some(header(&self.server, given.map_or(0, |header| header.revision)))

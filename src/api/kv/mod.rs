@@ -408,7 +408,6 @@ impl Service for Api {
         if !request.serializable {
             self.server.barrier().wait_linearizable().await.map_err(status)?;
         }
-        self.reserve_page(&creds).await?;
         let chunks = self
             .server
             .read_as(

@@ -2,14 +2,14 @@
 //!
 //! Chunks are read as the client consumes them, off the thread that serves small requests.
 
-use futures::Stream;
+use futures::{Stream, TryStreamExt};
 use pontoon_proto::pb::etcdserverpb::RangeStreamResponse;
 use pontoon_store::state::RangeChunks;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::admission::{Resource, Ticket};
+use crate::admission::{Permit, Resource, Ticket};
 use crate::api::stall_timeout::{MAX_STALL, with_stall_timeout};
 use crate::api::{header, read_error, status};
 use crate::server::Server;
@@ -32,7 +32,7 @@ pub fn stream(
     let source = futures::stream::try_unfold(reader, ChunkReader::read);
     let (task, responses) = with_stall_timeout(source, MAX_STALL);
     long_work.spawn(task);
-    responses
+    responses.map_ok(|(response, _memory)| response)
 }
 
 struct ChunkReader {
@@ -44,7 +44,8 @@ struct ChunkReader {
 }
 
 impl ChunkReader {
-    async fn read(mut self) -> Result<Option<(RangeStreamResponse, Self)>, Status> {
+    async fn read(mut self) -> Result<Option<((RangeStreamResponse, Permit), Self)>, Status> {
+        let mut memory = self.ticket.reserve_message().await.map_err(status)?;
         let account = self.ticket.account();
         let slot = account.read_slot(Resource::Reads).await.map_err(status)?;
         let began = Instant::now();
@@ -55,11 +56,13 @@ impl ChunkReader {
         };
         // Only the last chunk has a header.
         chunk.header = chunk.header.map(|given| header(&self.server, given.revision));
-        self.bytes += chunk.encoded_len();
+        let len = chunk.encoded_len();
+        memory.shrink_to(len as u64);
+        self.bytes += len;
         if self.bytes > BULK_RESPONSE_BYTES {
             self.server.long_work().throttle().pause_task(took).await;
         }
         let range_response = Some(chunk);
-        Ok(Some((RangeStreamResponse { range_response }, self)))
+        Ok(Some(((RangeStreamResponse { range_response }, memory), self)))
     }
 }

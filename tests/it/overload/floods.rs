@@ -5,9 +5,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use http::Method;
 use pontoon::pb::etcdserverpb::LeaseKeepAliveRequest;
+use pontoon::pb::pontoon::client::FollowRequest;
 
 use super::bystander::{MAX_LATENCY, NO_SPACE};
-use super::call::{Call, Protocol};
+use super::call::{Call, Protocol, range_of};
 use super::flood::{Behavior, Flood, NONE_ENDED, Outcomes};
 use super::site::{Site, delete, fill};
 use crate::support::cluster::PATIENCE;
@@ -177,6 +178,30 @@ async fn unread_lists_of_small_keys_stay_within_memory() {
         ..Flood::of(100, list)
     };
     assert_eq!(site.withstand(unread.run(site.url(0))).await, NONE_ENDED);
+}
+
+/// Small keys take several times their encoded size while a message is read.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn unread_streams_of_messages_stay_within_memory() {
+    let follow = FollowRequest {
+        from_revision: 2,
+        ..FollowRequest::default()
+    };
+    for call in [
+        Call::grpc("/pontoon.client.History/Follow", &[follow]),
+        Call::grpc("/etcdserverpb.KV/RangeStream", &[range_of("data/")]),
+    ] {
+        let site = Site::start(1, 1024, 1280).await;
+        fill(&site.cluster.client(0), "data/", 150_000, 30).await;
+        let unread = Flood {
+            behavior: Behavior::Stall,
+            connections: 100,
+            ..Flood::of(600, call)
+        };
+        site.withstand(unread.run(site.url(0))).await;
+        site.await_permits_returned().await;
+    }
 }
 
 /// The member cannot estimate the duration of a connection's first read.
