@@ -126,6 +126,9 @@ messages! {
         own_ca_untrusted() =
             "the other side " ["does not trust the CA of the certificate"] " presented to it";
         own_certificate_refused() = "the other side " ["refused the certificate presented to it"];
+        own_name_refused() =
+            "the other side " ["refused the certificate presented to it"] " after the TLS handshake: \
+             check its log, and its peer-cert-allowed-cn and peer-cert-allowed-hostname";
         own_certificate_expired() = ["the certificate presented to the other side has expired"];
         no_common_version() = ["the two sides have no"] " TLS version in common";
         no_common_cipher_suite() = ["the two sides have no"] " cipher suite in common";

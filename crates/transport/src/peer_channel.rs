@@ -12,6 +12,8 @@
 
 use std::future::Future;
 use std::io;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -50,6 +52,14 @@ struct Connection {
     requests: RequestSender,
     /// The task that drives it.
     task: AbortHandle,
+    encrypted: Option<Arc<Encrypted>>,
+}
+
+/// A TLS connection. If it fails before its first response, the peer may have refused our certificate.
+struct Encrypted {
+    address: Address,
+    tls: Arc<ClientTls>,
+    has_responded: AtomicBool,
 }
 
 /// A channel to one URL. Cheap to clone.
@@ -160,9 +170,28 @@ impl Service<Request<Body>> for PeerChannel {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let attempt = self.connection();
         Box::pin(async move {
-            let mut requests = attempt.await.map_err(connect_error)?.requests;
+            let Connection {
+                mut requests,
+                encrypted,
+                ..
+            } = attempt.await.map_err(connect_error)?;
             let response = requests.send_request(request).await;
-            response.map_err(|error| Status::from_error(Box::new(error)))
+            let error = match response {
+                Ok(response) => {
+                    if let Some(encrypted) = encrypted {
+                        encrypted.has_responded.store(true, Relaxed);
+                    }
+                    return Ok(response);
+                }
+                Err(error) => error,
+            };
+            if let Some(encrypted) = encrypted.filter(|encrypted| !encrypted.has_responded.load(Relaxed))
+                && let Some(refusal) =
+                    Box::pin(tls::find_refusal(&encrypted.address, encrypted.tls.clone())).await
+            {
+                return Err(Status::from_error(Box::new(refusal)));
+            }
+            Err(Status::from_error(Box::new(error)))
         })
     }
 }
@@ -179,15 +208,26 @@ async fn connect(
     limit: Duration,
     ping_timeout: Duration,
 ) -> Result<Connection, Arc<io::Error>> {
-    let result = timeout(limit, dial(address.clone(), tls, ping_timeout)).await;
+    let result = timeout(limit, dial(address.clone(), tls.clone(), ping_timeout)).await;
     let (requests, connection) = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+    let encrypted = tls.filter(|_| address.is_encrypted).map(|tls| {
+        Arc::new(Encrypted {
+            address: address.clone(),
+            tls,
+            has_responded: AtomicBool::default(),
+        })
+    });
     let task = tokio::spawn(async move {
         if let Err(error) = connection.await {
             tracing::debug!(peer = %address, %error, "a peer connection failed");
         }
     });
     let task = task.abort_handle();
-    Ok(Connection { requests, task })
+    Ok(Connection {
+        requests,
+        task,
+        encrypted,
+    })
 }
 
 async fn dial(

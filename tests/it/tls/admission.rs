@@ -24,6 +24,49 @@ async fn await_rejected(url: &str, files: &Files) {
 }
 
 #[test(multi_thread)]
+#[ignore = "gate"]
+async fn member_reports_that_its_certificate_is_refused() {
+    let _machine = machine().await;
+    let dir = TempDir::new().unwrap();
+    let ours = Authority::new(dir.path(), "ours");
+    let foreign = Files {
+        ca: ours.ca(),
+        ..Authority::new(dir.path(), "theirs").sign("member")
+    };
+    let mut addresses = Addresses::choose(3);
+    addresses
+        .clients
+        .iter_mut()
+        .for_each(|url| *url = url.replace("https", "http"));
+    let mut flags = flags_of("peer-", &ours.sign("member"));
+    flags.push("--peer-cert-allowed-cn=member".to_string());
+    let _first = addresses.start(0, dir.path(), &flags);
+    let_in(&addresses.peers[0], ours.sign("member")).await;
+    for (at, files, reason) in [
+        (
+            1,
+            ours.sign("stranger"),
+            "refused the certificate presented to it",
+        ),
+        (
+            2,
+            foreign,
+            "does not trust the CA of the certificate presented to it",
+        ),
+    ] {
+        let member = addresses.start(at, dir.path(), &flags_of("peer-", &files));
+        let first_report = wait_for(PATIENCE, "a report", || async {
+            let log = std::fs::read_to_string(&member.1).unwrap();
+            log.lines()
+                .find(|line| line.contains("not yet in a cluster"))
+                .map(String::from)
+        });
+        let report = first_report.await;
+        assert!(report.contains(reason), "{report}");
+    }
+}
+
+#[test(multi_thread)]
 async fn revoked_certificate_is_rejected() {
     let _machine = machine().await;
     let dir = TempDir::new().unwrap();

@@ -49,6 +49,7 @@ pub use self::files::Files;
 use self::files::{Reloading, is_unset};
 use self::handshake_thread::HandshakeThread;
 pub use self::protocol::Protocol;
+pub(crate) use self::refusal::find_refusal;
 use self::refusal::with_plain_reason;
 pub use self::verifier::system_certificates;
 use self::verifier::{AnyCertificate, Verifier};

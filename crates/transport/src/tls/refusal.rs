@@ -1,10 +1,19 @@
-//! The reason for rejecting a certificate, passed through rustls to the log or the user.
+//! The reason for rejecting a certificate, passed through rustls to the log or the user, on either side.
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use pontoon_proto::message;
 use rustls::{CertificateError, OtherError};
+use tokio::io::AsyncReadExt;
+use tokio::time::timeout;
+
+use super::{ClientTls, dial_address};
+use crate::address::Address;
+
+/// A server that keeps a connection open for this long has accepted the certificate.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// rustls chooses the TLS alert by the variant, so its own variants are used where one fits.
 pub type Refusal = CertificateError;
@@ -34,4 +43,22 @@ pub fn with_plain_reason(error: io::Error) -> io::Error {
         }
         _ => error,
     }
+}
+
+/// Connects again, to find out whether a server refuses our certificate.
+///
+/// In TLS 1.3, the refusal arrives after the client's handshake has ended, and HTTP/2 reports only that the
+/// connection was closed. This connection sends nothing, so no reset can overtake the alert.
+pub async fn find_refusal(address: &Address, tls: Arc<ClientTls>) -> Option<io::Error> {
+    let refusal = async {
+        let mut stream = dial_address(address, Some(tls)).await.ok()?;
+        let error = stream.read_u8().await.err()?;
+        match error.kind() {
+            // A name is checked after the handshake, which leaves no way to send an alert.
+            io::ErrorKind::UnexpectedEof => Some(io::Error::other(message::own_name_refused())),
+            io::ErrorKind::InvalidData => Some(error),
+            _ => None,
+        }
+    };
+    timeout(REFUSAL_TIMEOUT, refusal).await.ok()?
 }
