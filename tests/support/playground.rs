@@ -52,7 +52,7 @@ impl Playground {
         while !playground.banner.contains("Ctrl-C stops the cluster") {
             assert!(Instant::now() < deadline, "no banner: {}", playground.banner);
             std::thread::sleep(Duration::from_millis(50));
-            playground.banner = std::fs::read_to_string(playground.dir.path().join("banner")).unwrap();
+            playground.banner = playground.output();
         }
         playground
     }
@@ -80,6 +80,11 @@ impl Playground {
     pub fn page(&self) -> &str {
         let mut lines = self.banner.lines().map(str::trim);
         lines.find(|line| line.contains("?token=")).unwrap()
+    }
+
+    /// Everything that it has printed.
+    pub fn output(&self) -> String {
+        std::fs::read_to_string(self.dir.path().join("banner")).unwrap()
     }
 
     /// The page's token.

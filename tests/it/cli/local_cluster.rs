@@ -2,6 +2,7 @@
 
 use std::process::{Command, Stdio};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::support::cluster::{BINARY, PATIENCE, machine};
@@ -178,4 +179,45 @@ async fn read_replicas_start_with_the_cluster() {
         [false, true, true]
     );
     assert_eq!(get(&playground.url(3), "/readyz").await.status, 200);
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn kill_announces_the_new_leader_and_a_link_to_a_survivor() {
+    let _machine = machine().await;
+    let playground = Playground::start();
+    let kill = async |member: u16| {
+        let before = playground.output().len();
+        let process =
+            std::fs::read_to_string(playground.data_dir().join(format!("node{member}.pid"))).unwrap();
+        kill_process(
+            Pid::from_raw(process.trim().parse().unwrap()).unwrap(),
+            Signal::KILL,
+        )
+        .unwrap();
+        wait_for(PATIENCE, "a link", || async {
+            Some(playground.output().split_off(before)).filter(|text| text.contains(playground.token()))
+        })
+        .await
+    };
+    let old = playground.leader().await;
+    let announced = kill(old).await;
+    assert!(
+        announced.contains(&format!("node{old} was killed.\nnode")),
+        "{announced}"
+    );
+    let new = (1..=3)
+        .find(|member| announced.contains(&format!("node{member} is the leader")))
+        .unwrap();
+    assert!(
+        new != old && announced.contains(&playground.url(new)),
+        "{announced}"
+    );
+
+    let announced = kill(new).await;
+    assert!(
+        announced.contains("no leader, so writes fail: 1 of 3 voters"),
+        "{announced}"
+    );
+    assert!(announced.contains(&playground.url(6 - old - new)), "{announced}");
 }

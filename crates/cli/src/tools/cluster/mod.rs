@@ -5,6 +5,7 @@
 //! web page and of other commands ([`control_server`], [`control_client`]). Only disk faults need the
 //! member's help (`cli/faulty_disk.rs`).
 
+mod announce;
 pub mod control_client;
 pub mod control_server;
 pub mod link_proxy;
@@ -14,11 +15,14 @@ pub mod playground;
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::value_parser;
+use futures::FutureExt;
+use futures::future::Fuse;
 use pontoon_client::Client;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use tokio::process::Child;
@@ -33,7 +37,6 @@ use crate::terminal::output;
 /// The default of `--data-dir`.
 pub const DATA_DIR: &str = "pontoon-cluster";
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-const LOG_TAIL_LINES: usize = 10;
 
 #[derive(clap::Args)]
 #[command(about = "Run a local cluster for evaluation and fault injection")]
@@ -125,16 +128,17 @@ async fn supervise(
             bail!("the cluster was not ready within {READY_TIMEOUT:?}: see the logs in {}", dir.display());
         },
         (index, status) = next_exit(children) => {
-            report_crash(&cluster.members[index], &status);
+            announce::exit(&cluster.members[index], status);
             bail!("a member did not start");
         }
     }
-    if let Err(failed) = output::write(welcome(cluster, dir).as_bytes()) {
+    if let Err(failed) = output::write(announce::welcome(cluster, dir).as_bytes()) {
         anyhow::ensure!(failed.code == 0, failed.message);
         // The reader has closed the pipe.
         return Ok(());
     }
     let mut any_stop_requested = false;
+    let mut announcement = Box::pin(Fuse::terminated());
     loop {
         let any_running = children.iter().any(Option::is_some);
         tokio::select! {
@@ -144,12 +148,14 @@ async fn supervise(
                 if cluster.members[index].mark_exited() {
                     any_stop_requested = true;
                 } else {
-                    report_crash(&cluster.members[index], &status);
+                    announce::exit(&cluster.members[index], status);
                 }
                 if children.iter().all(Option::is_none) && !any_stop_requested {
                     bail!("no member is left");
                 }
+                announcement.set(announce::survivors(cluster, &cluster.members[index]).fuse());
             }
+            () = &mut announcement => {}
             Some(index) = restarts.recv() => {
                 if children[index].is_none() {
                     children[index] = Some(cluster.spawn(index)?);
@@ -160,14 +166,14 @@ async fn supervise(
 }
 
 /// Waits until any of the running processes exits.
-async fn next_exit(children: &mut [Option<Child>]) -> (usize, String) {
+async fn next_exit(children: &mut [Option<Child>]) -> (usize, Option<ExitStatus>) {
     let running = children
         .iter_mut()
         .enumerate()
         .filter_map(|(index, child)| Some((index, child.as_mut()?)));
     let exits = running.map(|(index, child)| Box::pin(async move { (index, child.wait().await) }));
     let ((index, status), _, _) = futures::future::select_all(exits).await;
-    (index, status.map(|status| status.to_string()).unwrap_or_default())
+    (index, status.ok())
 }
 
 async fn wait_ready(members: &[Member]) {
@@ -191,60 +197,6 @@ async fn is_serving(endpoint: &str) -> bool {
         })
         .await
         .is_ok()
-}
-
-/// How to use the cluster.
-fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
-    let members = &cluster.members;
-    let count = members.len();
-    let width = members.iter().map(|member| member.name.len()).max().unwrap_or(0);
-    let line = |member: &Member| {
-        let process = member.state().1.unwrap_or(0);
-        format!(
-            "  {:width$}  clients 127.0.0.1:{:<5}  process {process}\n",
-            member.name, member.client_port
-        )
-    };
-    let each: String = members.iter().map(line).collect();
-    let ports = members
-        .iter()
-        .map(|member| format!("127.0.0.1:{}", member.client_port));
-    let ports: Vec<String> = ports.collect();
-    let first = &ports[0];
-    let last = &ports[count - 1];
-    let all = ports.join(",");
-    let page = members[0].client_url();
-    let token = &cluster.token;
-    let pid = members[0].pid.display();
-    let dir = dir.display();
-    format!(
-        "A cluster of {count} is ready. Its data and logs are in {dir}.\n\n\
-         {each}\n\
-         Monitor it and inject faults in a browser:\n  {page}/#/raft?token={token}\n\n\
-         In another terminal:\n  \
-         pontoon put hello world --endpoints {first}\n  \
-         pontoon get hello --endpoints {last}\n  \
-         pontoon endpoint status -w table --endpoints {all}\n  \
-         pontoon top --cluster {dir} --endpoints {all}\n  \
-         pontoon events --follow --endpoints {all}\n  \
-         kill -9 $(cat {pid})      crash one member; the others keep serving\n\n\
-         Ctrl-C stops the cluster; the same command restarts it.\n"
-    )
-}
-
-fn report_crash(member: &Member, status: &str) {
-    eprintln!(
-        "\n{} stopped ({status}). The end of its log, {}:",
-        member.name,
-        member.log.display()
-    );
-    let log = std::fs::read(&member.log).unwrap_or_default();
-    let log = String::from_utf8_lossy(&log);
-    let lines: Vec<&str> = log.lines().collect();
-    for line in &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..] {
-        eprintln!("  {line}");
-    }
-    eprintln!("The cluster keeps serving while it has a quorum. Restart the member on the web page.");
 }
 
 async fn stop_members(cluster: &LocalCluster, mut children: Vec<Option<Child>>) {
