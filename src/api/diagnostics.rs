@@ -35,7 +35,11 @@ impl Service for Api {
         let server = &self.server;
         let credentials = credentials(&request);
         let account = credentials.ticket.account();
-        let UsageRequest { prefix, limit } = request.into_inner();
+        let UsageRequest {
+            prefix,
+            limit,
+            by_next_byte,
+        } = request.into_inner();
         let limit = if limit == 0 {
             MAX_CHILDREN
         } else {
@@ -59,7 +63,8 @@ impl Service for Api {
             .readable_ranges(&caller.principal(), &prefix)
             .map_err(status)?;
 
-        let mut scan = UsageScan::new(view, prefix.len(), ranges, limit as usize, bytes as usize);
+        let mut scan = UsageScan::new(view, prefix.len(), ranges, limit as usize, bytes as usize)
+            .by_next_byte(by_next_byte);
         // Each step takes a turn, so that other reads pass, and a canceled call stops.
         loop {
             let step = async move { (scan.step(), scan, memory) };

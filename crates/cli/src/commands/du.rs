@@ -41,7 +41,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     let prefix = args.prefix.unwrap_or_default();
     let request = UsageRequest {
         prefix: prefix.clone(),
-        limit: 0,
+        ..UsageRequest::default()
     };
     let usage = context.client.usage(request).await;
     let usage = usage.map_err(|error| CommandError::of_extension(error, "du"))?;

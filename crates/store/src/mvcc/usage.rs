@@ -1,4 +1,4 @@
-//! Measures the children of a prefix: the keys that share their next path segment.
+//! Measures the children of a prefix: the keys that share their next path segment, or their next byte.
 //!
 //! The index has no value sizes, and reading values in key order would load a block for each version. So the
 //! scan lists a batch of versions from the index, sorts it by revision, and loads each block once per batch.
@@ -37,6 +37,7 @@ pub struct UsageScan {
 #[derive(Default)]
 struct Batch {
     prefix_len: usize,
+    by_next_byte: bool,
     children: Vec<KeyUsage>,
     /// The values whose sizes are missing from `children`.
     values: Vec<Value>,
@@ -76,6 +77,12 @@ impl UsageScan {
             total: KeyUsage::default(),
             child_count: 0,
         }
+    }
+
+    /// Groups the keys by their next byte instead, and names each group by its longest common prefix.
+    pub fn by_next_byte(mut self, is_enabled: bool) -> UsageScan {
+        self.batch.by_next_byte = is_enabled;
+        self
     }
 
     pub fn revision(&self) -> i64 {
@@ -194,6 +201,7 @@ impl UsageScan {
         self.largest.extend(children.drain(..).take(self.limit));
         self.batch = Batch {
             prefix_len: self.batch.prefix_len,
+            by_next_byte: self.batch.by_next_byte,
             children: Vec::from_iter(unfinished),
             ..Batch::default()
         };
@@ -204,10 +212,18 @@ impl Batch {
     /// Adds a version. `value` is its revision, unless it is a tombstone.
     fn add(&mut self, key: &[u8], value: Option<Revision>, is_newest: bool) {
         let rest = &key[self.prefix_len..key.len().min(self.prefix_len + MAX_NAME_BYTES)];
-        let name = rest
-            .split_inclusive(|byte| *byte == b'/')
-            .next()
-            .unwrap_or_default();
+        let name = match self.children.last_mut() {
+            Some(child) if self.by_next_byte && child.name.first() == rest.first() => {
+                let common = child.name.iter().zip(rest).take_while(|(a, b)| a == b).count();
+                child.name.truncate(common);
+                &rest[..common]
+            }
+            _ if self.by_next_byte => rest,
+            _ => rest
+                .split_inclusive(|byte| *byte == b'/')
+                .next()
+                .unwrap_or_default(),
+        };
         if self.children.last().is_none_or(|child| child.name != name) {
             self.bytes += size_of::<KeyUsage>() + name.len();
             self.children.push(KeyUsage {

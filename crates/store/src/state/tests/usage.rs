@@ -36,13 +36,31 @@ fn write(rng: &mut StdRng, model: &mut Model) -> Op {
     })
 }
 
-fn children(model: &Model) -> Vec<KeyUsage> {
+/// What the keys that start with `start` have in common, after `p/`.
+fn common_prefix<'a>(model: &'a Model, start: &str) -> &'a str {
+    let mut keys = model
+        .iter()
+        .filter(|(key, versions)| key.starts_with(start) && !versions.is_empty());
+    let (first, _) = keys.next().unwrap();
+    let last = keys.next_back().map_or(first, |(key, _)| key);
+    &first[2..first
+        .bytes()
+        .zip(last.bytes())
+        .take_while(|(a, b)| a == b)
+        .count()]
+}
+
+fn children(model: &Model, by_next_byte: bool) -> Vec<KeyUsage> {
     let mut children = BTreeMap::<&str, KeyUsage>::new();
     for (key, versions) in model
         .iter()
         .filter(|(key, versions)| key.starts_with("p/") && !versions.is_empty())
     {
-        let name = key[2..].split_inclusive('/').next().unwrap_or_default();
+        let name = if by_next_byte {
+            common_prefix(model, &key[..key.len().min(3)])
+        } else {
+            key[2..].split_inclusive('/').next().unwrap_or_default()
+        };
         let child = children.entry(name).or_default();
         let size = |value: &Option<usize>| (key.len() + value.unwrap_or(0)) as u64;
         child.name = name.to_string().into();
@@ -60,7 +78,12 @@ fn children(model: &Model) -> Vec<KeyUsage> {
 
 #[test]
 fn usage_matches_the_model_with_any_memory_and_during_writes() {
-    for (seed, memory, limit) in [(1, 0, 100), (2, 60_000, 5), (3, 1 << 20, 100)] {
+    for (seed, memory, limit, by_next_byte) in [
+        (1, 0, 100, false),
+        (2, 60_000, 5, false),
+        (3, 1 << 20, 100, false),
+        (4, 0, 100, true),
+    ] {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut member = Member::blank();
         let mut model = Model::new();
@@ -74,10 +97,11 @@ fn usage_matches_the_model_with_any_memory_and_during_writes() {
         }
         ops.extend((0..3000).map(|_| write(&mut rng, &mut model)));
         applied(&mut member, ops);
-        let mut expected = children(&model);
+        let mut expected = children(&model, by_next_byte);
 
         let ranges = vec![KeyRange::new(&"p/".into(), &"p0".into())];
-        let mut scan = UsageScan::new(member.state.reader().view(), 2, ranges, limit, memory);
+        let mut scan =
+            UsageScan::new(member.state.reader().view(), 2, ranges, limit, memory).by_next_byte(by_next_byte);
         let found = loop {
             applied(
                 &mut member,
