@@ -295,26 +295,24 @@ groups:
             reach the voters.
           runbook: docs/operating/troubleshooting.md#corrupt-or-diverged-data
 
-      # The archiver reports to one member at a time, and a restarted member reports 0, so take the maximum. The
-      # second condition keeps the alert quiet for a cluster without a registered location.
+      # The archiver reports to one member at a time, and a restarted member reports 0, so the best report counts.
       - alert: PontoonArchiveLag
         expr: >-
           max by (job) (pontoon_archived_revision{job=~"pontoon.*"})
-          < max by (job) (etcd_debugging_mvcc_current_revision{job=~"pontoon.*"} offset 1m)
-          and count by (job) (pontoon_archive_complete_timestamp_seconds{job=~"pontoon.*"})
+          < max by (job) (etcd_debugging_mvcc_current_revision{job=~"pontoon.*"})
+          and on (job) min by (job, location) (pontoon_archive_late{job=~"pontoon.*"}) == 1
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "The archive is more than a minute behind the cluster"
+          summary: "The archive is late, and lacks the newest writes"
           description: >-
             Newer writes cannot be restored, and a compaction will leave a gap. Check the archiver's log and
             `pontoon archive status LOCATION`.
           runbook: docs/operating/troubleshooting.md#archive-problems
 
-      # A member reports 0 for a location until an archiver confirms that it is restorable.
+      # A location is also late until an archiver confirms that it is restorable.
       - alert: PontoonArchiveIncomplete
-        expr: >-
-          time() - max by (job, location) (pontoon_archive_complete_timestamp_seconds{job=~"pontoon.*"}) > 120
+        expr: min by (job, location) (pontoon_archive_late{job=~"pontoon.*"}) == 1
         for: 3m
         labels: {severity: warning}
         annotations:

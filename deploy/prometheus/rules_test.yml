@@ -143,7 +143,7 @@ tests:
       - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100+10x80'}
       - {series: 'pontoon_archived_revision{job="pontoon", instance="n1"}', values: '95+10x20 0x60'}
       - {series: 'pontoon_archived_revision{job="pontoon", instance="n2"}', values: '0x28 385+10x51'}
-      - {series: 'pontoon_archive_complete_timestamp_seconds{job="pontoon", instance="n1", location="a"}', values: '0+15x80'}
+      - {series: 'pontoon_archive_late{job="pontoon", instance="n1", location="a"}', values: '0x80'}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 8m, exp_samples: []}
       - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 19m, exp_samples: []}
@@ -153,7 +153,7 @@ tests:
     input_series:
       - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100x80'}
       - {series: 'pontoon_archived_revision{job="pontoon", instance="n1"}', values: '100x80'}
-      - {series: 'pontoon_archive_complete_timestamp_seconds{job="pontoon", instance="n1", location="a"}', values: '0+15x80'}
+      - {series: 'pontoon_archive_late{job="pontoon", instance="n1", location="a"}', values: '0x80'}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 19m, exp_samples: []}
 
@@ -170,7 +170,7 @@ tests:
     input_series:
       - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100+10x80'}
       - {series: 'pontoon_archived_revision{job="pontoon", instance="n1"}', values: '95+10x20 295x29 0x30'}
-      - {series: 'pontoon_archive_complete_timestamp_seconds{job="pontoon", instance="n1", location="a"}', values: '0x80'}
+      - {series: 'pontoon_archive_late{job="pontoon", instance="n1", location="a"}', values: '0x22 1x57'}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 7m, exp_samples: []}
       - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 11m, exp_samples: [{labels: '{}', value: 1}]}
@@ -181,7 +181,7 @@ tests:
     input_series:
       - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100+10x80'}
       - {series: 'pontoon_archived_revision{job="pontoon", instance="n1"}', values: '0x80'}
-      - {series: 'pontoon_archive_complete_timestamp_seconds{job="pontoon", instance="n1", location="a"}', values: '0x40 stale'}
+      - {series: 'pontoon_archive_late{job="pontoon", instance="n1", location="a"}', values: '1x40 stale'}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname=~"PontoonArchive.*", alertstate="firing"})', eval_time: 9m, exp_samples: [{labels: '{}', value: 2}]}
       - {expr: 'count(ALERTS{alertname=~"PontoonArchive.*", alertstate="firing"})', eval_time: 12m, exp_samples: []}
@@ -190,12 +190,12 @@ tests:
     interval: 1m
     input_series:
       - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100+10x80'}
-      - {series: 'pontoon_archive_complete_timestamp_seconds{job="pontoon", instance="n1", location="good"}', values: '0+60x80'}
+      - {series: 'pontoon_archive_late{job="pontoon", instance="n1", location="good"}', values: '0x80'}
       - {series: 'pontoon_archive_base_age_seconds{job="pontoon", instance="n1", location="good"}', values: '0+60x80'}
       - {series: 'pontoon_archive_failures_total{job="pontoon", instance="n1", location="good"}', values: '0x50 3x29'}
       - {series: 'pontoon_archive_gaps{job="pontoon", instance="n1", location="good"}', values: '1x80'}
       - {series: 'pontoon_archive_damaged_files{job="pontoon", instance="n1", location="good"}', values: '0x80'}
-      - {series: 'pontoon_archive_complete_timestamp_seconds{job="pontoon", instance="n1", location="bad"}', values: '0+60x10 600x70'}
+      - {series: 'pontoon_archive_late{job="pontoon", instance="n1", location="bad"}', values: '0x10 1x70'}
       - {series: 'pontoon_archive_base_age_seconds{job="pontoon", instance="n1", location="bad"}', values: '180000+60x80'}
       - {series: 'pontoon_archive_failures_total{job="pontoon", instance="n1", location="bad"}', values: '0+1x80'}
       - {series: 'pontoon_archive_gaps{job="pontoon", instance="n1", location="bad"}', values: '0x20 1x59'}

@@ -20,11 +20,11 @@ use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
-use super::cluster_health::assess;
 use super::log_positions;
 use super::member_status::{MAX_JOURNAL_RECORDS, ReportStatus};
 use crate::journal::status::cluster::{ClusterSnapshot, MemberSnapshot, Verbatim};
 use crate::journal::status::failover;
+use crate::journal::status::health::assess;
 use crate::journal::status::member::MemberStatus;
 use crate::journal::{Id, Record};
 use crate::metrics::archives::hide_locations;
@@ -48,16 +48,10 @@ struct Inner {
     replica: Replica,
     others: Mutex<BTreeMap<u64, PeerObservation>>,
     /// Members with a poll in flight.
-    in_flight: Mutex<BTreeSet<u64>>,
+    in_flight: watch::Sender<BTreeSet<u64>>,
     permits: Arc<Semaphore>,
     subscribers: watch::Sender<usize>,
     closed: watch::Sender<bool>,
-}
-
-impl Inner {
-    fn in_flight(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.in_flight.lock().ignore_poison()
-    }
 }
 
 /// Marks a member as being polled. Dropping it clears the mark, even if the polling task is cancelled.
@@ -68,7 +62,7 @@ struct InFlightPoll {
 
 impl Drop for InFlightPoll {
     fn drop(&mut self) {
-        self.inner.in_flight().remove(&self.id);
+        self.inner.in_flight.send_modify(|ids| _ = ids.remove(&self.id));
     }
 }
 
@@ -76,6 +70,7 @@ impl Drop for InFlightPoll {
 #[derive(Default)]
 struct PeerObservation {
     figures: Option<(Verbatim<MemberStatus>, Instant)>,
+    poll_failed: bool,
     run: u64,
     after: u64,
     records: Records,
@@ -125,7 +120,7 @@ impl ClusterMonitor {
         let inner = Inner {
             replica,
             others: Mutex::default(),
-            in_flight: Mutex::default(),
+            in_flight: watch::Sender::default(),
             permits: Arc::new(Semaphore::new(MAX_SUBSCRIBERS)),
             subscribers: watch::channel(0).0,
             closed: watch::channel(false).0,
@@ -194,7 +189,7 @@ impl ClusterMonitor {
     /// `None` if a poll of this member is in flight already.
     fn begin_poll(&self, id: u64) -> Option<InFlightPoll> {
         let inner = self.inner.clone();
-        let is_new = inner.in_flight().insert(id);
+        let is_new = inner.in_flight.send_if_modified(|ids| ids.insert(id));
         is_new.then(|| InFlightPoll { inner, id })
     }
 
@@ -208,18 +203,27 @@ impl ClusterMonitor {
             .peers()
             .request_member_status(id, node, run, after, RESPONSE_TIMEOUT)
             .await;
+        let mut others = self.others();
+        let other = others.entry(id).or_default();
+        other.poll_failed = reply.is_err();
         if let Ok(reply) = reply {
-            self.others().entry(id).or_default().take(reply);
+            other.take(reply);
         }
     }
 
     /// Polls all members once, so that the next snapshot is complete.
     pub async fn poll_all(&self) {
         let nodes = self.other_nodes();
-        let polls = nodes
-            .iter()
-            .filter_map(|(id, node)| Some(self.poll_member(self.begin_poll(*id)?, node)));
-        futures::future::join_all(polls).await;
+        futures::future::join_all(nodes.iter().map(|(id, node)| self.await_poll(*id, node))).await;
+    }
+
+    async fn await_poll(&self, id: u64, node: &Node) {
+        if let Some(poll) = self.begin_poll(id) {
+            return self.poll_member(poll, node).await;
+        }
+        // Without the result of another caller's poll, the member would look unreachable.
+        let mut in_flight = self.inner.in_flight.subscribe();
+        let _ = tokio::time::timeout(RESPONSE_TIMEOUT, in_flight.wait_for(|ids| !ids.contains(&id))).await;
     }
 
     /// The archive locations that any member has reported.
@@ -253,6 +257,7 @@ impl ClusterMonitor {
                 read_replica: membership.is_read_replica(record.id),
                 here,
                 age_ms: age.map(|age| age.as_millis() as u64),
+                poll_failed: others.get(&record.id).is_some_and(|other| other.poll_failed),
                 figures,
             }
         };
@@ -270,10 +275,9 @@ impl ClusterMonitor {
             let kept = other.records.kept.iter();
             records.extend(kept.filter_map(|(_, record)| Some((Id(*id), record.as_ref()?))));
         }
-        let now = journal.now();
         ClusterSnapshot {
-            now,
-            health: assess(&members, now),
+            now: journal.now(),
+            health: assess(&members),
             leadership: Some(failover::analyze(records, &members)),
             members,
         }

@@ -15,12 +15,11 @@
 //! * [`maintenance`]: backups, automatic compaction, corruption checks
 //! * [`resources`]: the storage quota, full-disk handling, fsync latency, file descriptors
 //! * [`member_status`]: the state of this member, for the web page and the tools
-//! * [`cluster_monitor`]: the state of all members; [`cluster_health`]: a summary of that state
+//! * [`cluster_monitor`]: the state of all members
 //! * [`activity`]: the heaviest clients and the charts, across all members
 
 pub mod activity;
 pub mod auth;
-pub mod cluster_health;
 pub mod cluster_monitor;
 pub mod components;
 pub mod lessor;

@@ -13,6 +13,7 @@ use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::time::{Time, format_time};
 use pontoon_cli::terminal::{format, output};
 use pontoon_proto::pb::etcdserverpb::ResponseHeader;
+use pontoon_proto::status::health::is_archive_late;
 use serde_json::{Value, json};
 
 use super::{ReadArgs, failure, is_json, load, open, selector};
@@ -21,8 +22,6 @@ use super::{ReadArgs, failure, is_json, load, open, selector};
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A status is often polled, so it does not wait out a long outage of the bucket.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A current archive has a mark that is younger than this, or than three intervals.
-const MAX_MARK_AGE_MS: i64 = 15_000;
 
 struct Status<'a> {
     coverage: Coverage<'a>,
@@ -214,9 +213,7 @@ fn why_not_current(coverage: &Coverage<'_>, lag: Option<i64>, now_ms: i64) -> Op
         // An archiver of 0.2.0 leaves no other evidence.
         return (lag != Some(0)).then(|| "it has no mark; start an archiver of this version".to_string());
     };
-    let is_recent = |time_ms: i64| {
-        now_ms.saturating_sub(time_ms) <= MAX_MARK_AGE_MS.max(mark.interval_ms.saturating_mul(3))
-    };
+    let is_recent = |time_ms: i64| !is_archive_late(time_ms, mark.interval_ms, now_ms);
     let complete_ms = coverage.timeline.complete_ms();
     let is_valid = |time_ms: i64| is_recent(time_ms.saturating_add(mark.renewal_ms));
     let is_current = is_valid(mark.written_ms)

@@ -1,6 +1,7 @@
 //! Metrics that archivers report to this member.
 
 use super::text::MetricsText;
+use crate::journal::status::health::is_archive_late;
 use crate::journal::status::member::ArchiveStatus;
 
 /// An older report is from an archiver that has stopped, or that has moved to another member.
@@ -20,12 +21,19 @@ pub fn write(page: &mut MetricsText, archives: &[ArchiveStatus], now_ms: i64) {
             }
         }
     };
-    // This one outlives the archiver, so that an alert can fire after its failure.
+    // These two outlive the archiver, so that an alert can fire after its failure.
     family(
         "gauge",
         "pontoon_archive_complete_timestamp_seconds",
         "Unix time up to which the archive is complete and restorable, or 0, by location.",
         &|archive| Some(archive.complete_ms as f64 / 1000.0),
+    );
+    family(
+        "gauge",
+        "pontoon_archive_late",
+        "1 if the archive lacks more than the last 30 seconds plus two intervals, according to the last report to \
+         this member, by location.",
+        &|archive| Some(is_archive_late(archive.complete_ms, archive.interval_ms, now_ms).into()),
     );
     let if_recent = |archive: &ArchiveStatus, value: f64| (archive.age_ms < MAX_AGE_MS).then_some(value);
     family(

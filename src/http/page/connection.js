@@ -1,19 +1,22 @@
-// The connection that all views share. If its member fails, the page switches to another one.
+// The connection that all views share. If its member fails or loses its quorum, the page switches to another one.
 
 import { $, announce, el, setText, sync } from "./dom.js";
-import { Feed, GatewayClient } from "./feed.js";
+import { Feed, GatewayClient, withoutSlash } from "./feed.js";
 import { Model } from "./model.js";
-import { reportedProblems } from "./problems.js";
 
 const BANNER_DELAY_MS = 500;
+/** Most elections end sooner, and searches for a quorum are at least this far apart. */
+const SEARCH_DELAY_MS = 1000;
+const SEARCH_TIMEOUT_MS = 3000;
 
 export const feed = new Feed(location.origin);
 export const gateway = new GatewayClient(feed);
 export const model = new Model();
 
 let bannerTimer = null;
-/** Members that the page has left because of their current network problem. */
-const avoided = new Set();
+let isSearching = false;
+/** The member that the user has selected. The page stays with it even without a quorum. */
+let selected = null;
 
 feed.addEventListener("hello", ({ detail }) => {
   model.electionMs = detail.election_ms;
@@ -25,7 +28,7 @@ feed.addEventListener("members", ({ detail }) => {
   feed.addUrls(detail.members.flatMap((member) => member.urls));
   const here = detail.members.find((member) => member.here);
   drawMemberSelect(detail.members, here);
-  avoidIsolatedMember(detail, here);
+  if (detail.spare === null && feed.base !== selected) findQuorum(detail);
 });
 
 const firstSample = new Promise((resolve) => feed.addEventListener("members", resolve, { once: true }));
@@ -33,17 +36,22 @@ const firstSample = new Promise((resolve) => feed.addEventListener("members", re
 /** Resolves to the time by the member's clock, which stamps the changes. The browser's may be hours off. */
 export const clusterTime = () => firstSample.then(() => model.now());
 
-/** A member that cannot reach its peers cannot show them either, so the page tries another one, once. */
-function avoidIsolatedMember(sample, here) {
-  const problems = reportedProblems(sample);
-  if (problems.length === 0) avoided.clear();
-  const isIsolated = problems.some(
-    ({ member, problem }) => member === here?.id && ["outbound-blocked", "partitioned"].includes(problem),
-  );
-  if (!isIsolated || avoided.has(here.id) || sample.members.some((member) => member.alive && !member.here))
-    return;
-  avoided.add(here.id);
-  feed.switchTo(feed.bases[(feed.at + 1) % feed.bases.length]);
+/** A member without a quorum cannot tell a partition from an outage, so the page looks for one that has a quorum. */
+async function findQuorum(sample) {
+  if (isSearching) return;
+  isSearching = true;
+  await new Promise((resolve) => setTimeout(resolve, SEARCH_DELAY_MS));
+  const isNeeded = () => model.samples.at(-1).spare === null && feed.base !== selected;
+  const withQuorum = async (base) => {
+    const response = await fetch(`${base}/ui/state`, { signal: AbortSignal.timeout(SEARCH_TIMEOUT_MS) });
+    const { spare, members } = await response.json();
+    const isOurs = sample.members.some(({ id }) => id === members.find((member) => member.here).id);
+    return isOurs && spare !== null ? base : Promise.reject(new Error("no quorum"));
+  };
+  const others = isNeeded() ? feed.bases.filter((base) => base !== feed.base) : [];
+  const found = await Promise.any(others.map(withQuorum)).catch(() => null);
+  if (found && isNeeded()) feed.switchTo(found);
+  isSearching = false;
 }
 
 /** Lists the members that the page can connect to. */
@@ -59,7 +67,10 @@ function drawMemberSelect(all, here) {
     },
   );
 }
-$("through").addEventListener("change", (event) => feed.switchTo(event.target.value));
+$("through").addEventListener("change", (event) => {
+  selected = withoutSlash(event.target.value);
+  feed.switchTo(selected);
+});
 
 feed.addEventListener("journal", ({ detail }) => {
   model.addRecords(detail);

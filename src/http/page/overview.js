@@ -13,7 +13,7 @@ import {
   setChildren,
   setText,
 } from "./dom.js";
-import { DISCONNECTED, PAUSED, archives, assess, resolveArchives } from "./health.js";
+import { DISCONNECTED, PAUSED, archives, resolveArchives, verdict } from "./health.js";
 import { roleText } from "./members.js";
 import { Model } from "./model.js";
 import { RecentChanges } from "./recent-changes.js";
@@ -72,7 +72,7 @@ export class Overview {
     if (isPaused()) return drawHealth(PAUSED);
     if (!sample) return;
     // The header shows the verdict in every view.
-    drawHealth(this.model.now() - sample.now > DISCONNECTED_AFTER_MS ? DISCONNECTED : assess(sample));
+    drawHealth(this.model.now() - sample.now > DISCONNECTED_AFTER_MS ? DISCONNECTED : verdict(sample));
     if (!this.isShown) return;
     setChildren(
       $("member-rows"),
@@ -80,17 +80,16 @@ export class Overview {
     );
     setChildren($("space"), describeSpace(sample));
     setChildren($("archive"), describeArchives(archives(sample)));
-    setChildren($("last-failover"), describeFailover(this.model));
+    setChildren($("last-failover"), describeFailover(this.model, sample));
   }
 }
 
-function drawHealth({ level, label, summary, findings }) {
+function drawHealth({ level, label, summary, problems }) {
   for (const id of ["status", "health"]) $(id).dataset.level = level;
   for (const id of ["status", "verdict"]) setText($(id), label);
   setText($("verdict-says"), summary);
-  const item = ({ text, next, command }) =>
-    el("li", {}, el("strong", {}, text), note(next, " ", command && el("code", {}, command)));
-  setChildren($("findings"), findings.map(item));
+  const item = ({ found, next }) => el("li", {}, el("strong", {}, found), note(`Next: ${next}.`));
+  setChildren($("findings"), problems.map(item));
 }
 
 function memberRow(member, leader) {
@@ -123,20 +122,20 @@ function describeSpace(sample) {
   ];
 }
 
-function describeArchives(reports) {
-  if (reports.length === 0) {
+function describeArchives(findings) {
+  if (findings.length === 0) {
     return [
       figure("None reported"),
       note("To undo changes after compaction, start ", el("code", {}, "pontoon archive run"), "."),
     ];
   }
-  return reports.flatMap(({ location, problem, complete_ms: complete }) => [
-    problem ? figure("Needs attention", "warn") : figure("Up to date"),
-    note(`${location} ${problem ?? `is complete up to ${formatMoment(complete)}`}.`),
+  return findings.flatMap(({ verdict, found }) => [
+    verdict === "ok" ? figure("Up to date") : figure("Needs attention", "warn"),
+    note(`${found}.`),
   ]);
 }
 
-function describeFailover(model) {
+function describeFailover(model, sample) {
   const failover = model.lastFailover(Infinity);
   if (!failover) return [figure("None"), note("The running members have not recorded a failover.")];
   const { at, leader, cause, elected } = failover;
@@ -144,5 +143,6 @@ function describeFailover(model) {
   const outcome = elected
     ? `${model.name(elected.leader)} was elected after ${took}.`
     : "No leader has been elected since.";
-  return [figure(formatMoment(at)), note(`${model.name(leader)} ${cause}. ${outcome}`)];
+  const since = elected && sample.spare === null ? " No leader is reachable now." : "";
+  return [figure(formatMoment(at)), note(`${model.name(leader)} ${cause}. ${outcome}${since}`)];
 }

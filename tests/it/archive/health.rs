@@ -82,7 +82,7 @@ async fn status_fails_once_the_archiver_has_stopped() {
     let (_cluster, archive, archiver) = archived_member(&[]).await;
     succeeds(archive.command("status", &[])).await;
     drop(archiver);
-    let error = wait_for(PATIENCE, "the status to fail", || async {
+    let error = wait_for(2 * PATIENCE, "the status to fail", || async {
         let output = run(archive.command("status", &[])).await;
         (output.status.code() == Some(1)).then_some(output.stderr)
     });

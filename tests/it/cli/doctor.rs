@@ -13,7 +13,7 @@ use crate::support::playground::Playground;
 use crate::support::process::{free_port, wait_for};
 use crate::support::proxy::Link;
 
-fn pontoon(endpoints: &str, args: &[&str]) -> Output {
+pub(super) fn pontoon(endpoints: &str, args: &[&str]) -> Output {
     Command::new(BINARY)
         .args(args)
         .args(["--endpoints", endpoints])
@@ -208,13 +208,65 @@ async fn unreachable_advertised_url_is_named_as_the_cause() {
     let advertised = format!("http://127.0.0.1:{}", free_port());
     let cluster = Cluster::start_with(1, &["--advertise-client-urls", &advertised]).await;
     let (findings, code) = doctor(&cluster.members[0].client_url, &[]);
-    let (_, found, next) = &findings["reach"];
-    assert!(
-        found.contains(&format!("{advertised}: connection refused")),
-        "{found}"
-    );
+    let (verdict, found, next) = &findings["urls"];
+    assert!(verdict == "warn" && found.contains(&advertised), "{findings:#?}");
     assert!(next.contains("--advertise-client-urls"), "{next}");
-    assert_eq!(code, Some(1));
+    assert_eq!((&findings["quorum"].0[..], code), ("ok", Some(0)));
+}
+
+/// As inside a container of Docker Compose, where `localhost:2379` is the container's own member.
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn members_are_identified_by_id_instead_of_by_url() {
+    let mut cluster = Cluster::prepare(3, &[]).await;
+    let endpoint = cluster.members[1].client_url.clone();
+    let nowhere = || format!("http://127.0.0.1:{}", free_port());
+    let all = cluster.initial_cluster();
+    for (member, url) in [endpoint.clone(), nowhere(), nowhere()].iter().enumerate() {
+        cluster.set_bootstrap_flags(
+            member,
+            &["--initial-cluster", &all, "--advertise-client-urls", url],
+        );
+        cluster.spawn(member);
+    }
+    cluster.await_ready().await;
+    let await_quorum = async |found: &str| {
+        wait_for(PATIENCE, found, || async {
+            let (findings, code) = doctor(&endpoint, &[]);
+            (code == Some(0) && findings["quorum"].1.starts_with(found)).then_some(findings)
+        })
+        .await
+    };
+    await_quorum("3 of 3 voters are reachable").await;
+    cluster.kill(0);
+    let findings = await_quorum("2 of 3 voters are reachable").await;
+    assert_eq!(
+        findings["reach"].1,
+        format!("n1 is not responding ({endpoint} leads to n2)")
+    );
+    assert!(!findings["leader"].1.starts_with("n1"), "{findings:#?}");
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn only_a_prefix_with_a_large_share_is_named() {
+    type Key = fn(u32) -> String;
+    let cases: [(Key, &str); 3] = [
+        (|number| format!("session:{number}"), "session: retains"),
+        (|number| format!("app/user{number}"), "app/user retains"),
+        (|number| format!("{:x}-{number}", number % 16), "no prefix has"),
+    ];
+    for (key, expected) in cases {
+        let cluster = Cluster::start_with(1, &["--quota-backend-bytes=2MiB"]).await;
+        let mut client = cluster.client(0);
+        client.put("config/a", &"v".repeat(40_000)).await.unwrap();
+        let mut number = 0;
+        while client.put(&key(number), &"v".repeat(10_000)).await.is_ok() {
+            number += 1;
+        }
+        let (findings, _) = doctor(&cluster.members[0].client_url, &[]);
+        assert!(findings["largest"].1.starts_with(expected), "{findings:#?}");
+    }
 }
 
 #[test(multi_thread)]

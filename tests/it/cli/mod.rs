@@ -11,3 +11,4 @@ mod member_names;
 mod revert;
 mod revert_by_author;
 mod top;
+mod verdicts;

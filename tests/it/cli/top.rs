@@ -9,14 +9,14 @@ use crate::support::process::{kill_and_reap, wait_for};
 use crate::support::programs::require;
 
 /// A command that runs in a pseudo-terminal created by `script`.
-struct Terminal {
+pub(super) struct Terminal {
     child: Child,
     transcript: std::path::PathBuf,
 }
 
 impl Terminal {
     /// The terminal is tall enough that no event scrolls off the screen during a test.
-    fn start(command: &str, transcript: std::path::PathBuf) -> Terminal {
+    pub fn start(command: &str, transcript: std::path::PathBuf) -> Terminal {
         let child = Command::new(require("script"))
             .args(["-qfc", &format!("stty rows 200 cols 160; exec {command}")])
             .arg(&transcript)
@@ -27,13 +27,20 @@ impl Terminal {
         Terminal { child, transcript }
     }
 
+    /// The last complete screen, with its escape codes.
+    pub fn screen(&self) -> String {
+        let transcript = std::fs::read(&self.transcript).unwrap();
+        let transcript = String::from_utf8_lossy(&transcript);
+        transcript.rsplit("\x1b[H").nth(1).unwrap_or_default().to_string()
+    }
+
     fn press(&mut self, keys: &[u8]) {
         let stdin = self.child.stdin.as_mut().unwrap();
         stdin.write_all(keys).and_then(|()| stdin.flush()).unwrap();
     }
 
     /// Waits until `part` appears in the output after offset `from`. Returns the length of the output.
-    async fn await_output(&self, from: usize, part: &str) -> usize {
+    pub async fn await_output(&self, from: usize, part: &str) -> usize {
         wait_for(PATIENCE, part, || async {
             let bytes = std::fs::read(&self.transcript).unwrap_or_default();
             let text = String::from_utf8_lossy(bytes.get(from..)?).into_owned();

@@ -1,6 +1,8 @@
-//! Checks the Prometheus alerts against the troubleshooting page.
+//! Checks the Prometheus alerts against the troubleshooting page and the health checks.
 
 use std::path::Path;
+
+use pontoon_proto::status::health::{MAX_USED_PERCENT, MIN_CERTIFICATE_DAYS};
 
 use super::manual::has_section;
 
@@ -21,5 +23,24 @@ fn every_alert_points_to_a_troubleshooting_section() {
             has_section(&root.join(PAGE), section),
             "{name}: {PAGE} has no section {section}"
         );
+    }
+}
+
+#[test]
+fn alerts_have_the_thresholds_of_the_health_checks() {
+    let rules = include_str!("../../../deploy/prometheus/rules.yml");
+    let used = format!("> {}\n", MAX_USED_PERCENT as f64 / 100.0);
+    for (name, threshold) in [
+        ("PontoonQuotaNearlyUsed", used.as_str()),
+        ("PontoonMemoryShort", &used),
+        (
+            "PontoonCertificateExpires",
+            &format!("< {MIN_CERTIFICATE_DAYS} * 86400"),
+        ),
+        ("PontoonArchiveLag", "pontoon_archive_late"),
+        ("PontoonArchiveIncomplete", "pontoon_archive_late"),
+    ] {
+        let alert = rules.split("- alert: ").find(|alert| alert.starts_with(name));
+        assert!(alert.unwrap().contains(threshold), "{name} lacks {threshold}");
     }
 }

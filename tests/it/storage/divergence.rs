@@ -63,6 +63,14 @@ async fn edit_state(cluster: &mut Cluster, member: usize, to: Option<&str>) {
     engine.flush().unwrap();
 }
 
+/// Three members, of which the last one has another value and keeps serving.
+pub async fn cluster_with_a_diverged_member() -> Cluster {
+    let mut cluster = start(3, &["--on-divergence", "log"]).await;
+    edit_value(&mut cluster, 2).await;
+    cluster.restart(2).await;
+    cluster
+}
+
 /// Fails if the member returns anything else first.
 async fn assert_serves_good_value(cluster: &Cluster, member: usize) {
     let found = wait_for(PATIENCE, "a value", || async {

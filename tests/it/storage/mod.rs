@@ -2,7 +2,7 @@
 
 pub mod backup;
 mod copies;
-mod divergence;
+pub mod divergence;
 pub mod fixtures;
 mod log_damage;
 pub mod memory;
@@ -14,4 +14,4 @@ mod reclaim;
 mod repair;
 mod rollback;
 mod space;
-mod version_damage;
+pub mod version_damage;

@@ -53,6 +53,18 @@ fn cut_power(cluster: &mut Cluster, member: usize) {
     std::fs::remove_dir_all(cluster.members[member].own_path("state")).unwrap();
 }
 
+/// Three members, none of which can read the returned key.
+pub async fn cluster_with_a_lost_value() -> (Cluster, String) {
+    let mut cluster = start(3, &[]).await;
+    for member in 0..3 {
+        cut_power(&mut cluster, member);
+        damage(&cluster, member, &value(1));
+    }
+    (0..3).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
+    (cluster, key(1))
+}
+
 async fn assert_serves(cluster: &Cluster, member: usize, numbers: &[usize]) {
     cluster.await_serving(member).await;
     for number in numbers {

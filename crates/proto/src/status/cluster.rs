@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::event::Id;
+use super::health::ClusterHealth;
 use super::member::MemberStatus;
 
 /// A member whose status is older than this is considered down. `page/model.js` has the same limit.
@@ -48,6 +49,9 @@ pub struct MemberSnapshot {
     pub here: bool,
     /// Age of its status.
     pub age_ms: Option<u64>,
+    /// Whether the latest request for its status failed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub poll_failed: bool,
     /// Its status; `None` if it was never reached.
     pub figures: Option<Verbatim<MemberStatus>>,
 }
@@ -56,7 +60,15 @@ impl MemberSnapshot {
     /// The member's status, if it is running.
     pub fn running(&self) -> Option<&MemberStatus> {
         let is_recent = self.age_ms.is_some_and(|age| age < STALE_MS);
-        self.figures.as_deref().filter(|_| is_recent)
+        self.figures.as_deref().filter(|_| is_recent && !self.poll_failed)
+    }
+
+    /// Its name, or its ID before its first start.
+    pub fn label(&self) -> String {
+        match self.name.as_str() {
+            "" => format!("{:?}", self.id),
+            name => name.to_string(),
+        }
     }
 }
 
@@ -91,26 +103,6 @@ pub struct Election {
     pub leader: Id,
     pub term: u64,
     pub at: u64,
-}
-
-/// The health summary.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ClusterHealth {
-    /// The number of voter failures that the cluster can tolerate; `None` without a quorum.
-    pub spare: Option<usize>,
-    /// The active alarms, with explanations.
-    pub alarms: Vec<String>,
-    /// Early warnings, each about one member.
-    pub warnings: Vec<String>,
-}
-
-/// The start of a warning about a certificate, after the member's name.
-pub const CERTIFICATE_WARNING: &str = "its certificate";
-
-/// Whether one of [`ClusterHealth::warnings`] is about a certificate. Members send warnings as text.
-pub fn is_certificate_warning(warning: &str) -> bool {
-    warning.contains(&format!(": {CERTIFICATE_WARNING} "))
 }
 
 /// A value that keeps its JSON, so that a member relays the fields of a later version unchanged.

@@ -9,6 +9,7 @@ pub mod alarm;
 pub mod cluster;
 pub mod event;
 pub mod failover;
+pub mod health;
 pub mod member;
 
 /// Formats milliseconds since the Unix epoch as the time of day in UTC.

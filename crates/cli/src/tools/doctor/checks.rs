@@ -1,418 +1,210 @@
-//! Checks on the members' state.
+//! The shared verdict on the members' reports, and the checks that need a direct query.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use bytesize::ByteSize;
-use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::{AlarmType, StatusResponse};
-use pontoon_proto::status::alarm;
-use pontoon_proto::status::cluster::{MemberSnapshot, is_certificate_warning};
-use pontoon_proto::status::member::MemberStatus;
+use pontoon_proto::pb::etcdserverpb::StatusResponse;
+use pontoon_proto::status::cluster::MemberSnapshot;
+use pontoon_proto::status::health::{Check, Finding, MAX_USED_PERCENT, Verdict, assess};
 
-use super::cluster_view::{ClusterView, MemberView};
-use super::finding::Finding;
+use super::cluster_view::ClusterView;
 use super::machine::SYNC_FAILS_ABOVE;
-use super::{archives, capacity, health};
+use super::probe::{MemberMetrics, Probe};
 
 /// A larger clock skew breaks certificate validation and makes logs hard to compare. The protocol does not
 /// depend on clocks.
 const MAX_CLOCK_DIFFERENCE_S: i64 = 2;
 /// A busy member may be this far behind.
 const MAX_LAG_ENTRIES: u64 = 5000;
-const MAX_OPEN_FILES_PERCENT: u64 = 80;
 
 pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
-    let availability = [
-        reachability,
-        leader,
-        health::last_election,
-        health::serving,
-        health::read_replicas,
-    ];
-    let others = [
-        lag,
-        alarms,
-        mismatches,
-        damaged_versions,
-        repairs,
-        resources,
-        versions,
-        clocks,
-        disks,
-        files,
-    ];
-    let mut findings = vec![quorum(cluster)];
-    findings.extend(availability.iter().filter_map(|check| check(cluster)));
-    findings.extend(health::problems(cluster));
-    findings.extend(others.iter().filter_map(|check| check(cluster)));
-    findings.extend(capacity::check(cluster));
-    findings.extend(archives::check(cluster));
-    findings.extend(archives::check_restore(cluster));
+    let health = assess(&cluster.members);
+    let mut findings = health.findings;
+    for finding in &mut findings {
+        add_evidence(cluster, finding);
+    }
+    let election = cluster.last_election().map(|headline| match health.spare {
+        Some(_) => Finding::ok(Check::Election, headline),
+        None => Finding::ok(Check::Election, format!("the last that is known: {headline}")),
+    });
+    findings.extend(election);
+    let direct = [urls, lag, versions, clocks, disks, files];
+    findings.extend(direct.iter().filter_map(|check| check(cluster)));
     findings
 }
 
-fn reachable(cluster: &ClusterView) -> impl Iterator<Item = (&MemberView, &StatusResponse)> {
-    let members = cluster.members.iter();
-    members.filter_map(|member| Some((member, member.status.as_ref().ok()?)))
+fn add_evidence(cluster: &ClusterView, finding: &mut Finding) {
+    let member = cluster.members.iter().find(|it| Some(it.id) == finding.member);
+    match (finding.check, member) {
+        (Check::Reach, Some(member)) => {
+            let failures = url_failures(cluster, member).unwrap_or_default();
+            finding.found += &format!(" ({failures})");
+        }
+        (Check::Quorum, _) if !cluster.is_listed && finding.verdict != Verdict::Fail => {
+            let found = "the member list is not available, so only --endpoints were checked";
+            *finding = Finding::warn(Check::Quorum, found, "run pontoon member list to see the error");
+        }
+        _ => {}
+    }
 }
 
-/// `name: value` for each member, comma-separated.
-fn per_member<'a>(members: impl Iterator<Item = (&'a MemberView, String)>) -> String {
-    let values: Vec<String> = members
-        .map(|(member, value)| format!("{}: {value}", member.name))
-        .collect();
-    values.join(", ")
+/// Why a member is not reachable at its advertised URLs, or None if it is.
+fn url_failures(cluster: &ClusterView, member: &MemberSnapshot) -> Option<String> {
+    if cluster
+        .advertised(member)
+        .any(|probe| cluster.is_reached(member, probe))
+    {
+        return None;
+    }
+    let describe = |probe: &Probe| {
+        let other = cluster
+            .members
+            .iter()
+            .find(|other| cluster.is_reached(other, probe));
+        match (other, &probe.status) {
+            (Some(other), _) => format!("{} leads to {}", probe.url, other.label()),
+            (None, Ok(_)) => format!("{} leads to another cluster", probe.url),
+            (None, Err(error)) => error.message.clone(),
+        }
+    };
+    Some(match Vec::from_iter(cluster.advertised(member).map(describe)) {
+        none if none.is_empty() => "it has not started yet".to_string(),
+        failures => failures.join(", "),
+    })
 }
 
-fn quorum(cluster: &ClusterView) -> Finding {
-    let voters = cluster.members.iter().filter(|member| member.is_voter).count();
-    let voting = || reachable(cluster).filter(|(member, _)| member.is_voter);
-    // A partitioned member responds to clients, but does not count for the quorum.
-    let newest = voting().max_by_key(|(_, status)| (status.leader != 0, status.raft_term));
-    let leader = newest.map_or(0, |(_, status)| status.leader);
-    let partitioned: Vec<&str> = voting()
-        .filter(|(_, status)| leader != 0 && status.leader != leader)
-        .map(|(member, _)| member.name.as_str())
-        .collect();
-    let available = voting().count() - partitioned.len();
-    let majority = voters / 2 + 1;
-    let found = if partitioned.is_empty() {
-        format!("{available} of {voters} voters are reachable")
-    } else {
-        format!(
-            "{available} of {voters} voters are reachable and follow the leader, not {}",
-            partitioned.join(", ")
+/// In a container, this is expected, so it is only a warning.
+fn urls(cluster: &ClusterView) -> Option<Finding> {
+    let running = cluster.members.iter().filter(|member| member.running().is_some());
+    let failures = running.filter_map(|member| Some((member.label(), url_failures(cluster, member)?)));
+    let failures = per_member(failures);
+    (!failures.is_empty()).then(|| {
+        Finding::warn(
+            Check::Urls,
+            format!("running, but not reachable from here at the advertised URL: {failures}"),
+            "this is expected inside a container whose ports are published on the host. Otherwise correct \
+             --advertise-client-urls. To check clocks, versions and syncs of all members, list them in --endpoints",
         )
-    };
-    let reads = || cluster.members.iter().filter_map(|member| member.read.as_ref());
-    if !reads().any(Result::is_ok) {
-        let error = reads().find_map(|read| read.as_ref().err());
-        let api_error = error.and_then(|error| error.api_error);
-        let error = error.map_or("no voter is reachable", |error| &error.message);
-        let next = if available < majority {
-            format!(
-                "start {} more: {majority} are needed; if their disks are permanently lost, \
-                 see pontoon recover --help",
-                majority - available
-            )
-        } else if api_error == Some(Error::Corrupt) {
-            "the CORRUPT alarm blocks all reads: see the alarms check".to_string()
-        } else {
-            "check the members' logs: they are running but have no quorum, so they may be \
-             unable to reach each other's peer URLs"
-                .to_string()
-        };
-        return Finding::fail("quorum", format!("{found}, and none can read: {error}"), next);
-    }
-    if !cluster.is_listed {
-        let next = "run pontoon member list to see the error";
-        return Finding::warn(
-            "quorum",
-            format!("{found}; the member list is not available"),
-            next,
-        );
-    }
-    match available.saturating_sub(majority) {
-        0 if voters == 1 => Finding::ok(
-            "quorum",
-            format!("{found}; a single member cannot tolerate a failure"),
-        ),
-        0 => Finding::warn(
-            "quorum",
-            format!("{found}; one more failure loses quorum"),
-            "restart the other members, or grow the cluster to an odd size of at least three",
-        ),
-        spare => Finding::ok(
-            "quorum",
-            format!("{found}, reads are served; fault tolerance: {spare}"),
-        ),
-    }
+    })
 }
 
-fn reachability(cluster: &ClusterView) -> Option<Finding> {
-    let unreachable: Vec<&MemberView> = cluster
-        .members
-        .iter()
-        .filter(|member| member.status.is_err())
-        .collect();
-    if unreachable.is_empty() {
-        return Some(Finding::ok(
-            "reach",
-            format!("all {} members are reachable", cluster.members.len()),
-        ));
-    }
-    let error = |member: &&MemberView| {
-        let error = member.status.as_ref().err().map_or("", |error| &error.message);
-        format!("{} ({}): {error}", member.name, member.urls.join(","))
-    };
-    Some(Finding::warn(
-        "reach",
-        unreachable.iter().map(error).collect::<Vec<_>>().join("; "),
-        "start them or check their logs; if they are running, check their --advertise-client-urls; \
-         remove a permanently lost member with pontoon member remove",
-    ))
+/// `name: value` for each member.
+fn per_member(members: impl Iterator<Item = (String, String)>) -> String {
+    Vec::from_iter(members.map(|(name, value)| format!("{name}: {value}"))).join(", ")
 }
 
-fn leader(cluster: &ClusterView) -> Option<Finding> {
-    // Another check reports read replicas without a leader.
-    let relevant = || reachable(cluster).filter(|(member, _)| !member.is_read_replica);
-    let leaders: BTreeSet<u64> = relevant().map(|(_, status)| status.leader).collect();
-    let name = |id: u64| {
-        if id == 0 {
-            return "none".to_string();
-        }
-        let is_leader = |status: &StatusResponse| {
-            status
-                .header
-                .as_ref()
-                .is_some_and(|header| header.member_id == id)
-        };
-        let found = reachable(cluster).find(|(_, status)| is_leader(status));
-        found.map_or(format!("{id:x}"), |(member, _)| member.name.clone())
-    };
-    let leaders_seen = || per_member(relevant().map(|(member, status)| (member, name(status.leader))));
-    match leaders.first() {
-        Some(0) => Some(Finding::fail(
-            "leader",
-            format!("some members have no leader: {}", leaders_seen()),
-            "check that a majority is running and can reach each other's peer URLs \
-             (pontoon member list)",
-        )),
-        Some(only) if leaders.len() == 1 => {
-            let term = reachable(cluster)
-                .map(|(_, status)| status.raft_term)
-                .max()
-                .unwrap_or(0);
-            Some(Finding::ok(
-                "leader",
-                format!("{} is the leader in term {term}", name(*only)),
-            ))
-        }
-        _ => Some(Finding::warn(
-            "leader",
-            format!("members report different leaders: {}", leaders_seen()),
-            "retry in a few seconds; if this persists, check for a network partition",
-        )),
-    }
+/// The name and value of each member that exports a metric.
+fn metric<T>(cluster: &ClusterView, value: fn(&MemberMetrics) -> Option<T>) -> Option<Vec<(String, T)>> {
+    let values = cluster
+        .reachable()
+        .filter_map(|(name, probe, _)| Some((name, value(&probe.metrics)?)));
+    Some(Vec::from_iter(values)).filter(|values| !values.is_empty())
 }
 
 fn lag(cluster: &ClusterView) -> Option<Finding> {
-    let applied = |status: &StatusResponse| status.raft_applied_index;
-    let most = reachable(cluster).map(|(_, status)| applied(status)).max()?;
-    let behind: Vec<(&MemberView, String)> = reachable(cluster)
-        .map(|(member, status)| (member, most - applied(status)))
-        .filter(|(_, behind)| *behind > MAX_LAG_ENTRIES)
-        .map(|(member, behind)| (member, format!("{behind} entries behind")))
-        .collect();
+    let applied = || {
+        cluster
+            .reachable()
+            .map(|(name, _, status)| (name, status.raft_applied_index))
+    };
+    let most = applied().map(|(_, index)| index).max()?;
+    let behind = applied().filter(|(_, index)| most - index > MAX_LAG_ENTRIES);
+    let behind = per_member(behind.map(|(name, index)| (name, format!("{} entries behind", most - index))));
     Some(if behind.is_empty() {
         Finding::ok(
-            "lag",
+            Check::Lag,
             format!("no member is more than {MAX_LAG_ENTRIES} entries behind"),
         )
     } else {
         Finding::warn(
-            "lag",
-            per_member(behind.into_iter()),
+            Check::Lag,
+            behind,
             "it may be catching up: run this again; if it stays behind, its disk or its network is too slow",
         )
     })
 }
 
-fn alarms(cluster: &ClusterView) -> Option<Finding> {
-    // Another check reports members without a leader.
-    let errors: BTreeSet<&String> = reachable(cluster)
-        .flat_map(|(_, status)| &status.errors)
-        .filter(|error| Error::parse(error) != Some(Error::NoLeader))
-        .collect();
-    if errors.is_empty() {
-        return Some(Finding::ok("alarms", "none"));
-    }
-    let found = errors
-        .iter()
-        .map(|error| error.as_str())
-        .collect::<Vec<_>>()
-        .join("; ");
-    let is_active = |kind| errors.iter().any(|error| alarm::parse(error) == Some(kind));
-    if is_active(AlarmType::Nospace) {
-        let next = "writes are refused: enlarge the quota or the disk, or delete keys and compact. A running \
-                    member clears its own alarm below 90% of the quota; any other needs pontoon alarm disarm; \
-                    see pontoon explain no-space";
-        return Some(Finding::fail("alarms", found, next).with_compaction_warning());
-    }
-    let next = if is_active(AlarmType::Corrupt) {
-        "the members' data differed: start all voters, and once no data check fails, run pontoon alarm disarm; \
-         see pontoon explain corrupt"
-    } else {
-        "see the members' logs"
-    };
-    Some(Finding::fail("alarms", found, next))
-}
-
-/// Joins the descriptions that members report in one field of their status.
-fn reported(cluster: &ClusterView, field: fn(&MemberStatus) -> &Option<String>) -> Option<String> {
-    let describe = |member: &MemberSnapshot| {
-        let text = field(member.figures.as_ref()?).as_ref()?;
-        Some(format!("{}: {text}", member.name))
-    };
-    let found: Vec<String> = cluster
-        .state
-        .as_ref()?
-        .members
-        .iter()
-        .filter_map(describe)
-        .collect();
-    (!found.is_empty()).then(|| found.join("; "))
-}
-
-fn mismatches(cluster: &ClusterView) -> Option<Finding> {
-    let found = reported(cluster, |status| &status.mismatch)?;
-    let next = "start all voters, so that a majority can decide; see pontoon explain corrupt";
-    Some(Finding::fail("data", found, next))
-}
-
-fn damaged_versions(cluster: &ClusterView) -> Option<Finding> {
-    let found = reported(cluster, |status| &status.damaged)?;
-    let next = "these versions cannot be read: start all members, as one may have a copy; if none has, \
-                overwrite or delete each key, and compact. The member's log names the keys";
-    Some(Finding::fail("damage", found, next).with_compaction_warning())
-}
-
-fn repairs(cluster: &ClusterView) -> Option<Finding> {
-    let found = reported(cluster, |status| &status.repair)?;
-    let next = "check that member's disk and memory; a restart clears this warning";
-    Some(Finding::warn("repair", found, next))
-}
-
-/// Disk space and certificate expiry. The member applies the thresholds.
-fn resources(cluster: &ClusterView) -> Option<Finding> {
-    let state = cluster.state.as_ref()?;
-    let warnings = &state.health.warnings;
-    if !warnings.is_empty() {
-        return Some(resource_warning(warnings));
-    }
-    let members = state.members.iter().filter_map(|member| {
-        let status = member.figures.as_ref()?;
-        Some(format!(
-            "{}: {} of data, {} of free disk space",
-            member.name,
-            ByteSize(status.bytes),
-            ByteSize(status.resources.free_disk?)
-        ))
-    });
-    let found: Vec<String> = members.collect();
-    (!found.is_empty()).then(|| Finding::ok("space", found.join(", ")))
-}
-
-fn resource_warning(warnings: &[String]) -> Finding {
-    let is_certificate = |warning: &String| is_certificate_warning(warning);
-    let is_short_of_space = !warnings.iter().all(is_certificate);
-    let mut next = Vec::new();
-    if warnings.iter().any(is_certificate) {
-        next.push("to renew a certificate, replace its file, which is reloaded automatically");
-    }
-    if is_short_of_space {
-        next.push("raise --quota-backend-bytes, free disk space, or compact (--auto-compaction-retention)");
-    }
-    let finding = Finding::warn("space", warnings.join("; "), next.join("; "));
-    if is_short_of_space {
-        finding.with_compaction_warning()
-    } else {
-        finding
-    }
-}
-
 fn versions(cluster: &ClusterView) -> Option<Finding> {
-    let version = |member: &MemberView, status: &StatusResponse| match &member.metrics.version {
-        Some(version) => format!("pontoon {version}"),
-        None => format!("etcd {}", status.version),
+    let version = |(name, probe, status): (String, &Probe, &StatusResponse)| match &probe.metrics.version {
+        Some(version) => (name, format!("pontoon {version}")),
+        None => (name, format!("etcd {}", status.version)),
     };
-    let all: BTreeMap<String, usize> =
-        reachable(cluster).fold(BTreeMap::new(), |mut all, (member, status)| {
-            *all.entry(version(member, status)).or_default() += 1;
-            all
-        });
-    let only = all.keys().next()?;
-    let level = match reachable(cluster).map(|(_, status)| status.feature_level).min()? {
+    let all = BTreeSet::from_iter(cluster.reachable().map(|member| version(member).1));
+    if all.len() > 1 {
+        return Some(Finding::warn(
+            Check::Versions,
+            per_member(cluster.reachable().map(version)),
+            "finish the upgrade, one member at a time: mixed versions are meant for upgrades only",
+        ));
+    }
+    let level = match cluster
+        .reachable()
+        .map(|(.., status)| status.feature_level)
+        .min()?
+    {
         0 => String::new(),
         level => format!(", feature level {level}"),
     };
-    Some(match all.len() {
-        1 => Finding::ok("versions", format!("all run {only}{level}")),
-        _ => Finding::warn(
-            "versions",
-            per_member(reachable(cluster).map(|(member, status)| (member, version(member, status)))),
-            "finish the upgrade, one member at a time: mixed versions are meant for upgrades only",
-        ),
-    })
+    let who = if cluster.reachable().count() == cluster.members.len() {
+        "all"
+    } else {
+        "the queried members"
+    };
+    Some(Finding::ok(
+        Check::Versions,
+        format!("{who} run {}{level}", all.first()?),
+    ))
 }
 
 fn clocks(cluster: &ClusterView) -> Option<Finding> {
-    let ahead = || reachable(cluster).filter_map(|(member, _)| Some((member, member.metrics.clock_ahead_s?)));
-    let most = ahead().map(|(_, ahead)| ahead).max()?;
-    let least = ahead().map(|(_, ahead)| ahead).min()?;
-    Some(
-        if !(most - least > MAX_CLOCK_DIFFERENCE_S
-            || most > MAX_CLOCK_DIFFERENCE_S
-            || least < -MAX_CLOCK_DIFFERENCE_S)
-        {
-            Finding::ok(
-                "clocks",
-                format!("within {MAX_CLOCK_DIFFERENCE_S} seconds of each other and of this machine's"),
-            )
-        } else {
-            Finding::warn(
-                "clocks",
-                per_member(
-                    ahead().map(|(member, ahead)| (member, format!("{ahead:+} s from the local clock"))),
-                ),
-                "run chrony or ntpd on each member: data is safe, but certificate and token expiry depend \
-                 on the clock",
-            )
-        },
-    )
+    let ahead = metric(cluster, |metrics| metrics.clock_ahead_s)?;
+    // The local clock is 0 seconds ahead.
+    let all = || ahead.iter().map(|(_, seconds)| *seconds).chain([0]);
+    Some(if all().max()? - all().min()? <= MAX_CLOCK_DIFFERENCE_S {
+        let found = format!("within {MAX_CLOCK_DIFFERENCE_S} seconds of each other and of this machine's");
+        Finding::ok(Check::Clocks, found)
+    } else {
+        let describe = |(name, seconds)| (name, format!("{seconds:+} s from the local clock"));
+        Finding::warn(
+            Check::Clocks,
+            per_member(ahead.into_iter().map(describe)),
+            "run chrony or ntpd on each member: data is safe, but certificate and token expiry depend on the clock",
+        )
+    })
 }
 
 fn disks(cluster: &ClusterView) -> Option<Finding> {
-    let syncs = || reachable(cluster).filter_map(|(member, _)| Some((member, member.metrics.fsync_p99_s?)));
-    let slowest = syncs()
-        .map(|(_, fsync_p99_s)| fsync_p99_s)
-        .fold(None, |most: Option<f64>, fsync_p99_s| {
-            Some(most.map_or(fsync_p99_s, |most| most.max(fsync_p99_s)))
-        })?;
-    let times =
-        per_member(syncs().map(|(member, fsync_p99_s)| (member, format!("up to {} ms", fsync_p99_s * 1e3))));
+    let syncs = metric(cluster, |metrics| metrics.fsync_p99_s)?;
+    let is_slow = syncs
+        .iter()
+        .any(|(_, p99_s)| *p99_s > SYNC_FAILS_ABOVE.as_secs_f64());
+    let times = per_member(
+        syncs
+            .into_iter()
+            .map(|(name, p99_s)| (name, format!("up to {} ms", p99_s * 1e3))),
+    );
     let found = format!("WAL fsync p99, {times}");
-    Some(if slowest <= SYNC_FAILS_ABOVE.as_secs_f64() {
-        Finding::ok("syncs", found)
-    } else {
+    Some(if is_slow {
         Finding::warn(
-            "syncs",
+            Check::Syncs,
             found,
-            "every write waits for an fsync: run pontoon doctor --data-dir DIR on that machine to measure \
-             its disk",
+            "every write waits for an fsync: run pontoon doctor --data-dir DIR on that machine to measure its disk",
         )
+    } else {
+        Finding::ok(Check::Syncs, found)
     })
 }
 
 fn files(cluster: &ClusterView) -> Option<Finding> {
-    let files = || reachable(cluster).filter_map(|(member, _)| Some((member, member.metrics.open_files?)));
-    files().next()?;
-    let near: Vec<(&MemberView, String)> = files()
-        .filter(|(_, (used, most))| used * 100 > most * MAX_OPEN_FILES_PERCENT)
-        .map(|(member, (used, most))| (member, format!("{used} of {most}")))
-        .collect();
+    let files = metric(cluster, |metrics| metrics.open_files)?.into_iter();
+    let near = files.filter(|(_, (used, most))| used * 100 > most * MAX_USED_PERCENT);
+    let near = per_member(near.map(|(name, (used, most))| (name, format!("{used} of {most}"))));
     Some(if near.is_empty() {
-        Finding::ok(
-            "open",
-            format!("no member uses more than {MAX_OPEN_FILES_PERCENT}% of its file descriptor limit"),
-        )
+        let found = format!("no member uses more than {MAX_USED_PERCENT}% of its file descriptor limit");
+        Finding::ok(Check::Open, found)
     } else {
         Finding::warn(
-            "open",
-            format!(
-                "close to the file descriptor limit: {}",
-                per_member(near.into_iter())
-            ),
+            Check::Open,
+            format!("close to the file descriptor limit: {near}"),
             "raise the limit (LimitNOFILE=65536), or find the clients that leak connections",
         )
     })
@@ -421,226 +213,133 @@ fn files(cluster: &ClusterView) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use pontoon_proto::pb::etcdserverpb::ResponseHeader;
+    use pontoon_proto::status::event::Id;
+    use serde_json::json;
 
-    use super::super::cluster_view::MemberMetrics;
-    use super::super::finding::Verdict;
     use super::*;
     use crate::terminal::error::CommandError;
 
-    fn member(name: &str, id: u64) -> MemberView {
-        MemberView {
-            name: name.to_string(),
-            is_voter: true,
-            is_read_replica: false,
-            urls: vec![format!("http://{name}:2379")],
-            status: Ok(StatusResponse {
-                header: Some(ResponseHeader {
-                    member_id: id,
-                    ..ResponseHeader::default()
-                }),
-                version: "3.5.24".to_string(),
-                leader: 1,
-                raft_term: 4,
-                raft_applied_index: 9000,
-                ..StatusResponse::default()
+    const NAMES: [&str; 3] = ["a", "b", "c"];
+
+    fn probe(url: &str, member_id: u64) -> Probe {
+        let status = StatusResponse {
+            header: Some(ResponseHeader {
+                cluster_id: 7,
+                member_id,
+                ..ResponseHeader::default()
             }),
-            metrics: MemberMetrics {
-                clock_ahead_s: Some(0),
-                version: Some("0.1.0".to_string()),
-                open_files: Some((100, 1000)),
-                fsync_p99_s: Some(0.002),
-            },
-            read: Some(Ok(())),
-            state: None,
-            journal: BTreeMap::new(),
-        }
+            leader: 1,
+            raft_term: 4,
+            raft_applied_index: 9000,
+            ..StatusResponse::default()
+        };
+        let mut probe = Probe::new(url, Ok(status));
+        probe.read = Some(Ok(()));
+        probe.metrics = MemberMetrics {
+            clock_ahead_s: Some(0),
+            version: Some("0.1.0".to_string()),
+            open_files: Some((100, 1000)),
+            fsync_p99_s: Some(0.002),
+        };
+        probe
     }
 
-    fn healthy_cluster() -> ClusterView {
-        ClusterView {
-            members: vec![member("a", 1), member("b", 2), member("c", 3)],
+    /// The problems of three members, each of which advertises its name as its URL.
+    fn problems(inject: impl FnOnce(&mut [Probe])) -> Vec<String> {
+        let member = |(id, name): (u64, &str)| MemberSnapshot {
+            id: Id(id),
+            name: name.to_string(),
+            urls: vec![name.to_string()],
+            voter: true,
+            ..MemberSnapshot::default()
+        };
+        let mut cluster = ClusterView {
+            members: (1..).zip(NAMES).map(member).collect(),
             is_listed: true,
-            last_election: None,
-            state: None,
-        }
-    }
-
-    #[test]
-    fn resource_advice_matches_the_warnings() {
-        let quota = resource_warning(&["a: 81% of the quota is used".to_string()]).next;
-        assert!(
-            quota.contains("undo") && !quota.contains("certificate"),
-            "{quota}"
-        );
-        let expiry = resource_warning(&["a: its certificate has expired".to_string()]).next;
-        assert!(
-            expiry.contains("renew") && !expiry.contains("compact"),
-            "{expiry}"
-        );
-    }
-
-    fn problems(cluster: &ClusterView) -> Vec<(&'static str, Verdict, String)> {
-        let findings = run_all(cluster);
-        let problems = findings
+            cluster_id: Some(7),
+            probes: (1..).zip(NAMES).map(|(id, url)| probe(url, id)).collect(),
+        };
+        inject(&mut cluster.probes);
+        cluster.add_reports();
+        let problems = run_all(&cluster)
             .into_iter()
-            .filter(|finding| finding.verdict != Verdict::Ok);
+            .filter(|it| it.verdict != Verdict::Ok);
         problems
-            .map(|finding| {
-                assert!(!finding.next.is_empty(), "{finding:?}");
-                (finding.check, finding.verdict, finding.found)
-            })
+            .map(|it| format!("{} {}: {}", it.verdict, it.check, it.found))
             .collect()
     }
 
-    fn status(cluster: &mut ClusterView, member: usize) -> &mut StatusResponse {
-        cluster.members[member].status.as_mut().unwrap()
-    }
-
-    #[test]
-    fn healthy_cluster_has_no_problems() {
-        assert_eq!(problems(&healthy_cluster()), []);
+    fn status(probe: &mut Probe) -> &mut StatusResponse {
+        probe.status.as_mut().unwrap()
     }
 
     #[test]
     fn each_problem_is_found_by_one_check() {
-        type InjectProblem = fn(&mut ClusterView);
-        let cases: [(&str, Verdict, &str, InjectProblem); 7] = [
-            ("space", Verdict::Warn, "a: 90 % of the quota", |cluster| {
-                let state = serde_json::json!({"warnings": ["a: 90 % of the quota is used"]});
-                cluster.state = serde_json::from_value(state).unwrap();
+        type Inject = fn(&mut [Probe]);
+        let cases: [(&str, Inject); 6] = [
+            ("warn lag: c: 8999 entries behind", |it| {
+                status(&mut it[2]).raft_applied_index = 1
             }),
-            ("lag", Verdict::Warn, "c: 8999 entries behind", |cluster| {
-                status(cluster, 2).raft_applied_index = 1
+            ("fail alarms: NOSPACE", |it| {
+                status(&mut it[0]).errors.push("memberID:1 alarm:NOSPACE ".into())
             }),
-            ("alarms", Verdict::Fail, "NOSPACE", |cluster| {
-                status(cluster, 0).errors = vec!["memberID:1 alarm:NOSPACE ".to_string()];
+            ("b: pontoon 0.2.0", |it| {
+                it[1].metrics.version = Some("0.2.0".into())
             }),
-            ("versions", Verdict::Warn, "b: pontoon 0.2.0", |cluster| {
-                cluster.members[1].metrics.version = Some("0.2.0".to_string());
+            ("c: -9 s from the local clock", |it| {
+                it[2].metrics.clock_ahead_s = Some(-9)
             }),
-            (
-                "clocks",
-                Verdict::Warn,
-                "c: -9 s from the local clock",
-                |cluster| cluster.members[2].metrics.clock_ahead_s = Some(-9),
-            ),
-            ("syncs", Verdict::Warn, "a: up to 512 ms", |cluster| {
-                cluster.members[0].metrics.fsync_p99_s = Some(0.512)
-            }),
-            ("open", Verdict::Warn, "a: 990 of 1000", |cluster| {
-                cluster.members[0].metrics.open_files = Some((990, 1000))
+            ("a: up to 512 ms", |it| it[0].metrics.fsync_p99_s = Some(0.512)),
+            ("a: 990 of 1000", |it| {
+                it[0].metrics.open_files = Some((990, 1000))
             }),
         ];
-        for (check, verdict, expected, inject_problem) in cases {
-            let mut cluster = healthy_cluster();
-            inject_problem(&mut cluster);
-            let found = problems(&cluster);
-            assert_eq!(found.len(), 1, "{check}: {found:?}");
-            assert_eq!((found[0].0, found[0].1), (check, verdict), "{found:?}");
-            assert!(found[0].2.contains(expected), "{found:?}");
-        }
-    }
-
-    #[test]
-    fn partitioned_member_does_not_count_for_the_quorum() {
-        for (leader, expected) in [(0, "c: none"), (2, "c: b")] {
-            let mut cluster = healthy_cluster();
-            status(&mut cluster, 2).leader = leader;
-            status(&mut cluster, 2).raft_term = 3;
-            let found = problems(&cluster);
-            assert_eq!((found[0].0, found[0].1), ("quorum", Verdict::Warn), "{found:?}");
-            assert!(found[0].2.contains("follow the leader, not c"), "{found:?}");
-            assert!(found[0].2.ends_with("one more failure loses quorum"), "{found:?}");
+        assert_eq!(problems(|_| {}), [""; 0]);
+        for (expected, inject) in cases {
+            let found = problems(inject);
             assert!(
-                found[1].0 == "leader" && found[1].2.contains(expected),
-                "{found:?}"
+                found.len() == 1 && found[0].contains(expected),
+                "{expected}: {found:?}"
             );
         }
     }
 
-    fn set_figures(cluster: &mut ClusterView, member: usize, figures: serde_json::Value) {
-        let state = serde_json::json!({"members": [{"here": true, "figures": figures}]});
-        cluster.members[member].state = serde_json::from_value(state).unwrap();
+    #[test]
+    fn failed_read_means_that_the_member_cannot_serve() {
+        let found = problems(|probes| probes[1].read = Some(Err(CommandError::other("timed out"))));
+        assert_eq!(found[1..], ["fail serving: b cannot serve: timed out"]);
     }
 
     #[test]
-    fn voter_that_cannot_serve_fails_with_the_reason() {
-        let mut cluster = healthy_cluster();
-        set_figures(
-            &mut cluster,
-            0,
-            serde_json::json!({"unavailable": "its log is stalled"}),
-        );
-        // An older member reports no reason.
-        cluster.members[1].read = Some(Err(CommandError::other("timed out")));
-        let expected = "a cannot serve: its log is stalled; b cannot serve: timed out";
+    fn member_of_another_cluster_is_not_counted() {
+        let found = problems(|probes| status(&mut probes[2]).header.as_mut().unwrap().cluster_id = 8);
         assert_eq!(
-            problems(&cluster),
-            [("serving", Verdict::Fail, expected.to_string())]
+            found[1..],
+            ["warn reach: c is not responding (c leads to another cluster)"]
         );
     }
 
     #[test]
-    fn partitioned_read_replica_is_only_a_warning() {
-        let mut cluster = healthy_cluster();
-        cluster.members.push(MemberView {
-            is_voter: false,
-            is_read_replica: true,
-            read: Some(Err(CommandError::other("no leader"))),
-            ..member("r", 4)
+    fn members_are_identified_by_id_and_seen_through_their_peers() {
+        let found = problems(|probes| {
+            let figures = json!({"leader": "2", "term": 4});
+            let members = json!([
+                {"id": "1", "age_ms": 100, "poll_failed": true, "figures": figures},
+                {"id": "2", "age_ms": 0, "here": true, "figures": figures},
+                {"id": "3", "age_ms": 5, "figures": figures},
+            ]);
+            probes[0] = probe("a", 2);
+            probes[0].state = serde_json::from_value(json!({"members": members})).unwrap();
+            probes[1] = Probe::new("b", Err(CommandError::other("b refused")));
+            probes[2] = Probe::new("c", Err(CommandError::other("c refused")));
         });
-        status(&mut cluster, 3).leader = 0;
-        let expected = "read replica r cannot serve: no leader".to_string();
-        assert_eq!(problems(&cluster), [("replicas", Verdict::Warn, expected)]);
-        set_figures(&mut cluster, 3, serde_json::json!({"unavailable": "no leader"}));
-        let expected = "r cannot serve: no leader".to_string();
         assert_eq!(
-            problems(&cluster),
-            [("replicas", Verdict::Warn, format!("read replica {expected}"))]
+            found,
+            [
+                "warn quorum: 2 of 3 voters are reachable; one more failure loses quorum",
+                "warn reach: a is not responding (a leads to b)",
+                "warn urls: running, but not reachable from here at the advertised URL: b: b refused, c: c refused"
+            ]
         );
-    }
-
-    #[test]
-    fn each_reported_problem_is_shown_once_even_if_its_kind_is_unknown() {
-        let mut cluster = healthy_cluster();
-        let problem = |kind: &str| serde_json::json!({"member": "1", "problem": kind, "says": kind});
-        let blocked = problem("inbound-blocked");
-        let slow = problem("slow-log");
-        set_figures(&mut cluster, 1, serde_json::json!({"problems": [blocked, slow]}));
-        set_figures(&mut cluster, 2, serde_json::json!({"problems": [blocked]}));
-        let unknown = ["new-a", "new-b"].map(problem);
-        set_figures(&mut cluster, 0, serde_json::json!({"problems": unknown}));
-        let expected = ["inbound-blocked", "slow-log", "new-a", "new-b"]
-            .map(|message| ("health", Verdict::Warn, message.to_string()));
-        assert_eq!(problems(&cluster), expected);
-    }
-
-    #[test]
-    fn unreachable_members_are_named_and_counted() {
-        let mut cluster = healthy_cluster();
-        cluster.members[2].status = Err(CommandError::other("refused"));
-        let found = problems(&cluster);
-        assert_eq!(
-            found[0],
-            (
-                "quorum",
-                Verdict::Warn,
-                "2 of 3 voters are reachable; one more failure loses quorum".to_string()
-            )
-        );
-        assert_eq!(
-            found[1],
-            ("reach", Verdict::Warn, "c (http://c:2379): refused".to_string())
-        );
-        cluster.members[1].status = Err(CommandError::other("refused"));
-        cluster.members[0].read = Some(Err(CommandError::other("no leader")));
-        (cluster.members[1].read, cluster.members[2].read) = (None, None);
-        let found = problems(&cluster);
-        assert_eq!((found[0].0, found[0].1), ("quorum", Verdict::Fail));
-        // A learner does not count for the quorum.
-        let mut cluster = healthy_cluster();
-        cluster.members[2].is_voter = false;
-        cluster.members[2].status = Err(CommandError::other("refused"));
-        assert!(problems(&cluster).iter().any(|(check, ..)| *check == "reach"));
     }
 }

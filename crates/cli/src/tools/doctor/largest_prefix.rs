@@ -4,60 +4,55 @@ use bytes::Bytes;
 use bytesize::ByteSize;
 use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::pontoon::client::{KeyUsage, UsageRequest};
-use pontoon_proto::status::member::MemberStatus;
+use pontoon_proto::status::cluster::MemberSnapshot;
+use pontoon_proto::status::health::{Check, Finding, is_short_of_space};
 
-use super::cluster_view::{ClusterView, MemberView};
-use super::finding::Finding;
+use super::cluster_view::ClusterView;
 use crate::terminal::shown::shown_key;
 
-const CHECK: &str = "largest";
-/// Each level is another scan.
+/// Each level is one or two more scans.
 const MAX_DEPTH: usize = 6;
+/// A prefix with a smaller share of the data is not the cause.
+const MIN_SHARE_PERCENT: u64 = 25;
 
 pub async fn check(client: &Client, cluster: &ClusterView) -> Option<Finding> {
-    cluster
-        .members
-        .iter()
-        .filter_map(MemberView::figures)
-        .find(|status| is_short(status))?;
-    match find(client).await {
-        Ok(largest) => largest.as_ref().map(describe),
-        Err(error) => Some(Finding::warn(
-            CHECK,
+    let mut statuses = cluster.members.iter().filter_map(MemberSnapshot::running);
+    statuses.find(|status| is_short_of_space(status))?;
+    Some(match find(client).await {
+        Ok(Some(largest)) => describe(&largest),
+        Ok(None) => Finding::ok(
+            Check::Largest,
+            format!("no prefix has {MIN_SHARE_PERCENT}% of the data; pontoon du lists all prefixes"),
+        ),
+        Err(error) => Finding::warn(
+            Check::Largest,
             format!("cannot find the largest prefix: {error}"),
             "run pontoon du --command-timeout=10m",
-        )),
-    }
+        ),
+    })
 }
 
-fn is_short(status: &MemberStatus) -> bool {
-    let resources = &status.resources;
-    let is_near = |used: u64, limit: u64| limit > 0 && used >= limit / 5 * 4;
-    status.alarms.iter().any(|alarm| alarm == "NOSPACE")
-        || is_near(status.bytes, resources.quota)
-        || is_near(status.footprint, resources.index_limit.unwrap_or(0))
-        || resources.free_disk.is_some_and(|free| free < status.bytes)
-}
-
-/// Descends for as long as one child has most of its parent's data, or the parent has all data and so explains
-/// nothing. The result's name is its whole path.
+/// Descends for as long as a child explains more than its parent. The result's name is its whole path.
 async fn find(client: &Client) -> Result<Option<KeyUsage>, ClientError> {
     let mut largest = None;
     let mut prefix = Bytes::new();
     let mut all_bytes = None;
     for _ in 0..MAX_DEPTH {
-        let mut usage = client
-            .usage(UsageRequest {
-                prefix: prefix.clone(),
-                limit: 1,
-            })
-            .await?;
-        let bytes = usage.total.unwrap_or_default().retained_bytes;
-        let has_all = bytes >= *all_bytes.get_or_insert(bytes);
-        let Some(child) = usage.children.pop() else { break };
-        let is_folder = child.name.ends_with(b"/");
-        let explains_more = child.retained_bytes > bytes / 2 || (has_all && is_folder);
-        if largest.is_some() && !explains_more {
+        let (bytes, mut child) = largest_child(client, &prefix, false).await?;
+        let all_bytes = *all_bytes.get_or_insert(bytes);
+        let is_significant = |it: &KeyUsage| it.retained_bytes * 100 >= all_bytes * MIN_SHARE_PERCENT;
+        // A parent that has all data explains nothing.
+        let mut explains_more =
+            is_significant(&child) && (child.retained_bytes > bytes / 2 || bytes >= all_bytes);
+        let mut has_children = child.name.ends_with(b"/");
+        if !explains_more {
+            (_, child) = largest_child(client, &prefix, true).await?;
+            // Up to 56% of consecutive numbers start with the same digit.
+            explains_more =
+                is_significant(&child) && (child.retained_bytes > bytes / 3 * 2 || largest.is_none());
+            has_children = true;
+        }
+        if !explains_more || child.name.is_empty() {
             break;
         }
         prefix = [&prefix[..], &child.name].concat().into();
@@ -65,11 +60,27 @@ async fn find(client: &Client) -> Result<Option<KeyUsage>, ClientError> {
             name: prefix.clone(),
             ..child
         });
-        if !is_folder {
+        if !has_children {
             break;
         }
     }
     Ok(largest)
+}
+
+/// Returns the bytes under a prefix, and its largest child, which is empty if there is none.
+async fn largest_child(
+    client: &Client,
+    prefix: &Bytes,
+    by_next_byte: bool,
+) -> Result<(u64, KeyUsage), ClientError> {
+    let request = UsageRequest {
+        prefix: prefix.clone(),
+        limit: 1,
+        by_next_byte,
+    };
+    let mut usage = client.usage(request).await?;
+    let bytes = usage.total.unwrap_or_default().retained_bytes;
+    Ok((bytes, usage.children.pop().unwrap_or_default()))
 }
 
 fn describe(usage: &KeyUsage) -> Finding {
@@ -86,5 +97,5 @@ fn describe(usage: &KeyUsage) -> Finding {
     } else {
         "delete the keys that are not needed, and compact; pontoon du lists all prefixes"
     };
-    Finding::warn(CHECK, found, next).with_compaction_warning()
+    Finding::warn(Check::Largest, found, next).with_compaction_warning()
 }

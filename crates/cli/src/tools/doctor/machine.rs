@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use pontoon_proto::status::health::{Check, Finding};
 use tokio::net::TcpStream;
 
 use super::cluster_view::ClusterView;
-use super::finding::Finding;
 
 /// The test ends after this many syncs or after [`MAX_SYNC_TEST_TIME`].
 const SYNC_COUNT: usize = 200;
@@ -34,12 +34,12 @@ pub fn open_files() -> Finding {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     match limit.maximum {
         Some(limit) if limit < MIN_OPEN_FILES => Finding::warn(
-            "files",
+            Check::Files,
             format!("the open file limit is {limit} for processes started from this shell"),
             format!("raise it to at least {MIN_OPEN_FILES}: ulimit -n 65536, or LimitNOFILE=65536"),
         ),
-        Some(limit) => Finding::ok("files", format!("the open file limit is {limit}")),
-        None => Finding::ok("files", "there is no open file limit"),
+        Some(limit) => Finding::ok(Check::Files, format!("the open file limit is {limit}")),
+        None => Finding::ok(Check::Files, "there is no open file limit"),
     }
 }
 
@@ -47,7 +47,7 @@ pub fn open_files() -> Finding {
 pub fn disk_syncs(dir: &Path) -> Finding {
     let write_failed = |error: io::Error| {
         Finding::fail(
-            "disk",
+            Check::Disk,
             format!("{} is not writable: {error}", dir.display()),
             "run this as the user that the member runs as; check the mount, and that the disk is not full",
         )
@@ -108,7 +108,7 @@ fn rate_syncs(dir: &Path, took: Vec<Duration>) -> Finding {
     );
     if slow > SYNC_FAILS_ABOVE {
         return Finding::fail(
-            "disk",
+            Check::Disk,
             found,
             "this disk will cause leader elections: use a dedicated SSD, or raise --election-timeout to \
              10× the p99",
@@ -116,16 +116,20 @@ fn rate_syncs(dir: &Path, took: Vec<Duration>) -> Finding {
     }
     if slow > SYNC_WARNS_ABOVE {
         let next = "every write waits for an fsync: give the member a dedicated or faster disk";
-        return Finding::warn("disk", found, next);
+        return Finding::warn(Check::Disk, found, next);
     }
-    Finding::ok("disk", found)
+    Finding::ok(Check::Disk, found)
 }
 
 pub fn free_space(dir: &Path) -> Finding {
     let stat = match rustix::fs::statvfs(existing_ancestor(dir)) {
         Ok(stat) => stat,
         Err(error) => {
-            return Finding::fail("space", format!("{}: {error}", dir.display()), "check the mount");
+            return Finding::fail(
+                Check::Space,
+                format!("{}: {error}", dir.display()),
+                "check the mount",
+            );
         }
     };
     let free = stat.f_bavail * stat.f_frsize;
@@ -137,18 +141,18 @@ pub fn free_space(dir: &Path) -> Finding {
         bytesize::ByteSize(reserve)
     );
     if free < reserve {
-        Finding::fail("space", found, next)
+        Finding::fail(Check::Space, found, next)
     } else if free < SPACE_WARNS_BELOW.min(volume / 2) {
-        Finding::warn("space", found, next)
+        Finding::warn(Check::Space, found, next)
     } else {
-        Finding::ok("space", found)
+        Finding::ok(Check::Space, found)
     }
 }
 
 /// For members that have no cluster yet: their errors name what they are waiting for.
 pub fn waiting(reasons: &[&str]) -> Finding {
     Finding::fail(
-        "start",
+        Check::Start,
         reasons.join("; "),
         "a new cluster serves requests once all members of --initial-cluster have connected: start the \
          missing members, and give all of them the same --initial-cluster and --initial-cluster-token",
@@ -159,9 +163,8 @@ pub fn waiting(reasons: &[&str]) -> Finding {
 pub async fn unreachable(cluster: &ClusterView) -> Finding {
     let mut found = Vec::new();
     let mut all_are_free = true;
-    for member in &cluster.members {
-        // The error is that of the last URL.
-        let (Some(endpoint), Err(failure)) = (member.urls.last(), &member.status) else {
+    for probe in &cluster.probes {
+        let (endpoint, Err(failure)) = (&probe.url, &probe.status) else {
             continue;
         };
         let address = endpoint
@@ -182,16 +185,13 @@ pub async fn unreachable(cluster: &ClusterView) -> Finding {
         };
         found.push(format!("{endpoint}: {what}"));
     }
-    let next = if cluster.is_listed {
-        "--endpoints is reachable, but the members' --advertise-client-urls are not: correct those, or run \
-         this command on their network"
-    } else if all_are_free {
+    let next = if all_are_free {
         "list the members in --endpoints, or start one with pontoon serve or pontoon cluster"
     } else {
         "check which process has the port (ss -ltnp), whether it requires https://, and --cacert and --cert"
     };
     Finding::fail(
-        "reach",
+        Check::Reach,
         format!("no member is reachable: {}", found.join("; ")),
         next,
     )
@@ -199,7 +199,8 @@ pub async fn unreachable(cluster: &ClusterView) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::finding::Verdict;
+    use pontoon_proto::status::health::Verdict;
+
     use super::*;
 
     #[test]

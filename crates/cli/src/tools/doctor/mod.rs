@@ -1,23 +1,22 @@
 //! `pontoon doctor`: diagnoses current and imminent problems of a cluster, and suggests fixes.
 //!
-//! It checks this machine ([`machine`]: disk, limits) and the members behind the endpoints ([`cluster_view`]
-//! collects their state, [`checks`] and [`health`] evaluate it). It changes nothing, except for a small
-//! temporary file in `--data-dir`. Each check gives a [`finding`]: ok, warn (degraded) or fail (not working).
-//! A check without data is left out rather than guessed.
+//! It checks this [`machine`], and the members behind the endpoints: [`cluster_view`] collects their state, and
+//! [`checks`] evaluates it. It changes nothing, except for a small temporary file in `--data-dir`.
 
-pub mod archives;
-mod capacity;
 mod checks;
-pub mod cluster_view;
-pub mod finding;
-pub mod health;
+mod cluster_view;
 mod largest_prefix;
-pub mod machine;
+mod machine;
+pub(super) mod probe;
+mod report;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use self::finding::{Finding, Findings, Verdict};
+use pontoon_proto::status::health::{Check, Finding, Verdict};
+
+use self::cluster_view::ClusterView;
+use self::report::Findings;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 
@@ -49,16 +48,16 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         let disk_findings = tokio::task::spawn_blocking(check_disk).await;
         findings.extend(disk_findings.map_err(|error| CommandError::other(error.to_string()))?);
     }
-    let mut cluster = cluster_view::collect(context).await;
+    let mut cluster = ClusterView::collect(context).await;
     if cluster.needs_login() {
         findings.push(Finding::fail(
-            "login",
+            Check::Login,
             "the members are reachable, but authentication is enabled and no user was given",
             "log in with --user NAME, as a user with the role root for all checks",
         ));
     } else if let Some(error) = cluster.rejected_login() {
         findings.push(Finding::fail(
-            "login",
+            Check::Login,
             format!(
                 "the members are reachable, but rejected the credentials: {}",
                 error.message
@@ -70,7 +69,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     } else if cluster.is_unreachable() {
         findings.push(machine::unreachable(&cluster).await);
     } else {
-        archives::resolve_aliases(&context.client, &mut cluster).await;
+        cluster.resolve_archive_aliases(context).await;
         findings.extend(checks::run_all(&cluster));
         findings.extend(largest_prefix::check(&context.client, &cluster).await);
     }

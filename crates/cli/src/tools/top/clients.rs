@@ -1,5 +1,6 @@
 //! The heaviest clients, for the screen and as JSON.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -34,13 +35,11 @@ pub async fn read(client: &Client) -> Result<ClientsResponse, CommandError> {
     clients.map_err(|error| CommandError::of_extension(error, "the list of clients"))
 }
 
-pub fn updates(client: &Client) -> impl Stream<Item = Clients> {
-    stream::unfold(Duration::ZERO, move |pause| async move {
+pub fn updates(client: Arc<Client>) -> impl Stream<Item = Clients> {
+    stream::unfold((client, Duration::ZERO), |(client, pause)| async move {
         tokio::time::sleep(pause).await;
-        Some((
-            read(client).await.map_err(|error| error.message),
-            REFRESH_INTERVAL,
-        ))
+        let clients = read(&client).await.map_err(|error| error.message);
+        Some((clients, (client, REFRESH_INTERVAL)))
     })
 }
 

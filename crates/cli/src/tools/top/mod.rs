@@ -1,20 +1,24 @@
 //! `pontoon top`: the state of the cluster in the terminal, like the web page: roles, log positions and
 //! events. If `pontoon cluster` runs the cluster, keys inject faults as the page's buttons do.
 //!
-//! It reads the event stream of one member, and switches to another one if that closes or stays silent.
+//! It reads the event stream of one member, and switches to another one if that closes or stays silent, or if
+//! only the other one has a quorum.
 
 mod clients;
 pub mod keys;
 pub mod member_table;
 pub mod screen;
 pub mod text;
+mod vantage;
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
-use pontoon_client::Messages;
+use futures::future::{Fuse, FusedFuture};
+use futures::{FutureExt, StreamExt};
+use pontoon_client::{Client, Messages};
 use pontoon_proto::status::cluster::ClusterSnapshot;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -79,6 +83,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         RawTerminal::start().map_err(|error| CommandError::new(exit::IO, error.to_string()))?;
     let mut top = Top {
         context,
+        client: context.client.clone(),
         control,
         state: ClusterSnapshot::default(),
         journal: Journal::default(),
@@ -91,6 +96,8 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
 
 struct Top<'a> {
     context: &'a Context,
+    /// The client of the member that is shown.
+    client: Arc<Client>,
     control: Option<ControlClient>,
     /// The last `members` message.
     state: ClusterSnapshot,
@@ -106,8 +113,8 @@ impl Top<'_> {
         mut messages: Messages,
         pressed: &mut mpsc::Receiver<Key>,
     ) -> Result<(), CommandError> {
-        let context = self.context;
-        let mut clients = Box::pin(clients::updates(&context.client));
+        let mut clients = Box::pin(clients::updates(self.client.clone()));
+        let mut search = Box::pin(Fuse::terminated());
         let mut received_at = Instant::now();
         loop {
             let patience = STREAM_TIMEOUT.saturating_sub(received_at.elapsed());
@@ -117,17 +124,26 @@ impl Top<'_> {
                     Ok(Ok(Some((kind, data)))) => {
                         received_at = Instant::now();
                         self.handle_message(&kind, &data);
+                        if kind == "members" && self.state.health.spare.is_none() && search.is_terminated() {
+                            search.set(vantage::with_quorum(self.context, self.state.clone()).fuse());
+                        }
                     }
                     _ => {
                         // A request that is not polled meanwhile could hold up the next connection.
-                        clients.set(clients::updates(&context.client));
+                        clients.set(clients::updates(self.client.clone()));
+                        search.set(Fuse::terminated());
                         self.view.clients = None;
                         self.view.notice = "connection lost: trying another member".to_string();
                         self.draw()?;
                         let Some(next) = self.next_member(pressed).await else { return Ok(()) };
                         messages = next;
+                        clients.set(clients::updates(self.client.clone()));
                         received_at = Instant::now();
                     }
+                },
+                found = &mut search => if let Some((client, next)) = found.filter(|_| self.state.health.spare.is_none()) {
+                    (self.client, messages) = (client, next);
+                    clients.set(clients::updates(self.client.clone()));
                 },
                 key = pressed.recv() => {
                     let Some(key) = key.filter(|key| *key != Key::Quit) else { return Ok(()) };
@@ -142,12 +158,12 @@ impl Top<'_> {
     async fn next_member(&mut self, pressed: &mut mpsc::Receiver<Key>) -> Option<Messages> {
         let mut last_attempt = Instant::now();
         loop {
-            self.context.client.leave_endpoint();
             tokio::select! {
-                pages = self.context.client.look("/ui/events") => match pages {
-                    Ok(pages) => {
+                found = vantage::any(self.context, &self.state) => match found {
+                    Ok((client, messages)) => {
+                        self.client = client;
                         self.view.notice.clear();
-                        return Some(Messages::of(pages));
+                        return Some(messages);
                     }
                     Err(error) => {
                         self.view.mark_unreachable(last_attempt.elapsed());

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pontoon_proto::status::cluster::ClusterSnapshot;
 use pontoon_proto::status::event::{Event, Role};
+use pontoon_proto::status::health::{Finding, Verdict, assess};
 use pontoon_proto::status::member::reported_problems;
 use serde_json::json;
 
@@ -23,11 +24,8 @@ pub struct View {
     source: String,
     /// How many more voters may fail: `Some(None)` without a quorum, `None` if no member is reachable.
     spare: Option<Option<usize>>,
-    /// Alarms, and warnings about imminent problems.
-    alarms: Vec<String>,
-    warnings: Vec<String>,
-    /// Health problems, and the reasons why members cannot serve.
-    problems: Vec<String>,
+    /// The findings that need attention.
+    problems: Vec<Finding>,
     /// The last change of leader and its cause.
     pub last_election: String,
     /// The time of the last update, by the clock of the member that sent it.
@@ -71,25 +69,17 @@ impl View {
                 row.carry_over(before, passed);
             }
         }
-        self.problems.clear();
         for described in reported_problems(alive().map(|(_, status)| status)) {
-            self.problems.push(described.says.clone());
             if let Some(row) = rows.iter_mut().find(|row| row.id == described.problem.member) {
                 let kind = json!(described.problem.problem);
                 row.problems.extend(kind.as_str().map(String::from));
             }
         }
-        self.problems.extend(alive().filter_map(|(member, status)| {
-            Some(format!(
-                "{} cannot serve: {}",
-                member.name,
-                status.unavailable.as_ref()?
-            ))
-        }));
+        // A member of 0.4.0 sends no findings.
+        let health = assess(members);
+        self.problems = health.problems().cloned().collect();
         self.source = state.here().map(|here| here.name.clone()).unwrap_or_default();
-        self.alarms = state.health.alarms.clone();
-        self.warnings = state.health.warnings.clone();
-        self.spare = Some(state.health.spare);
+        self.spare = Some(health.spare);
         self.rows = rows;
         self.now = now;
         self.select(0);
@@ -111,17 +101,18 @@ impl View {
         let keys = keys.iter().take(KEY_LINES);
         let mut foot = vec![line(&[span(YELLOW, &self.notice)], width)];
         foot.extend(keys.map(|keys| line(&[span(DIM, keys)], width)));
-        let problems = [
-            span(RED, self.alarms.join("; ")),
-            span(YELLOW, self.warnings.join("; ")),
-        ];
-        let gap = if self.alarms.is_empty() { "" } else { "  " };
-        let [alarms, warnings] = problems;
-        let mut lines = vec![self.head(width), line(&[alarms, span("", gap), warnings], width)];
+        let mut lines = vec![self.head(width), String::new()];
         let selected = has_control.then_some(self.selected);
         lines.extend(member_table::draw(&self.rows, selected, width));
-        let problems = self.problems.iter().map(|problem| (RED, problem));
-        for (style, text) in problems.chain([(BOLD, &self.last_election)]) {
+        let problems = self.problems.iter().map(|problem| match problem.verdict {
+            Verdict::Fail => (RED, problem.found.as_str()),
+            _ => (YELLOW, problem.found.as_str()),
+        });
+        let advice = (!self.problems.is_empty()).then_some((DIM, "For the next steps, run pontoon doctor."));
+        for (style, text) in problems
+            .chain(advice)
+            .chain([(BOLD, self.last_election.as_str())])
+        {
             let parts = wrap(text.split_whitespace(), " ", width);
             lines.extend(parts.iter().map(|part| line(&[span(style, part)], width)));
         }
@@ -228,8 +219,7 @@ mod tests {
 
     use super::*;
 
-    fn state(mut json: Value) -> ClusterSnapshot {
-        json["spare"] = 1.into();
+    fn state(json: Value) -> ClusterSnapshot {
         serde_json::from_value(json).unwrap()
     }
 
@@ -240,7 +230,7 @@ mod tests {
     }
 
     fn member(name: &str, role: &str, age: u64) -> Value {
-        json!({"id": name, "name": name, "here": name == "b", "age_ms": age, "figures": {
+        json!({"id": name, "name": name, "here": name == "b", "voter": true, "age_ms": age, "figures": {
             "role": role, "term": 7, "leader": "a", "last": 12, "committed": 11, "applied": 10,
             "now": 1000, "requests": 5, "bytes": 1,
             "links": {"b": {"rtt_us": 1500}},
@@ -275,11 +265,11 @@ mod tests {
         view.select(1);
         let events = [event("a became leader in term 7", "Why.")];
         view.explain = true;
-        let screen = plain(&view.draw(&events, true, 110, 14));
-        assert_eq!(screen.len(), 14, "{screen:#?}");
+        let screen = plain(&view.draw(&events, true, 110, 17));
+        assert_eq!(screen.len(), 17, "{screen:#?}");
         assert_eq!(
             screen[0],
-            "Pontoon  leader a  term 7  fault tolerance 1  via b  0 req/s  committed 11"
+            "Pontoon  leader a  term 7  fault tolerance 0  via b  0 req/s  committed 11"
         );
         assert!(screen[3].starts_with("a       ★ leader"), "{}", screen[3]);
         assert!(
@@ -292,9 +282,10 @@ mod tests {
             "{}",
             screen[5]
         );
-        assert_eq!(screen[7], "22:13:20.123  b         a became leader in term 7");
-        assert_eq!(screen[8], format!("{:24}Why.", ""));
-        assert!(screen[12].starts_with("↑↓ select  k kill"));
+        assert_eq!(screen[7], "c is not responding");
+        assert_eq!(screen[10], "22:13:20.123  b         a became leader in term 7");
+        assert_eq!(screen[11], format!("{:24}Why.", ""));
+        assert!(screen[15].starts_with("↑↓ select  k kill"));
         assert_eq!(view.selected().as_deref(), Some("b"));
     }
 
@@ -387,12 +378,13 @@ mod tests {
         let screen = plain(&view.draw(&[], false, 100, 14));
         assert!(screen[4].contains("follower (slow-log)"), "{screen:#?}");
         assert_eq!(
-            screen[6..10],
+            screen[7..12],
             [
-                "the log of b is slow",
+                "c is not responding",
                 "b cannot serve: it is behind",
-                "b crashed",
-                ""
+                "the log of b is slow",
+                "For the next steps, run pontoon doctor.",
+                "b crashed"
             ]
         );
     }

@@ -1,0 +1,41 @@
+//! Alarms, and damaged or diverged data.
+
+use super::{Check, ClusterHealth, Finding, Reports};
+
+pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
+    let alarms = Vec::from_iter(alarms(reports));
+    health.alarms = alarms.iter().map(|alarm| alarm.found.clone()).collect();
+    let findings = &mut health.findings;
+    if alarms.is_empty() && reports.statuses().next().is_some() {
+        findings.push(Finding::ok(Check::Alarms, "none"));
+    }
+    findings.extend(alarms);
+    if let Some(found) = reports.each(|status| status.mismatch.clone()) {
+        let next = "start all voters, so that a majority can decide; see pontoon explain corrupt";
+        findings.push(Finding::fail(Check::Data, found, next));
+    }
+    if let Some(found) = reports.each(|status| status.damaged.clone()) {
+        let next = "these versions cannot be read: start all members, as one may have a copy; if none has, \
+                    overwrite or delete each key, and compact. The member's log names the keys";
+        findings.push(Finding::fail(Check::Damage, found, next).with_compaction_warning());
+    }
+    if let Some(found) = reports.each(|status| status.repair.clone()) {
+        let next = "check that member's disk and memory; a restart clears this warning";
+        findings.push(Finding::warn(Check::Repair, found, next));
+    }
+}
+
+fn alarms(reports: Reports<'_>) -> impl Iterator<Item = Finding> {
+    let nospace = reports.has_alarm("NOSPACE").then(|| {
+        let next = "enlarge the quota or the disk, or delete keys and compact. A running member clears its own \
+                    alarm below 90% of the quota; any other needs pontoon alarm disarm. pontoon alarm list names \
+                    the member; see pontoon explain no-space";
+        Finding::fail(Check::Alarms, "NOSPACE: writes are refused", next).with_compaction_warning()
+    });
+    let corrupt = reports.has_alarm("CORRUPT").then(|| {
+        let next = "start all voters, and once no data check fails, run pontoon alarm disarm; see pontoon explain \
+                    corrupt";
+        Finding::fail(Check::Alarms, "CORRUPT: members have different data", next)
+    });
+    nospace.into_iter().chain(corrupt)
+}

@@ -1,0 +1,193 @@
+use serde_json::{Value, json};
+
+use super::*;
+
+const NOW_MS: u64 = 1_700_000_000_000;
+const GIB: u64 = 1 << 30;
+
+/// A voter that follows `n1`, with some other fields in its report.
+fn voter(number: u64, fields: Value) -> MemberSnapshot {
+    let mut figures = json!({
+        "run": 1, "now": NOW_MS, "term": 4, "leader": "1", "bytes": 1, "quota": 100 * GIB, "free_disk": 900 * GIB,
+        "index_limit": 10 * GIB, "certificate_expires": NOW_MS / 1000 + 100 * 86_400,
+    });
+    for (name, value) in fields.as_object().unwrap() {
+        figures[name] = value.clone();
+    }
+    let id = number.to_string();
+    let member = json!({"id": id, "name": format!("n{id}"), "voter": true, "age_ms": 0, "figures": figures});
+    serde_json::from_value(member).unwrap()
+}
+
+fn cluster(third: Value) -> [MemberSnapshot; 3] {
+    [voter(1, json!({})), voter(2, json!({})), voter(3, third)]
+}
+
+fn problems(members: &[MemberSnapshot]) -> Vec<String> {
+    let describe = |finding: &Finding| {
+        assert!(!finding.next.is_empty(), "{finding:?}");
+        format!("{} {}: {}", finding.verdict, finding.check, finding.found)
+    };
+    assess(members).problems().map(describe).collect()
+}
+
+#[test]
+fn healthy_cluster_has_no_problems() {
+    assert_eq!(problems(&cluster(json!({}))), [""; 0]);
+    assert_eq!(problems(&[voter(1, json!({}))]), [""; 0]);
+}
+
+#[test]
+fn each_reported_problem_gives_one_finding() {
+    let archive = |complete_ms: u64, gaps: u64| json!({"archives": [{"location": "a", "complete_ms": complete_ms, "gaps": gaps, "interval_ms": 5000}]});
+    let problem = |kind| json!({"problems": [{"member": "3", "problem": kind, "says": "text"}]});
+    for (fields, expected) in [
+        (
+            json!({"alarms": ["NOSPACE"]}),
+            "fail alarms: NOSPACE: writes are refused",
+        ),
+        (json!({"alarms": ["CORRUPT"]}), "fail alarms: CORRUPT: "),
+        (json!({"damaged": "text"}), "fail damage: n3: text"),
+        (json!({"mismatch": "text"}), "fail data: n3: text"),
+        (json!({"repair": "text"}), "warn repair: n3: text"),
+        (json!({"old_restore": "text"}), "warn restore: text"),
+        (problem("slow-log"), "warn health: text"),
+        (problem("new-kind"), "warn health: text"),
+        (problem("cannot-commit"), "fail health: text"),
+        (
+            json!({"bytes": 81 * GIB}),
+            "warn space: n3: 81% of the quota is used",
+        ),
+        (
+            json!({"free_disk": 500 << 20}),
+            "warn space: n3: the disk has 500.0 MiB left",
+        ),
+        (
+            json!({"bytes": GIB, "free_disk": 2 * GIB}),
+            "warn catch-up: n3: needs up to",
+        ),
+        (
+            json!({"footprint": 9 * GIB}),
+            "warn memory: n3: keys, versions and leases take 9.0 GiB",
+        ),
+        (
+            json!({"nospace_cleared_s": 120}),
+            "warn nospace: n3: ran out of space",
+        ),
+        (
+            json!({"certificate_expires": 1}),
+            "warn space: n3: its certificate has expired",
+        ),
+        (
+            json!({"certificate_expires": NOW_MS / 1000 + 3 * 86_400}),
+            "warn space: n3: its certificate expires in 3 days",
+        ),
+        (archive(0, 0), "warn archive: a has no working archiver"),
+        (
+            archive(NOW_MS - 41_000, 0),
+            "warn archive: a is complete until 41s ago",
+        ),
+        (archive(NOW_MS, 1), "warn archive: a is complete until 0s ago"),
+    ] {
+        let found = problems(&cluster(fields));
+        assert!(
+            found.len() == 1 && found[0].starts_with(expected),
+            "{expected}: {found:?}"
+        );
+    }
+    assert_eq!(problems(&cluster(archive(NOW_MS - 40_000, 0))), [""; 0]);
+}
+
+#[test]
+fn released_fields_repeat_the_alarms_and_warnings() {
+    let health = assess(&cluster(json!({"alarms": ["NOSPACE"], "bytes": 90 * GIB})));
+    assert_eq!(health.alarms, ["NOSPACE: writes are refused"]);
+    assert_eq!(health.warnings, ["n3: 90% of the quota is used"]);
+}
+
+#[test]
+fn verdict_fails_exactly_if_no_reachable_voter_serves() {
+    let states = [
+        Some(json!({})),
+        Some(json!({"unavailable": "it is slow"})),
+        Some(json!({"leader": null})),
+        Some(json!({"leader": null, "term": 9})),
+        None,
+    ];
+    for case in 0..states.len().pow(5) {
+        let chosen = [0, 1, 2, 3, 4].map(|digit| case / states.len().pow(digit) % states.len());
+        let members = Vec::from_iter((1..).zip(chosen).map(|(number, state)| match &states[state] {
+            Some(fields) => voter(number, fields.clone()),
+            None => MemberSnapshot {
+                age_ms: Some(9000),
+                ..voter(number, json!({}))
+            },
+        }));
+        let health = assess(&members);
+        let serving = chosen.iter().filter(|state| **state == 0).count();
+        let expected = match serving {
+            0 => (None, Verdict::Fail),
+            1..=3 => (Some(0), Verdict::Warn),
+            _ => (Some(serving - 3), Verdict::Ok),
+        };
+        assert_eq!((health.spare, health.findings[0].verdict), expected, "{chosen:?}");
+        assert_eq!(health.problems().next().is_none(), serving == 5, "{chosen:?}");
+    }
+}
+
+#[test]
+fn deposed_leader_does_not_count_for_the_quorum() {
+    assert_eq!(
+        problems(&cluster(json!({"leader": "3", "term": 3}))),
+        [
+            "warn quorum: 3 of 3 voters are reachable, but n3 cannot serve; one more failure loses quorum",
+            "warn leader: members report different leaders: n1: n1, n2: n1, n3: n3"
+        ]
+    );
+}
+
+#[test]
+fn isolated_member_does_not_claim_that_the_others_are_down() {
+    let mut members = cluster(json!({"leader": null}));
+    members[0].poll_failed = true;
+    members[1].figures = None;
+    assert_eq!(
+        problems(&members)[..3],
+        [
+            "fail quorum: 1 of 3 voters are reachable, and none can serve; n1, n2 may be down, or serving behind a \
+             network partition",
+            "warn reach: n1 is not responding",
+            "warn reach: n2 is not responding"
+        ]
+    );
+}
+
+#[test]
+fn problem_that_several_members_report_is_found_once() {
+    let problems_of = |kinds: &[&str]| {
+        let problems = kinds
+            .iter()
+            .map(|kind| json!({"member": "1", "problem": kind, "says": kind}));
+        json!({"problems": Vec::from_iter(problems)})
+    };
+    let members = [
+        voter(1, problems_of(&["new-a", "new-b"])),
+        voter(2, problems_of(&["inbound-blocked", "slow-log"])),
+        voter(3, problems_of(&["inbound-blocked"])),
+    ];
+    let expected = ["inbound-blocked", "slow-log", "new-a", "new-b"].map(|it| format!("warn health: {it}"));
+    assert_eq!(problems(&members), expected);
+}
+
+#[test]
+fn partitioned_read_replica_is_only_a_warning() {
+    let replica = MemberSnapshot {
+        voter: false,
+        read_replica: true,
+        ..voter(2, json!({"leader": null, "unavailable": "no leader"}))
+    };
+    assert_eq!(
+        problems(&[voter(1, json!({})), replica]),
+        ["warn replicas: read replica n2 cannot serve: no leader"]
+    );
+}
