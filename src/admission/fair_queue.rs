@@ -3,7 +3,7 @@
 //! **Most of it is shared.** When that part runs out, clients take [turns](super::turns), and so do the
 //! connections of each client. A demand that exceeds the shared part is granted alone.
 //!
-//! **The rest is a reserve** for demands that would otherwise wait, and half of it is for small ones. A
+//! **The rest is a reserve** for demands that would otherwise wait, and half of it is for small ones and for probes. A
 //! connection may hold a quarter of what its client has left there, and a client no more than remains free. Each
 //! flood therefore takes only a fraction of the rest. (Switches share their buffers this way: Choudhury and
 //! Hahne, "Dynamic queue length thresholds", 1998.)
@@ -23,6 +23,10 @@ pub const UNLIMITED: u64 = 1 << 56;
 pub const LAST: u64 = UNLIMITED;
 /// The largest demand that may use all of the reserve.
 pub const SMALL_COST: u64 = 16 << 10;
+
+/// A client that holds no more of the reserve than this may use three quarters of it. That is enough for the TLS
+/// handshake and the connection of a probe.
+const NEWCOMER_COST: u64 = 256 << 10;
 
 /// A client and one of its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -281,11 +285,14 @@ impl FairQueue {
         let by_client = self.reserved_by_client.get(&client).copied().unwrap_or(0);
         let free = self.limits.reserve.saturating_sub(self.used.reserved);
         let is_within_share = 4 * (by_connection + cost) + by_client <= free;
-        let leaves_half = cost + self.limits.reserve / 2 <= free;
+        let leaves = |share| cost + self.limits.reserve / share <= free;
+        let is_newcomer = by_client + cost <= NEWCOMER_COST;
         let is_allowed = match demand.need {
             Need::Lasting => false,
-            Need::Request => is_within_share && (leaves_half || cost <= SMALL_COST),
-            Need::Finishing => leaves_half,
+            Need::Request => {
+                is_within_share && (cost <= SMALL_COST || leaves(2) || (is_newcomer && leaves(4)))
+            }
+            Need::Finishing => leaves(2),
         };
         is_allowed.then(|| {
             self.reserved_by_connection

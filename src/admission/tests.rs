@@ -298,6 +298,20 @@ async fn full_member_empties_its_caches_and_refuses_watches_but_serves_requests(
 }
 
 #[test(start_paused)]
+async fn floods_leave_room_for_the_connection_of_a_probe() {
+    let (admission, first, prober) = two_clients().await;
+    fill(first, 76 * MB);
+    let flood = |name| {
+        (0..500)
+            .map(|_| Account::open(&admission, name))
+            .collect::<Vec<_>>()
+    };
+    let connections = ["a", "b", "c"].into_iter().flat_map(flood);
+    let _held = Vec::from_iter(connections.filter_map(|it| it.try_acquire(Resource::Memory, 32 << 10)));
+    assert!(prober.try_acquire(Resource::Memory, 128 << 10).is_some());
+}
+
+#[test(start_paused)]
 async fn idle_holder_of_all_memory_is_evicted_for_another_client() {
     let (admission, first, second) = two_clients().await;
     fill(first, 76 * MB);

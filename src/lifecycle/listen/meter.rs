@@ -79,6 +79,14 @@ impl<S> Meter<S> {
         }
         let needed = self.buffer_bytes + self.account.unread().load(Relaxed);
         self.buffers.shrink_to(needed);
+        // An HTTP/1 request may hold the memory of its body, which it can only free by reading on.
+        if self.scanner.is_http1
+            && self.pause.is_none()
+            && needed > self.buffers.amount()
+            && let Ok(buffer) = self.account.overdraw(needed - self.buffers.amount())
+        {
+            self.buffers.merge(buffer);
+        }
         while !self.buffers.try_grow_to(Need::Request, needed) {
             let (since, retry) = self
                 .pause
