@@ -1,4 +1,5 @@
 # Three members. Start: docker compose up. Kill one: docker compose kill node1.
+# With the fully optimized binary, which takes longer to build: PONTOON_PROFILE=release docker compose up --build.
 # With Prometheus and Grafana (http://127.0.0.1:3000): docker compose --profile monitoring up.
 # With a continuous archive in the volume `archive`: docker compose --profile archive up.
 # With two read replicas (127.0.0.1:32389 and 127.0.0.1:32399): docker compose --profile replicas up.
@@ -7,6 +8,8 @@
 # machines, set PONTOON_PUBLISH_ADDRESS to another IP address of this host.
 x-node: &node
   image: ${PONTOON_IMAGE:-pontoon:dev}
+  # The image is built here, or loaded beforehand.
+  pull_policy: never
   init: true
   restart: "no"
   stop_grace_period: 15s
@@ -16,6 +19,9 @@ x-env: &env
   PONTOON_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   PONTOON_LISTEN_PEER_URLS: http://0.0.0.0:2380
   PONTOON_INITIAL_CLUSTER_TOKEN: pontoon-compose
+  PONTOON_LOG_FORMAT: pretty
+  # Leaves out each vote of an election. `pontoon events` and the web page still show them.
+  PONTOON_LOG_LEVEL: info,pontoon::journal::election=warn
 
 x-voter-env: &voter-env
   <<: *env
@@ -32,7 +38,7 @@ services:
     build:
       context: .
       args:
-        PROFILE: ${PONTOON_PROFILE:-release}
+        PROFILE: ${PONTOON_PROFILE:-compose}
         PGO: ${PONTOON_PGO:-0}
     hostname: node1
     environment:

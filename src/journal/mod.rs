@@ -138,9 +138,20 @@ fn log(record: &Record) {
     } else if matches!(record.event, Event::Serving {}) {
         // The member has just logged etcd's line for this event, which scripts wait for.
         tracing::debug!(target: "pontoon::journal", kind, "{}", record.says)
+    } else if is_election_step(&record.event) {
+        tracing::info!(target: "pontoon::journal::election", kind, "{}", record.says)
     } else {
         tracing::info!(target: "pontoon::journal", kind, "{}", record.says)
     }
+}
+
+/// These have their own target, so that a filter can reduce a failover to its cause and its result.
+fn is_election_step(event: &Event) -> bool {
+    use Event::{Asked, Campaign, FirstCommit, Role, Term, Vote};
+    matches!(
+        event,
+        Asked { .. } | Campaign { .. } | FirstCommit { .. } | Role { .. } | Term { .. } | Vote { .. }
+    )
 }
 
 #[cfg(test)]

@@ -26,6 +26,10 @@ use bytes::Bytes;
 /// that this server is compatible with.
 pub const ETCD_VERSION: &str = "3.5.24";
 
+/// Whether this build has the optimization level of the `release` profile.
+#[doc(hidden)]
+pub const IS_FULLY_OPTIMIZED: bool = matches!(env!("OPT_LEVEL").as_bytes(), b"3");
+
 /// Metadata of `Maintenance.Snapshot`. In a request, the value `true` accepts a backup without the versions
 /// that are damaged. In the response, it names those versions.
 pub const SKIP_DAMAGED: &str = "pontoon-skip-damaged";

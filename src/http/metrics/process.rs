@@ -41,7 +41,7 @@ fn build(page: &mut MetricsText, server: &Server) {
     page.gauge(
         "pontoon_build_optimized",
         "Whether this is an optimized (release) build.",
-        u8::from(!cfg!(debug_assertions)),
+        u8::from(pontoon_proto::IS_FULLY_OPTIMIZED),
     );
 }
 

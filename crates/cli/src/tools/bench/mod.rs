@@ -101,11 +101,11 @@ async fn leader(context: &Context) -> Result<String, CommandError> {
 async fn warn_if_unoptimized(context: &Context, endpoints: &[String]) {
     let warn = |subject: &str| {
         output::error_line(format!(
-            "warning: {subject} is an unoptimized build, so the figures are not representative; \
-             use `cargo build --release`"
+            "warning: {subject} is not a fully optimized build, so the figures are not representative; use \
+             `cargo build --release`, or PONTOON_PROFILE=release with Docker Compose"
         ));
     };
-    if cfg!(debug_assertions) {
+    if !pontoon_proto::IS_FULLY_OPTIMIZED {
         warn("this benchmark client");
     }
     let check = async |endpoint: &String| {
