@@ -41,7 +41,7 @@ lint-docs:
 
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:
-    shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,run-suite,setup,test-programs}.sh \
+    shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-readme-compose,run-suite,setup,test-programs}.sh \
         tests/kubernetes/forward-api-server
     actionlint
     ruff check bench/{count,large} bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
@@ -97,6 +97,7 @@ test-compose: packages
 # Test etcd's commands and the Compose cluster with the image of the Dockerfile
 test-dockerfile: build image
     scripts/check-etcd-commands.sh pontoon:dev
+    PONTOON_IMAGE=pontoon:dev scripts/check-readme-compose.sh
     PONTOON_IMAGE=pontoon:dev scripts/compose-test.sh
 
 # Test the Helm chart on a single-node Kubernetes cluster, with the random steps of a seed (needs root)
