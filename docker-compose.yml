@@ -20,8 +20,8 @@ x-env: &env
   PONTOON_LISTEN_PEER_URLS: http://0.0.0.0:2380
   PONTOON_INITIAL_CLUSTER_TOKEN: pontoon-compose
   PONTOON_LOG_FORMAT: pretty
-  # Leaves out each vote of an election. `pontoon events` and the web page still show them.
-  PONTOON_LOG_LEVEL: info,pontoon::journal::election=warn
+  # The default filter, without each vote of an election. `pontoon events` and the web page still show those.
+  PONTOON_LOG_LEVEL: info,openraft=off,sled=warn,h2=warn,pontoon::journal::election=warn
 
 x-voter-env: &voter-env
   <<: *env

@@ -52,7 +52,9 @@ if grep -iE 'pull|"level":' "$log"; then fail "Compose pulled an image, or the l
 [[ $(bash -euc "$(block 2)") == *'"value": "YmFy"'* ]] || fail "the first read did not return the value"
 [[ $(bash -euc "$(block 3)" </dev/null) == *'"value": "YmF6"'* ]] || fail "the read after the kill did not return the value"
 await "the survivors to report the crash" logged 1 "node1, leader of term"
-if grep 'kind="vote"' "$log"; then fail "the log has the single votes"; fi
+await "node1 to serve again" logged 4 "ready to serve client requests"
+lines=$(sed -n '/node1, leader of term/,/became leader/p' "$log" | wc -l)
+[ "$lines" -le 8 ] || fail "the failover takes $lines lines of the log"
 
 has_value() { [ "$(docker compose exec node1 pontoon get foo --consistency s --print-value-only </dev/null)" = baz ]; }
 await "node1 to catch up" has_value
