@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_proto::message::Topic;
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::peer;
@@ -46,7 +47,13 @@ impl ReportStatus for Replica {
                 .health()
                 .link(*id, |link| (link.status, link.report(*id, now)));
             let (status, report) = link.unwrap_or_default();
+            let error = self
+                .health()
+                .link(*id, |link| link.probe_error().map(String::from));
             let status = LinkStatus {
+                tls_error: error
+                    .flatten()
+                    .filter(|error| Topic::find(error) == Some(Topic::Tls)),
                 inbound: report.inbound,
                 loss_percent: report.loss_percent,
                 up: status.map(|(is_up, _)| is_up),

@@ -15,7 +15,7 @@ export const model = new Model();
 
 let bannerTimer = null;
 let isSearching = false;
-/** The member that the user has selected. The page stays with it even without a quorum. */
+/** A member that had no quorum when the user selected it. The page stays with it. */
 let selected = null;
 
 feed.addEventListener("hello", ({ detail }) => {
@@ -28,6 +28,7 @@ feed.addEventListener("members", ({ detail }) => {
   feed.addUrls(detail.members.flatMap((member) => member.urls));
   const here = detail.members.find((member) => member.here);
   drawMemberSelect(detail.members, here);
+  if (detail.spare !== null && feed.base === selected) selected = null;
   if (detail.spare === null && feed.base !== selected) findQuorum(detail);
 });
 

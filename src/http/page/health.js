@@ -40,7 +40,8 @@ export function verdict(sample) {
   const problems = [...failures, ...withVerdict("warn")];
   const level = failures.length > 0 ? "bad" : problems.length > 0 ? "warn" : "good";
   if (sample.spare === null) {
-    const summary = "No member that this page can reach serves writes or linearizable reads.";
+    const name = sample.members.find((member) => member.here)?.name ?? "This member";
+    const summary = `${name} cannot serve writes or linearizable reads, nor can any member that it reaches.`;
     return { level: "bad", label: "Unavailable", summary, problems };
   }
   const label = sample.alarms?.length ? "Alarm active" : level === "good" ? "Healthy" : "Degraded";

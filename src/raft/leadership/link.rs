@@ -212,6 +212,11 @@ impl Link {
         }
     }
 
+    /// Why the last probe failed.
+    pub fn probe_error(&self) -> Option<&str> {
+        self.probe_error.as_deref()
+    }
+
     fn is_recent(&self, at: Option<Instant>, now: Instant) -> bool {
         at.is_some_and(|at| now < at + self.timing.link_timeout())
     }

@@ -251,8 +251,13 @@ async fn members_are_identified_by_id_instead_of_by_url() {
 #[ignore = "gate"]
 async fn only_a_prefix_with_a_large_share_is_named() {
     type Key = fn(u32) -> String;
-    let cases: [(Key, &str); 3] = [
+    let cases: [(Key, &str); 5] = [
         (|number| format!("session:{number}"), "session: retains"),
+        (
+            |number| format!("{}{number}", ["cfg/", "job:", "job:"][number as usize % 3]),
+            "job: retains",
+        ),
+        (|number| number.to_string(), "no prefix has"),
         (|number| format!("app/user{number}"), "app/user retains"),
         (|number| format!("{:x}-{number}", number % 16), "no prefix has"),
     ];

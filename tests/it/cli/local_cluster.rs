@@ -200,6 +200,9 @@ async fn kill_announces_the_new_leader_and_a_link_to_a_survivor() {
         })
         .await
     };
+    for command in ["user add root:word", "user grant-role root root", "auth enable"] {
+        tokio::task::block_in_place(|| playground.pontoon(&Vec::from_iter(command.split(' '))));
+    }
     let old = playground.leader().await;
     let announced = kill(old).await;
     assert!(

@@ -169,6 +169,9 @@ pub struct LinkStatus {
     pub rtt_us: Option<u64>,
     /// When `up` last changed, in milliseconds since the Unix epoch.
     pub since: Option<u64>,
+    /// Why TLS fails on this link, such as a refused certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_error: Option<String>,
 }
 
 /// One log entry.

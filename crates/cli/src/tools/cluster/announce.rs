@@ -7,16 +7,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pontoon_client::Client;
+use pontoon_proto::status::cluster::ClusterSnapshot;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use super::local_cluster::LocalCluster;
 use super::member::{Member, ProcessState};
-use crate::terminal::health::check_read;
 
 const LOG_TAIL_LINES: usize = 10;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A member waits one second for the status of a paused peer.
+const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How to use the cluster.
 pub fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
@@ -113,22 +115,18 @@ pub async fn survivors(cluster: &LocalCluster, stopped: &Member) {
 async fn await_leader<'a>(members: &[&'a Member]) -> &'a Member {
     loop {
         let leads = join_all(members.iter().map(|member| is_serving_leader(member))).await;
-        if let Some(at) = leads.iter().position(|leads| *leads) {
+        if let Some(at) = leads.iter().position(|leads| *leads == Some(true)) {
             return members[at];
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn is_serving_leader(member: &Member) -> bool {
-    let second = Duration::from_secs(1);
-    let Ok(client) = Client::new(&[member.client_url()], second, second) else {
-        return false;
-    };
-    let status = client.status().await;
-    status.is_ok_and(|status| {
-        status
-            .header
-            .is_some_and(|header| header.member_id == status.leader)
-    }) && check_read(&client).await.is_ok()
+/// Uses `/ui/state`, which needs no login.
+async fn is_serving_leader(member: &Member) -> Option<bool> {
+    let client = Client::new(&[member.client_url()], STATE_TIMEOUT, STATE_TIMEOUT).ok()?;
+    let json = client.look("/ui/state").await.ok()?.all().await.ok()?;
+    let state: ClusterSnapshot = serde_json::from_slice(&json).ok()?;
+    let here = state.here()?;
+    Some(state.health.spare.is_some() && here.running()?.leader == Some(here.id))
 }

@@ -27,7 +27,7 @@ pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
         None => Finding::ok(Check::Election, format!("the last that is known: {headline}")),
     });
     findings.extend(election);
-    let direct = [urls, lag, versions, clocks, disks, files];
+    let direct = [urls, other_clusters, lag, versions, clocks, disks, files];
     findings.extend(direct.iter().filter_map(|check| check(cluster)));
     findings
 }
@@ -83,6 +83,25 @@ fn urls(cluster: &ClusterView) -> Option<Finding> {
             format!("running, but not reachable from here at the advertised URL: {failures}"),
             "this is expected inside a container whose ports are published on the host. Otherwise correct \
              --advertise-client-urls. To check clocks, versions and syncs of all members, list them in --endpoints",
+        )
+    })
+}
+
+fn other_clusters(cluster: &ClusterView) -> Option<Finding> {
+    let id = cluster.cluster_id?;
+    let others = cluster
+        .probes
+        .iter()
+        .filter(|probe| probe.cluster_id().is_some_and(|other| other != id));
+    let urls = Vec::from_iter(others.map(|probe| probe.url.as_str()));
+    (!urls.is_empty()).then(|| {
+        Finding::warn(
+            Check::Urls,
+            format!(
+                "not checked, because they belong to another cluster: {}",
+                urls.join(", ")
+            ),
+            "list the members of only one cluster in --endpoints, and check which process has each port",
         )
     })
 }
@@ -315,7 +334,10 @@ mod tests {
         let found = problems(|probes| status(&mut probes[2]).header.as_mut().unwrap().cluster_id = 8);
         assert_eq!(
             found[1..],
-            ["warn reach: c is not responding (c leads to another cluster)"]
+            [
+                "warn reach: c is not responding (c leads to another cluster)",
+                "warn urls: not checked, because they belong to another cluster: c"
+            ]
         );
     }
 

@@ -14,6 +14,8 @@ use crate::terminal::shown::shown_key;
 const MAX_DEPTH: usize = 6;
 /// A prefix with a smaller share of the data is not the cause.
 const MIN_SHARE_PERCENT: u64 = 25;
+/// Unrelated keys often share a shorter prefix, as `secrets/` and `services/` do.
+const MIN_WORD_BYTES: usize = 4;
 
 pub async fn check(client: &Client, cluster: &ClusterView) -> Option<Finding> {
     let mut statuses = cluster.members.iter().filter_map(MemberSnapshot::running);
@@ -41,18 +43,22 @@ async fn find(client: &Client) -> Result<Option<KeyUsage>, ClientError> {
         let (bytes, mut child) = largest_child(client, &prefix, false).await?;
         let all_bytes = *all_bytes.get_or_insert(bytes);
         let is_significant = |it: &KeyUsage| it.retained_bytes * 100 >= all_bytes * MIN_SHARE_PERCENT;
-        // A parent that has all data explains nothing.
-        let mut explains_more =
-            is_significant(&child) && (child.retained_bytes > bytes / 2 || bytes >= all_bytes);
+        let mut explains_more = child.retained_bytes > bytes / 2;
         let mut has_children = child.name.ends_with(b"/");
         if !explains_more {
-            (_, child) = largest_child(client, &prefix, true).await?;
+            let (_, common) = largest_child(client, &prefix, true).await?;
+            // A parent that has all data explains nothing.
+            explains_more = bytes >= all_bytes;
             // Up to 56% of consecutive numbers start with the same digit.
-            explains_more =
-                is_significant(&child) && (child.retained_bytes > bytes / 3 * 2 || largest.is_none());
-            has_children = true;
+            let dominates = common.retained_bytes > bytes / 3 * 2;
+            let is_word = common.name.len() >= MIN_WORD_BYTES;
+            let is_better =
+                common.retained_bytes > child.retained_bytes && (dominates || (explains_more && is_word));
+            if is_better && !ends_within_a_character(&common.name) {
+                (child, has_children, explains_more) = (common, true, true);
+            }
         }
-        if !explains_more || child.name.is_empty() {
+        if !explains_more || !is_significant(&child) || child.name.is_empty() {
             break;
         }
         prefix = [&prefix[..], &child.name].concat().into();
@@ -65,6 +71,10 @@ async fn find(client: &Client) -> Result<Option<KeyUsage>, ClientError> {
         }
     }
     Ok(largest)
+}
+
+fn ends_within_a_character(name: &[u8]) -> bool {
+    str::from_utf8(name).is_err_and(|error| error.error_len().is_none())
 }
 
 /// Returns the bytes under a prefix, and its largest child, which is empty if there is none.

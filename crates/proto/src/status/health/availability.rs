@@ -2,8 +2,9 @@
 
 use super::{Check, ClusterHealth, Finding, Reports, names};
 use crate::status::cluster::MemberSnapshot;
-use crate::status::event::{Id, ProblemKind};
-use crate::status::member::{MemberStatus, reported_problems};
+use crate::status::event::ProblemKind::{InboundBlocked, OutboundBlocked, Partitioned};
+use crate::status::event::{Id, Problem, ProblemKind};
+use crate::status::member::{DescribedProblem, MemberStatus, reported_problems};
 
 pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
     let voters = Voters::of(reports);
@@ -14,7 +15,7 @@ pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
     findings.extend(voters.leader());
     findings.push(voters.serving());
     findings.extend(read_replicas(reports));
-    findings.extend(problems(reports));
+    findings.extend(problems(reports, voters.leader.map(|(id, _)| id)));
 }
 
 struct Voters<'a> {
@@ -52,7 +53,26 @@ impl<'a> Voters<'a> {
     /// One voter that serves is evidence of a quorum, even if too few others are reachable from here.
     fn spare(&self) -> Option<usize> {
         let serving = self.running.iter().filter(|(_, it)| self.serves(it)).count();
-        (serving > 0).then(|| serving.saturating_sub(self.majority()))
+        (serving > 0).then(|| serving.saturating_sub(self.majority() + usize::from(self.has_broken_link())))
+    }
+
+    /// Two voters that serve but cannot reach each other may be unable to elect the next leader.
+    fn has_broken_link(&self) -> bool {
+        let serves = |id: &Id| {
+            self.running
+                .iter()
+                .any(|(member, it)| member.id == *id && self.serves(it))
+        };
+        reported_problems(self.reports.statuses()).iter().any(|found| {
+            let Problem {
+                member,
+                problem,
+                peers,
+                ..
+            } = &found.problem;
+            let is_broken = matches!(problem, Partitioned | InboundBlocked | OutboundBlocked);
+            is_broken && serves(member) && peers.iter().any(serves)
+        })
     }
 
     fn quorum(&self) -> Finding {
@@ -63,6 +83,8 @@ impl<'a> Voters<'a> {
         let mut failing = self.running.iter().filter(|(_, it)| !self.serves(it)).peekable();
         if failing.peek().is_some() {
             found += &format!(", but {} cannot serve", names(failing.map(|(member, _)| *member)));
+        } else if self.has_broken_link() {
+            found += ", but not all links between them work";
         }
         match spare {
             0 if self.count == 1 => Finding::ok(
@@ -75,7 +97,7 @@ impl<'a> Voters<'a> {
                 if self.running.len() == self.count && self.count == 2 {
                     "grow the cluster to an odd size of at least three"
                 } else {
-                    "bring back the voters that are unreachable or cannot serve, before you stop another one"
+                    "repair the voters and links that the other checks name, before you stop another voter"
                 },
             ),
             spare => Finding::ok(
@@ -201,27 +223,44 @@ fn read_replicas(reports: Reports<'_>) -> Option<Finding> {
         Finding::warn(
             Check::Replicas,
             format!("read replica {}", problems.join("; read replica ")),
-            "the voters are not affected; restart the replica or remove it with pontoon member remove, because \
+            "if the voters have a quorum, restart the replica or remove it with pontoon member remove, because \
              the feature level does not rise after an upgrade while any member is down",
         )
     })
 }
 
-fn problems(reports: Reports<'_>) -> Vec<Finding> {
-    let problems = reported_problems(reports.statuses());
-    // etcd has no such reports, and no run ID.
-    if problems.is_empty() && reports.statuses().any(|status| status.run != 0) {
-        let found = "no member reports a network, disk or apply problem";
-        return vec![Finding::ok(Check::Health, found)];
-    }
-    let findings = problems.into_iter().map(|found| {
-        let finding = match found.problem.problem {
-            kind @ ProblemKind::CannotCommit => Finding::fail(Check::Health, &found.says, advice(kind)),
-            kind => Finding::warn(Check::Health, &found.says, advice(kind)),
+fn problems(reports: Reports<'_>, leader: Option<Id>) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(tls_errors(reports));
+    for DescribedProblem { problem, says } in reported_problems(reports.statuses()) {
+        let finding = match problem.problem {
+            // A leader that is partitioned keeps its last report.
+            ProblemKind::CannotCommit if leader != Some(problem.member) => continue,
+            kind @ ProblemKind::CannotCommit => Finding::fail(Check::Health, says, advice(kind)),
+            kind => Finding::warn(Check::Health, says, advice(kind)),
         };
-        finding.about(found.problem.member)
-    });
-    findings.collect()
+        findings.push(finding.about(problem.member));
+    }
+    // etcd has no such reports, and no run ID.
+    if findings.is_empty() && reports.statuses().any(|status| status.run != 0) {
+        findings.push(Finding::ok(
+            Check::Health,
+            "no member reports a network, disk or apply problem",
+        ));
+    }
+    findings
+}
+
+/// One finding for each member, as its other links usually fail for the same reason.
+fn tls_errors(reports: Reports<'_>) -> impl Iterator<Item = Finding> {
+    reports.running().filter_map(move |(member, status)| {
+        let mut peers = reports.0.iter();
+        let (peer, error) =
+            peers.find_map(|peer| Some((peer, status.links.get(&peer.id)?.tls_error.as_ref()?)))?;
+        let found = format!("{} cannot connect to {}: {error}", member.label(), peer.label());
+        let next =
+            "check the peer certificates, CAs and allowed names of both members; see pontoon explain tls";
+        Some(Finding::warn(Check::Health, found, next).about(member.id))
+    })
 }
 
 fn advice(kind: ProblemKind) -> &'static str {

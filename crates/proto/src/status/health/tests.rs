@@ -40,7 +40,7 @@ fn healthy_cluster_has_no_problems() {
 #[test]
 fn each_reported_problem_gives_one_finding() {
     let archive = |complete_ms: u64, gaps: u64| json!({"archives": [{"location": "a", "complete_ms": complete_ms, "gaps": gaps, "interval_ms": 5000}]});
-    let problem = |kind| json!({"problems": [{"member": "3", "problem": kind, "says": "text"}]});
+    let problem = |kind| json!({"problems": [{"member": "1", "problem": kind, "says": "text"}]});
     for (fields, expected) in [
         (
             json!({"alarms": ["NOSPACE"]}),
@@ -52,6 +52,10 @@ fn each_reported_problem_gives_one_finding() {
         (json!({"repair": "text"}), "warn repair: n3: text"),
         (json!({"old_restore": "text"}), "warn restore: text"),
         (problem("slow-log"), "warn health: text"),
+        (
+            json!({"links": {"2": {"tls_error": "text"}}}),
+            "warn health: n3 cannot connect to n2: text",
+        ),
         (problem("new-kind"), "warn health: text"),
         (problem("cannot-commit"), "fail health: text"),
         (
@@ -133,6 +137,18 @@ fn verdict_fails_exactly_if_no_reachable_voter_serves() {
         assert_eq!((health.spare, health.findings[0].verdict), expected, "{chosen:?}");
         assert_eq!(health.problems().next().is_none(), serving == 5, "{chosen:?}");
     }
+}
+
+#[test]
+fn broken_link_between_followers_reduces_the_fault_tolerance() {
+    let problem = json!({"member": "3", "problem": "partitioned", "peers": ["2"], "says": "text"});
+    assert_eq!(assess(&cluster(json!({"problems": [problem]}))).spare, Some(0));
+}
+
+#[test]
+fn only_the_current_leader_is_blamed_for_not_committing() {
+    let problem = json!({"member": "3", "problem": "cannot-commit", "says": "text"});
+    assert_eq!(problems(&cluster(json!({"problems": [problem]}))), [""; 0]);
 }
 
 #[test]
