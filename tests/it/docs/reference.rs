@@ -247,7 +247,7 @@ const CONSTANTS: [(&str, &str, &str); 21] = [
     ("Message from a client", "server/mod.rs", "GRPC_OVERHEAD_BYTES"),
     ("Transactions inside", "server/proposals/mod.rs", "MAX_TXN_DEPTH"),
     ("Time to live", "crates/store/src/state/lease.rs", "MAX_TTL"),
-    ("Stall timeout", "api/kv/range_stream.rs", "MAX_STALL"),
+    ("Stall timeout", "api/stall_timeout.rs", "MAX_STALL"),
     (
         "Writes that a member",
         "server/proposals/window.rs",
