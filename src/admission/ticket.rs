@@ -116,9 +116,9 @@ impl Ticket {
     /// Waits for the memory to read the next message of a stream. The caller then shrinks the permit to the size of
     /// the message, and holds it until the message is encoded.
     pub async fn reserve_message(&self) -> Result<Permit, Error> {
-        self.account()
-            .memory_within(MAX_PIECE_WAIT, Demand::of(MESSAGE_BYTES))
-            .await
+        // A stream holds more than its permit shows, so it would overdraw the reserve many times over.
+        let demand = Demand::new(Need::Lasting, MESSAGE_BYTES);
+        self.account().memory_within(MAX_PIECE_WAIT, demand).await
     }
 
     /// Makes the memory of each piece include its conversion to text, so that no piece waits a second time.
