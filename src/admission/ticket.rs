@@ -81,6 +81,13 @@ impl Ticket {
         Ok(())
     }
 
+    /// Adds memory for the request out of turn. See [`Account::overdraw`].
+    pub fn overdraw(&self, bytes: u64) -> Result<(), Error> {
+        let permit = self.account().overdraw(bytes)?;
+        self.0.request.lock().ignore_poison().merge(permit);
+        Ok(())
+    }
+
     /// Records that all but `bytes` of the request's memory is allocated.
     pub fn settle_except(&self, bytes: u64) {
         self.0.request.lock().ignore_poison().settle_except(bytes);

@@ -23,7 +23,7 @@ use tonic::{Status, Streaming};
 
 use super::stall_timeout::MAX_STALL;
 use super::{header, read_error, status};
-use crate::admission::Permit;
+use crate::admission::{Permit, Resource};
 use crate::server::Server;
 use crate::server::auth::Credentials;
 use crate::server::runtimes::bulk_throttle::timed;
@@ -118,12 +118,18 @@ async fn send_changes(
             barrier_passed = Some(Instant::now());
         }
         let newest = server.reader().revision();
-        let memory = if cursor.position() < newest {
-            ticket.reserve_message().await.map_err(status)?
+        let account = ticket.account();
+        let (memory, slot) = if cursor.position() < newest {
+            let memory = ticket.reserve_message().await.map_err(status)?;
+            let slot = account.read_slot(Resource::Reads).await.map_err(status)?;
+            (memory, Some(slot))
         } else {
-            ticket.account().no_memory()
+            (account.no_memory(), None)
         };
         let (response, took) = timed(|| cursor.next_response());
+        if let Some(slot) = slot {
+            slot.release(took);
+        }
         let response = response.map_err(|error| read_error(server, error))?;
         if !cursor.is_behind_compaction() {
             pin_moved = Instant::now();

@@ -3,6 +3,9 @@
 //! The size comes from gRPC's length prefix, or from `Content-Length`. While a message waits, flow control
 //! holds back its sender, and the data that can still arrive counts toward the bound of the queue. A refused
 //! message is read and discarded, because many clients do not read a response until they have sent their request.
+//!
+//! An upload without a length acquires its memory in steps. Large ones could fill the memory and then all wait for
+//! their next step, so an upload waits only while it is small, and then for the largest possible size.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,6 +27,8 @@ use crate::api::status;
 const MAX_COMPRESSION_RATIO: u64 = 1032;
 /// hyper reads at most this much of an HTTP/1 body in advance. The rest stays in the kernel.
 const HTTP1_READ_AHEAD: u64 = 16 << 10;
+/// The most that an upload without a length may have received when it waits.
+const SMALL_UPLOAD_BYTES: u64 = 16 << 10;
 /// h2 buffers at most this much of a body that is not being read.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
@@ -123,18 +128,24 @@ impl RequestBody {
         }
     }
 
-    /// Returns `data` if there is memory for a message of `size` bytes. Otherwise, a wait begins.
+    /// Returns `data` if there is memory for a message of `size` bytes. Otherwise, a wait begins or the
+    /// message is refused.
     #[inline]
     fn cover(&mut self, size: u64, data: Option<Bytes>) -> Option<Bytes> {
-        let growth = size.min(self.messages.max_bytes).saturating_sub(self.covered);
-        self.covered += growth;
+        let held = self.covered;
         let head = std::mem::take(&mut self.head_bytes);
-        let bytes = head + growth * self.messages.copies;
-        let demand = Demand::new(self.need, bytes).promise(self.is_incomplete());
-        if bytes == 0 || self.ticket.try_add(demand) {
-            self.is_promised |= bytes > 0 && demand.is_promise;
+        let mut demand = self.grow_to(size, head);
+        if demand.cost == 0 || self.ticket.try_add(demand) {
+            self.is_promised |= demand.cost > 0 && demand.is_promise;
             self.settle();
             return data;
+        }
+        if self.is_upload && self.scanner.unannounced > SMALL_UPLOAD_BYTES {
+            if held > SMALL_UPLOAD_BYTES {
+                self.is_refused = self.ticket.overdraw(demand.cost).is_err();
+                return data.filter(|_| !self.is_refused);
+            }
+            demand = self.grow_to(self.messages.max_bytes, demand.cost);
         }
         let parked = head + self.max_unread(data.is_some()) + data.as_ref().map_or(0, Bytes::len) as u64;
         let ticket = self.ticket.clone();
@@ -143,6 +154,14 @@ impl RequestBody {
         self.wait = Some(Box::new(Wait { memory, data }));
         self.transfer = None;
         None
+    }
+
+    /// The demand for a message of `size` bytes, in addition to `other_bytes`.
+    #[inline]
+    fn grow_to(&mut self, size: u64, other_bytes: u64) -> Demand {
+        let growth = size.min(self.messages.max_bytes).saturating_sub(self.covered);
+        self.covered += growth;
+        Demand::new(self.need, other_bytes + growth * self.messages.copies).promise(self.is_incomplete())
     }
 
     /// Whether more of the current message may follow.

@@ -107,6 +107,30 @@ async fn half_sent_puts_stay_within_memory() {
     .await;
 }
 
+/// A connection that waits for memory does not notice that its client has gone.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn abandoned_uploads_free_their_memory_at_once() {
+    let call = Call {
+        protocol: Protocol::Http1,
+        method: Method::POST,
+        path: "/v3/kv/put".to_string(),
+        messages: vec![vec![b' '; 600_000].into()],
+    };
+    let flood = Flood {
+        behavior: Behavior::HalfSend,
+        limit: Duration::from_secs(3),
+        ..Flood::of(1000, call)
+    };
+    let site = Site::start(1, 1024, 1280).await;
+    site.withstand(async {
+        flood.run(site.url(0)).await;
+        let returned = tokio::time::timeout(MAX_LATENCY, site.await_permits_returned()).await;
+        returned.expect("the abandoned uploads still hold memory");
+    })
+    .await;
+}
+
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn half_sent_bodies_without_a_length_stay_within_memory() {
