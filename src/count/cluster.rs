@@ -147,6 +147,11 @@ fn settings(number: usize) -> Result<Config> {
         &format!("--initial-cluster={}", cluster.join(",")),
         "--founding-wait=0s",
     ])?;
-    let values = Values::gather(&matches, &|_| None, |_| unreachable!("no setting is a time"))?;
+    let values = Values::gather(
+        &matches,
+        &|_| None,
+        |_| unreachable!("no setting is a time"),
+        crate::config::Dialect::Pontoon,
+    )?;
     values.config()
 }

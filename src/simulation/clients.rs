@@ -238,7 +238,13 @@ impl Clients {
             .iter()
             .for_each(|received| received.check(&past, |_| true));
         let mut locks = LockHistory::default();
-        ledger.events().for_each(|(_, event)| locks.add(event));
+        for (at, event) in ledger.events() {
+            if ledger.is_near_shutdown(at) {
+                locks.add_during_shutdown(event);
+            } else {
+                locks.add(event);
+            }
+        }
         locks.check().map(drop)
     }
 

@@ -236,8 +236,9 @@ impl Cluster {
             Some(cgroup) => cgroup.command(&member.binary),
             None => Command::new(&member.binary),
         };
+        let is_etcd = member.binary.ends_with("etcd");
         command
-            .arg("serve")
+            .args((!is_etcd).then_some("serve"))
             .args(["--name", &member.name])
             .arg("--data-dir")
             .arg(member.data_dir());
@@ -248,7 +249,7 @@ impl Cluster {
         command.args(&member.bootstrap_flags);
         command.args(["--initial-cluster-token", &self.token]);
         command.args(&self.flags).envs(self.env.clone());
-        if !self.flags.iter().any(|flag| flag == "--founding-wait") {
+        if !is_etcd && !self.flags.iter().any(|flag| flag == "--founding-wait") {
             command.args(["--founding-wait", "0"]);
         }
         command

@@ -33,7 +33,7 @@ pub fn client(endpoints: &[String], first: usize, options: Options) -> Arc<Clien
     let mut endpoints = endpoints.to_vec();
     let first = first % endpoints.len();
     endpoints.rotate_left(first);
-    Arc::new(Client::with(&endpoints, options).unwrap())
+    Arc::new(Client::with(&endpoints, options).unwrap().fail_fast())
 }
 
 /// Writes the holder's key to the log, fenced by the key's create revision.
@@ -134,6 +134,14 @@ impl LockHistory {
                 self.created.push(key);
             }
         }
+    }
+
+    /// Like [`add`](Self::add), for an event while a member shuts down, which deletes the keys of its waiters.
+    pub fn add_during_shutdown(&mut self, event: &Event) {
+        if let Some(kv) = event.kv.as_ref().filter(|_| event.r#type() == EventType::Delete) {
+            self.created.retain(|key| key.as_bytes() != kv.key);
+        }
+        self.add(event);
     }
 
     /// Checks both properties, and returns the number of holders for each log.

@@ -1,24 +1,27 @@
 //! Authentication: exchanges a password or a signature for a token, which is sent with every request.
 //!
 //! A token expires when it is idle for too long, when the member that issued it restarts, or when the
-//! password changes. The client then requests a new token, at most once per call. Errors are matched by their
-//! text, because the lock service drops their codes and a cancelled watch carries only the text as its
-//! reason.
+//! password changes. The client then requests a new token. A login is expensive for the server, so all calls
+//! that need a token share one. Errors are matched by their text, because the lock service drops their codes
+//! and a cancelled watch carries only the text as its reason.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared, WeakShared};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::AuthenticateRequest;
 use pontoon_proto::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::pb::pontoon::client::IdentifyRequest;
 use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_transport::root_cause::root_cause;
+use tokio::time::timeout_at;
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
-use super::failover::{Connection, Failure, Retry};
+use super::failover::{Connection, Deadline, Failure, Retry, Scope};
 use super::{Client, ClientError, lock};
 
 /// Errors that require a new token. The last one occurs if authentication was enabled after the first
@@ -27,7 +30,16 @@ const TOKEN_ERRORS: [Error; 3] = [Error::InvalidAuthToken, Error::AuthOldRevisio
 /// Delay before signing a login again, after a concurrent login with the same key was accepted first.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The client's authentication state.
+type PendingLogin = BoxFuture<'static, Result<Login, ClientError>>;
+
+#[derive(Default)]
+pub(super) struct State {
+    pub login: Login,
+    /// Any of the waiting calls can drive it. It is canceled when the last one is.
+    pending: Option<WeakShared<PendingLogin>>,
+}
+
+/// The result of the latest login.
 #[derive(Debug, Clone, Default)]
 pub(super) enum Login {
     /// The client has not authenticated yet.
@@ -40,10 +52,19 @@ pub(super) enum Login {
     Given(String),
 }
 
+impl Login {
+    fn token(&self) -> Option<&str> {
+        match self {
+            Login::Token(token) | Login::Given(token) => Some(token),
+            Login::Unknown | Login::NotNeeded => None,
+        }
+    }
+}
+
 impl Client {
     /// Sends this token with every request, instead of logging in.
     pub fn use_token(&self, token: String) {
-        *lock(&self.login) = Login::Given(token);
+        lock(&self.auth).login = Login::Given(token);
     }
 
     /// Returns the token, for requests made outside this client. `None` without credentials.
@@ -51,7 +72,11 @@ impl Client {
         if !self.options().has_login() {
             return Ok(None);
         }
-        self.token().await
+        Ok(self
+            .login(self.deadline(Scope::Call))
+            .await?
+            .token()
+            .map(String::from))
     }
 
     /// Signs a login with the configured key. The result is a bearer credential that replaces the password.
@@ -61,63 +86,99 @@ impl Client {
             |connection: Arc<Connection>| async move { self.name_and_password(&connection.channel).await };
         let (_, proof) = self
             .router
-            .dispatch("IdentifyRequest", Retry::Idempotent, sign)
+            .dispatch(
+                "IdentifyRequest",
+                Retry::Idempotent,
+                self.deadline(Scope::Call),
+                sign,
+            )
             .await?;
         Ok(proof)
     }
 
-    /// Like [`Client::token`], as request metadata.
-    pub(super) async fn token_header(&self) -> Result<Option<AsciiMetadataValue>, ClientError> {
-        let token = self.token().await?.map(AsciiMetadataValue::try_from).transpose();
+    /// The token as request metadata. `None` without credentials, or if the server requires none.
+    pub(super) async fn token_header(
+        &self,
+        deadline: Deadline,
+    ) -> Result<Option<AsciiMetadataValue>, ClientError> {
+        let login = self.login(deadline).await?;
+        let token = login.token().map(AsciiMetadataValue::try_from).transpose();
         Ok(token.map_err(|_| Status::internal("the server's token is not printable"))?)
     }
 
-    /// Returns the current token, requesting one if necessary. `None` without credentials, or if the server
-    /// requires none.
-    pub(super) async fn token(&self) -> Result<Option<String>, ClientError> {
-        let current = lock(&self.login).clone();
-        match current {
-            Login::Given(token) => return Ok(Some(token)),
-            _ if !self.options().has_login() => return Ok(None),
-            Login::Token(token) => return Ok(Some(token)),
-            Login::NotNeeded => return Ok(None),
-            Login::Unknown => {}
-        }
-        let log_in = |connection: Arc<Connection>| async move {
-            self.authenticate(&connection.channel)
-                .await
-                .map_err(unavailable_if_temporary)
-        };
-        let login = match self
-            .router
-            .dispatch("AuthenticateRequest", Retry::Idempotent, log_in)
-            .await
-        {
-            Ok(token) => Login::Token(token),
-            Err(error) if error.api_error() == Some(Error::AuthNotEnabled) => Login::NotNeeded,
-            Err(ClientError::Server(status)) if Failure::of(&status) == Failure::Final => {
-                return Err(ClientError::Login(status));
+    /// Returns the current login, and logs in if there is none.
+    async fn login(&self, deadline: Deadline) -> Result<Login, ClientError> {
+        loop {
+            let (pending, is_own) = {
+                let mut state = lock(&self.auth);
+                if !self.options().has_login() || !matches!(state.login, Login::Unknown) {
+                    return Ok(state.login.clone());
+                }
+                self.join_login(&mut state)
+            };
+            match timeout_at(deadline.at, pending).await {
+                // The login began before this call, so it had an earlier deadline.
+                Ok(Err(error))
+                    if !is_own && error.is_retryable() && deadline.allows_retry(Duration::ZERO) => {}
+                Ok(result) => return result,
+                Err(_) => return Err(self.login_timed_out(deadline)),
             }
-            // No endpoint could check the password.
-            Err(error) => return Err(error),
-        };
-        *lock(&self.login) = login.clone();
-        Ok(match login {
-            Login::Token(token) => Some(token),
-            Login::Unknown | Login::NotNeeded | Login::Given(_) => None,
-        })
+        }
     }
 
-    async fn authenticate(&self, channel: &Channel) -> Result<String, Status> {
-        let deadline = Instant::now() + self.options().timeout;
+    /// Returns the login in progress, and whether this call has started it.
+    fn join_login(&self, state: &mut State) -> (Shared<PendingLogin>, bool) {
+        if let Some(pending) = state.pending.as_ref().and_then(WeakShared::upgrade) {
+            return (pending, false);
+        }
+        let client = self.clone();
+        let log_in = async move {
+            let result = client.log_in().await;
+            let mut state = lock(&client.auth);
+            state.pending = None;
+            state.login = result?;
+            Ok(state.login.clone())
+        };
+        let pending = log_in.boxed().shared();
+        state.pending = pending.downgrade();
+        (pending, true)
+    }
+
+    async fn log_in(&self) -> Result<Login, ClientError> {
+        let deadline = self.deadline(Scope::Call);
+        let attempt = |connection: Arc<Connection>| async move {
+            let token = self.authenticate(&connection.channel, deadline).await;
+            token.map_err(unavailable_if_temporary)
+        };
+        match self
+            .router
+            .dispatch("AuthenticateRequest", Retry::Idempotent, deadline, attempt)
+            .await
+        {
+            Ok(token) => Ok(Login::Token(token)),
+            Err(error) if error.api_error() == Some(Error::AuthNotEnabled) => Ok(Login::NotNeeded),
+            Err(ClientError::Server(status)) if Failure::of(&status) == Failure::Final => {
+                Err(ClientError::Login(status))
+            }
+            Err(_) if deadline.remaining().is_zero() => Err(self.login_timed_out(deadline)),
+            // No endpoint could check the password.
+            Err(error) => Err(error),
+        }
+    }
+
+    fn login_timed_out(&self, deadline: Deadline) -> ClientError {
+        ClientError::unreachable(&self.current_endpoints().join(","), deadline.describe_expiry())
+    }
+
+    async fn authenticate(&self, channel: &Channel, deadline: Deadline) -> Result<String, Status> {
         loop {
             let (name, password) = self.name_and_password(channel).await?;
             let mut request = tonic::Request::new(AuthenticateRequest { name, password });
-            request.set_timeout(self.options().timeout);
+            request.set_timeout(deadline.remaining());
             match AuthClient::new(channel.clone()).authenticate(request).await {
                 Err(status)
                     if Error::parse(status.message()) == Some(Error::LoginProofUsed)
-                        && Instant::now() < deadline =>
+                        && deadline.remaining() > 2 * RETRY_INTERVAL =>
                 {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -138,11 +199,13 @@ impl Client {
         Ok((identity.user.clone(), proof))
     }
 
-    /// Discards the token if this error text means that it is stale. Returns whether it is stale.
-    pub(super) fn forget_stale_token(&self, text: &str) -> bool {
-        let is_stale = self.options().has_login() && is_token_error(text);
-        if is_stale {
-            *lock(&self.login) = Login::Unknown;
+    /// Returns whether `status` means that the token of its request is stale. If so, discards that token, but
+    /// not a newer one.
+    pub(super) fn forget_stale_token(&self, sent: &Option<AsciiMetadataValue>, status: &Status) -> bool {
+        let is_stale = self.options().has_login() && is_token_error(status.message());
+        let mut state = lock(&self.auth);
+        if is_stale && state.login.token().map(str::as_bytes) == sent.as_ref().map(|it| it.as_bytes()) {
+            state.login = Login::Unknown;
         }
         is_stale
     }
@@ -183,7 +246,8 @@ mod tests {
         tokio::spawn(async move {
             while let Ok((mut socket, _)) = listener.accept().await {
                 let mut received = Vec::new();
-                while !received.ends_with(b"password") {
+                // The client also tries a TLS handshake, which starts with this byte.
+                while !received.ends_with(b"password") && received != [0x16] {
                     received.push(socket.read_u8().await.unwrap());
                 }
             }
@@ -192,8 +256,8 @@ mod tests {
             login: Some(("root".to_string(), "password".to_string())),
             ..Options::default()
         };
-        let client = Client::with(&[endpoint], options).unwrap();
-        let error = client.token().await.unwrap_err();
+        let client = Client::with(&[endpoint], options).unwrap().fail_fast();
+        let error = client.token_to_lend().await.unwrap_err();
         assert!(matches!(error, ClientError::Unreachable { .. }), "{error:?}");
     }
 }

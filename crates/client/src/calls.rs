@@ -28,7 +28,7 @@ use pontoon_proto::pb::v3lockpb::lock_client::LockClient;
 use pontoon_proto::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 use super::failover::Retry::{self, Idempotent, Never, Queued};
-use super::failover::{Connection, stub};
+use super::failover::{Connection, Scope, stub};
 use super::{Client, ClientError};
 
 /// A closure that calls one gRPC method on a connection.
@@ -41,9 +41,9 @@ macro_rules! rpc {
 }
 
 /// Each row defines a method of [`Client`]: its name, the gRPC service and method, the request and response
-/// types, and the retry policy.
+/// types, and the retry policy. `$call` determines what a namespace does to these calls.
 macro_rules! calls {
-    ($(
+    ($call:ident; $(
         $(#[$doc:meta])*
         $name:ident($client:ident, $method:ident, $request:ty) -> $response:ty, $retry:expr;
     )*) => {
@@ -51,7 +51,7 @@ macro_rules! calls {
             $(
                 $(#[$doc])*
                 pub async fn $name(&self, request: $request) -> Result<$response, ClientError> {
-                    self.call($retry, request, rpc!($client, $method)).await
+                    self.$call($retry, request, rpc!($client, $method)).await
                 }
             )*
         }
@@ -59,34 +59,55 @@ macro_rules! calls {
 }
 
 calls! {
+    call_in_namespace;
+
     /// Reads a range.
     range(KvClient, range, RangeRequest) -> RangeResponse, Idempotent;
     /// Sets a key.
     put(KvClient, put, PutRequest) -> PutResponse, Never;
     /// Deletes a range.
     delete_range(KvClient, delete_range, DeleteRangeRequest) -> DeleteRangeResponse, Never;
-    /// Compacts the history up to a revision.
-    compact(KvClient, compact, CompactionRequest) -> CompactionResponse, Never;
+    /// Reads the remaining TTL of a lease.
+    lease_time_to_live(LeaseClient, lease_time_to_live, LeaseTimeToLiveRequest)
+        -> LeaseTimeToLiveResponse, Idempotent;
+
+    /// Releases a lock.
+    unlock(LockClient, unlock, UnlockRequest) -> UnlockResponse, Never;
+    /// Returns the leader of an election.
+    leader(ElectionClient, leader, LeaderRequest) -> LeaderResponse, Idempotent;
+    /// Updates the value of an election's leader.
+    proclaim(ElectionClient, proclaim, ProclaimRequest) -> ProclaimResponse, Never;
+    /// Resigns as the leader of an election.
+    resign_as(ElectionClient, resign, ResignRequest) -> ResignResponse, Never;
+}
+
+calls! {
+    call_without_namespace;
 
     /// Lists one page of the versions of a range, newest first. etcd responds with `UNIMPLEMENTED`.
     history(HistoryClient, list, ListHistoryRequest) -> ListHistoryResponse, Idempotent;
     /// Summarizes one page of the revisions of a range. etcd and Pontoon 0.2.0 respond with `UNIMPLEMENTED`.
     summarize_history(HistoryClient, summarize, SummarizeRequest) -> SummarizeResponse, Idempotent;
+    /// Measures the children of a prefix. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
+    usage(DiagnosticsClient, usage, UsageRequest) -> UsageResponse, Idempotent;
+}
+
+calls! {
+    call;
+
+    /// Compacts the history up to a revision.
+    compact(KvClient, compact, CompactionRequest) -> CompactionResponse, Never;
+
     /// Finds the revision that was current at a time. etcd responds with `UNIMPLEMENTED`.
     revision_at(HistoryClient, revision_at, RevisionAtRequest) -> RevisionAtResponse, Idempotent;
 
     /// Lists the heaviest clients of all members. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
     clients(DiagnosticsClient, clients, ClientsRequest) -> ClientsResponse, Idempotent;
-    /// Measures the children of a prefix. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
-    usage(DiagnosticsClient, usage, UsageRequest) -> UsageResponse, Idempotent;
     /// Resolves the aliases of archive locations. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
     archives(DiagnosticsClient, archives, ArchivesRequest) -> ArchivesResponse, Idempotent;
 
     /// Revokes a lease.
     lease_revoke(LeaseClient, lease_revoke, LeaseRevokeRequest) -> LeaseRevokeResponse, Never;
-    /// Reads the remaining TTL of a lease.
-    lease_time_to_live(LeaseClient, lease_time_to_live, LeaseTimeToLiveRequest)
-        -> LeaseTimeToLiveResponse, Idempotent;
     /// Lists all leases.
     lease_leases(LeaseClient, lease_leases, LeaseLeasesRequest) -> LeaseLeasesResponse, Idempotent;
 
@@ -155,15 +176,6 @@ calls! {
     user_revoke_key(UserKeysClient, revoke, RevokeKeyRequest) -> RevokeKeyResponse, Never;
     /// Lists a user's public keys.
     user_list_keys(UserKeysClient, list, ListKeysRequest) -> ListKeysResponse, Idempotent;
-
-    /// Releases a lock.
-    unlock(LockClient, unlock, UnlockRequest) -> UnlockResponse, Never;
-    /// Returns the leader of an election.
-    leader(ElectionClient, leader, LeaderRequest) -> LeaderResponse, Idempotent;
-    /// Updates the value of an election's leader.
-    proclaim(ElectionClient, proclaim, ProclaimRequest) -> ProclaimResponse, Never;
-    /// Resigns as the leader of an election.
-    resign_as(ElectionClient, resign, ResignRequest) -> ResignResponse, Never;
 }
 
 impl Client {
@@ -178,7 +190,7 @@ impl Client {
         retry: Retry,
         request: TxnRequest,
     ) -> Result<TxnResponse, ClientError> {
-        self.call(retry, request, rpc!(KvClient, txn)).await
+        self.call_in_namespace(retry, request, rpc!(KvClient, txn)).await
     }
 
     /// Revokes a lease unless it is already gone. Unlike [`lease_revoke`](Self::lease_revoke), this is
@@ -224,14 +236,19 @@ impl Client {
             .await
     }
 
-    /// Streams a range of any size in chunks, without a timeout. The last chunk carries the header and the
-    /// count.
+    /// Streams a range of any size in chunks. The last chunk carries the header and the count.
     pub async fn range_stream(
         &self,
         request: RangeRequest,
     ) -> Result<tonic::Streaming<RangeStreamResponse>, ClientError> {
-        self.call_within(None, Idempotent, request, rpc!(KvClient, range_stream))
-            .await
+        self.namespace.require_none()?;
+        self.call_until(
+            self.deadline(Scope::Opening),
+            Idempotent,
+            request,
+            rpc!(KvClient, range_stream),
+        )
+        .await
     }
 
     /// Streams a backup of the endpoint, without a timeout.
@@ -265,7 +282,13 @@ impl Client {
                 .await
                 .map(tonic::Response::new)
         };
-        self.call_within(None, Idempotent, SnapshotRequest {}, call).await
+        self.call_until(
+            self.deadline(Scope::Sending),
+            Idempotent,
+            SnapshotRequest {},
+            call,
+        )
+        .await
     }
 
     /// Waits until the lock is acquired, without a timeout.
@@ -273,8 +296,14 @@ impl Client {
     /// This call is not cancel-safe: the lease may still acquire the lock, and holds it until it is revoked
     /// or expires. Use a [`Mutex`](crate::Mutex) with timeouts and in `select!`.
     pub async fn lock(&self, request: LockRequest) -> Result<LockResponse, ClientError> {
-        self.call_within(None, Queued, request, rpc!(LockClient, lock))
-            .await
+        let request = self.namespace.apply(request);
+        let response = self.call_until(
+            self.deadline(Scope::Sending),
+            Queued,
+            request,
+            rpc!(LockClient, lock),
+        );
+        Ok(self.namespace.apply(response.await?))
     }
 
     /// Waits until the election is won, without a timeout.
@@ -282,8 +311,14 @@ impl Client {
     /// This call is not cancel-safe: the lease may still win, and leads until it is revoked or expires. Use
     /// an [`Election`](crate::Election) with timeouts and in `select!`.
     pub async fn campaign(&self, request: CampaignRequest) -> Result<CampaignResponse, ClientError> {
-        self.call_within(None, Queued, request, rpc!(ElectionClient, campaign))
-            .await
+        let request = self.namespace.apply(request);
+        let response = self.call_until(
+            self.deadline(Scope::Sending),
+            Queued,
+            request,
+            rpc!(ElectionClient, campaign),
+        );
+        Ok(self.namespace.apply(response.await?))
     }
 
     /// Resigns as the leader of an election.
@@ -297,8 +332,14 @@ impl Client {
         &self,
         request: LeaderRequest,
     ) -> Result<tonic::Streaming<LeaderResponse>, ClientError> {
-        self.call_within(None, Idempotent, request, rpc!(ElectionClient, observe))
-            .await
+        self.namespace.require_none()?;
+        self.call_until(
+            self.deadline(Scope::Sending),
+            Idempotent,
+            request,
+            rpc!(ElectionClient, observe),
+        )
+        .await
     }
 }
 

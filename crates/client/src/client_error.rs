@@ -25,7 +25,8 @@ pub enum ClientError {
     /// An endpoint is not a valid address.
     #[error("{0:?} is not an address such as 127.0.0.1:2379 or http://host:2379")]
     Address(String),
-    /// The server rejected the credentials.
+    /// Authentication failed, so nothing was sent. Either the server rejected the credentials or the
+    /// certificate, or the client rejected the server.
     #[error("{}", .0.message())]
     Login(Status),
 }
@@ -71,6 +72,11 @@ impl ClientError {
     pub(super) fn unreachable(endpoint: &str, cause: String) -> ClientError {
         let endpoint = endpoint.to_string();
         ClientError::Unreachable { endpoint, cause }
+    }
+
+    /// Like [`unreachable`](Self::unreachable), for a cause that retrying cannot cure.
+    pub(super) fn mismatch(endpoint: &str, cause: &str) -> ClientError {
+        ClientError::Login(Status::unauthenticated(message::cannot_reach(endpoint, cause)))
     }
 }
 

@@ -8,11 +8,11 @@ use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
 
-use super::failover::{Connection, Retry, stub};
+use super::failover::{Connection, Retry, Scope, stub};
 use super::{Client, ClientError};
 
 impl Client {
-    /// Streams every change from a revision on, without a timeout or failover. Requires the root role.
+    /// Streams every change from a revision on, without failover. Requires the root role.
     ///
     /// Each value of `archived` is reported to the member as the newest revision that the caller has stored.
     pub async fn follow(
@@ -40,6 +40,8 @@ impl Client {
             let mut client = stub!(HistoryClient, connection);
             async move { client.follow(request).await }
         };
-        self.call_within(None, Retry::Idempotent, request, call).await
+        self.namespace.require_none()?;
+        self.call_until(self.deadline(Scope::Opening), Retry::Idempotent, request, call)
+            .await
     }
 }

@@ -8,7 +8,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::ServiceExt;
 
-use super::failover::{Connection, Retry};
+use super::failover::{Connection, Retry, Scope};
 use super::{Client, ClientError};
 
 /// The body of an HTTP response, read in chunks.
@@ -100,18 +100,22 @@ fn parse_event(message: &[u8]) -> (String, Vec<u8>) {
 impl Client {
     /// Sends a GET request for `path`, and tries the other endpoints if it fails.
     pub async fn look(&self, path: &str) -> Result<Pages, ClientError> {
+        self.namespace.require_none()?;
         let attempt = |connection| self.look_at(connection, path);
-        self.router.dispatch(path, Retry::Idempotent, attempt).await
+        let deadline = self.deadline(Scope::Opening);
+        self.router
+            .dispatch(path, Retry::Idempotent, deadline, attempt)
+            .await
     }
 
     async fn look_at(&self, connection: Arc<Connection>, path: &str) -> Result<Pages, Status> {
-        let endpoint = &self.endpoints()[connection.index];
+        let endpoint = connection.endpoint.clone();
         let request = http::Request::get(path)
             .body(Body::empty())
             .map_err(|error| Status::internal(error.to_string()))?;
         let response = connection.channel.clone().oneshot(request).await;
         let (head, body) = response
-            .map_err(|error| Status::unavailable(error.to_string()))?
+            .map_err(|error| Status::from_error(Box::new(error)))?
             .into_parts();
         let reason = match head.status {
             http::StatusCode::OK => return Ok(Pages { body, connection }),

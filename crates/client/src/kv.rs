@@ -11,7 +11,7 @@ impl Client {
         Ok(self.range(Keys::one(key).get()).await?.kvs.pop())
     }
 
-    /// Reads all keys with a prefix, in key order. [`KeyPager`](crate::KeyPager) reads large ranges in pages.
+    /// Reads all keys with a prefix, in key order. [`list`](Self::list) reads large ranges in pages.
     pub async fn get_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>, Error> {
         Ok(self.range(Keys::prefix(prefix).get()).await?.kvs)
     }

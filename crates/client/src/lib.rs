@@ -20,11 +20,14 @@
 //! |---|---|
 //! | Set timeouts, credentials and TLS | [`Options`] |
 //! | Read and write keys | [`Client::get`], [`Client::set`], [`Client::delete`] |
+//! | Read at a revision, in pages, or only keys | [`Query`] |
 //! | Compare and swap | [`Txn`] |
 //! | Receive every change | [`Client::watch_prefix`] |
 //! | Keep a local copy of a prefix | [`Client::cache`] |
 //! | Lock, or elect a leader | [`Client::mutex`], [`Client::election`] |
 //! | Keep a lease alive | [`Client::session`] |
+//! | Confine an application to a prefix | [`Client::namespace`] |
+//! | Follow changes of the members | [`Client::set_endpoints`], [`Client::follow_members`] |
 //!
 //! These return an [`Error`]. A [`Client`] also has one method for each call of the etcd v3 API, which
 //! accepts a protobuf message from [`pb`] and returns a [`ClientError`].
@@ -34,9 +37,9 @@
 //! The client uses one endpoint at a time. It moves to another within about a second if that member crashes,
 //! is paused or is partitioned.
 //!
-//! A call that failed to connect, or was rejected by a learner or by a member without a leader, had no effect
-//! and is retried at another endpoint. If the endpoint failed later, the call may or may not have taken
-//! effect, and only idempotent calls are retried:
+//! [`Options::timeout`] limits each call as a whole. A call that failed to connect, or was rejected by a member
+//! without a leader, had no effect and is retried until then. If the endpoint failed later, the call may or
+//! may not have taken effect, and only idempotent calls are retried:
 //!
 //! * reads;
 //! * keep-alive: either way the lease has its full TTL;
@@ -45,7 +48,7 @@
 //! * authenticate: a second token does no harm.
 //!
 //! All other calls fail with [`Error::OutcomeUnknown`], because a repeated put could overwrite a write that
-//! happened in between. A call tries each endpoint; [`retry()`] keeps trying, with backoff.
+//! happened in between. [`retry()`] keeps trying beyond the timeout.
 //!
 //! For calls that concern one member (status, defragment, hash, move leader), use [`Client::of`].
 
@@ -56,9 +59,11 @@ extern crate pontoon_test;
 
 mod auth;
 mod cache;
+mod call;
 mod calls;
 mod client_error;
 mod concurrency;
+mod endpoints;
 mod error;
 mod failover;
 mod follow;
@@ -67,7 +72,9 @@ mod identity;
 mod key_pager;
 mod kv;
 mod mirror;
+mod namespace;
 mod options;
+mod query;
 mod retry;
 pub mod session;
 mod txn;
@@ -89,22 +96,22 @@ pub use pontoon_proto::pb::mvccpb::KeyValue;
 pub use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::poison::IgnorePoison;
 pub use pontoon_proto::{pb, prefix_end};
-pub use pontoon_transport::tls::{ClientTls, Files as TlsFiles};
-use tokio::time::Instant;
-use tonic::Request;
-use tonic::metadata::AsciiMetadataValue;
+pub use pontoon_transport::tls::{ClientTls, Files as TlsFiles, Pem as TlsPem};
 pub use tonic::{Code, Status, Streaming};
 
 pub use self::cache::Cache;
 pub use self::client_error::ClientError;
 pub use self::concurrency::{Election, Leadership, Mutex, MutexGuard};
+pub use self::endpoints::MemberFollower;
 pub use self::error::Error;
-use self::failover::{Connection, Retry, Router};
+use self::failover::Router;
 pub use self::http::{Messages, Pages};
 pub use self::identity::Identity;
 pub use self::key_pager::KeyPager;
 pub use self::mirror::Snapshot;
+use self::namespace::Namespace;
 pub use self::options::Options;
+pub use self::query::{Found, Query};
 pub use self::retry::retry;
 pub use self::session::Session;
 pub use self::txn::{Condition, Op, Operand, Txn, TxnOutcome};
@@ -114,14 +121,18 @@ pub use self::watch::{Event, Watch, WatchError, Watcher};
 #[derive(Clone)]
 pub struct Client {
     router: Arc<Router>,
-    login: Arc<std::sync::Mutex<auth::Login>>,
+    auth: Arc<std::sync::Mutex<auth::State>>,
+    watch_streams: Arc<watch::Streams>,
+    checkpoints: Arc<cache::Checkpoints>,
+    namespace: Namespace,
+    fails_fast: bool,
 }
 
 /// Omits the token.
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Client")
-            .field("endpoints", &self.endpoints())
+            .field("endpoints", &self.current_endpoints())
             .finish_non_exhaustive()
     }
 }
@@ -153,129 +164,44 @@ impl Client {
 
     /// Like [`new`](Self::new), with all options. Empty endpoints, as from a trailing comma, are ignored.
     pub fn with(endpoints: &[String], options: Options) -> Result<Client, ClientError> {
-        let endpoints: Vec<String> = endpoints
-            .iter()
-            .map(|endpoint| endpoint.trim().to_string())
-            .filter(|endpoint| !endpoint.is_empty())
-            .collect();
-        for endpoint in &endpoints {
-            options.address(endpoint)?;
-        }
-        if endpoints.is_empty() {
-            return Err(ClientError::Address(String::new()));
-        }
+        let endpoints = endpoints::validate(endpoints, &options)?;
         Ok(Client {
-            router: Arc::new(Router::new(endpoints, options)),
-            login: Arc::default(),
+            router: Arc::new(Router::new(endpoints, options.with_finite_timeouts())),
+            auth: Arc::default(),
+            watch_streams: Arc::default(),
+            checkpoints: Arc::default(),
+            namespace: Namespace::default(),
+            fails_fast: false,
         })
     }
 
-    /// Creates a client for a single endpoint, with the same options and token.
+    /// Creates a client for a single endpoint, with the same settings and token.
     pub fn of(&self, endpoint: &str) -> Result<Client, ClientError> {
-        let client = Client::with(&[endpoint.to_string()], self.options().clone())?;
+        let client = Client {
+            namespace: self.namespace.clone(),
+            fails_fast: self.fails_fast,
+            ..Client::with(&[endpoint.to_string()], self.options().clone())?
+        };
+        if let Some(id) = self.router.target().cluster_id {
+            client.require_cluster(id);
+        }
         // A token is valid on every member.
-        *lock(&client.login) = lock(&self.login).clone();
+        lock(&client.auth).login = lock(&self.auth).login.clone();
         Ok(client)
     }
 
-    /// The endpoints, as they were given.
-    pub fn endpoints(&self) -> &[String] {
-        self.router.endpoints()
-    }
-
-    /// The index in [`endpoints`](Self::endpoints) of the one that calls use, if the client is connected.
-    pub fn current_endpoint(&self) -> Option<usize> {
-        self.router.current_index()
-    }
-
-    /// Abandons the current endpoint, so that the next call uses the following one.
-    pub fn leave_endpoint(&self) {
-        self.router.abandon_current();
-    }
-
-    /// Resolves when the client has left the current endpoint, which it probes meanwhile. A raw stream stays
-    /// on its endpoint, so its reader can use this to detect a paused member.
-    pub async fn endpoint_left(&self) {
-        if let Ok(connection) = self.router.connection().await {
-            connection.superseded().await;
+    /// Makes calls fail as soon as they have tried every endpoint, instead of waiting for one until their
+    /// timeout. This suits health checks.
+    #[must_use]
+    pub fn fail_fast(self) -> Client {
+        Client {
+            fails_fast: true,
+            ..self
         }
     }
 
     fn options(&self) -> &Options {
         self.router.options()
-    }
-
-    /// Makes a unary call, and retries it at other endpoints if that is safe.
-    async fn call<T, U, F>(
-        &self,
-        retry: Retry,
-        request: T,
-        call: impl Fn(Arc<Connection>, Request<T>) -> F,
-    ) -> Result<U, ClientError>
-    where
-        T: Clone,
-        F: Future<Output = Result<tonic::Response<U>, Status>>,
-    {
-        self.call_within(Some(self.options().timeout), retry, request, call)
-            .await
-    }
-
-    /// Makes a call with a token, and repeats it with a new token if that one is stale.
-    async fn call_within<T, U, F>(
-        &self,
-        timeout: Option<Duration>,
-        retry: Retry,
-        request: T,
-        call: impl Fn(Arc<Connection>, Request<T>) -> F,
-    ) -> Result<U, ClientError>
-    where
-        T: Clone,
-        F: Future<Output = Result<tonic::Response<U>, Status>>,
-    {
-        let send = |connection, token: Option<AsciiMetadataValue>| {
-            let mut message = Request::new(request.clone());
-            if let Some(token) = token {
-                message.metadata_mut().insert("token", token);
-            }
-            if let Some(timeout) = timeout {
-                message.set_timeout(timeout);
-            }
-            call(connection, message)
-        };
-        let send = &send;
-        let mut has_new_token = false;
-        loop {
-            let token = &self.token_header().await?;
-            let attempt = |connection: Arc<Connection>| async move {
-                let rejection = match send(connection.clone(), token.clone()).await {
-                    Err(status) if retry == Retry::Queued && self.forget_stale_token(status.message()) => {
-                        status
-                    }
-                    result => return result,
-                };
-                // Ending the call would cancel its attempt on the previous member, which holds the position
-                // in the queue.
-                match Box::pin(self.token_header()).await {
-                    Ok(token) => send(connection, token).await,
-                    Err(error) if error.is_retryable() => Err(Status::unavailable(error.to_string())),
-                    Err(_) => Err(rejection),
-                }
-            };
-            let started = Instant::now();
-            let result = self
-                .router
-                .dispatch(std::any::type_name::<T>(), retry, attempt)
-                .await;
-            let may_log_in = !has_new_token || retry.was_waiting(started.elapsed());
-            match result {
-                Err(ClientError::Server(status))
-                    if may_log_in && self.forget_stale_token(status.message()) =>
-                {
-                    has_new_token = true
-                }
-                result => return result.map(tonic::Response::into_inner),
-            }
-        }
     }
 }
 

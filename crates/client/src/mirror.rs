@@ -2,10 +2,13 @@
 //! falls behind a compaction or the cluster is restored. Caches and the observers of elections are built on
 //! this.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rpds::RedBlackTreeMapSync;
+use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::kv::Keys;
 use crate::pb::etcdserverpb::ResponseHeader;
@@ -17,8 +20,8 @@ use crate::{ApiError, Client, Error, Event, EventType, KeyPager, KeyValue};
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
     pub(crate) header: ResponseHeader,
-    /// Copied on a change only if the application still holds the previous snapshot.
-    kvs: Arc<BTreeMap<Bytes, KeyValue>>,
+    /// A persistent map: a change copies one path, however many snapshots the application holds.
+    kvs: RedBlackTreeMapSync<Bytes, KeyValue>,
 }
 
 impl Snapshot {
@@ -39,32 +42,35 @@ impl Snapshot {
 
     pub(crate) fn apply(&mut self, update: Update) {
         match update {
-            Update::Reset(snapshot) => *self = snapshot,
+            Update::Reset(snapshot, _) => *self = snapshot,
             Update::Revision(header, events) => {
                 self.header = header;
-                let kvs = Arc::make_mut(&mut self.kvs);
                 for Event { kind, kv, .. } in events {
                     match kind {
-                        EventType::Put => kvs.extend([entry(kv)]),
-                        EventType::Delete => drop(kvs.remove(&kv.key)),
+                        EventType::Put => self.insert(kv),
+                        EventType::Delete => drop(self.kvs.remove_mut(&kv.key)),
                     }
                 }
             }
+            Update::Progress(_) => {}
         }
+    }
+
+    /// Copies the key and the value, which would otherwise keep their whole response in memory.
+    fn insert(&mut self, mut kv: KeyValue) {
+        kv.key = Bytes::copy_from_slice(&kv.key);
+        kv.value = Bytes::copy_from_slice(&kv.value);
+        self.kvs.insert_mut(kv.key.clone(), kv);
     }
 }
 
-/// Copies the key and the value, which would otherwise keep their whole response in memory.
-fn entry(mut kv: KeyValue) -> (Bytes, KeyValue) {
-    kv.key = Bytes::copy_from_slice(&kv.key);
-    kv.value = Bytes::copy_from_slice(&kv.value);
-    (kv.key.clone(), kv)
-}
-
 pub(crate) enum Update {
-    Reset(Snapshot),
+    /// New contents, and the time when their read began.
+    Reset(Snapshot, Instant),
     /// All events of one revision.
     Revision(ResponseHeader, Vec<Event>),
+    /// Nothing else has changed up to this revision.
+    Progress(i64),
 }
 
 pub(crate) struct Mirror {
@@ -74,6 +80,8 @@ pub(crate) struct Mirror {
     watch: Option<Responses>,
     /// The remaining revisions of the last response.
     updates: VecDeque<Update>,
+    /// Notifying this requests an [`Update::Progress`].
+    pub progress_wanted: Arc<Notify>,
 }
 
 impl Mirror {
@@ -83,6 +91,7 @@ impl Mirror {
             keys: Keys::prefix(prefix),
             watch: None,
             updates: VecDeque::new(),
+            progress_wanted: Arc::default(),
         }
     }
 
@@ -110,14 +119,25 @@ impl Mirror {
 
     async fn fetch(&mut self) -> Result<(), Error> {
         let Some(watch) = &mut self.watch else {
+            let began = Instant::now();
             let snapshot = self.read().await?;
             let request = self.keys.clone().watch(snapshot.revision() + 1);
             let history = History::of(snapshot.header);
-            self.watch = Some(Responses::open(&self.client, request, history).await?);
-            self.updates.push_back(Update::Reset(snapshot));
+            self.watch = Some(Responses::open_with_progress(&self.client, request, history).await?);
+            self.updates.push_back(Update::Reset(snapshot, began));
             return Ok(());
         };
-        let response = watch.receive().await?;
+        let response = loop {
+            tokio::select! {
+                biased;
+                () = self.progress_wanted.notified() => watch.request_progress(),
+                response = watch.receive() => break response?,
+            }
+        };
+        if response.events.is_empty() {
+            self.updates
+                .push_back(Update::Progress(watch.next_revision() - 1));
+        }
         let mut header = response.header.unwrap_or_default();
         let events: Vec<Event> = response.events.into_iter().map(Event::from).collect();
         for events in events.chunk_by(|a, b| a.kv.mod_revision == b.kv.mod_revision) {
@@ -129,13 +149,36 @@ impl Mirror {
 
     async fn read(&self) -> Result<Snapshot, Error> {
         let mut pager = KeyPager::open(&self.client, self.keys.clone().get()).await?;
-        let mut kvs = BTreeMap::new();
-        while let Some(page) = pager.next_page().await? {
-            kvs.extend(page.into_iter().map(entry));
-        }
-        Ok(Snapshot {
+        let mut snapshot = Snapshot {
             header: pager.header,
-            kvs: Arc::new(kvs),
-        })
+            ..Snapshot::default()
+        };
+        while let Some(page) = pager.next_page().await? {
+            page.into_iter().for_each(|kv| snapshot.insert(kv));
+        }
+        Ok(snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_shares_the_other_pairs_with_a_snapshot_that_is_still_held() {
+        let pair = |key: u8| KeyValue {
+            key: vec![key].into(),
+            ..KeyValue::default()
+        };
+        let mut cache = Snapshot::default();
+        (0..100).for_each(|key| cache.insert(pair(key)));
+        let held = cache.clone();
+        cache.insert(pair(100));
+        assert!(held.get([100]).is_none());
+        assert!(
+            held.iter()
+                .zip(cache.iter())
+                .all(|(old, new)| std::ptr::eq(old, new))
+        );
     }
 }

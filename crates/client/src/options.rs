@@ -1,11 +1,12 @@
 //! Connection options and connection setup.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_transport::address::Address;
 use pontoon_transport::root_cause::root_cause;
-use pontoon_transport::tls::{ClientStream, ClientTls};
+use pontoon_transport::tls::{ClientStream, ClientTls, Files};
 use pontoon_transport::{CoalescingWriter, tls};
 use tonic::transport::{Channel, Endpoint};
 
@@ -13,6 +14,11 @@ use super::{ClientError, Identity};
 
 /// An etcd server closes the connection if it is pinged more often than this.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
+
+/// Longer timeouts would overflow the clock, or gRPC's header.
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+/// HTTP/2's maximum. An unread stream holds 2 MiB of it, so a thousand of them do not block the connection.
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX.unsigned_abs();
 
 /// Timeouts, credentials and certificates of a client.
 ///
@@ -35,9 +41,9 @@ const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 /// ```
 #[derive(Clone)]
 pub struct Options {
-    /// Timeout for establishing a connection.
+    /// Timeout for each attempt to connect.
     pub dial_timeout: Duration,
-    /// Timeout for each attempt of a call, from the time when it is sent.
+    /// Timeout for a whole call, with all its attempts, logins and reconnections.
     pub timeout: Duration,
     /// Idle time before a keepalive ping is sent. At least ten seconds.
     pub keepalive_time: Duration,
@@ -47,7 +53,8 @@ pub struct Options {
     pub login: Option<(String, String)>,
     /// A user and its key, instead of a password.
     pub identity: Option<Identity>,
-    /// Certificates for `https://` endpoints. If set, an address without a scheme means `https://`.
+    /// Certificates for `https://` endpoints, instead of the system's CAs. If set, an address without a scheme
+    /// means `https://`.
     pub tls: Option<Arc<ClientTls>>,
 }
 
@@ -70,6 +77,21 @@ impl Options {
     /// Whether credentials are configured.
     pub(super) fn has_login(&self) -> bool {
         self.login.is_some() || self.identity.is_some()
+    }
+
+    pub(super) fn with_finite_timeouts(self) -> Options {
+        Options {
+            dial_timeout: self.dial_timeout.min(MAX_TIMEOUT),
+            timeout: self.timeout.min(MAX_TIMEOUT),
+            keepalive_time: self.keepalive_time.min(MAX_TIMEOUT),
+            keepalive_timeout: self.keepalive_timeout.min(MAX_TIMEOUT),
+            ..self
+        }
+    }
+
+    pub(super) fn tls_for(&self, address: &Address) -> Option<Arc<ClientTls>> {
+        let system = || ClientTls::new(Files::default()).ok().map(Arc::new);
+        address.is_encrypted.then(|| self.tls.clone().or_else(system))?
     }
 
     /// The URL of an endpoint that may be given without a scheme.
@@ -103,13 +125,16 @@ impl Options {
         if let Some(limit) = limit {
             endpoint = endpoint.timeout(limit);
         }
-        self.with_dial_timeout(address, tls::connected_to(target, &endpoint, self.tls.clone()))
-            .await
+        let tls = self.tls_for(&target);
+        let connected = self.with_dial_timeout(address, tls::connected_to(target, &endpoint, tls));
+        let connected = connected.await?;
+        connected.map_err(|error| ClientError::unreachable(address, root_cause(&error)))
     }
 
     pub(super) fn endpoint(&self, target: &Address) -> Endpoint {
         Endpoint::from(target.origin())
             .connect_timeout(self.dial_timeout)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .http2_keep_alive_interval(self.probe_interval())
             .keep_alive_timeout(self.keepalive_timeout)
     }
@@ -117,9 +142,15 @@ impl Options {
     /// Opens a connection without HTTP/2, for callers that bring their own implementation.
     pub async fn dial(&self, address: &str) -> Result<CoalescingWriter<ClientStream>, ClientError> {
         let target = self.address(address)?;
-        let dialed = tls::dial_address(&target, self.tls.clone());
-        let stream = self.with_dial_timeout(address, dialed).await?;
-        Ok(CoalescingWriter::new(stream))
+        let dialed = tls::dial_address(&target, self.tls_for(&target));
+        match self.with_dial_timeout(address, dialed).await? {
+            Ok(stream) => Ok(CoalescingWriter::new(stream)),
+            // rustls reports every rejected handshake in this way.
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                Err(ClientError::mismatch(address, &root_cause(&error)))
+            }
+            Err(error) => Err(ClientError::unreachable(address, root_cause(&error))),
+        }
     }
 
     /// The keepalive interval for idle connections.
@@ -128,20 +159,14 @@ impl Options {
     }
 
     /// Applies the dial timeout to the whole attempt, including name resolution and handshake.
-    pub(super) async fn with_dial_timeout<T, E: std::error::Error + 'static>(
+    async fn with_dial_timeout<T>(
         &self,
         address: &str,
-        connected: impl Future<Output = Result<T, E>>,
+        dial: impl Future<Output = T>,
     ) -> Result<T, ClientError> {
-        let unreachable = |cause: String| ClientError::unreachable(address, cause);
-        match tokio::time::timeout(self.dial_timeout, connected).await {
-            Ok(Ok(connected)) => Ok(connected),
-            Ok(Err(error)) => Err(unreachable(root_cause(&error))),
-            Err(_) => Err(unreachable(format!(
-                "no connection within {:?}",
-                self.dial_timeout
-            ))),
-        }
+        let timeout = self.dial_timeout;
+        let timed_out = |_| ClientError::unreachable(address, format!("no connection within {timeout:?}"));
+        tokio::time::timeout(timeout, dial).await.map_err(timed_out)
     }
 }
 

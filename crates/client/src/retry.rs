@@ -24,6 +24,10 @@ impl Backoff {
         }
     }
 
+    pub fn delay(&self) -> Duration {
+        self.delay
+    }
+
     pub async fn wait(&mut self) {
         tokio::time::sleep(self.delay).await;
         self.delay = (4 * self.delay).min(self.max_delay);

@@ -2,14 +2,20 @@
 
 mod api;
 mod candidates;
+mod connection;
 mod failover;
+mod faults;
+mod freshness;
 mod lock_command;
+mod namespace;
 mod restore;
 mod slow_member;
+mod watches;
 
 use pontoon::client::pb::etcdserverpb::CompactionRequest;
-use pontoon::client::{Cache, Client};
+use pontoon::client::{Cache, Client, Options};
 
+use crate::support::cluster::Cluster;
 use crate::support::process::{PATIENCE, wait_for};
 use crate::support::proxy::Proxy;
 
@@ -17,6 +23,26 @@ use crate::support::proxy::Proxy;
 async fn expect<T>(what: &str, future: impl Future<Output = T>) -> T {
     let result = tokio::time::timeout(PATIENCE, future).await;
     result.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+}
+
+/// A client of all members.
+fn client_with(cluster: &Cluster, options: Options) -> Client {
+    let urls = Vec::from_iter(cluster.members.iter().map(|member| member.client_url.clone()));
+    Client::with(&urls, options).unwrap()
+}
+
+/// The number of calls of a gRPC method that a member has received.
+async fn calls(cluster: &Cluster, member: usize, method: &str) -> u64 {
+    let metrics = crate::support::http::get(&cluster.members[member].client_url, "/metrics")
+        .await
+        .text();
+    let method = format!("grpc_method=\"{method}\"");
+    let lines = metrics
+        .lines()
+        .filter(|line| line.starts_with("grpc_server_started_total") && line.contains(&method));
+    lines
+        .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
+        .sum()
 }
 
 /// Waits until a lock or an election has this many participants.

@@ -36,6 +36,9 @@ async fn check_rollback(rollback: Rollback, later_writes: usize) {
     let (proxy, endpoint) = proxy_to(&cluster.members[0].client_url).await;
     let client: Client = endpoint.parse().unwrap();
     let data_dir = cluster.members[0].data_dir();
+    // Both are in the backup, but only one of them writes.
+    let [writing, idle] = ["w", "i"].map(|name| client.mutex(name).ttl(10 * PATIENCE));
+    let (writing, idle) = (writing.lock().await.unwrap(), idle.lock().await.unwrap());
     let saved = cluster.dir().join("saved");
 
     direct.set("c/kept", "old").await.unwrap();
@@ -53,6 +56,7 @@ async fn check_rollback(rollback: Rollback, later_writes: usize) {
     for key in ["c/kept", "c/lost", "c/lost"] {
         direct.set(key, "new").await.unwrap();
     }
+    writing.set("guarded", "").await.unwrap();
     let mutex = client.mutex("m");
     let waiter = tokio::spawn(async move { mutex.lock_with(session).await });
     await_queue(&direct, "m", 2).await;
@@ -76,6 +80,12 @@ async fn check_rollback(rollback: Rollback, later_writes: usize) {
     }
     proxy.set(Link::Up);
 
+    let guarded = writing.set("guarded", "").await;
+    assert!(matches!(guarded, Err(Error::LockLost)), "{guarded:?}");
+    assert_eq!(direct.get("guarded").await.unwrap(), None);
+    if rollback == Rollback::Backup {
+        expect("the end of the idle guard", idle.lost()).await;
+    }
     let snapshot = expect("the cache to be read again", cache.changed()).await;
     let restored = direct.get_prefix("c/").await.unwrap();
     assert!(snapshot.unwrap().iter().eq(&restored));

@@ -172,6 +172,31 @@ async fn lock_shared_with_etcd_clients_has_one_holder_under_member_faults() {
 }
 
 #[test]
+fn checker_lets_a_waiter_join_again_only_after_a_shutdown() {
+    let event = |kind: i32, version| Event {
+        r#type: kind,
+        kv: Some(KeyValue {
+            key: "job/1".into(),
+            version,
+            ..KeyValue::default()
+        }),
+        ..Event::default()
+    };
+    for is_shutdown in [false, true] {
+        let mut history = LockHistory::default();
+        let delete = if is_shutdown {
+            LockHistory::add_during_shutdown
+        } else {
+            LockHistory::add
+        };
+        history.add(&event(0, 1));
+        delete(&mut history, &event(1, 0));
+        history.add(&event(0, 1));
+        assert_eq!(history.check().is_ok(), is_shutdown);
+    }
+}
+
+#[test]
 fn checker_rejects_a_key_that_is_created_twice_before_its_turn() {
     let check = |keys: [&'static str; 3]| {
         let mut history = LockHistory::default();

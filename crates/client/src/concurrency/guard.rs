@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::fence::Fence;
 use super::queue::Position;
 use crate::pb::etcdserverpb::response_op::Response;
 use crate::{Error, Op, Session, Txn, TxnOutcome};
@@ -19,6 +20,7 @@ const WATCH_RETRY: Duration = Duration::from_secs(1);
 pub struct MutexGuard {
     session: Session,
     position: Position,
+    fence: Fence,
     is_removed: watch::Sender<bool>,
     _task: JoinSet<()>,
 }
@@ -30,6 +32,7 @@ impl MutexGuard {
         task.spawn(report_removal(position.clone(), is_removed.clone()));
         MutexGuard {
             session,
+            fence: Fence::new(position.history),
             position,
             is_removed,
             _task: task,
@@ -57,8 +60,8 @@ impl MutexGuard {
         self.session.lease()
     }
 
-    /// Resolves when another client may hold the lock, because the key was deleted or the lease could not be
-    /// renewed in time. Cancel-safe.
+    /// Resolves when another client may hold the lock, because the key was deleted, the lease could not be
+    /// renewed in time, or the cluster was restored. Cancel-safe.
     pub async fn lost(&self) {
         let mut is_removed = self.is_removed.subscribe();
         tokio::select! {
@@ -79,16 +82,25 @@ impl MutexGuard {
         if self.is_lost() {
             return Err(Error::LockLost);
         }
-        let guarded = self.position.if_queued().then(txn);
-        let mut outer = self.position.client.commit(guarded).await?;
-        let Some(Response::ResponseTxn(inner)) = outer.responses.pop() else {
+        let guarded = self.position.if_first().then(txn);
+        let outcome = self
+            .fence
+            .txn(&self.position, guarded.into())
+            .await
+            .and_then(|outer| {
+                let mut outer = TxnOutcome::from(outer);
+                let Some(Response::ResponseTxn(inner)) = outer.responses.pop() else {
+                    return Err(Error::LockLost);
+                };
+                Ok(TxnOutcome {
+                    revision: outer.revision,
+                    ..inner.into()
+                })
+            });
+        if matches!(outcome, Err(Error::LockLost)) {
             self.is_removed.send_replace(true);
-            return Err(Error::LockLost);
-        };
-        Ok(TxnOutcome {
-            revision: outer.revision,
-            ..inner.into()
-        })
+        }
+        outcome
     }
 
     /// Sets a key if the lock is still held, and returns the revision of the write.
@@ -103,7 +115,7 @@ impl MutexGuard {
 }
 
 async fn report_removal(mut position: Position, is_removed: watch::Sender<bool>) {
-    while let Err(error) = position.wait_until_removed().await {
+    while let Err(error) = position.wait_until_lost().await {
         tracing::debug!(%error, "failed to watch the key of a lock; retrying");
         tokio::time::sleep(WATCH_RETRY).await;
     }

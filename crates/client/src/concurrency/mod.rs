@@ -9,6 +9,7 @@
 //! revocation is lost, the lease expires.
 
 mod election;
+mod fence;
 mod guard;
 mod mutex;
 mod queue;

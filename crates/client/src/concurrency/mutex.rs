@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_proto::lock_queue::prefix;
+use tokio::time::timeout_at;
+use tonic::Status;
 
 use super::MutexGuard;
 use super::queue::Position;
+use crate::failover::Scope;
 use crate::kv::bytes;
 use crate::retry::until_available;
 use crate::{Client, Error, Session};
@@ -49,8 +52,20 @@ impl Mutex {
         self.acquire(b"").await
     }
 
-    /// Acquires the lock if it is free, and otherwise returns `None`.
+    /// Acquires the lock if it is free, and otherwise returns `None`. Fails after the client's timeout.
     pub async fn try_lock(&self) -> Result<Option<MutexGuard>, Error> {
+        let deadline = self.client.deadline(Scope::Call);
+        let timed_out = |_| {
+            Err(Error::Unavailable(
+                Status::unavailable(deadline.describe_expiry()).into(),
+            ))
+        };
+        timeout_at(deadline.at, self.lock_if_free())
+            .await
+            .unwrap_or_else(timed_out)
+    }
+
+    async fn lock_if_free(&self) -> Result<Option<MutexGuard>, Error> {
         let session = self.client.session(self.ttl).await?.revoke_on_drop();
         let joining = Position::join(&self.client, &self.prefix, session.lease(), b"");
         let position = unless_lost(&session, joining).await?;

@@ -11,9 +11,10 @@ use crate::failover::Retry;
 use crate::kv::Keys;
 use crate::pb::etcdserverpb::request_op::Request::RequestRange;
 use crate::pb::etcdserverpb::watch_create_request::FilterType;
+use crate::pb::etcdserverpb::{Compare, ResponseHeader};
 use crate::retry::until_available;
 use crate::watch::{History, Responses};
-use crate::{ApiError, Client, Condition, Error, Op, Txn, TxnOutcome};
+use crate::{ApiError, Client, Condition, Error, Op, Txn, TxnOutcome, WatchError, prefix_end};
 
 /// A key in a queue.
 #[derive(Debug, Clone)]
@@ -24,7 +25,7 @@ pub(super) struct Position {
     /// The revision at which the queue was last read.
     pub revision: i64,
     /// The history to which `revision` belongs.
-    history: History,
+    pub history: History,
     pub is_first: bool,
     prefix: Bytes,
 }
@@ -40,7 +41,7 @@ impl Position {
             .then(RequestRange(oldest_key(prefix)))
             .otherwise(Op::get(&key))
             .otherwise(RequestRange(oldest_key(prefix)));
-        let (joined, history) = match commit_idempotent(client, join).await {
+        let (joined, header) = match commit_idempotent(client, join).await {
             Err(Error::Rejected(ApiError::LeaseNotFound)) => return Err(Error::LockLost),
             joined => joined?,
         };
@@ -51,7 +52,7 @@ impl Position {
                 .first()
                 .map_or(joined.revision, |own| own.create_revision),
             revision: joined.revision,
-            history,
+            history: History::of(header),
             is_first: joined.kvs(1).first().is_some_and(|first| first.key == key),
             prefix: prefix.clone(),
             key,
@@ -59,8 +60,18 @@ impl Position {
     }
 
     /// A transaction that succeeds while the key is in the queue.
-    pub fn if_queued(&self) -> Txn {
+    fn if_queued(&self) -> Txn {
         Txn::new().when(Condition::create_revision(&self.key).equals(self.create_revision))
+    }
+
+    /// A transaction that succeeds while the key is first. In a restored queue, an older key can be back.
+    pub fn if_first(&self) -> Txn {
+        self.if_queued().when(Compare {
+            range_end: prefix_end(&self.prefix),
+            ..Condition::create_revision(&self.prefix)
+                .greater_than(self.create_revision - 1)
+                .into()
+        })
     }
 
     pub async fn wait_until_first(&mut self) -> Result<(), Error> {
@@ -71,49 +82,69 @@ impl Position {
                 return Err(Error::LockLost);
             }
             match found.kvs(0).first() {
-                Some(predecessor) => self.wait_for_deletion(&predecessor.key).await?,
+                Some(predecessor) => {
+                    self.wait_for_deletion(&predecessor.key).await?;
+                }
                 None => self.is_first = true,
             }
         }
         Ok(())
     }
 
-    pub async fn wait_until_removed(&mut self) -> Result<(), Error> {
-        loop {
-            self.wait_for_deletion(&self.key).await?;
-            let found = self.read(Txn::new().then(Op::get(&self.key))).await?;
-            if found.kvs(0).first().map(|own| own.create_revision) != Some(self.create_revision) {
-                return Ok(());
+    /// Waits until the key is deleted, or the cluster is restored.
+    pub async fn wait_until_lost(&mut self) -> Result<(), Error> {
+        while self.wait_for_deletion(&self.key).await? != Wakeup::Restore {
+            let (found, header) =
+                commit_idempotent(&self.client, Txn::new().then(Op::get(&self.key))).await?;
+            let created = found.kvs(0).first().map(|own| own.create_revision);
+            if self.history.excludes(header) || created != Some(self.create_revision) {
+                break;
             }
+            self.revision = found.revision;
+            self.history = History::of(header);
         }
+        Ok(())
     }
 
     /// Reads the queue, so that the next watch starts after this read.
     async fn read(&mut self, txn: Txn) -> Result<TxnOutcome, Error> {
-        let (found, history) = commit_idempotent(&self.client, txn).await?;
+        let (found, header) = commit_idempotent(&self.client, txn).await?;
         self.revision = found.revision;
-        self.history = history;
+        self.history = History::of(header);
         Ok(found)
     }
 
     /// Waits for the deletion of a key that exists at `self.revision`. Also returns if that history has been
     /// compacted or replaced.
-    async fn wait_for_deletion(&self, key: &Bytes) -> Result<(), Error> {
+    async fn wait_for_deletion(&self, key: &Bytes) -> Result<Wakeup, Error> {
         let deletion = || async {
             let mut request = Keys::one(key).watch(self.revision + 1);
             request.filters.push(FilterType::Noput.into());
-            let mut watch = Responses::open(&self.client, request, self.history).await?;
-            watch.receive().await
+            let watch = async {
+                Responses::open(&self.client, request, self.history)
+                    .await?
+                    .receive()
+                    .await
+            };
+            match watch.await {
+                Err(error) if error.is_restore() => Ok(Wakeup::Restore),
+                Ok(_) | Err(WatchError::Compacted(_)) => Ok(Wakeup::Change),
+                Err(error) => Err(error),
+            }
         };
-        match until_available(deletion).await {
-            Ok(_) | Err(Error::Rejected(ApiError::Compacted)) => Ok(()),
-            Err(error) => Err(error),
-        }
+        until_available(deletion).await
     }
 }
 
-async fn commit_idempotent(client: &Client, txn: Txn) -> Result<(TxnOutcome, History), Error> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wakeup {
+    /// The key may have been deleted.
+    Change,
+    Restore,
+}
+
+async fn commit_idempotent(client: &Client, txn: Txn) -> Result<(TxnOutcome, ResponseHeader), Error> {
     let response = until_available(|| client.txn_with(Retry::Idempotent, txn.clone().into())).await?;
-    let history = History::of(response.header.unwrap_or_default());
-    Ok((response.into(), history))
+    let header = response.header.unwrap_or_default();
+    Ok((response.into(), header))
 }

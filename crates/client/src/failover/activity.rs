@@ -12,17 +12,26 @@ use tokio::time::Instant;
 
 use crate::lock;
 
-/// The time of the last read. Clones share it.
+/// The time of the last read, and the number of bytes so far. Clones share them.
 #[derive(Clone)]
-pub(super) struct Activity(Arc<Mutex<Instant>>);
+pub(super) struct Activity(Arc<Mutex<(Instant, usize)>>);
 
 impl Activity {
     pub fn start() -> Activity {
-        Activity(Arc::new(Mutex::new(Instant::now())))
+        Activity(Arc::new(Mutex::new((Instant::now(), 0))))
     }
 
     pub fn silence(&self) -> Duration {
-        lock(&self.0).elapsed()
+        lock(&self.0).0.elapsed()
+    }
+
+    pub fn received_bytes(&self) -> usize {
+        lock(&self.0).1
+    }
+
+    fn record(&self, bytes: usize) {
+        let mut activity = lock(&self.0);
+        *activity = (Instant::now(), activity.1.saturating_add(bytes));
     }
 }
 
@@ -41,7 +50,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
         let filled = buffer.filled().len();
         let result = Pin::new(&mut self.socket).poll_read(cx, buffer);
         if buffer.filled().len() > filled {
-            *lock(&self.activity.0) = Instant::now();
+            self.activity.record(buffer.filled().len() - filled);
         }
         result
     }

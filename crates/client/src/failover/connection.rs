@@ -1,18 +1,24 @@
-//! A connection to one endpoint.
+//! A connection to one endpoint. It never reconnects, so whatever is known about its server stays true.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use pontoon_transport::{CoalescingWriter, tls};
+use pontoon_transport::root_cause::root_cause;
+use pontoon_transport::tls;
 use tokio::sync::{OnceCell, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Uri};
 
 use super::activity::{Activity, Tracked};
+use super::target::Target;
 use crate::{ClientError, Options};
+
+/// The size of an HTTP/2 frame header. A TLS alert is shorter.
+const FRAME_HEADER_BYTES: usize = 9;
 
 /// Creates a generated gRPC client on a connection, without tonic's limit of 4 MiB for a response.
 macro_rules! stub {
@@ -23,46 +29,75 @@ macro_rules! stub {
 pub(crate) use stub;
 
 pub(crate) struct Connection {
-    /// The endpoint's position in the list.
-    pub index: usize,
+    pub endpoint: String,
+    /// The endpoint's position in the target.
+    pub(super) index: usize,
     pub channel: Channel,
     /// The time that connecting took, which is at least one round trip.
     pub dial_time: Duration,
     /// Whether the server responds to a watch's progress request only after all earlier events.
     pub has_ordered_progress: OnceCell<bool>,
-    has_alternatives: bool,
+    pub(super) has_alternatives: bool,
     activity: Activity,
+    mismatch: OnceCell<Option<String>>,
     is_retired: watch::Sender<bool>,
+    /// Has seen only the target that this connection belongs to.
+    target_changes: watch::Receiver<Target>,
 }
 
 impl Connection {
     pub(super) async fn open(
-        endpoints: &[String],
+        target: &Target,
+        target_changes: watch::Receiver<Target>,
         index: usize,
         options: &Options,
     ) -> Result<Arc<Connection>, ClientError> {
         let started = Instant::now();
-        let address = options.address(&endpoints[index])?;
-        let endpoint = options.endpoint(&address);
+        let endpoint = &target.endpoints[index];
+        let unreachable = |cause| ClientError::unreachable(endpoint, cause);
         let activity = Activity::start();
-        let captured = (address, options.tls.clone(), activity.clone());
+        let mut socket = Some(TokioIo::new(Tracked {
+            socket: options.dial(endpoint).await?,
+            activity: activity.clone(),
+        }));
         let connector = tower::service_fn(move |_: Uri| {
-            let (address, tls, activity) = captured.clone();
-            async move {
-                let socket = CoalescingWriter::new(tls::dial_address(&address, tls).await?);
-                std::io::Result::Ok(TokioIo::new(Tracked { socket, activity }))
-            }
+            std::future::ready(
+                socket
+                    .take()
+                    .ok_or_else(|| io::Error::other("the connection was closed")),
+            )
         });
-        let connecting = endpoint.connect_with_connector(connector);
-        Ok(Arc::new(Connection {
+        let settings = options.endpoint(&options.address(endpoint)?);
+        let channel = settings.connect_with_connector(connector).await;
+        let channel = channel.map_err(|error| unreachable(root_cause(&error)))?;
+        let connection = Connection {
+            endpoint: endpoint.clone(),
             index,
-            channel: options.with_dial_timeout(&endpoints[index], connecting).await?,
+            channel,
             dial_time: started.elapsed(),
             has_ordered_progress: OnceCell::new(),
-            has_alternatives: endpoints.len() > 1,
+            has_alternatives: target.endpoints.len() > 1,
             activity,
+            mismatch: OnceCell::new(),
             is_retired: watch::Sender::new(false),
-        }))
+            target_changes,
+        };
+        match timeout(options.timeout, target.verify(endpoint, &connection.channel)).await {
+            Ok(Ok(())) => Ok(Arc::new(connection)),
+            Ok(Err(error)) => Err(connection.find_mismatch(options).await.unwrap_or(error)),
+            Err(_) => Err(unreachable("it did not report its cluster in time".to_string())),
+        }
+    }
+
+    /// After the connection has broken, returns an error if the cause is TLS. No request was then executed.
+    pub(super) async fn find_mismatch(&self, options: &Options) -> Option<ClientError> {
+        if self.activity.received_bytes() >= FRAME_HEADER_BYTES {
+            return None;
+        }
+        let address = options.address(&self.endpoint).ok()?;
+        let find = || Box::pin(tls::find_mismatch(&address, options.tls_for(&address)));
+        let cause = self.mismatch.get_or_init(find).await.as_ref()?;
+        Some(ClientError::mismatch(&self.endpoint, cause))
     }
 
     /// The time since the endpoint last sent anything.
@@ -76,17 +111,20 @@ impl Connection {
     }
 
     pub(super) fn is_retired(&self) -> bool {
-        *self.is_retired.borrow()
+        *self.is_retired.borrow() || self.target_changes.has_changed().unwrap_or(false)
     }
 
     /// Resolves when calls and streams should move to another endpoint. The endpoint is probed while this
     /// future is pending.
     pub async fn superseded(&self) {
         let mut is_retired = self.is_retired.subscribe();
-        // This cannot fail, because `self` holds the sender.
-        let _ = is_retired
-            .wait_for(|is_retired| *is_retired && self.has_alternatives)
-            .await;
+        let mut target = self.target_changes.clone();
+        tokio::select! {
+            biased;
+            // This cannot fail, because `self` holds the sender.
+            _ = is_retired.wait_for(|is_retired| *is_retired && self.has_alternatives) => {}
+            Ok(()) = target.changed() => {}
+        }
     }
 
     /// Whether a call or a stream is waiting in [`Self::superseded`].

@@ -1,4 +1,6 @@
 //! Sends a call, and repeats it at other endpoints if that is safe.
+//!
+//! A *round* tries each endpoint. If none could execute the request, further rounds follow until the deadline.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,16 +9,18 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pontoon_proto::pb::pontoon::client::IdentifyRequest;
 use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
-use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
-use tokio::time::Instant;
-use tonic::{Code, Status};
+use tokio::time::{Instant, sleep_until};
+use tonic::{Code, Status, TimeoutExpired};
 
-use super::{Connection, Failure, Router, stub};
-use crate::ClientError;
+use super::{Connection, Deadline, Failure, Router, Scope, stub};
+use crate::retry::Backoff;
+use crate::{ApiError, ClientError};
 
 /// A lock request that fails after this long was waiting in the queue.
 const MIN_WAIT: Duration = Duration::from_secs(1);
+/// A member without a leader rejects a request within about this time.
+const MAX_ROUND: Duration = Duration::from_secs(3);
 
 /// Whether a call may be repeated when its outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +41,7 @@ impl Retry {
     }
 }
 
-/// Limits the failed attempts of a call: one for each endpoint, and one more for a broken connection.
+/// Limits the failed attempts of a round: one for each endpoint, and one more for a broken connection.
 struct Budget {
     retry: Retry,
     endpoints: usize,
@@ -81,37 +85,71 @@ impl Router {
         &self,
         name: &str,
         retry: Retry,
+        mut deadline: Deadline,
         attempt: impl Fn(Arc<Connection>) -> F,
     ) -> Result<U, ClientError>
     where
         F: Future<Output = Result<U, Status>>,
     {
-        let mut budget = Budget::new(retry, self.endpoints().len());
+        let mut backoff = Backoff::default();
+        loop {
+            let before = deadline.remaining();
+            let result = self.round(name, retry, &mut deadline, &attempt).await;
+            // A round that the deadline cut short would report a timeout instead of the cause.
+            let round = before.saturating_sub(deadline.remaining()).min(MAX_ROUND);
+            if !result.as_ref().is_err_and(is_premature) || !deadline.allows_retry(backoff.delay() + round) {
+                return result;
+            }
+            backoff.wait().await;
+        }
+    }
+
+    async fn round<U, F>(
+        &self,
+        name: &str,
+        retry: Retry,
+        deadline: &mut Deadline,
+        attempt: &impl Fn(Arc<Connection>) -> F,
+    ) -> Result<U, ClientError>
+    where
+        F: Future<Output = Result<U, Status>>,
+    {
+        let endpoints = self.target().endpoints;
+        let mut budget = Budget::new(retry, endpoints.len());
         let mut in_flight = FuturesUnordered::new();
         // The connection of the newest attempt, while any attempt is in flight.
         let mut latest: Option<Arc<Connection>> = None;
         loop {
             let allows_attempt = budget.allows_attempt(in_flight.len());
+            let is_limited = deadline.scope != Scope::Sending || in_flight.is_empty();
             let error = tokio::select! {
                 biased;
                 Some(Attempt { connection, duration, result }) = in_flight.next() => {
-                    let status = match result {
+                    let (failure, error) = match result {
                         Ok(response) => return Ok(response),
-                        Err(status) => status,
+                        Err(failed) => failed,
                     };
-                    let failure = Failure::of(&status);
-                    let error = self.error(retry, &connection, status);
                     if failure == Failure::Final {
                         return Err(error);
+                    }
+                    if deadline.scope == Scope::Sending && duration >= MIN_WAIT {
+                        deadline.restart();
                     }
                     self.abandon(&connection);
                     budget.charge(failure, duration);
                     error
                 }
+                () = sleep_until(deadline.at), if is_limited => {
+                    let Some(connection) = latest else {
+                        return Err(ClientError::unreachable(&endpoints.join(","), deadline.describe_expiry()));
+                    };
+                    self.abandon(&connection);
+                    return Err(error_of(retry, &connection, Status::from_error(Box::new(TimeoutExpired(())))));
+                }
                 next = self.next_connection(retry, latest.clone()), if allows_attempt => match next {
                     Ok(connection) => {
                         latest = Some(connection.clone());
-                        in_flight.push(self.run(name, connection.clone(), attempt(connection)));
+                        in_flight.push(self.run(name, retry, connection.clone(), attempt(connection)));
                         continue;
                     }
                     Err(error) => {
@@ -155,6 +193,7 @@ impl Router {
     async fn run<U>(
         &self,
         name: &str,
+        retry: Retry,
         connection: Arc<Connection>,
         attempt: impl Future<Output = Result<U, Status>>,
     ) -> Attempt<U> {
@@ -162,12 +201,16 @@ impl Router {
         let result = attempt.await;
         let duration = started.elapsed();
         tracing::debug!(
-            endpoint = self.endpoints()[connection.index],
+            endpoint = connection.endpoint,
             request = name.rsplit("::").next(),
             took = ?duration,
             error = result.as_ref().err().map(|status| format!("{:?}: {}", status.code(), status.message())),
             "called"
         );
+        let result = match result {
+            Ok(response) => Ok(response),
+            Err(status) => Err(self.classify(retry, &connection, status).await),
+        };
         Attempt {
             connection,
             duration,
@@ -175,22 +218,45 @@ impl Router {
         }
     }
 
-    fn error(&self, retry: Retry, connection: &Connection, status: Status) -> ClientError {
-        if is_connect_error(&status) {
-            ClientError::unreachable(&self.endpoints()[connection.index], root_cause(&status))
-        } else if retry == Retry::Never && Failure::is_ambiguous(&status) {
-            ClientError::outcome_unknown(status)
-        } else {
-            status.into()
+    async fn classify(
+        &self,
+        retry: Retry,
+        connection: &Connection,
+        status: Status,
+    ) -> (Failure, ClientError) {
+        let failure = Failure::of(&status);
+        if matches!(failure, Failure::Unsent | Failure::Disconnected)
+            && let Some(mismatch) = connection.find_mismatch(self.options()).await
+        {
+            return (Failure::Rejected, mismatch);
         }
+        (failure, error_of(retry, connection, status))
     }
+}
+
+fn error_of(retry: Retry, connection: &Connection, status: Status) -> ClientError {
+    if Failure::of(&status) == Failure::Unsent {
+        ClientError::unreachable(&connection.endpoint, root_cause(&status))
+    } else if retry == Retry::Never && Failure::is_ambiguous(&status) {
+        ClientError::outcome_unknown(status)
+    } else {
+        status.into()
+    }
+}
+
+/// Whether the request was not executed, for a reason that usually passes.
+fn is_premature(error: &ClientError) -> bool {
+    use ApiError::{NoLeader, NotInCluster, Repairing};
+
+    matches!(error, ClientError::Unreachable { .. })
+        || matches!(error.api_error(), Some(NoLeader | NotInCluster | Repairing))
 }
 
 /// A completed attempt.
 struct Attempt<U> {
     connection: Arc<Connection>,
     duration: Duration,
-    result: Result<U, Status>,
+    result: Result<U, (Failure, ClientError)>,
 }
 
 async fn is_etcd(connection: &Connection) -> bool {

@@ -15,7 +15,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`dispatch`] | sends a call, and repeats it if that is safe |
+//! | [`deadline`] | the time limit of a call |
 //! | [`failure`] | classifies the error of an attempt |
+//! | [`target`] | the endpoints, which can change, and the required cluster |
 //! | [`router`] | owns the current connection, and decides when to check it |
 //! | [`search`] | connects to endpoints and probes them |
 //! | [`choice`] | selects an endpoint from the results |
@@ -24,12 +26,15 @@
 mod activity;
 mod choice;
 mod connection;
+mod deadline;
 mod dispatch;
 mod failure;
 mod router;
 mod search;
+mod target;
 
 pub(crate) use self::connection::{Connection, require_leader, stub};
+pub(crate) use self::deadline::{Deadline, Scope};
 pub(crate) use self::dispatch::Retry;
 pub(crate) use self::failure::Failure;
 pub(crate) use self::router::Router;

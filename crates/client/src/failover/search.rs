@@ -10,10 +10,12 @@ use futures::stream::FuturesUnordered;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
 use pontoon_transport::root_cause::root_cause;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request};
 
 use super::choice::{Choice, Health, Progress, choose};
+use super::target::Target;
 use super::{Connection, Failure, require_leader, stub};
 use crate::{ClientError, Options};
 
@@ -23,7 +25,8 @@ const HEAD_START: Duration = Duration::from_millis(250);
 const TICK: Duration = Duration::from_millis(50);
 
 pub(super) struct Search<'a> {
-    pub endpoints: &'a [String],
+    pub target: Target,
+    pub target_changes: watch::Receiver<Target>,
     pub options: &'a Options,
     /// The index of the endpoint to try first.
     pub start: usize,
@@ -37,7 +40,7 @@ type Finding = Result<(Arc<Connection>, Health), ClientError>;
 
 impl Search<'_> {
     pub async fn run(&self) -> Result<Arc<Connection>, ClientError> {
-        let count = self.endpoints.len();
+        let count = self.target.endpoints.len();
         if count == 1 {
             return self.connect(0).await;
         }
@@ -47,7 +50,7 @@ impl Search<'_> {
         let mut connections: Vec<Option<Arc<Connection>>> = vec![None; count];
         let mut last_turn = 0;
         let mut last_tried = started;
-        let mut last_error = None;
+        let mut last_error: Option<ClientError> = None;
         let mut steps = FuturesUnordered::new();
         loop {
             let progress = Progress {
@@ -73,7 +76,10 @@ impl Search<'_> {
                     }
                     Some((turn, Err(error))) => {
                         health[turn] = Health::Unreachable;
-                        last_error = Some(error);
+                        // The search fails permanently only if every endpoint does.
+                        if error.is_retryable() || last_error.is_none() {
+                            last_error = Some(error);
+                        }
                     }
                     None => {}
                 },
@@ -94,10 +100,10 @@ impl Search<'_> {
     }
 
     async fn connect(&self, turn: usize) -> Result<Arc<Connection>, ClientError> {
-        let index = (self.start + turn) % self.endpoints.len();
+        let index = (self.start + turn) % self.target.endpoints.len();
         match &self.current {
             Some(current) if current.index == index => Ok(current.clone()),
-            _ => Connection::open(self.endpoints, index, self.options).await,
+            _ => Connection::open(&self.target, self.target_changes.clone(), index, self.options).await,
         }
     }
 
@@ -112,19 +118,19 @@ impl Search<'_> {
         let Err(status) = stub!(KvClient, connection).range(request).await else {
             return Ok((connection, Health::Serving));
         };
-        let endpoint = &self.endpoints[connection.index];
+        let endpoint = &connection.endpoint;
         match Failure::of(&status) {
             // A peer port, or another service. A member's own errors have a text.
-            Failure::Final if status.code() == Code::Unimplemented || status.message().is_empty() => {
-                let cause = ClientError::from(status).to_string();
-                Err(ClientError::unreachable(endpoint, cause))
-            }
+            Failure::Final if status.code() == Code::Unimplemented || status.message().is_empty() => Err(
+                ClientError::mismatch(endpoint, &ClientError::from(status).to_string()),
+            ),
             Failure::Final => Ok((connection, Health::Serving)),
             Failure::Rejected | Failure::Interrupted | Failure::TimedOut => {
                 Ok((connection, Health::Unavailable))
             }
             Failure::Unsent | Failure::Disconnected => {
-                Err(ClientError::unreachable(endpoint, root_cause(&status)))
+                let mismatch = connection.find_mismatch(self.options).await;
+                Err(mismatch.unwrap_or_else(|| ClientError::unreachable(endpoint, root_cause(&status))))
             }
         }
     }

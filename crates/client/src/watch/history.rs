@@ -14,6 +14,8 @@ use super::WatchError;
 use crate::pb::etcdserverpb::{RangeRequest, ResponseHeader, WatchResponse};
 use crate::{Client, ClientError};
 
+const RESTORED: &str = "the cluster was restored or replaced";
+
 /// The history that earlier responses came from. The default matches every cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct History {
@@ -32,8 +34,7 @@ impl History {
         }
     }
 
-    pub(super) fn extend(&mut self, response: &WatchResponse) {
-        let header = response.header.unwrap_or_default();
+    pub fn extend(&mut self, header: ResponseHeader) {
         self.revision = self.revision.max(header.revision);
         if self.cluster_id == 0 {
             self.cluster_id = header.cluster_id;
@@ -65,19 +66,27 @@ impl History {
             watch_id: confirmation.watch_id,
             canceled: true,
             compact_revision: header.revision,
-            cancel_reason: "the cluster was restored or replaced".to_string(),
+            cancel_reason: RESTORED.to_string(),
             ..WatchResponse::default()
         })))
     }
 
-    fn excludes(self, header: ResponseHeader) -> bool {
+    /// Whether the header of a linearizable response belongs to another history.
+    pub fn excludes(self, header: ResponseHeader) -> bool {
         let has_both_ids = self.cluster_id != 0 && header.cluster_id != 0;
         header.revision < self.revision || (has_both_ids && header.cluster_id != self.cluster_id)
     }
 }
 
-/// Reads the first key of the watch, which needs no further permission.
-async fn current_header(client: &Client, key: &Bytes) -> Result<ResponseHeader, ClientError> {
+impl WatchError {
+    /// Whether the watch ended because the cluster was restored or replaced.
+    pub(crate) fn is_restore(&self) -> bool {
+        matches!(self, WatchError::Compacted(response) if response.cancel_reason == RESTORED)
+    }
+}
+
+/// Makes a linearizable read of the first key of a watch, which needs no further permission.
+pub(crate) async fn current_header(client: &Client, key: &Bytes) -> Result<ResponseHeader, ClientError> {
     let request = RangeRequest {
         // Only a watch accepts the empty key.
         key: key.clone().max(Bytes::from_static(b"\0")),

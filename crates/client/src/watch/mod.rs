@@ -7,20 +7,25 @@
 //!
 //! A [`Watch`] is a stream of events. A [`Watcher`] returns whole responses, and accepts all options of the
 //! API.
+//!
+//! The watches of a client share one gRPC stream, so idle ones cause no traffic of their own. A watch that is read
+//! too slowly moves to its own stream, where flow control delays only that watch.
 
 mod cursor;
 mod history;
+mod multiplexer;
 mod progress;
-mod rpc;
 mod stream;
+mod subscription;
 mod task;
 
 use std::marker::PhantomData;
 
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 
-pub(crate) use self::history::History;
+pub(crate) use self::history::{History, current_header};
 pub use self::stream::{Event, Watch};
+pub(crate) use self::subscription::Streams;
 pub(crate) use self::task::Responses;
 use crate::{Client, ClientError};
 

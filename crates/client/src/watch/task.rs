@@ -5,20 +5,22 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
-use tonic::{Code, Response, Status};
+use tonic::{Code, Response};
 
 use super::cursor::{Cursor, REQUESTED_PROGRESS};
-use super::rpc::{REQUESTS, WatchStream};
+use super::multiplexer::Message;
+use super::subscription::Subscription;
 use super::{History, WatchError};
 use crate::auth::is_token_error;
-use crate::failover::{Failure, Retry};
+use crate::failover::{Failure, Retry, Scope};
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::retry::Backoff;
-use crate::{ApiError, Client, ClientError};
+use crate::{Client, ClientError};
 
 /// The longest delay between two attempts to resume.
 const MAX_DELAY: Duration = Duration::from_secs(1);
+/// A watch gives up its own stream after this many progress notifications in a row, which is about 10 s.
+const MAX_IDLE_RESPONSES: usize = 20;
 
 /// A response, and the first revision after it.
 type Delivery = Result<(WatchResponse, i64), WatchError>;
@@ -26,7 +28,7 @@ type Delivery = Result<(WatchResponse, i64), WatchError>;
 /// The owner's end of a watch. Dropping it cancels the watch.
 #[derive(Debug)]
 pub(crate) struct Responses {
-    /// Holds one response. The task stops reading while it is full, so flow control slows the server.
+    /// Holds one response. The task stops reading while it is full.
     deliveries: mpsc::Receiver<Delivery>,
     progress_requests: mpsc::Sender<()>,
     next_revision: i64,
@@ -40,25 +42,44 @@ impl Responses {
         request: WatchCreateRequest,
         history: History,
     ) -> Result<Responses, WatchError> {
-        let (progress_requests, owner_requests) = mpsc::channel(REQUESTS);
+        Responses::start(client, request, history, false).await
+    }
+
+    /// Like [`open`](Self::open), but also delivers the progress notifications that nobody has requested.
+    pub async fn open_with_progress(
+        client: &Client,
+        request: WatchCreateRequest,
+        history: History,
+    ) -> Result<Responses, WatchError> {
+        Responses::start(client, request, history, true).await
+    }
+
+    async fn start(
+        client: &Client,
+        request: WatchCreateRequest,
+        history: History,
+        delivers_all_progress: bool,
+    ) -> Result<Responses, WatchError> {
+        // One response covers any number of requests.
+        let (progress_requests, owner_requests) = mpsc::channel(1);
         let mut watch = WatchTask {
             client: client.clone(),
             cursor: Cursor::at(request.start_revision.max(0)),
             request,
             history,
-            stream: None,
+            subscription: None,
+            is_dedicated: false,
+            idle_responses: 0,
             backoff: Backoff::up_to(MAX_DELAY),
             owner_requests,
-            owed_progress: 0,
+            progress: OwedProgress::None,
+            delivers_all_progress,
         };
-        // During an election, every member may reject the watch.
-        let started = Instant::now();
-        let may_be_election = |error: &ClientError| {
-            error.api_error() == Some(ApiError::NoLeader)
-                && client.router.has_alternatives()
-                && started.elapsed() < client.options().timeout
-        };
-        watch.connect(may_be_election).await?;
+        let revision = watch.subscribe().await?;
+        // Servers send no progress to a stream with a watch of a future revision.
+        if watch.cursor.next > revision + 1 {
+            watch.change_stream(true);
+        }
         let next_revision = watch.cursor.next;
         let (sender, deliveries) = mpsc::channel(1);
         let mut task = JoinSet::new();
@@ -96,11 +117,22 @@ struct WatchTask {
     request: WatchCreateRequest,
     cursor: Cursor,
     history: History,
-    stream: Option<WatchStream>,
+    subscription: Option<Subscription>,
+    /// Whether the watch needs a stream of its own.
+    is_dedicated: bool,
+    idle_responses: usize,
     backoff: Backoff,
     owner_requests: mpsc::Receiver<()>,
-    /// The number of the owner's progress requests that have no response yet.
-    owed_progress: usize,
+    progress: OwedProgress,
+    delivers_all_progress: bool,
+}
+
+/// The state of the owner's progress request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwedProgress {
+    None,
+    Unsent,
+    Sent,
 }
 
 impl WatchTask {
@@ -111,96 +143,130 @@ impl WatchTask {
         }
     }
 
-    async fn connect(&mut self, should_retry: impl Fn(&ClientError) -> bool) -> Result<(), WatchError> {
-        loop {
-            match self.open_stream().await {
-                Err(WatchError::Client(error)) if should_retry(&error) => self.backoff.wait().await,
-                result => return result,
-            }
-        }
-    }
-
-    /// Opens a stream at the cursor.
-    async fn open_stream(&mut self) -> Result<(), WatchError> {
-        let create = WatchCreateRequest {
+    /// Creates the watch at the cursor, and returns the member's revision.
+    async fn subscribe(&mut self) -> Result<i64, WatchError> {
+        let client = &self.client;
+        let create = client.namespace.apply(WatchCreateRequest {
             start_revision: self.cursor.next,
             fragment: true,
             // Pontoon sends a notification after each compaction, and old servers have no other reliable one.
             progress_notify: true,
+            // The owners of different watches may have chosen the same ID.
+            watch_id: 0,
             ..self.request.clone()
-        };
-        let limit = self.client.options().timeout;
-        let can_log_in = self.client.options().has_login();
+        });
+        let is_dedicated = self.is_dedicated;
         let open = move |connection, request| async move {
-            let opened = timeout(limit, WatchStream::open(connection, request, can_log_in)).await;
-            opened
-                .map_err(|_| Status::unavailable("the watch request timed out"))?
+            Subscription::open(client, connection, request, is_dedicated)
+                .await
                 .map(Response::new)
         };
-        let client = &self.client;
-        let (stream, confirmation) = client.call_within(None, Retry::Idempotent, create, open).await?;
+        let deadline = client.deadline(Scope::Opening);
+        let (subscription, confirmation) = client
+            .call_until(deadline, Retry::Idempotent, create, open)
+            .await?;
         self.cursor.start(&confirmation)?;
-        let key = &self.request.key;
-        self.history.verify(client, key, &confirmation).await?;
-        self.history.extend(&confirmation);
-        self.stream = Some(stream);
-        Ok(())
+        self.history
+            .verify(client, &self.request.key, &confirmation)
+            .await?;
+        let header = confirmation.header.unwrap_or_default();
+        self.history.extend(header);
+        if self.progress != OwedProgress::None {
+            subscription.request_progress();
+        }
+        self.subscription = Some(subscription);
+        Ok(header.revision)
+    }
+
+    fn change_stream(&mut self, is_dedicated: bool) {
+        self.is_dedicated = is_dedicated;
+        self.idle_responses = 0;
+        self.subscription = None;
     }
 
     async fn next_response(&mut self) -> Result<WatchResponse, WatchError> {
         loop {
-            let Some(stream) = &mut self.stream else {
+            let Some(subscription) = &mut self.subscription else {
                 self.backoff.wait().await;
-                self.connect(is_resumable).await?;
+                match self.subscribe().await {
+                    Err(WatchError::Client(error)) if is_resumable(&error) => {}
+                    result => drop(result?),
+                }
                 continue;
             };
-            match stream
-                .receive(&mut self.owner_requests, &mut self.owed_progress)
-                .await
-            {
-                // Authentication was enabled, or the password was set. The next stream presents the client's
-                // credentials again, and is rejected if they are no longer valid.
-                Ok(response) if response.canceled && is_token_error(&response.cancel_reason) => {
-                    self.stream = None;
+            let message = tokio::select! {
+                biased;
+                Some(()) = self.owner_requests.recv(), if self.progress != OwedProgress::Unsent => {
+                    self.progress = OwedProgress::Unsent;
+                    subscription.request_progress();
+                    continue;
                 }
-                Ok(response) => {
-                    self.backoff = Backoff::up_to(MAX_DELAY);
-                    self.history.extend(&response);
-                    let is_ordered = stream.connection.has_ordered_progress.get() == Some(&true);
-                    if let Some(response) = self.cursor.accept(response, is_ordered)?
-                        && self.should_deliver(&response)
-                    {
+                message = subscription.receive() => message,
+            };
+            let connection = subscription.connection();
+            match message {
+                // Authentication was enabled, or the password was set. The next watch presents the client's
+                // credentials again, and is rejected if they are no longer valid.
+                Message::Response(response, _)
+                    if response.canceled && is_token_error(&response.cancel_reason) =>
+                {
+                    self.subscription = None;
+                }
+                Message::Response(response, _room) => {
+                    let is_ordered = connection.has_ordered_progress.get() == Some(&true);
+                    if let Some(response) = self.accept(response, is_ordered)? {
                         return Ok(response);
                     }
                 }
-                Err(status) => {
-                    let endpoint = &self.client.endpoints()[stream.connection.index];
+                Message::ProgressRequested => self.progress = OwedProgress::Sent,
+                Message::Overflow => self.change_stream(true),
+                Message::Failed(status) => {
                     tracing::debug!(
-                        endpoint,
+                        endpoint = connection.endpoint,
                         error = status.message(),
                         next = self.cursor.next,
                         "watch lost"
                     );
                     let error = ClientError::Server(status);
                     if !is_resumable(&error) {
-                        self.stream = None;
+                        self.subscription = None;
                         return Err(error.into());
                     }
-                    self.client.router.abandon(&stream.connection);
-                    self.stream = None;
+                    self.client.router.abandon(connection);
+                    self.subscription = None;
                 }
             }
         }
     }
 
-    /// The owner receives only the progress notifications that it has requested.
-    fn should_deliver(&mut self, response: &WatchResponse) -> bool {
-        if response.watch_id != REQUESTED_PROGRESS {
-            return !response.events.is_empty() || self.request.progress_notify;
+    /// Returns the part of a response that the owner receives.
+    fn accept(
+        &mut self,
+        mut response: WatchResponse,
+        is_ordered: bool,
+    ) -> Result<Option<WatchResponse>, WatchError> {
+        self.backoff = Backoff::up_to(MAX_DELAY);
+        self.history.extend(response.header.unwrap_or_default());
+        let is_progress = response.watch_id == REQUESTED_PROGRESS;
+        self.idle_responses = if is_progress { self.idle_responses + 1 } else { 0 };
+        if self.is_dedicated && self.idle_responses >= MAX_IDLE_RESPONSES {
+            self.change_stream(false);
         }
-        let is_owed = self.owed_progress > 0;
-        self.owed_progress -= usize::from(is_owed);
-        is_owed
+        if !is_progress {
+            response.watch_id = self.request.watch_id.max(0);
+        }
+        let Some(response) = self.cursor.accept(response, is_ordered)? else {
+            return Ok(None);
+        };
+        let is_wanted = if is_progress {
+            self.progress == OwedProgress::Sent
+        } else {
+            !response.events.is_empty() || self.request.progress_notify
+        };
+        if is_progress && is_wanted {
+            self.progress = OwedProgress::None;
+        }
+        Ok((is_wanted || self.delivers_all_progress).then(|| self.client.namespace.apply(response)))
     }
 }
 

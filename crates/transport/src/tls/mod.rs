@@ -18,6 +18,7 @@ mod ecdsa;
 pub mod files;
 mod handshake_thread;
 mod name_constraints;
+mod pem;
 pub mod protocol;
 mod refusal;
 mod revocation;
@@ -28,12 +29,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, ensure};
 use hyper_util::rt::TokioIo;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
@@ -48,7 +49,9 @@ use self::admission::common_name;
 pub use self::files::Files;
 use self::files::{Reloading, is_unset};
 use self::handshake_thread::HandshakeThread;
+pub use self::pem::Pem;
 pub use self::protocol::Protocol;
+pub use self::refusal::find_mismatch;
 pub(crate) use self::refusal::find_refusal;
 use self::refusal::with_plain_reason;
 pub use self::verifier::system_certificates;
@@ -186,19 +189,26 @@ fn server_config(files: &Files, protocol: &Protocol) -> anyhow::Result<Arc<Serve
     Ok(Arc::new(config))
 }
 
-/// Loads the certificate chain to present and its key. Any X.509 version is accepted.
+/// Loads the certificate chain to present and its key.
 fn certified_key(files: &Files, provider: &CryptoProvider) -> anyhow::Result<SingleCertAndKey> {
-    let chain = files.chain()?;
-    let key = provider.key_provider.load_private_key(files.private_key()?);
-    let key = key.with_context(|| format!("{}: no usable private key", files.key.display()))?;
+    let names = [&files.cert, &files.key].map(|path| path.display().to_string());
+    key_pair(files.chain()?, files.private_key()?, names, provider)
+}
+
+/// Any X.509 version is accepted. The names are for errors.
+fn key_pair(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+    [chain_name, key_name]: [String; 2],
+    provider: &CryptoProvider,
+) -> anyhow::Result<SingleCertAndKey> {
+    let key = provider.key_provider.load_private_key(key);
+    let key = key.with_context(|| format!("{key_name}: no usable private key"))?;
     let public_key = verifier::public_key(&chain[0])?;
-    if key.public_key().is_some_and(|own| own != public_key) {
-        bail!(
-            "{} and {} do not match",
-            files.cert.display(),
-            files.key.display()
-        );
-    }
+    ensure!(
+        key.public_key().is_none_or(|own| own == public_key),
+        "{chain_name} and {key_name} do not match"
+    );
     Ok(SingleCertAndKey::from(CertifiedKey::new(chain, key)))
 }
 
@@ -231,7 +241,9 @@ impl ClientTls {
         let protocol = options.protocol;
         Ok(ClientTls {
             config: Reloading::new(options.files, move |files| {
-                client_config(files, &protocol, verifier(files)?)
+                let verifier = verifier(files)?;
+                let own = (!is_unset(&files.cert)).then(|| certified_key(files, &protocol.provider()));
+                client_config(own.transpose()?, &protocol, verifier)
             })?,
             admission: options.admission,
             thread: HandshakeThread::default(),
@@ -260,7 +272,7 @@ impl ClientTls {
 type MakeVerifier = fn(&Files) -> anyhow::Result<Arc<dyn ServerCertVerifier>>;
 
 fn client_config(
-    files: &Files,
+    own: Option<SingleCertAndKey>,
     protocol: &Protocol,
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> anyhow::Result<Arc<ClientConfig>> {
@@ -269,10 +281,9 @@ fn client_config(
         .context("TLS")?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let mut config = if is_unset(&files.cert) {
-        builder.with_no_client_auth()
-    } else {
-        builder.with_client_cert_resolver(Arc::new(certified_key(files, &protocol.provider())?))
+    let mut config = match own {
+        Some(own) => builder.with_client_cert_resolver(Arc::new(own)),
+        None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     // A resumed session skips the verifier.

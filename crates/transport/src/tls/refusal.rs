@@ -9,7 +9,7 @@ use rustls::{CertificateError, OtherError};
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
-use super::{ClientTls, dial_address};
+use super::{ClientTls, Files, dial_address};
 use crate::address::Address;
 
 /// A server that keeps a connection open for this long has accepted the certificate.
@@ -61,4 +61,23 @@ pub async fn find_refusal(address: &Address, tls: Arc<ClientTls>) -> Option<io::
         }
     };
     timeout(REFUSAL_TIMEOUT, refusal).await.ok()?
+}
+
+/// Connects again, to find out whether TLS is the reason why a server closed a connection without a response.
+/// A proxy without a backend also closes connections, so only an alert or a handshake counts as evidence.
+pub async fn find_mismatch(address: &Address, tls: Option<Arc<ClientTls>>) -> Option<String> {
+    if address.is_encrypted {
+        let refusal = find_refusal(address, tls?).await?;
+        return (refusal.kind() == io::ErrorKind::InvalidData).then(|| refusal.to_string());
+    }
+    let mut address = address.clone();
+    address.is_encrypted = true;
+    let tls = Arc::new(ClientTls::trusting_anybody(Files::default()).ok()?);
+    let handshake = timeout(REFUSAL_TIMEOUT, dial_address(&address, Some(tls))).await;
+    let is_alert = |error: io::Error| {
+        let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
+        matches!(cause, Some(rustls::Error::AlertReceived(_)))
+    };
+    let uses_tls = handshake.ok()?.map_or_else(is_alert, |_| true);
+    uses_tls.then(|| "the server requires TLS: use https:// and the server's CA".to_string())
 }

@@ -66,12 +66,20 @@ impl Verifier {
         };
         let read = |files: &Files| Revoked::read(&files.crl).map(Arc::new);
         Ok(Verifier {
-            subjects: roots.as_ref().map(Roots::subjects).unwrap_or_default(),
-            roots,
             revoked: (!is_unset(&files.crl))
                 .then(|| Reloading::new(crl, read))
                 .transpose()?,
+            ..Verifier::with_roots(roots)
         })
+    }
+
+    /// `None` selects the system's roots.
+    pub fn with_roots(roots: Option<Roots>) -> Self {
+        Verifier {
+            subjects: roots.as_ref().map(Roots::subjects).unwrap_or_default(),
+            roots,
+            revoked: None,
+        }
     }
 
     fn verify(
