@@ -28,9 +28,18 @@ pub struct Ledger {
     /// The stamp of each revision, as the first member recorded it.
     stamps: BTreeMap<i64, Option<EncodedStamp>>,
     seen: BTreeMap<usize, Progress>,
+    /// When members exited by themselves.
+    pub shutdowns: Vec<Duration>,
 }
 
 impl Ledger {
+    /// Whether a member that was shutting down may have proposed a write that was first seen at this time.
+    pub fn is_near_shutdown(&self, at: Duration) -> bool {
+        self.shutdowns
+            .iter()
+            .any(|exit| exit.abs_diff(at) < Duration::from_secs(5))
+    }
+
     /// Checks what a member has applied since the last call. An error is a violation of Raft's guarantees.
     pub fn check(&mut self, now: Duration, member: usize, replica: &Replica) -> Result<(), String> {
         let mut seen = self.seen.get(&member).copied().unwrap_or_default();

@@ -305,7 +305,13 @@ fn settings(number: usize, plan: &Plan) -> Config {
     let arguments = arguments.chain(flags.map(|(_, flag)| flag.clone()));
     let command = config::arguments(Command::new("serve"));
     let matches = command.get_matches_from(["serve".to_string()].into_iter().chain(arguments));
-    let values = Values::gather(&matches, &|_| None, |_| unreachable!("no setting is a time")).unwrap();
+    let values = Values::gather(
+        &matches,
+        &|_| None,
+        |_| unreachable!("no setting is a time"),
+        crate::config::Dialect::Pontoon,
+    )
+    .unwrap();
     let mut config = values.config().unwrap();
     let others = (0..plan.members).filter(|member| *member != number);
     let through = |to| (url(to), format!("unix://{}", link(From::Member(number), to)));

@@ -201,6 +201,7 @@ impl World {
             let time = self.member_time(number);
             let ended = self.members[number].advance(time);
             if let Some(ended) = ended {
+                self.ledger.shutdowns.push(self.now);
                 self.handle_exit(number, ended)?;
             }
             self.handle_disk_op_limit(number);

@@ -9,6 +9,7 @@ use pontoon_proto::lock_queue::{
     prefix_end,
 };
 use pontoon_proto::message;
+use pontoon_proto::pb::etcdserverpb::compare::CompareResult;
 use pontoon_proto::pb::etcdserverpb::kv_server::Kv as _;
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::pb::etcdserverpb::watch_create_request::FilterType;
@@ -37,6 +38,8 @@ use crate::server::watches::Responses;
 const SESSION_TTL: i64 = 60;
 /// The delay before a transaction with an unknown outcome is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a member that shuts down tries to delete the key of a waiter. It may have no quorum.
+const SHUTDOWN_CLEANUP: Duration = Duration::from_secs(1);
 
 impl Api {
     /// Authenticates the caller once, as a token may expire while it waits.
@@ -89,22 +92,25 @@ impl QueuePosition {
         self.is_kept = true;
         self.key.clone()
     }
+
+    /// Deletes the key, unless another request has put it since.
+    fn leave(&self) -> impl Future<Output = ()> + use<> {
+        let caller = self.caller.clone();
+        let key = self.key.clone();
+        let put_at = self.put_at;
+        async move {
+            if let Err(status) = caller.delete_if(modified_at(&key, put_at), &key).await {
+                tracing::debug!(%status, "cannot delete a queue key: it remains until its lease expires");
+            }
+        }
+    }
 }
 
 impl Drop for QueuePosition {
     fn drop(&mut self) {
-        let is_expected_back = self.has_own_lease && self.caller.api.server.is_stopping();
-        if self.is_kept || is_expected_back {
-            return;
+        if !self.is_kept {
+            tokio::spawn(self.leave());
         }
-        let caller = self.caller.clone();
-        let key = self.key.clone();
-        let put_at = self.put_at;
-        tokio::spawn(async move {
-            if let Err(status) = caller.delete_if(modified_at(&key, put_at), &key).await {
-                tracing::debug!(%status, "cannot delete a queue key: it remains until its lease expires");
-            }
-        });
     }
 }
 
@@ -122,6 +128,8 @@ pub(super) struct Enqueued {
     /// Whether the key is first in the queue.
     pub(super) is_first: bool,
     pub(super) header: Option<ResponseHeader>,
+    /// The value of the key, if it was not replaced.
+    previous_value: Option<Bytes>,
 }
 
 impl QueueClient {
@@ -182,8 +190,9 @@ impl QueueClient {
     /// Appends a key for the lease to the queue, or takes over the existing key. Without a `value`, that key
     /// keeps its own.
     ///
-    /// This runs in its own task, so that the key is still deleted if the request is cancelled in the
-    /// meantime.
+    /// The write runs in its own task, so that the key is still deleted if the request is cancelled in the
+    /// meantime. It only replaces a value that is older than the request, or a cancelled campaign could overwrite
+    /// a later proclamation.
     pub(super) async fn join_queue(
         &self,
         name: &Bytes,
@@ -192,21 +201,43 @@ impl QueueClient {
     ) -> Result<Enqueued, Status> {
         let caller = self.clone();
         let prefix = prefix(name);
-        let enqueued = tokio::spawn(async move { caller.enqueue(prefix, session, value).await });
-        enqueued.await.unwrap_or_else(|_| Err(status(Error::Stopped)))
+        let mut replace_through = 0;
+        if value.is_some() {
+            let read = TxnRequest {
+                success: ops([Op::RequestRange(oldest_key(&prefix))]),
+                ..TxnRequest::default()
+            };
+            replace_through = self.retry_txn(read).await?.header.map_or(0, |it| it.revision);
+        }
+        let initial = value.clone().unwrap_or_default();
+        let enqueued =
+            tokio::spawn(async move { caller.enqueue(prefix, session, initial, replace_through).await });
+        let mut enqueued = enqueued.await.unwrap_or_else(|_| Err(status(Error::Stopped)))?;
+        if let Some((value, previous)) = value.zip(enqueued.previous_value.as_ref())
+            && value != *previous
+        {
+            let position = &mut enqueued.position;
+            enqueued.header = self
+                .proclaim(&position.key, position.created, session.lease, &value)
+                .await?;
+            position.put_at = enqueued.header.map_or(0, |header| header.revision);
+        }
+        Ok(enqueued)
     }
 
+    /// Puts the key. It keeps a value that was written after the revision `replace_through`.
     async fn enqueue(
         &self,
         prefix: Bytes,
         session: Session,
-        value: Option<Bytes>,
+        value: Bytes,
+        replace_through: i64,
     ) -> Result<Enqueued, Status> {
         let key = lease_key(&prefix, session.lease);
         let put_and_read = |ignore_value| {
             let put = PutRequest {
                 key: key.clone(),
-                value: value.clone().unwrap_or_default(),
+                value: if ignore_value { Bytes::new() } else { value.clone() },
                 lease: session.lease,
                 prev_kv: true,
                 ignore_value,
@@ -215,9 +246,12 @@ impl QueueClient {
             ops([Op::RequestPut(put), Op::RequestRange(oldest_key(&prefix))])
         };
         let txn = TxnRequest {
-            compare: vec![created_at(&key, 0)],
+            compare: vec![Compare {
+                result: CompareResult::Less as i32,
+                ..modified_at(&key, replace_through + 1)
+            }],
             success: put_and_read(false),
-            failure: put_and_read(value.is_none()),
+            failure: put_and_read(true),
         };
         let txn = self.retry_txn(txn).await?;
         let revision = txn.header.as_ref().map_or(0, |header| header.revision);
@@ -240,11 +274,12 @@ impl QueueClient {
                 // The participant may already hold the lock.
                 is_kept: is_first && before.is_some(),
             },
+            previous_value: before.filter(|_| !txn.succeeded).map(|kv| kv.value),
         })
     }
 
     /// Waits until the key is first in the queue. Returns `None` if the key itself was deleted. If this
-    /// member can no longer serve the caller, the key is kept so that the caller can retry on another member.
+    /// member has lost its leader, the key is kept so that the caller can retry on another member.
     pub(super) async fn wait_until_first(
         &self,
         position: &mut QueuePosition,
@@ -252,6 +287,11 @@ impl QueueClient {
         position.is_kept = false;
         let first = self.follow_queue(position).await;
         position.is_kept = match &first {
+            // The shutdown waits for this request, but would not wait for a task.
+            Err(_) if self.api.server.is_stopping() => {
+                let _ = tokio::time::timeout(SHUTDOWN_CLEANUP, position.leave()).await;
+                true
+            }
             Ok(header) => header.is_none(),
             Err(status) => position.has_own_lease && status.code() == Code::Unavailable,
         };

@@ -3,6 +3,7 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::DeleteRangeRequest;
 use pontoon::pb::mvccpb::KeyValue;
@@ -20,6 +21,7 @@ use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::leases::{Leases, attach};
 use crate::support::process::{kill_and_reap, signal, wait_for};
 use crate::support::programs::require;
+use crate::support::proxy::Link;
 use crate::support::rpc::{Client, Request, Response, channel, everything};
 
 /// A request that waits in a queue has two watchers: on its own key, and on the key before it.
@@ -311,7 +313,7 @@ async fn lock_keeps_the_value_of_an_existing_key() {
 /// The cleanup of a canceled request must not affect the queue position of a later request.
 #[test(multi_thread)]
 #[ignore = "timing"]
-async fn waiters_keep_their_position_when_their_member_pauses_or_stops() {
+async fn waiter_keeps_its_position_in_a_pause_and_leaves_at_a_shutdown() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let paused = (leader + 1) % 3;
@@ -347,9 +349,29 @@ async fn waiters_keep_their_position_when_their_member_pauses_or_stops() {
     let status = ended(stopped).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
     let in_queue = keys(&mut cluster.client(other)).await;
-    assert_eq!(in_queue, ["job/b", "job/c"]);
+    assert_eq!(in_queue, ["job/b"]);
     second.unlock("job/b").await.unwrap();
     assert_eq!(third.lock("job").await.unwrap(), "job/c");
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn canceled_campaign_does_not_overwrite_a_later_proclamation() {
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let partitioned = (leader + 1) % 3;
+    let mut candidate = Participant::with_lease(&cluster, leader, 0xa).await;
+    let mut first = Participant::at(&cluster.members[partitioned].client_url, 0xa);
+    first.leader("post").await.unwrap_err();
+    // The member starts the campaign, and cannot forward its first step until the campaign has been canceled.
+    cluster.set_link(leader, Link::Late(Duration::from_millis(400)));
+    let canceled = tokio::time::timeout(Duration::from_millis(100), first.campaign("post", "old")).await;
+    assert!(canceled.is_err());
+    let key = candidate.campaign("post", "old").await.unwrap();
+    candidate.proclaim(Some(key), "new").await.unwrap();
+    // This read takes the same link, behind whatever the member has sent for the campaign.
+    assert_eq!(first.leader("post").await.unwrap(), "new");
+    assert_eq!(candidate.leader("post").await.unwrap(), "new");
 }
 
 /// Makes a fixed series of calls to Pontoon or etcd and returns the responses.
