@@ -7,12 +7,9 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
 
-use pontoon_cli::commands::ETCDCTL;
-
-use super::ETCD;
+use pontoon_cli::terminal::program::Program;
 
 /// If the first argument is one of etcd's programs, executes this binary again under that name. The process
 /// keeps its ID, and therefore still receives the container's signals.
@@ -30,6 +27,5 @@ pub fn exec_named_program() -> io::Result<()> {
 fn is_etcd_program(argument: &OsStr) -> bool {
     // An option can end like a path: `--cacert=/etc/etcd`.
     let is_option = argument.as_encoded_bytes().starts_with(b"-");
-    let name = Path::new(argument).file_name();
-    !is_option && name.is_some_and(|name| name == ETCD || name == ETCDCTL)
+    !is_option && Program::at(argument).is_etcds()
 }

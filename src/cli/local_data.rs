@@ -22,7 +22,7 @@ pub struct Files;
 
 impl LocalData for Files {
     fn backup_pairs(&self, file: &Path, range: &KeyRange) -> Result<BackupPairs, CommandError> {
-        live_pairs(file, range).map_err(|error| CommandError::other(format!("{}: {error}", file.display())))
+        live_pairs(file, range).map_err(super::snapshot::read_error(file))
     }
 
     async fn archived_changes(&self, query: &ArchiveQuery<'_>) -> Result<Vec<Change>, CommandError> {

@@ -9,8 +9,8 @@ mod allocator;
 mod archive;
 mod docs;
 mod entry_point;
+mod etcdutl;
 mod faulty_disk;
-mod go_flags;
 mod help;
 mod local_data;
 mod logging;
@@ -28,23 +28,21 @@ use anyhow::Context;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Subcommand};
 use pontoon_cli::commands;
-use pontoon_cli::terminal::context::GlobalOptions;
-use pontoon_cli::terminal::error::exit;
-use pontoon_cli::terminal::output;
+use pontoon_cli::terminal::error::Exit;
+use pontoon_cli::terminal::global_options::GlobalOptions;
+use pontoon_cli::terminal::program::Program;
 use pontoon_cli::terminal::time::Time;
+use pontoon_cli::terminal::{go_flags, output};
 use pontoon_cli::tools::cluster;
 use pontoon_cli::tools::cluster::playground::{self, Playground};
 use pontoon_store::progress::Reporter;
 use rustix::fs::Mode;
 
 use self::local_data::Files;
-use crate::config::{self, Values};
+use crate::config::{self, Dialect, Values};
 use crate::lifecycle::environment::Environment;
 use crate::server::resources::memory::{self, MemoryLimit};
 use crate::traces::Tracer;
-
-/// Invoked under this name, the binary runs `serve` without a subcommand, as etcd manifests expect.
-const ETCD: &str = "etcd";
 
 type ClientCommand = commands::Command<snapshot::Command>;
 
@@ -71,6 +69,7 @@ enum EtcdctlCommand {
 /// A parsed command line.
 enum Invocation {
     Serve(ArgMatches),
+    Etcdutl(etcdutl::Args),
     Subcommand(PontoonCommand, Box<GlobalOptions>),
 }
 
@@ -81,11 +80,7 @@ pub fn run() -> ExitCode {
     }
     let invocation = match parse(std::env::args_os().collect()) {
         Ok(invocation) => invocation,
-        Err(error) => {
-            // If printing fails there is no other place to report it.
-            let _ = error.print();
-            return ExitCode::from(usage_code(&error));
-        }
+        Err(error) => return report_usage(&error).into(),
     };
     #[cfg(target_os = "linux")]
     if matches!(invocation, Invocation::Serve(_))
@@ -99,40 +94,60 @@ pub fn run() -> ExitCode {
 
 fn cannot_start(error: std::io::Error) -> ExitCode {
     eprintln!("pontoon: cannot start: {error}");
-    ExitCode::from(exit::ERROR)
+    ExitCode::from(Exit::Error)
 }
 
 fn parse(mut args: Vec<OsString>) -> Result<Invocation, clap::Error> {
-    if commands::is_called(ETCD) && args.get(1).is_none_or(|subcommand| subcommand != "serve") {
-        args.insert(1, "serve".into());
-    }
+    let program = Program::current();
+    let mut words = args.split_off(args.len().min(1));
     let root = invoked_command();
-    if let Some(serve) = root.find_subcommand("serve") {
-        args = go_flags::accept_single_dash_flags(serve, args);
+    if program == Program::Etcd {
+        match words.first().and_then(|first| first.to_str()) {
+            Some("serve") => {}
+            Some(name @ ("gateway" | "grpc-proxy")) => {
+                let text = format!("etcd {name} is not supported: give the clients the members' URLs\n");
+                return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, text));
+            }
+            _ => words.insert(0, "serve".into()),
+        }
     }
-    let args = go_flags::accept_bool_flag_values(&root, args);
-    let matches = root.try_get_matches_from(args)?;
+    let line = go_flags::normalize(&root, words, program);
+    let matches = root.try_get_matches_from(args.into_iter().chain(line.words))?;
     Ok(match matches.subcommand() {
+        _ if program == Program::Etcdutl => Invocation::Etcdutl(etcdutl::Args::from_arg_matches(&matches)?),
         Some(("serve", matches)) => Invocation::Serve(matches.clone()),
         _ => Invocation::Subcommand(
             PontoonCommand::from_arg_matches(&matches)?,
-            Box::new(GlobalOptions::resolve(&matches)?),
+            Box::new(GlobalOptions::resolve(&matches, &line.disabled)?),
         ),
     })
 }
 
-/// etcdctl exits with 128 for invalid arguments, and with 1 for unknown options and subcommands.
-fn usage_code(error: &clap::Error) -> u8 {
-    let is_option = || match error.get(ContextKind::InvalidArg) {
+/// Prints the help, the version or a usage error.
+fn report_usage(error: &clap::Error) -> Exit {
+    use ErrorKind::*;
+
+    let is_option = match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(name)) => name.starts_with('-'),
+        Some(ContextValue::Strings(names)) => names.iter().all(|name| name.starts_with('-')),
         _ => false,
     };
+    let lacks_command = matches!(
+        error.kind(),
+        DisplayHelpOnMissingArgumentOrSubcommand | MissingSubcommand
+    );
+    // If printing fails there is no other place to report it.
+    if lacks_command && Program::current().is_etcds() {
+        let _ = output::write(error.to_string().as_bytes());
+        return Exit::Success;
+    }
+    let _ = error.print();
     match error.kind() {
-        _ if !error.use_stderr() => 0,
-        ErrorKind::MissingRequiredArgument => exit::BAD_ARGUMENTS,
-        ErrorKind::UnknownArgument if !is_option() => exit::BAD_ARGUMENTS,
-        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => exit::BAD_ARGUMENTS,
-        _ => exit::ERROR,
+        _ if !error.use_stderr() => Exit::Success,
+        MissingRequiredArgument | UnknownArgument if !is_option && Program::current() != Program::Etcd => {
+            Exit::BadArguments
+        }
+        _ => Exit::BadOption,
     }
 }
 
@@ -150,12 +165,14 @@ fn pontoon_command() -> Command {
 
 /// Selects the commands by the name that the binary was invoked under.
 fn invoked_command() -> Command {
-    if commands::is_called(commands::ETCDCTL) {
-        let root = root_command::<EtcdctlCommand>(Command::new(commands::ETCDCTL))
-            .about("A command-line client for Pontoon and etcd");
-        help::grouped(root, help::ETCDCTL_EXAMPLE)
-    } else {
-        help::grouped(pontoon_command(), help::PONTOON_EXAMPLE)
+    match Program::current() {
+        Program::Etcdctl => {
+            let root = root_command::<EtcdctlCommand>(Command::new(Program::Etcdctl.name()))
+                .about("A command-line client for Pontoon and etcd");
+            help::grouped(root, help::ETCDCTL_EXAMPLE)
+        }
+        Program::Etcdutl => etcdutl::command(),
+        Program::Pontoon | Program::Etcd => help::grouped(pontoon_command(), help::PONTOON_EXAMPLE),
     }
 }
 
@@ -173,6 +190,9 @@ fn root_command<S: Subcommand>(root: Command) -> Command {
 async fn dispatch(invocation: Invocation) -> ExitCode {
     let result = match invocation {
         Invocation::Serve(matches) => serve(&matches).await,
+        Invocation::Etcdutl(args) => {
+            return etcdutl::run(args).unwrap_or_else(|error| commands::report(&error));
+        }
         Invocation::Subcommand(command, global) => match command {
             PontoonCommand::Cluster(args) => cluster::run(args).await,
             PontoonCommand::Recover(args) => recover::run(args),
@@ -191,9 +211,9 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
         Err(error) => {
             eprintln!("pontoon: {error:#}");
             if error.is::<crate::lifecycle::Removed>() {
-                ExitCode::from(exit::REMOVED)
+                ExitCode::from(Exit::Removed)
             } else {
-                ExitCode::from(exit::ERROR)
+                ExitCode::from(Exit::Error)
             }
         }
     }
@@ -203,7 +223,12 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     // Files contain keys, password hashes and values, so make every new file private to the user.
     rustix::process::umask(Mode::from_raw_mode(0o077));
     let parse_time = |text: &str| text.parse().map(|time: Time| time.millis);
-    let values = Values::gather(matches, &|name| std::env::var(name).ok(), parse_time);
+    let dialect = if Program::current().is_etcds() {
+        Dialect::Etcd
+    } else {
+        Dialect::Pontoon
+    };
+    let values = Values::gather(matches, &|name| std::env::var(name).ok(), parse_time, dialect);
     if matches.get_flag("version") {
         // Scripts read etcd's version from the first line.
         let etcd = match &values {
@@ -272,7 +297,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
 /// Prints to stdout, ignoring a broken pipe.
 fn print(text: impl AsRef<[u8]>) -> anyhow::Result<()> {
     match output::write(text.as_ref()) {
-        Err(error) if error.code != 0 => anyhow::bail!(error.message),
+        Err(error) if error.exit != Exit::Success => anyhow::bail!(error.message),
         _ => Ok(()),
     }
 }

@@ -10,7 +10,8 @@ use std::io::{IsTerminal, Read};
 use anyhow::{Context, ensure};
 use clap::builder::PossibleValue;
 use clap::{Arg, ArgAction, Command};
-use pontoon_cli::terminal::error::exit;
+use pontoon_cli::terminal::error::Exit;
+use pontoon_cli::terminal::program::Program;
 
 use crate::config::{SETTINGS, Setting, Support, spellings};
 
@@ -221,27 +222,26 @@ after the command name. An option takes precedence over the environment, and `PO
 precedence over `ETCDCTL_…`.";
 
 /// The exit codes and their meanings.
-const EXIT_CODES: [(u8, &str); 8] = [
-    (0, "Success"),
+const EXIT_CODES: [(Exit, &str); 8] = [
+    (Exit::Success, "Success"),
     (
-        exit::ERROR,
-        "The server rejected the request, the command or option is unknown, or an error has no more \
-         specific code",
+        Exit::Error,
+        "The server rejected the request, a check failed, or an error has no more specific code",
     ),
     (
-        exit::BAD_CONNECTION,
+        Exit::Connection,
         "No endpoint is reachable, or authentication failed",
     ),
-    (exit::INVALID_INPUT, "The input on stdin is malformed"),
-    (exit::BAD_FEATURE, "An option has an unsupported value"),
+    (Exit::InvalidInput, "The input on stdin is malformed"),
+    (Exit::Unsupported, "An option has an unsupported value"),
     (
-        exit::INTERRUPTED,
+        Exit::Interrupted,
         "The command was interrupted, or the server canceled a watch",
     ),
-    (exit::IO, "A file or pipe cannot be read or written"),
+    (Exit::Io, "A file or pipe cannot be read or written"),
     (
-        exit::BAD_ARGUMENTS,
-        "Arguments are missing, unexpected or invalid",
+        Exit::BadArguments,
+        "The command or an option is unknown, or arguments are missing, unexpected or invalid",
     ),
 ];
 
@@ -254,9 +254,10 @@ fn commands(mut root: Command) -> String {
         page += &row(&[&format!("[`{name}`](#{name})"), &prose(&about(command))]);
     }
     page += &format!("\n## Exit codes\n{}", table_header(&["code", "meaning"]));
-    for (code, meaning) in EXIT_CODES {
-        page += &row(&[&code.to_string(), meaning]);
+    for (exit, meaning) in EXIT_CODES {
+        page += &row(&[&exit.code(Program::Pontoon).to_string(), meaning]);
     }
+    page += "\nUnder [etcd's program names](drop-in.md), the exit codes are etcd's.\n";
     page += &format!("\n## Common options\n\n{COMMON_TEXT}\n");
     page += &table_header(&["option", "environment", "description"]);
     for arg in root.get_arguments().filter(is_listed) {

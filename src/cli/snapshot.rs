@@ -1,13 +1,17 @@
 //! `snapshot`: save, status, hashkv, restore.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use pontoon_archive::backup::{Backup, OpenError};
-use pontoon_cli::terminal::context::Context;
-use pontoon_cli::terminal::error::CommandError;
+use pontoon_cli::terminal::context::{Context, Wait};
+use pontoon_cli::terminal::error::{CommandError, Exit};
+use pontoon_cli::terminal::format::OutputFormat;
+use pontoon_cli::terminal::global_options::GlobalOptions;
+use pontoon_cli::terminal::program::Program;
 use pontoon_cli::terminal::time::format_time;
 use pontoon_cli::terminal::{format, output};
 use pontoon_proto::message;
@@ -42,16 +46,19 @@ pub enum Command {
         /// Backup file
         file: PathBuf,
     },
-    /// Show a backup's key-value hash, which matches endpoint hashkv at the same revision
-    Hashkv {
-        /// Hash up to this revision; the latest if omitted
-        #[arg(long, value_name = "N", allow_negative_numbers = true)]
-        rev: Option<i64>,
-        /// Backup file
-        file: PathBuf,
-    },
+    Hashkv(HashArgs),
     /// Restore a backup into the data directory of a member of a new cluster
     Restore(RestoreArgs),
+}
+
+/// Show a backup's key-value hash, which matches endpoint hashkv at the same revision
+#[derive(clap::Args)]
+pub struct HashArgs {
+    /// Hash up to this revision; the latest if omitted
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    rev: Option<i64>,
+    /// Backup file
+    file: PathBuf,
 }
 
 #[derive(clap::Args)]
@@ -59,7 +66,7 @@ pub struct RestoreArgs {
     /// The member's name
     #[arg(long, value_name = "VALUE", default_value = "default")]
     name: String,
-    /// The directory to create [default: NAME.pontoon]
+    /// The directory to create [default: NAME.pontoon, or NAME.etcd under etcd's program names]
     #[arg(long, value_name = "VALUE")]
     data_dir: Option<String>,
     /// The directory for the member's WAL [default: inside the data directory]
@@ -79,28 +86,56 @@ pub struct RestoreArgs {
     skip_hash_check: bool,
     /// Increase the latest revision by this amount, to exceed any revision that clients may have seen
     #[arg(long, value_name = "VALUE", default_value_t = 0)]
-    bump_revision: u32,
+    bump_revision: u64,
     /// Mark all revisions before the latest as compacted, so that watchers at older revisions start over
     #[arg(long)]
     mark_compacted: bool,
+    /// Accepted for compatibility with etcdutl; has no effect
+    #[arg(long, value_name = "VALUE", hide = true)]
+    initial_memory_map_size: Option<u64>,
     /// Backup file
     file: PathBuf,
 }
 
-pub async fn run(context: &Context, command: Command) -> Result<(), CommandError> {
+pub async fn run(global: &GlobalOptions, command: Command) -> Result<(), CommandError> {
+    let Command::Save { file, skip_damaged } = command else {
+        return run_offline(command, || global.offline_format());
+    };
+    let _reporter = progress::Reporter::start(|report| output::error_line(report.to_string()));
+    let context = Context::new(global, Wait::AsEtcdctl).await?;
+    // As in etcdctl, a backup has a time limit only if one is given.
+    let limit = global.given_timeout().unwrap_or(Duration::MAX);
+    let saved = tokio::time::timeout(limit, save(&context, &file, skip_damaged)).await;
+    let timed_out = |_| {
+        Err(CommandError::other(format!(
+            "no backup within the --command-timeout of {limit:?}"
+        )))
+    };
+    saved
+        .unwrap_or_else(timed_out)
+        .map_err(|error| error.in_etcd(Exit::Interrupted))
+}
+
+/// Runs a command that works on a file.
+pub fn run_offline(
+    command: Command,
+    format: impl FnOnce() -> Result<OutputFormat, CommandError>,
+) -> Result<(), CommandError> {
     let _reporter = progress::Reporter::start(|report| output::error_line(report.to_string()));
     match command {
-        Command::Save { file, skip_damaged } => save(context, &file, skip_damaged).await,
-        Command::Status { file } => status(context, &file),
-        Command::Hashkv { rev, file } => hash_kv(context, &file, rev.unwrap_or(0)),
+        Command::Save { .. } => Err(CommandError::bad_arguments(
+            "to save a backup, use `etcdctl snapshot save`",
+        )),
+        Command::Status { file } => status(format()?, &file),
+        Command::Hashkv(HashArgs { rev, file }) => hash_kv(format()?, &file, rev.unwrap_or(0)),
         Command::Restore(args) => restore(args),
     }
 }
 
 /// If anything fails, FILE keeps its old content: the backup is renamed into place only once it is complete.
-async fn save(context: &Context, file: &Path, skip_damaged: bool) -> Result<(), CommandError> {
+async fn save(context: &Context, given: &Path, skip_damaged: bool) -> Result<(), CommandError> {
     let started = Instant::now();
-    let file = &replaceable(file)?;
+    let file = &replaceable(given)?;
     let path = PathBuf::from(format!("{}.part", file.display()));
     let partial = receive(context, &path, skip_damaged).await?;
     let status = Backup::open(&path, false).and_then(|backup| {
@@ -116,7 +151,7 @@ async fn save(context: &Context, file: &Path, skip_damaged: bool) -> Result<(), 
         format::size(status.total_size as i64),
         started.elapsed()
     ));
-    output::write(format!("Snapshot saved at {}\n", file.display()).as_bytes())
+    output::write(format!("Snapshot saved at {}\n", given.display()).as_bytes())
 }
 
 /// Resolves symlinks. Rejects anything but a regular file, so that a device or a pipe is never replaced.
@@ -126,7 +161,7 @@ fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
             let reason = format!("{}: exists and is not a regular file", file.display());
             Err(CommandError::bad_arguments(reason))
         }
-        Ok(_) => std::fs::canonicalize(file).map_err(|error| CommandError::other(error.to_string())),
+        Ok(_) => std::fs::canonicalize(file).map_err(CommandError::of_files),
         // The target of a symlink may not exist yet.
         Err(_) => Ok(std::fs::read_link(file).map_or(file.to_path_buf(), |target| {
             file.parent().unwrap_or(Path::new("")).join(target)
@@ -159,7 +194,7 @@ async fn transfer(
     can_start_over: bool,
 ) -> Result<Transfer, CommandError> {
     let write_error =
-        |error: io::Error| CommandError::other(format!("cannot write {}: {error}", path.display()));
+        |error: io::Error| CommandError::new(Exit::Io, format!("cannot write {}: {error}", path.display()));
     let waiting = Progress::start("waiting for the member to write the backup", 0);
     let (mut stream, skipped) = if skip_damaged {
         context.client.snapshot_skipping_damaged().await?
@@ -226,16 +261,19 @@ fn open(file: &Path) -> Result<Backup, OpenError> {
     }
 }
 
-fn read_error(file: &Path) -> impl FnOnce(OpenError) -> CommandError {
+pub fn read_error(file: &Path) -> impl FnOnce(OpenError) -> CommandError {
     let file = file.display().to_string();
-    move |error| CommandError::other(format!("{file}: {error}"))
+    move |error| match error {
+        OpenError::Io(error) => CommandError::of_files(anyhow::Error::from(error).context(file)),
+        error => CommandError::other(format!("{file}: {error}")),
+    }
 }
 
-fn status(context: &Context, file: &Path) -> Result<(), CommandError> {
+fn status(format: OutputFormat, file: &Path) -> Result<(), CommandError> {
     let status = open(file).and_then(|backup| Ok(backup.status()?));
     let status = status.map_err(read_error(file))?;
     print(
-        context,
+        format,
         &[
             column(["Hash", "Hash", "hash"], status.hash).shown(format!("{:x}", status.hash)),
             column(["Revision", "Revision", "revision"], status.revision),
@@ -246,11 +284,11 @@ fn status(context: &Context, file: &Path) -> Result<(), CommandError> {
     )
 }
 
-fn hash_kv(context: &Context, file: &Path, revision: i64) -> Result<(), CommandError> {
+fn hash_kv(format: OutputFormat, file: &Path, revision: i64) -> Result<(), CommandError> {
     let hashed = open(file).and_then(|backup| Ok(backup.hash_kv(revision)?));
     let hashed = hashed.map_err(read_error(file))?;
     print(
-        context,
+        format,
         &[
             column(["Hash", "Hash", "hash"], hashed.hash),
             column(
@@ -285,22 +323,22 @@ impl Column {
     }
 }
 
-fn print(context: &Context, columns: &[Column]) -> Result<(), CommandError> {
+fn print(format: OutputFormat, columns: &[Column]) -> Result<(), CommandError> {
     let row: Vec<String> = columns.iter().map(|column| column.shown.clone()).collect();
-    let text = match context.format {
-        format::OutputFormat::Simple => format!("{}\n", row.join(", ")),
-        format::OutputFormat::Json => {
+    let text = match format {
+        OutputFormat::Simple => format!("{}\n", row.join(", ")),
+        OutputFormat::Json => {
             let pairs = columns
                 .iter()
                 .map(|column| (column.names[2].to_string(), column.value.clone()));
             format!("{}\n", Value::Object(pairs.collect()))
         }
-        format::OutputFormat::Table => {
+        OutputFormat::Table => {
             let head: Vec<&str> = columns.iter().map(|column| column.names[0]).collect();
             format::table(&head, vec![row])
         }
-        format::OutputFormat::Protobuf => return Err(context.unsupported_format()),
-        format::OutputFormat::Fields => {
+        OutputFormat::Protobuf => return Err(format.unsupported()),
+        OutputFormat::Fields => {
             let lines = columns
                 .iter()
                 .map(|column| format!("\"{}\" : {}\n", column.names[1], column.value));
@@ -322,9 +360,12 @@ fn restore(args: RestoreArgs) -> Result<(), CommandError> {
         &name,
         &args.initial_cluster.unwrap_or_default(),
         &args.initial_advertise_peer_urls.unwrap_or_default(),
-    )?;
+    )
+    .map_err(|error| error.in_etcd(Exit::Error))?;
+    let is_etcds = Program::current().is_etcds();
+    let ending = if is_etcds { "etcd" } else { "pontoon" };
     let path = |dir: Option<String>| dir.filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let data_dir = path(args.data_dir).unwrap_or_else(|| format!("{name}.pontoon").into());
+    let data_dir = path(args.data_dir).unwrap_or_else(|| format!("{name}.{ending}").into());
     let restore = Restore {
         file: args.file,
         skip_hash_check: args.skip_hash_check,
@@ -333,12 +374,10 @@ fn restore(args: RestoreArgs) -> Result<(), CommandError> {
         name: name.clone(),
         initial_cluster,
         token: args.initial_cluster_token.unwrap_or_default(),
-        bump_revision: i64::from(args.bump_revision),
+        bump_revision: i64::try_from(args.bump_revision).unwrap_or(i64::MAX),
         mark_compacted: args.mark_compacted,
     };
-    let summary = restore
-        .run()
-        .map_err(|error| CommandError::other(format!("{error:#}")))?;
+    let summary = restore.run().map_err(CommandError::of_files)?;
     let compacted = match summary.compacted {
         0.. => format!(", compacted at {}", summary.compacted),
         _ => String::new(),
@@ -349,10 +388,14 @@ fn restore(args: RestoreArgs) -> Result<(), CommandError> {
         .map_or("a time that the backup does not record".to_string(), format_time);
     let text = format!(
         "restored {} versions up to revision {}{compacted} into {dir}\nthe data is from {time}\nstart it with: \
-         pontoon serve --name {name} --data-dir {dir} …; the cluster forms once all its members have started\n",
+         pontoon serve --name {name} --data-dir {dir} …; the cluster forms once all its members have started",
         summary.versions, summary.revision,
     );
-    output::write(text.as_bytes())
+    if is_etcds {
+        output::error_line(text);
+        return Ok(());
+    }
+    output::line(text)
 }
 
 /// `--initial-cluster` in the form that `pontoon serve` compares with; empty if it is not given.
@@ -371,7 +414,8 @@ fn checked_initial_cluster(
             "--initial-cluster: does not include this member (--name {name:?})"
         )));
     };
-    if peer_urls.is_empty() || peer_urls.split(',').eq(urls.iter().map(String::as_str)) {
+    let given = BTreeSet::from_iter(peer_urls.split(',').map(|url| url.trim().trim_end_matches('/')));
+    if peer_urls.is_empty() || given == urls.iter().map(String::as_str).collect() {
         Ok(config::initial_cluster_text(&members))
     } else {
         Err(CommandError::bad_arguments(format!(

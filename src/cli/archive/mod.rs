@@ -18,9 +18,10 @@ use pontoon_archive::read::Reader;
 use pontoon_archive::run::cluster::{Endpoints, register};
 use pontoon_archive::run::{Archiver, Settings};
 use pontoon_cli::commands::ArchiveOptions;
-use pontoon_cli::terminal::context::Context;
-use pontoon_cli::terminal::error::CommandError;
+use pontoon_cli::terminal::context::{Context, Wait};
+use pontoon_cli::terminal::error::{CommandError, Exit};
 use pontoon_cli::terminal::format::OutputFormat;
+use pontoon_cli::terminal::global_options::GlobalOptions;
 use pontoon_cli::terminal::output;
 use pontoon_store::threads;
 use tokio::signal::unix::{SignalKind, signal};
@@ -84,7 +85,12 @@ fn positive_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub async fn run(context: &Context, command: Command) -> Result<(), CommandError> {
+pub async fn run(global: &GlobalOptions, command: Command) -> Result<(), CommandError> {
+    let context = &match &command {
+        Command::Extract(_) => Context::offline(global)?,
+        Command::Verify(args) if !args.compare_cluster => Context::offline(global)?,
+        _ => Context::new(global, Wait::Never).await?,
+    };
     match command {
         Command::Run(args) => run_archiver(context, args).await.map_err(failure),
         Command::Status(args) => status::run(context, args).await,
@@ -103,7 +109,7 @@ fn reported_name(location: &str) -> String {
 }
 
 pub fn failure(error: anyhow::Error) -> CommandError {
-    CommandError::other(format!("{error:#}"))
+    CommandError::of_files(error)
 }
 
 /// Whether `-w json` is set. Rejects the other formats before the command has done anything.
@@ -123,7 +129,12 @@ pub fn open(location: &str, options: &ArchiveOptions, patience: Duration) -> Res
         options.instance_credentials,
     );
     let report = |error: &anyhow::Error| output::error_line(format!("warning: {error:#}; retrying"));
-    Ok(archive.map_err(failure)?.with_retries(patience, report))
+    // Nothing has been read yet, so no error here means that the archive is damaged.
+    let archive = archive.map_err(|error| match failure(error) {
+        error if error.exit == Exit::Io => error,
+        error => CommandError::bad_arguments(error.message),
+    })?;
+    Ok(archive.with_retries(patience, report))
 }
 
 /// The value of `--cluster`.

@@ -6,7 +6,7 @@ use pontoon_archive::files::READ_PATIENCE;
 use pontoon_archive::read::checkpoint::Checkpoint;
 use pontoon_archive::read::verify::{Kind, Problem, Verified};
 use pontoon_cli::terminal::context::Context;
-use pontoon_cli::terminal::error::{CommandError, exit};
+use pontoon_cli::terminal::error::{CommandError, Exit};
 use pontoon_cli::terminal::time::Time;
 use pontoon_cli::terminal::{format, output};
 use serde_json::{Value, json};
@@ -20,7 +20,7 @@ pub struct Args {
     source: ReadArgs,
     /// Also compare the newest restorable state with each endpoint, key by key
     #[arg(long)]
-    compare_cluster: bool,
+    pub(super) compare_cluster: bool,
     /// Fail if anything that this file covers was altered or removed early; otherwise create or update the
     /// file
     #[arg(long, value_name = "FILE")]
@@ -33,7 +33,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let previous = previous.map_err(failure)?.flatten();
     let name = &args.source.location;
     let archive = open(name, &args.source.options, READ_PATIENCE)?;
-    let unreadable = |error: CommandError| CommandError::new(exit::IO, error.message);
+    let unreadable = |error: CommandError| CommandError::new(Exit::Io, error.message);
     let listed_ms = Time::now().millis;
     let location = load(&archive, name).await.map_err(unreadable)?;
     let timelines = location
@@ -144,7 +144,7 @@ fn conclude(problems: &[Problem]) -> Result<(), CommandError> {
     {
         0 if problems.is_empty() => Ok(()),
         0 => Err(CommandError::new(
-            exit::IO,
+            Exit::Io,
             "could not read everything, so the verification is incomplete: fix the cause and run it again",
         )),
         1 => Err(CommandError::other("the archive has 1 problem")),

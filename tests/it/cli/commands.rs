@@ -134,12 +134,12 @@ fn usage_and_connection_errors_have_distinct_exit_codes() {
 
     let codes = [
         (&["get"][..], 128),
-        (&["get", "a", "--prefx"][..], 1),
-        (&["fetch"][..], 1),
+        (&["get", "a", "--prefx"][..], 128),
+        (&["fetch"][..], 128),
         (&["exists", "a"][..], 2),
         (&["get", "a", "-w", "xml"][..], 4),
         (&["get", "a", "--endpoints", "https://127.0.0.1:1"][..], 2),
-        (&["get", "a", "--cacert", "ca.pem"][..], 128),
+        (&["get", "a", "--cacert", "ca.pem"][..], 6),
         (&["get", "a", "--insecure-transport=false"][..], 2),
         (
             &[
@@ -172,7 +172,7 @@ fn usage_and_connection_errors_have_distinct_exit_codes() {
         .command(&["get", "a"])
         .env("ETCDCTL_CACERT", "ca.pem")
         .output();
-    assert_eq!(refused.unwrap().status.code(), Some(128));
+    assert_eq!(refused.unwrap().status.code(), Some(6));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
 use crate::terminal::args::{bytes_parser, prefix_range};
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::output;
 use crate::terminal::shown::for_terminal;
 
@@ -67,13 +67,13 @@ pub async fn exists(context: &Context, args: ExistsArgs) -> Result<ExitCode, Com
         count_only: true,
         ..RangeRequest::default()
     };
-    let response = context.client.range(request).await.map_err(|error| {
-        let mut error = CommandError::from(error);
-        // 1 means that the key does not exist.
-        error.code = error.code.max(exit::BAD_CONNECTION);
-        error
-    })?;
-    Ok(ExitCode::from(if response.count == 0 { exit::ERROR } else { 0 }))
+    let response = context.client.range(request).await;
+    let response = response.map_err(|error| CommandError::from(error).unlike_missing_key())?;
+    Ok(ExitCode::from(if response.count == 0 {
+        Exit::Error
+    } else {
+        Exit::Success
+    }))
 }
 
 async fn read_keys(context: &Context, prefix: Bytes) -> Result<KeyPager<'_>, CommandError> {

@@ -15,7 +15,7 @@ use pontoon_proto::pb::etcdserverpb::{
 
 use crate::terminal::args::{parse_duration, prefix_range};
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::output;
 use crate::terminal::signals::Signals;
 use crate::tools::bench::client::Shared;
@@ -120,7 +120,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         Check::Datascale(common) => datascale(context, &common).await?,
     };
     output::line(report)?;
-    Ok(ExitCode::from(if passed { 0 } else { exit::ERROR }))
+    Ok(ExitCode::from(if passed { Exit::Success } else { Exit::Error }))
 }
 
 async fn perf(context: &Context, args: &CommonArgs, duration: &str) -> Result<(bool, String), CommandError> {
@@ -136,10 +136,7 @@ async fn perf(context: &Context, args: &CommonArgs, duration: &str) -> Result<(b
         }
     }
     if reachable.is_empty() {
-        return Err(CommandError::new(
-            exit::BAD_CONNECTION,
-            "no endpoint is reachable",
-        ));
+        return Err(CommandError::new(Exit::Connection, "no endpoint is reachable"));
     }
     let plan = Plan::unique_puts(
         &args.prefix,
@@ -241,7 +238,7 @@ async fn write_keys(
     let results = Load::begin(&workers, shared.clone()).await?.finish(stop).await?;
     match shared.last_error.send_replace(None) {
         Some(status) => Err(ClientError::Server(status).into()),
-        None if is_interrupted => Err(CommandError::silent(exit::INTERRUPTED)),
+        None if is_interrupted => Err(CommandError::silent(Exit::Interrupted)),
         None => Ok(results.stats),
     }
 }

@@ -3,13 +3,16 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
+use futures::future::try_join_all;
+use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::etcdserverpb::HashKvRequest;
 
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::{EndpointHash, EndpointHealth, EndpointStatus, OutputFormat, PerEndpoint};
 use crate::terminal::health::check_health;
 use crate::terminal::output;
+use crate::terminal::program::Program;
 
 /// Query each endpoint: status, health, hashkv; exits with 1 if any does not respond
 #[derive(clap::Args)]
@@ -36,6 +39,10 @@ enum Command {
 }
 
 pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+    if Program::current().is_etcds() && !matches!(args.command, Command::Health) {
+        // etcdctl logs in first, and has another exit code if that fails.
+        context.client.token_to_lend().await?;
+    }
     let endpoints = endpoints(context, args.cluster).await?;
     match args.command {
         Command::Status => status(context, endpoints).await,
@@ -49,7 +56,10 @@ pub async fn endpoints(context: &Context, cluster: bool) -> Result<Vec<String>, 
     if !cluster {
         return Ok(context.client.endpoints().to_vec());
     }
-    let members = context.client.member_list().await?.members;
+    let list = context.client.member_list().await;
+    let members = list
+        .map_err(|error| CommandError::from(error).in_etcd(Exit::Error))?
+        .members;
     Ok(members
         .into_iter()
         .flat_map(|member| member.client_ur_ls)
@@ -57,77 +67,75 @@ pub async fn endpoints(context: &Context, cluster: bool) -> Result<Vec<String>, 
 }
 
 fn exit_code(failed: bool) -> ExitCode {
-    ExitCode::from(if failed { exit::ERROR } else { 0 })
+    ExitCode::from(if failed { Exit::Error } else { Exit::Success })
+}
+
+/// Sends a request to all endpoints concurrently, and returns the responses in their order.
+async fn query_all<T>(
+    context: &Context,
+    endpoints: Vec<String>,
+    query: impl AsyncFn(Client) -> T,
+) -> Result<Vec<(String, T)>, ClientError> {
+    let query = &query;
+    try_join_all(endpoints.into_iter().map(|endpoint| async move {
+        let response = query(context.client.of(&endpoint)?).await;
+        Ok((endpoint, response))
+    }))
+    .await
+}
+
+/// Reports the endpoints that have failed, and returns the responses of the others.
+fn successes<T>(what: &str, results: Vec<(String, Result<T, ClientError>)>) -> (Vec<(String, T)>, ExitCode) {
+    let count = results.len();
+    let mut responses = Vec::new();
+    for (endpoint, result) in results {
+        match result {
+            Ok(response) => responses.push((endpoint, response)),
+            Err(error) => output::error_line(format!(
+                "Failed to get the {what} of endpoint {endpoint} ({error})"
+            )),
+        }
+    }
+    let code = exit_code(responses.len() < count);
+    (responses, code)
 }
 
 async fn status(context: &Context, endpoints: Vec<String>) -> Result<ExitCode, CommandError> {
-    let mut responses = Vec::new();
-    let mut failed = false;
-    for endpoint in endpoints {
-        match context.client.of(&endpoint)?.status().await {
-            Ok(response) => responses.push(EndpointStatus { endpoint, response }),
-            Err(error) => {
-                output::error_line(format!(
-                    "Failed to get the status of endpoint {endpoint} ({error})"
-                ));
-                failed = true;
-            }
-        }
-    }
-    let responses = PerEndpoint(responses);
+    let results = query_all(context, endpoints, async |client| client.status().await).await?;
+    let (responses, code) = successes("status", results);
+    let row = |(endpoint, response)| EndpointStatus { endpoint, response };
+    let responses = PerEndpoint(responses.into_iter().map(row).collect());
     context.print(responses.lines(), &responses)?;
-    Ok(exit_code(failed))
+    Ok(code)
 }
 
 async fn hash_kv(context: &Context, endpoints: Vec<String>, revision: i64) -> Result<ExitCode, CommandError> {
-    let mut responses = Vec::new();
-    let mut failed = false;
-    for endpoint in endpoints {
-        match context
-            .client
-            .of(&endpoint)?
-            .hash_kv(HashKvRequest { revision })
-            .await
-        {
-            Ok(response) => responses.push(EndpointHash { endpoint, response }),
-            Err(error) => {
-                output::error_line(format!("Failed to get the hash of endpoint {endpoint} ({error})"));
-                failed = true;
-            }
-        }
-    }
-    let responses = PerEndpoint(responses);
+    let hash = async |client: Client| client.hash_kv(HashKvRequest { revision }).await;
+    let (responses, code) = successes("hash", query_all(context, endpoints, hash).await?);
+    let row = |(endpoint, response)| EndpointHash { endpoint, response };
+    let responses = PerEndpoint(responses.into_iter().map(row).collect());
     context.print(responses.lines(), &responses)?;
-    Ok(exit_code(failed))
+    Ok(code)
 }
 
 async fn health(context: &Context, endpoints: Vec<String>) -> Result<ExitCode, CommandError> {
-    let mut responses = Vec::new();
-    let mut healthy = true;
-    for endpoint in endpoints {
-        let started = Instant::now();
-        let error = check_health(&context.client.of(&endpoint)?)
-            .await
-            .err()
-            .unwrap_or_default();
-        let took = format!("{:?}", started.elapsed());
-        healthy &= error.is_empty();
-        let health = EndpointHealth {
-            endpoint,
-            error,
-            took,
-        };
-        if context.format == OutputFormat::Simple {
-            print_health(&health)?;
-        }
-        responses.push(health);
+    let started = Instant::now();
+    let check = async |client| (check_health(&client).await, started.elapsed());
+    let row = |(endpoint, (result, took)): (String, (Result<(), String>, _))| EndpointHealth {
+        endpoint,
+        error: result.err().unwrap_or_default(),
+        took: format!("{took:?}"),
+    };
+    let responses = Vec::from_iter(query_all(context, endpoints, check).await?.into_iter().map(row));
+    let is_healthy = responses.iter().all(|health| health.error.is_empty());
+    if context.format == OutputFormat::Simple {
+        responses.iter().try_for_each(print_health)?;
     }
-    let responses = PerEndpoint(responses);
-    context.print(Vec::new(), &responses)?;
-    if !healthy {
+    context.print(Vec::new(), &PerEndpoint(responses))?;
+    if !is_healthy {
         output::error_line("Error: unhealthy cluster");
     }
-    Ok(exit_code(!healthy))
+    Ok(exit_code(!is_healthy))
 }
 
 fn print_health(health: &EndpointHealth) -> Result<(), CommandError> {

@@ -16,9 +16,10 @@ use crate::terminal::args::{
     OPEN_END, bytes_parser, is_serializable, parse_decimal, parse_lease_id, prefix_range,
 };
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::{OutputFormat, Style, delete_lines, pair_lines, put_lines};
 use crate::terminal::output;
+use crate::terminal::program::Program;
 use crate::terminal::time::Time;
 
 const EXAMPLES_GET: &str = "\
@@ -107,7 +108,7 @@ pub struct PutArgs {
     /// The key
     #[arg(value_parser = bytes_parser())]
     key: Bytes,
-    /// The value; read from stdin if omitted
+    /// The value; read from stdin if omitted, where it must not be empty
     #[arg(value_parser = bytes_parser())]
     value: Option<Bytes>,
     /// ID of the lease to attach the key to, in hexadecimal
@@ -253,10 +254,11 @@ pub async fn get(context: &Context, mut args: GetArgs) -> Result<ExitCode, Comma
     };
     let count_only = request.count_only;
     let response = if stream {
-        read_chunks(context, request, style).await?
+        read_chunks(context, request, style).await
     } else {
-        context.client.range(request).await?
+        context.client.range(request).await.map_err(Into::into)
     };
+    let response = response.map_err(|error| if fail { error.unlike_missing_key() } else { error })?;
     let simple = if count_only {
         format!("{}\n", response.count).into_bytes()
     } else {
@@ -264,7 +266,7 @@ pub async fn get(context: &Context, mut args: GetArgs) -> Result<ExitCode, Comma
     };
     context.print(simple, &response)?;
     let missing = fail && response.count == 0;
-    Ok(ExitCode::from(if missing { exit::ERROR } else { 0 }))
+    Ok(ExitCode::from(if missing { Exit::Error } else { Exit::Success }))
 }
 
 /// Reads a range in chunks. In the simple format, key-value pairs are printed as they arrive and omitted from
@@ -322,16 +324,25 @@ pub fn no_value() -> CommandError {
     CommandError::bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
 }
 
-/// Reads the value from a pipe or a file. A terminal or `/dev/null` is rejected, because the value was
-/// most likely forgotten.
+/// Reads the value from a pipe or a file. Empty input is rejected, because the program that should have written
+/// it has most likely failed. A device is rejected because the value was most likely forgotten, but etcdctl
+/// reads from a terminal.
 fn value_from_stdin() -> Result<Bytes, CommandError> {
     let is_device = std::fs::metadata("/dev/stdin").is_ok_and(|stdin| stdin.file_type().is_char_device());
-    if is_device || std::io::stdin().is_terminal() {
+    if is_device && !(Program::current().is_etcds() && std::io::stdin().is_terminal()) {
         return Err(no_value());
     }
     let mut value = Vec::new();
     let read = std::io::stdin().lock().read_to_end(&mut value);
-    read.map_err(|error| CommandError::invalid_input(format!("cannot read the value from stdin: {error}")))?;
+    read.map_err(|error| {
+        CommandError::new(Exit::Io, format!("cannot read the value from stdin: {error}"))
+            .in_etcd(Exit::BadArguments)
+    })?;
+    if value.is_empty() {
+        return Err(CommandError::bad_arguments(
+            "stdin is empty, so the key is unchanged: to store an empty value, pass \"\" as the argument",
+        ));
+    }
     Ok(value.into())
 }
 
@@ -358,8 +369,7 @@ pub async fn del(context: &Context, args: DelArgs) -> Result<ExitCode, CommandEr
 }
 
 pub async fn compaction(context: &Context, args: CompactionArgs) -> Result<ExitCode, CommandError> {
-    let revision =
-        parse_decimal("revision", &args.revision).map_err(|failed| CommandError::other(failed.message))?;
+    let revision = parse_decimal("revision", &args.revision).map_err(|error| error.in_etcd(Exit::Error))?;
     let request = CompactionRequest {
         revision,
         physical: args.physical,

@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
-use pontoon_client::ClientError;
+use pontoon_client::{ClientError, retry};
 use pontoon_proto::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
+use tokio::time::{Instant, timeout_at};
 
 use crate::terminal::args::{parse_decimal, parse_lease_id};
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::format::OutputFormat;
 use crate::terminal::output;
+use crate::terminal::program::Program;
 
-/// Pause after a failed renewal.
-const RETRY: Duration = Duration::from_millis(200);
+/// Keeps the deadline within the range of the clock.
+const MAX_FIRST_RENEWAL: Duration = Duration::from_secs(86_400);
 
 /// Manage leases: grant, revoke, timetolive, list, keep-alive
 #[derive(clap::Subcommand)]
@@ -49,13 +52,29 @@ pub enum Command {
     },
 }
 
+impl Command {
+    /// Whether etcdctl has no timeout for this command.
+    pub fn waits_in_etcdctl(&self) -> bool {
+        matches!(
+            self,
+            Command::TimeToLive { .. } | Command::List | Command::KeepAlive { once: true, .. }
+        )
+    }
+}
+
+/// etcdctl reports every failure of the commands without a timeout as one of the connection.
+fn read_error(error: ClientError) -> CommandError {
+    CommandError::from(error).in_etcd(Exit::Login)
+}
+
 pub async fn run(context: &Context, command: Command) -> Result<(), CommandError> {
     match command {
         Command::Grant { ttl } => grant(context, parse_decimal("TTL", &ttl)?).await,
         Command::Revoke { id } => revoke(context, parse_lease_id(&id)?).await,
         Command::TimeToLive { id, keys } => time_to_live(context, parse_lease_id(&id)?, keys).await,
         Command::List => list(context).await,
-        Command::KeepAlive { id, once } => keep_alive(context, parse_lease_id(&id)?, once).await,
+        Command::KeepAlive { id, once: true } => renew(context, parse_lease_id(&id)?).await,
+        Command::KeepAlive { id, once: false } => keep_alive(context, parse_lease_id(&id)?).await,
     }
 }
 
@@ -81,7 +100,8 @@ async fn time_to_live(context: &Context, id: i64, keys: bool) -> Result<(), Comm
     let response = context
         .client
         .lease_time_to_live(LeaseTimeToLiveRequest { id, keys })
-        .await?;
+        .await
+        .map_err(read_error)?;
     if response.granted_ttl == 0 && response.ttl == -1 {
         return context.print_line(format!("lease {id:016x} already expired"), &response);
     }
@@ -97,7 +117,11 @@ async fn time_to_live(context: &Context, id: i64, keys: bool) -> Result<(), Comm
 }
 
 async fn list(context: &Context) -> Result<(), CommandError> {
-    let response = context.client.lease_leases(LeaseLeasesRequest {}).await?;
+    let response = context
+        .client
+        .lease_leases(LeaseLeasesRequest {})
+        .await
+        .map_err(read_error)?;
     let ids = response.leases.iter().map(|lease| format!("{:016x}\n", lease.id));
     let message = format!(
         "found {} leases\n{}",
@@ -107,32 +131,53 @@ async fn list(context: &Context) -> Result<(), CommandError> {
     context.print(message.into_bytes(), &response)
 }
 
-async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), CommandError> {
-    loop {
-        let response = match context.client.lease_keep_alive_once(id).await {
-            Ok(response) => response,
-            // Another member may respond before the lease expires.
-            Err(error) if !once && error.is_retryable() => {
-                output::error_line(format!("keep-alive failed, retrying: {error}"));
-                tokio::time::sleep(RETRY).await;
-                continue;
-            }
-            Err(error) => return Err(error.into()),
-        };
-        match (response.ttl, once) {
-            (..=0, true) => {
-                let message = "etcdserver: requested lease not found";
-                return Err(CommandError::new(exit::BAD_CONNECTION, message));
-            }
-            (..=0, false) => return output::line(format!("lease {id:016x} expired or revoked.")),
-            (ttl, _) => {
-                context.print_line(format!("lease {id:016x} keepalived with TTL({ttl})"), &response)?
-            }
-        }
-        if once {
-            return Ok(());
-        }
-        let interval = Duration::from_secs(response.ttl.unsigned_abs()) / 3;
-        tokio::time::sleep(interval).await;
+async fn renew(context: &Context, id: i64) -> Result<(), CommandError> {
+    let response = context
+        .client
+        .lease_keep_alive_once(id)
+        .await
+        .map_err(read_error)?;
+    if response.ttl <= 0 {
+        return Err(CommandError::new(
+            Exit::Login,
+            "etcdserver: requested lease not found",
+        ));
     }
+    print_renewal(context, &response)
+}
+
+fn print_renewal(context: &Context, response: &LeaseKeepAliveResponse) -> Result<(), CommandError> {
+    let LeaseKeepAliveResponse { id, ttl, .. } = response;
+    context.print_line(format!("lease {id:016x} keepalived with TTL({ttl})"), response)
+}
+
+/// Ends when the lease is gone, or has not been renewed for as long as its TTL.
+async fn keep_alive(context: &Context, id: i64) -> Result<(), CommandError> {
+    let report = |error: &_| output::error_line(format!("keep-alive failed, retrying: {error}"));
+    let mut limit = context.options.timeout.min(MAX_FIRST_RENEWAL);
+    let mut renewed = Instant::now();
+    loop {
+        let sent = Instant::now();
+        let renewal = retry(report, || context.client.lease_keep_alive_once(id));
+        let response = match timeout_at(renewed + limit, renewal).await {
+            Ok(response) => response?,
+            Err(_) if Program::current().is_etcds() => break,
+            Err(_) => {
+                let message =
+                    format!("no member has renewed lease {id:016x} for {limit:?}, so it may have expired");
+                return Err(CommandError::new(Exit::Connection, message));
+            }
+        };
+        if response.ttl <= 0 {
+            break;
+        }
+        print_renewal(context, &response)?;
+        renewed = sent;
+        limit = Duration::from_secs(response.ttl.unsigned_abs());
+        tokio::time::sleep_until(renewed + limit / 3).await;
+    }
+    if context.format == OutputFormat::Simple {
+        output::line(format!("lease {id:016x} expired or revoked."))?;
+    }
+    Ok(())
 }

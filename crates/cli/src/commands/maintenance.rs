@@ -13,9 +13,10 @@ use pontoon_proto::pb::etcdserverpb::{
 use super::endpoint::endpoints;
 use super::member_id;
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::alarm_lines;
 use crate::terminal::output;
+use crate::terminal::program::Program;
 
 /// Manage alarms: list, disarm
 #[derive(clap::Subcommand)]
@@ -110,11 +111,20 @@ pub async fn downgrade(context: &Context, command: DowngradeCommand) -> Result<E
 
 /// Succeeds, because init containers and `ExecStartPre` lines run it before they start a member.
 pub fn offline_defrag() -> Result<ExitCode, CommandError> {
-    output::line("Nothing to do offline: run `pontoon defrag` while the member is running")?;
+    let note = "Nothing to do offline: run `pontoon defrag` while the member is running";
+    if Program::current().is_etcds() {
+        output::error_line(note);
+    } else {
+        output::line(note)?;
+    }
     Ok(ExitCode::SUCCESS)
 }
 
 pub async fn defrag(context: &Context, args: DefragArgs) -> Result<ExitCode, CommandError> {
+    if Program::current().is_etcds() {
+        // etcdctl logs in first, and has another exit code if that fails.
+        context.client.token_to_lend().await?;
+    }
     let mut failed = false;
     for endpoint in endpoints(context, args.cluster).await? {
         match context
@@ -130,7 +140,7 @@ pub async fn defrag(context: &Context, args: DefragArgs) -> Result<ExitCode, Com
             }
         }
     }
-    Ok(ExitCode::from(if failed { exit::ERROR } else { 0 }))
+    Ok(ExitCode::from(if failed { Exit::Error } else { Exit::Success }))
 }
 
 /// Only the leader accepts this request, so this looks for the leader among the endpoints.
@@ -140,8 +150,9 @@ pub async fn move_leader(context: &Context, args: MoveLeaderArgs) -> Result<Exit
         let client = context.client.of(endpoint)?;
         statuses.push(async move { (client.status().await, client) });
     }
+    let mut failure = None;
     while let Some((status, client)) = statuses.next().await {
-        let Ok(status) = status else {
+        let Ok(status) = status.map_err(|error| failure = Some(error)) else {
             continue;
         };
         let member_id = status.header.as_ref().map_or(0, |header| header.member_id);
@@ -153,6 +164,9 @@ pub async fn move_leader(context: &Context, args: MoveLeaderArgs) -> Result<Exit
         let message = format!("Leadership transferred from {member_id:x} to {target_id:x}");
         context.print_line(message, &response)?;
         return Ok(ExitCode::SUCCESS);
+    }
+    if let Some(error) = failure {
+        return Err(error.into());
     }
     let endpoint_list = context.client.endpoints().join(", ");
     Err(CommandError::bad_arguments(format!(

@@ -9,7 +9,7 @@ use super::member_id;
 use crate::terminal::args::is_serializable;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
-use crate::terminal::format::{OutputFormat, member_lines};
+use crate::terminal::format::{HexMembers, OutputFormat, member_lines};
 use crate::terminal::output;
 
 /// Manage cluster members: list, add, remove, update, promote
@@ -57,6 +57,9 @@ pub async fn run(context: &Context, command: Command) -> Result<(), CommandError
     match command {
         Command::List { consistency } => {
             let response = client.members(!is_serializable(&consistency)?).await?;
+            if context.format == OutputFormat::Json && context.style.hex {
+                return context.print(Vec::new(), &HexMembers(response));
+            }
             context.print(member_lines(&response), &response)
         }
         Command::Add {

@@ -21,29 +21,23 @@ mod shell_words;
 mod txn;
 mod watch;
 
-use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Subcommand};
+use pontoon_client::ApiError;
 use pontoon_proto::ETCD_VERSION;
 
 pub use self::local_data::{ArchiveOptions, ArchiveQuery, BackupPairs, KeyRange, LocalData};
-use crate::terminal::context::{Context, GlobalOptions};
-use crate::terminal::error::CommandError;
+pub use self::maintenance::offline_defrag;
+use crate::terminal::context::{Context, Wait};
+use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::output;
+use crate::terminal::program::Program;
 use crate::tools::{bench, chaos, doctor, events, import, mirror, top};
 
-/// Invoked under this name, the binary behaves like etcdctl.
-pub const ETCDCTL: &str = "etcdctl";
 /// The version of etcd's API that is implemented.
 const API_VERSION: &str = "3.5";
-
-/// Whether the binary, or a link to it, was invoked under this name.
-pub fn is_called(name: &str) -> bool {
-    let called = std::env::args_os().next();
-    let called = called.as_deref().map(Path::new).and_then(Path::file_name);
-    called.is_some_and(|called| called == name)
-}
 
 /// The client commands, in the order of the reference. The caller defines those that need the storage code,
 /// such as `snapshot`.
@@ -121,34 +115,36 @@ impl<External: Subcommand> Command<External> {
     pub async fn run(
         self,
         global: &GlobalOptions,
-        run_external: impl AsyncFnOnce(&Context, External) -> Result<(), CommandError>,
+        run_external: impl AsyncFnOnce(&GlobalOptions, External) -> Result<(), CommandError>,
         local_data: &impl LocalData,
     ) -> ExitCode {
         let result = self.dispatch(global, run_external, local_data).await;
-        result.unwrap_or_else(|error| {
-            if !error.message.is_empty() {
-                output::error_line(format!("Error: {}", error.message));
-                print_explain_hint(&error.message);
+        result.unwrap_or_else(|error| match error.exit {
+            // etcdctl connects before its first request only if it has to log in.
+            Exit::Connection if global.has_user() && error.api_error != Some(ApiError::UserEmpty) => {
+                report(&error.in_etcd(Exit::Login))
             }
-            ExitCode::from(error.code)
+            _ => report(&error),
         })
     }
 
     async fn dispatch(
         self,
         global: &GlobalOptions,
-        run_external: impl AsyncFnOnce(&Context, External) -> Result<(), CommandError>,
+        run_external: impl AsyncFnOnce(&GlobalOptions, External) -> Result<(), CommandError>,
         local_data: &impl LocalData,
     ) -> Result<ExitCode, CommandError> {
-        let context = || Context::new(global, None);
+        let context = || Context::new(global, Wait::UntilTimeout);
+        let patient = || Context::new(global, Wait::AsEtcdctl);
+        let tool = || Context::new(global, Wait::Never);
         let success = |()| ExitCode::SUCCESS;
         match self {
             Self::Get(args) => kv::get(&context().await?, args).await,
             Self::Put(args) => kv::put(&context().await?, args).await,
             Self::Del(args) => kv::del(&context().await?, args).await,
-            Self::Txn(args) => txn::run(&context().await?, args).await,
+            Self::Txn(args) => txn::run(&patient().await?, args).await,
             Self::Compaction(args) => kv::compaction(&context().await?, args).await,
-            Self::Watch(args) => watch::run(&context().await?, args).await,
+            Self::Watch(args) => watch::run(&patient().await?, args).await,
             Self::Ls(args) => browse::ls(&context().await?, args).await,
             Self::Tree(args) => browse::tree(&context().await?, args).await,
             Self::Du(args) => du::run(&context().await?, args).await,
@@ -156,31 +152,35 @@ impl<External: Subcommand> Command<External> {
             Self::History(args) => history::list::run(&context().await?, args, local_data).await,
             Self::Diff(args) => history::diff::run(&context().await?, args).await,
             Self::Revert(args) => history::revert::run(&context().await?, global, args, local_data).await,
+            Self::Lease(command) if command.waits_in_etcdctl() => {
+                lease::run(&patient().await?, command).await.map(success)
+            }
             Self::Lease(command) => lease::run(&context().await?, command).await.map(success),
-            Self::Lock(args) => lock::lock(&context().await?, args).await,
-            Self::Elect(args) => lock::elect(&context().await?, args).await,
+            Self::Lock(args) => lock::lock(&patient().await?, args).await,
+            Self::Elect(args) => lock::elect(&patient().await?, args).await,
             Self::Member(command) => member::run(&context().await?, command).await.map(success),
             Self::Endpoint(args) => endpoint::run(&context().await?, args).await,
-            Self::Health => endpoint::local_health(&context().await?).await,
+            Self::Health => endpoint::local_health(&tool().await?).await,
             Self::Alarm(command) => maintenance::alarm(&context().await?, command).await,
-            Self::Defrag(args) if args.is_offline() => maintenance::offline_defrag(),
+            Self::Defrag(args) if args.is_offline() => offline_defrag(),
             Self::Defrag(args) => maintenance::defrag(&context().await?, args).await,
             Self::Downgrade(command) => maintenance::downgrade(&context().await?, command).await,
             Self::MoveLeader(args) => maintenance::move_leader(&context().await?, args).await,
-            Self::External(command) => run_external(&context().await?, command).await.map(success),
+            Self::External(command) => run_external(global, command).await.map(success),
             Self::Auth(command) => auth::run_auth(&context().await?, command).await.map(success),
-            Self::User(command) => auth::run_user(&context().await?, command).await.map(success),
-            Self::Role(command) => auth::run_role(&context().await?, command).await.map(success),
+            Self::User(command) => auth::run_user(&patient().await?, command).await.map(success),
+            Self::Role(command) => auth::run_role(&patient().await?, command).await.map(success),
             Self::LoginProof(args) => auth::user_keys::login_proof(global, args).await.map(success),
-            Self::MakeMirror(args) => mirror::run(&context().await?, args).await,
-            Self::Import(args) => import::run(&context().await?, args).await,
+            Self::MakeMirror(args) => mirror::run(&patient().await?, args).await,
+            Self::Import(args) => import::run(&tool().await?, args).await,
             Self::Check(args) => check::run(&context().await?, args).await,
-            Self::Events(args) => events::run(&context().await?, args).await,
-            Self::Top(args) => top::run(&context().await?, args).await,
-            Self::Bench(args) => bench::run(&context().await?, args).await,
-            Self::Chaos(args) => chaos::run(&context().await?, args).await,
-            Self::Doctor(args) => doctor::run(&context().await?, args).await,
+            Self::Events(args) => events::run(&tool().await?, args).await,
+            Self::Top(args) => top::run(&tool().await?, args).await,
+            Self::Bench(args) => bench::run(&tool().await?, args).await,
+            Self::Chaos(args) => chaos::run(&tool().await?, args).await,
+            Self::Doctor(args) => doctor::run(&tool().await?, args).await,
             Self::Explain(args) => explain::run(args),
+            Self::Version if Program::current().is_etcds() => version(),
             // Invalid global options are an error here too.
             Self::Version => context().await.and_then(|_| version()),
             Self::Options => print_options().map(success),
@@ -195,19 +195,28 @@ fn print_options() -> Result<(), CommandError> {
     output::write(options.render_help().to_string().as_bytes())
 }
 
-/// Prints no hint when invoked as etcdctl, because scripts may compare its output.
-fn print_explain_hint(message: &str) {
-    if let Some(code) = explain::error_code_in(message).filter(|_| !is_called(ETCDCTL)) {
+/// Prints an error, and returns the exit code of the process.
+pub fn report(error: &CommandError) -> ExitCode {
+    if !error.message.is_empty() {
+        output::error_line(format!("Error: {}", error.message));
+    }
+    // Scripts for etcd may compare the output.
+    if let Some(code) = explain::error_code_in(&error.message).filter(|_| !Program::current().is_etcds()) {
         output::error_line(format!("What it means: pontoon explain {code}"));
     }
+    error.exit.into()
 }
 
-/// When invoked as etcdctl, prints the compatible etcd version first, as scripts expect.
-fn version() -> Result<ExitCode, CommandError> {
-    if is_called(ETCDCTL) {
-        output::line(format!("etcdctl version: {ETCD_VERSION}"))?;
+/// Under etcd's names, stdout has the lines that scripts expect.
+pub fn version() -> Result<ExitCode, CommandError> {
+    let program = Program::current();
+    let own = format!("pontoon version: {}", env!("CARGO_PKG_VERSION"));
+    if program.is_etcds() {
+        output::error_line(own);
+        output::line(format!("{} version: {ETCD_VERSION}", program.name()))?;
+    } else {
+        output::line(own)?;
     }
-    output::line(format!("pontoon version: {}", env!("CARGO_PKG_VERSION")))?;
     output::line(format!("API version: {API_VERSION}"))?;
     Ok(ExitCode::SUCCESS)
 }

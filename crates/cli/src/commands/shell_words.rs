@@ -5,14 +5,19 @@
 //! put "a b" 'c "d' e\f "\x00\n"   →   put | a b | c "d | e\f | NUL LF
 //! ```
 
-pub fn split(line: &[u8]) -> Vec<Vec<u8>> {
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+
+/// Returns `None` if a quote is not closed, or an escape is invalid.
+pub fn split(line: &[u8]) -> Option<Vec<OsString>> {
     let mut words = Vec::new();
     let mut rest = line;
-    while let Some((word, after)) = split_first_word(rest, b"") {
-        words.push(word);
+    while !rest.trim_ascii().is_empty() {
+        let (word, after) = split_first_word(rest, b"")?;
+        words.push(OsString::from_vec(word));
         rest = after;
     }
-    words
+    Some(words)
 }
 
 /// The first word and the rest of the line. An unquoted word ends at whitespace or before one of `ends`.
@@ -86,17 +91,17 @@ mod tests {
 
     #[test]
     fn quotes_keep_words_together() {
-        let words = split(br#" put "a b" 'c "d' e\f "" "#);
-        assert_eq!(words, [&b"put"[..], b"a b", b"c \"d", b"e\\f", b""]);
+        let words = split(br#" put "a b" 'c "d' e\f "" "#).unwrap();
+        assert_eq!(words, ["put", "a b", "c \"d", "e\\f", ""]);
     }
 
     #[test]
     fn go_escapes_are_decoded() {
-        let words = split(br#""\x00\n\"\\\101\u00e9""#);
-        assert_eq!(words, ["\0\n\"\\A\u{e9}".as_bytes()]);
+        let words = split(br#""\x00\n\"\\\101\u00e9""#).unwrap();
+        assert_eq!(words, ["\0\n\"\\A\u{e9}"]);
         for wrong in [&br#""open"#[..], br#""\q""#, br#""\x0""#, br#""\777""#, b"'open"] {
             assert!(
-                split_first_word(wrong, b"").is_none(),
+                split(&[b"del a ", wrong].concat()).is_none(),
                 "{}",
                 String::from_utf8_lossy(wrong)
             );

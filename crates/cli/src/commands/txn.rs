@@ -9,13 +9,11 @@
 //! get key
 //! ```
 
-use std::ffi::OsString;
 use std::io::{BufRead, IsTerminal};
-use std::os::unix::ffi::OsStringExt;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{Compare, RequestOp, TxnRequest};
@@ -25,7 +23,8 @@ use crate::terminal::args::parse_lease_id;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::txn_lines;
-use crate::terminal::output;
+use crate::terminal::program::Program;
+use crate::terminal::{go_flags, output};
 
 const HELP_TXN: &str = "\
 The transaction is read from stdin in three parts, each followed by an empty line: the comparisons, \
@@ -56,7 +55,7 @@ pub struct Args {
 
 /// A request in a transaction, written as on the command line.
 #[derive(Parser)]
-#[command(no_binary_name = true)]
+#[command(no_binary_name = true, args_override_self = true)]
 enum Op {
     Get(kv::GetArgs),
     Put(kv::PutArgs),
@@ -65,48 +64,43 @@ enum Op {
 
 pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     let stdin = std::io::stdin();
-    let interactive = args.interactive || stdin.is_terminal();
-    let lines = stdin.lock().split(b'\n').map_while(Result::ok);
-    let request = read(lines, interactive)?;
+    let interactive = args.interactive || (stdin.is_terminal() && !Program::current().is_etcds());
+    let request = read(&mut stdin.lock(), interactive)?;
     let response = context.client.txn(request).await?;
     context.print(txn_lines(&response, context.style), &response)?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Reads a transaction. If `interactive`, prompts for each of its parts.
-fn read(mut lines: impl Iterator<Item = Vec<u8>>, interactive: bool) -> Result<TxnRequest, CommandError> {
-    let mut part = |prompt: &str| -> Result<Vec<Vec<u8>>, CommandError> {
-        if interactive {
-            output::line(format!("{prompt}:"))?;
-        }
-        let mut part = Vec::new();
-        loop {
-            match lines.next() {
-                Some(line) if line.trim_ascii().is_empty() => return Ok(part),
-                Some(line) => part.push(line),
-                // The input may be truncated, so do not run a transaction that could be incomplete.
-                None => {
-                    return Err(CommandError::invalid_input(
-                        "EOF: each of the three parts must end with an empty line",
-                    ));
-                }
-            }
-        }
-    };
-    let compares = part("compares")?;
-    let compare = compares
-        .iter()
-        .map(|line| parse_compare(line))
-        .collect::<Result<_, _>>()?;
-    let ops = part("success requests (get, put, del)")?;
-    let success = ops.iter().map(|line| parse_op(line)).collect::<Result<_, _>>()?;
-    let ops = part("failure requests (get, put, del)")?;
-    let failure = ops.iter().map(|line| parse_op(line)).collect::<Result<_, _>>()?;
+fn read(input: &mut impl BufRead, interactive: bool) -> Result<TxnRequest, CommandError> {
+    let prompt = |text| Some(text).filter(|_| interactive);
     Ok(TxnRequest {
-        compare,
-        success,
-        failure,
+        compare: read_part(input, prompt("compares:"), parse_compare)?,
+        success: read_part(input, prompt("success requests (get, put, del):"), parse_op)?,
+        failure: read_part(input, prompt("failure requests (get, put, del):"), parse_op)?,
     })
+}
+
+fn read_part<T>(
+    input: &mut impl BufRead,
+    prompt: Option<&str>,
+    parse: fn(&[u8]) -> Result<T, CommandError>,
+) -> Result<Vec<T>, CommandError> {
+    prompt.map(output::line).transpose()?;
+    let mut part = Vec::new();
+    loop {
+        let mut line = Vec::new();
+        // The input may be truncated, so do not run a transaction that could be incomplete.
+        if input.read_until(b'\n', &mut line).is_err() || !line.ends_with(b"\n") {
+            return Err(CommandError::invalid_input(
+                "EOF: each of the three parts must end with an empty line",
+            ));
+        }
+        match line.trim_ascii() {
+            b"" => return Ok(part),
+            line => part.push(parse(line)?),
+        }
+    }
 }
 
 fn malformed_input(what: &str, line: &[u8]) -> CommandError {
@@ -161,8 +155,10 @@ fn parse_operator(rest: &[u8]) -> Option<(CompareResult, &[u8])> {
 }
 
 fn parse_op(line: &[u8]) -> Result<RequestOp, CommandError> {
-    let words = shell_words::split(line).into_iter().map(OsString::from_vec);
-    let request = match Op::try_parse_from(words).map_err(|_| malformed_input("request", line))? {
+    let malformed = || malformed_input("request", line);
+    let words = shell_words::split(line).ok_or_else(malformed)?;
+    let words = go_flags::normalize(&Op::command(), words, Program::current()).words;
+    let request = match Op::try_parse_from(words).map_err(|_| malformed())? {
         Op::Get(args) => Request::RequestRange(kv::get_request(args)?),
         Op::Put(args) => Request::RequestPut(kv::put_request(args, || Err(kv::no_value()))?),
         Op::Del(args) => Request::RequestDeleteRange(kv::del_request(args)?),
@@ -177,7 +173,7 @@ mod tests {
     use super::*;
 
     fn read_text(text: &str) -> Result<TxnRequest, CommandError> {
-        read(text.lines().map(|line| line.as_bytes().to_vec()), false)
+        read(&mut text.as_bytes(), false)
     }
 
     #[test]

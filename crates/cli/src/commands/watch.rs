@@ -7,7 +7,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::process::{ExitCode, Stdio};
 
 use bytes::Bytes;
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pontoon_client::WatchError;
@@ -18,9 +18,10 @@ use tokio::sync::{mpsc, watch};
 use super::shell_words;
 use crate::terminal::args::{OPEN_END, bytes_parser, prefix_range};
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::{event_lines, quote, type_name};
-use crate::terminal::output;
+use crate::terminal::program::Program;
+use crate::terminal::{go_flags, output};
 
 /// The maximum number of unprocessed input lines. When the queue is full, the reader blocks.
 const LINE_QUEUE: usize = 16;
@@ -88,7 +89,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         Err(WatchEnd::Failed(failed)) => Err(failed),
         Err(WatchEnd::Canceled) => {
             let message = "watch is canceled by the server";
-            Err(CommandError::new(exit::INTERRUPTED, message))
+            Err(CommandError::new(Exit::Interrupted, message))
         }
         Ok(never) => match never {},
     }
@@ -125,7 +126,10 @@ impl WatchTarget {
 
 /// Reads the range from the arguments, falling back to the environment.
 fn watched_range(args: &Args) -> Result<(Bytes, Bytes), CommandError> {
-    let from_environment = |name: &str| std::env::var_os(name).map(|value| Bytes::from(value.into_vec()));
+    let from_environment = |name: &str| {
+        let value = std::env::var_os(name).filter(|value| !value.is_empty())?;
+        Some(Bytes::from(value.into_vec()))
+    };
     let (key, end) = match args.key.clone() {
         Some(key) => (Some(key), args.range_end.clone()),
         None => (
@@ -233,7 +237,7 @@ async fn run_command(
     let words = command.iter().map(|word| quote(word.as_bytes()));
     let words: Vec<String> = words.collect();
     output::error_line(format!("command [{}] error ({error})", words.join(" ")));
-    Err(CommandError::silent(exit::ERROR))
+    Err(CommandError::silent(Exit::Error))
 }
 
 /// Reads watches from stdin and runs them concurrently.
@@ -255,10 +259,7 @@ async fn interactive(context: &Context) -> Result<ExitCode, CommandError> {
                 "error reading watch request line: EOF",
             ));
         };
-        let words: Vec<OsString> = shell_words::split(&line)
-            .into_iter()
-            .map(OsString::from_vec)
-            .collect();
+        let words = shell_words::split(&line).unwrap_or_default();
         let text = String::from_utf8_lossy(&line);
         match words.first().map(|word| word.as_bytes()) {
             Some(b"progress") => drop(progress.send(())),
@@ -273,7 +274,8 @@ async fn interactive(context: &Context) -> Result<ExitCode, CommandError> {
 }
 
 fn parse_watch(words: &[OsString]) -> Result<WatchTarget, String> {
-    let args = Args::try_parse_from(words).map_err(|error| {
+    let normalized = go_flags::normalize(&Args::command(), words[1..].to_vec(), Program::current()).words;
+    let args = Args::try_parse_from(words[..1].iter().chain(&normalized)).map_err(|error| {
         let text = error.to_string();
         text.lines()
             .next()

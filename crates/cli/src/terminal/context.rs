@@ -1,107 +1,31 @@
-//! The options that all client commands share, and the client that is built from them.
+//! The client that a command uses, which is built from the global options.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
-use clap::parser::ValueSource;
-use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use pontoon_client::{Client, Identity, Options};
 use pontoon_transport::address::is_encrypted;
 use pontoon_transport::dns::{Resolver, parse_servers};
 use pontoon_transport::tls::{ClientTls, Files};
 
-use super::args::parse_duration;
-use super::error::{CommandError, exit};
+use super::error::{CommandError, Exit};
 use super::format::{self, OutputFormat, Printable, Style};
+use super::global_options::GlobalOptions;
+use super::program::Program;
 use super::{output, password};
 
 /// The SRV service under which etcd publishes client URLs.
 const SERVICE: &str = "etcd-client";
 
-/// The options that all client commands accept, before or after the subcommand.
-#[derive(clap::Parser)]
-#[command(next_help_heading = "Global options")]
-pub struct GlobalOptions {
-    /// Endpoints to connect to, comma-separated
-    #[arg(
-        long,
-        value_name = "VALUE",
-        default_value = "127.0.0.1:2379",
-        value_delimiter = ','
-    )]
-    endpoints: Vec<String>,
-    /// User to authenticate as, NAME:PASSWORD; prompts for the password if it is omitted
-    #[arg(long, value_name = "VALUE")]
-    user: Option<String>,
-    /// Password; if set, --user must contain only the name
-    #[arg(long, value_name = "VALUE")]
-    password: Option<String>,
-    /// Authenticate with an SSH key instead of a password: a private key such as ~/.ssh/id_ed25519, or the
-    /// public key if ssh-agent holds the private key
-    #[arg(long, value_name = "VALUE")]
-    identity: Option<String>,
-    /// Output format: simple, json, fields, table or protobuf
-    #[arg(short, long, value_name = "VALUE", default_value = "simple")]
-    write_out: String,
-    /// Print bytes in hexadecimal
-    #[arg(long)]
-    hex: bool,
-    /// Authenticate with this externally signed JWT instead of logging in
-    #[arg(long, value_name = "VALUE")]
-    auth_jwt_token: Option<String>,
-    /// Accepted for compatibility with etcdctl; this client has no such limit
-    #[arg(long, value_name = "VALUE", hide = true)]
-    max_request_bytes: Option<String>,
-    /// Accepted for compatibility with etcdctl; this client has no such limit
-    #[arg(long, value_name = "VALUE", hide = true)]
-    max_recv_bytes: Option<String>,
-    /// Timeout for each connection attempt
-    #[arg(long, value_name = "VALUE", default_value = "800ms")]
-    dial_timeout: String,
-    /// Timeout for each request
-    #[arg(long, value_name = "VALUE", default_value = "10s")]
-    command_timeout: String,
-    /// How long a connection may be idle before it is pinged
-    #[arg(long, value_name = "VALUE", default_value = "10s")]
-    keepalive_time: String,
-    /// How long to wait for a ping response
-    #[arg(long, value_name = "VALUE", default_value = "6s")]
-    keepalive_timeout: String,
-    /// TLS: CA certificates to trust (PEM) [default: the system's CAs]
-    #[arg(long, value_name = "VALUE")]
-    cacert: Option<String>,
-    /// TLS: client certificate (PEM)
-    #[arg(long, value_name = "VALUE")]
-    cert: Option<String>,
-    /// TLS: private key for --cert (PEM)
-    #[arg(long = "key", value_name = "VALUE")]
-    key_file: Option<String>,
-    /// TLS: accept any server certificate, without verifying the server's identity
-    #[arg(long)]
-    insecure_skip_tls_verify: bool,
-    /// If false, use https:// for endpoints without a scheme
-    #[arg(long, value_name = "VALUE")]
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    insecure_transport: Option<String>,
-    /// Log each request to stderr
-    #[arg(long)]
-    debug: bool,
-    /// Domain whose DNS SRV records list the endpoints; replaces --endpoints
-    #[arg(short, long, value_name = "VALUE")]
-    discovery_srv: Option<String>,
-    /// Suffix of the SRV service names: _etcd-client-NAME and _etcd-client-ssl-NAME
-    #[arg(long, value_name = "VALUE")]
-    discovery_srv_name: Option<String>,
-    /// DNS servers to query, such as 127.0.0.1:8600, comma-separated [default: the system's resolvers]
-    #[arg(long, value_name = "VALUE")]
-    discovery_nameserver: Option<String>,
-    /// If false, ignore SRV records without TLS
-    #[arg(long, value_name = "VALUE")]
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    insecure_discovery: Option<String>,
-    #[arg(skip)]
-    connection_arguments: Vec<String>,
+/// How long a command waits for an endpoint that can serve it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Wait {
+    /// It does not wait, because it reports or handles outages itself.
+    Never,
+    UntilTimeout,
+    /// The same, except that under the name etcdctl there is no default timeout. Init scripts rely on that.
+    AsEtcdctl,
 }
 
 /// The state that a command needs in addition to its own arguments.
@@ -114,33 +38,60 @@ pub struct Context {
 }
 
 impl Context {
+    pub async fn new(global: &GlobalOptions, wait: Wait) -> Result<Context, CommandError> {
+        Context::with_key_user(global, wait, None).await
+    }
+
+    /// For a command that makes no connection, and so needs no certificates, passwords or DNS.
+    pub fn offline(global: &GlobalOptions) -> Result<Context, CommandError> {
+        Ok(Context {
+            client: Arc::new(Client::with(&global.endpoints, Options::default())?),
+            options: Options::default(),
+            format: global.offline_format()?,
+            style: Style::default(),
+        })
+    }
+
     /// If `key_user` is set, the client authenticates as that user with an SSH key, even without
     /// `--identity`.
-    pub(crate) async fn new(global: &GlobalOptions, key_user: Option<&str>) -> Result<Context, CommandError> {
-        let format = &global.write_out;
-        let format = OutputFormat::parse(format).ok_or_else(|| {
-            CommandError::unsupported(format!(
-                "--write-out {format:?}: expected simple, json, fields, table or protobuf"
-            ))
-        })?;
+    pub(crate) async fn with_key_user(
+        global: &GlobalOptions,
+        wait: Wait,
+        key_user: Option<&str>,
+    ) -> Result<Context, CommandError> {
         let endpoints = global.endpoints().await?;
         let identity = global.identity(key_user)?;
+        let tls = global.tls(&endpoints)?;
+        let format = OutputFormat::parse(&global.write_out)?;
+        // As in etcdctl, zero means no limit.
+        let limit = |duration: Duration| {
+            if duration.is_zero() {
+                Duration::MAX
+            } else {
+                duration
+            }
+        };
         let options = Options {
-            dial_timeout: parse_duration("dial-timeout", &global.dial_timeout)?,
-            timeout: parse_duration("command-timeout", &global.command_timeout)?,
-            keepalive_time: parse_duration("keepalive-time", &global.keepalive_time)?,
-            keepalive_timeout: parse_duration("keepalive-timeout", &global.keepalive_timeout)?,
+            dial_timeout: limit(global.dial_timeout),
+            timeout: global.timeout(wait),
+            keepalive_time: limit(global.keepalive_time),
+            keepalive_timeout: limit(global.keepalive_timeout),
             login: match &identity {
                 Some(_) => None,
                 None => login(or_empty(&global.user), or_empty(&global.password))?,
             },
             identity,
-            tls: global.tls(&endpoints)?,
+            tls,
         };
         if global.debug {
             log_requests();
         }
         let client = Client::with(&endpoints, options.clone())?;
+        let client = if wait == Wait::Never {
+            client.fail_fast()
+        } else {
+            client
+        };
         let token = or_empty(&global.auth_jwt_token);
         if !token.is_empty() {
             client.use_token(token.to_string());
@@ -171,39 +122,21 @@ impl Context {
     /// The error for a command that does not support the selected format. For example, `get` has no table
     /// format.
     pub fn unsupported_format(&self) -> CommandError {
-        CommandError::unsupported(format!("{} not supported as output format", self.format.name()))
+        self.format.unsupported()
     }
 }
 
 impl GlobalOptions {
-    /// Takes each option from the command line, then from `PONTOONCTL_…` or `ETCDCTL_…` in the environment,
-    /// and falls back to its default. `matches` are those of the root command.
-    ///
-    /// Clap's `env` is not used: it supports only one variable per option, and it counts a variable as an
-    /// argument, so a command without arguments would no longer print its help.
-    pub fn resolve(matches: &ArgMatches) -> Result<GlobalOptions, clap::Error> {
-        let command = GlobalOptions::command().mut_args(|arg| {
-            let id = arg.get_id().as_str();
-            if matches.value_source(id) == Some(ValueSource::CommandLine) {
-                let values = matches.get_raw(id).unwrap_or_default();
-                return arg.default_values(values.map(OsString::from));
-            }
-            match arg.get_long().and_then(env_value) {
-                Some(value) if arg.get_action().takes_values() => arg.default_value(value),
-                Some(value) if value == "true" || value == "1" => arg.default_value("true"),
-                _ => arg,
-            }
-        });
-        Ok(GlobalOptions {
-            connection_arguments: connection_arguments(matches),
-            ..GlobalOptions::from_arg_matches(&command.try_get_matches_from(["pontoon"])?)?
-        })
-    }
-
-    /// The options from the command line that a suggested command needs to reach the same cluster. Passwords
-    /// and tokens are left out.
-    pub(crate) fn connection_arguments(&self) -> &[String] {
-        &self.connection_arguments
+    /// Scripts for etcdctl use `--dial-timeout` to wait for a server, so it extends the default timeout. With a
+    /// user, it even extends a given one, because it limits etcdctl's login.
+    fn timeout(&self, wait: Wait) -> Duration {
+        let is_etcdctl = Program::current().is_etcds();
+        match self.given_timeout() {
+            None if is_etcdctl && wait == Wait::AsEtcdctl => Duration::MAX,
+            None => self.command_timeout.max(self.dial_timeout),
+            Some(given) if is_etcdctl && self.has_user() => given.saturating_add(self.dial_timeout),
+            Some(given) => given,
+        }
     }
 
     /// The SSH key to authenticate with, if `--identity` or `key_user` is set.
@@ -229,22 +162,28 @@ impl GlobalOptions {
 
     /// TLS is enabled by any certificate option or https:// endpoint.
     fn tls(&self, endpoints: &[String]) -> Result<Option<Arc<ClientTls>>, CommandError> {
-        let path = |option| PathBuf::from(or_empty(option));
+        let options = [
+            ("cacert", &self.cacert),
+            ("cert", &self.cert),
+            ("key", &self.key_file),
+        ];
+        if let Some((name, _)) = options.iter().find(|(_, value)| value.as_deref() == Some("")) {
+            // Usually an unset variable. Ignoring the option could send plaintext.
+            return Err(CommandError::bad_arguments(format!(
+                "empty string is passed to --{name} option"
+            )));
+        }
+        let [ca, cert, key] = options.map(|(_, value)| PathBuf::from(or_empty(value)));
         let files = Files {
-            ca: path(&self.cacert),
-            cert: path(&self.cert),
-            // Without `--cert`, `user add` treats `--key` as an SSH public key.
-            key: if or_empty(&self.cert).is_empty() {
-                PathBuf::new()
-            } else {
-                path(&self.key_file)
-            },
+            ca,
+            cert,
+            key,
             ..Files::default()
         };
         let skip_verify = self.insecure_skip_tls_verify;
         let use_tls = files != Files::default()
-            || skip_verify
-            || or_empty(&self.insecure_transport) == "false"
+            || (skip_verify && !Program::current().is_etcds())
+            || self.insecure_transport == Some(false)
             || endpoints.iter().any(|endpoint| is_encrypted(endpoint));
         tls(files, skip_verify, use_tls)
     }
@@ -264,19 +203,19 @@ impl GlobalOptions {
             .urls(SERVICE, or_empty(&self.discovery_srv_name), domain)
             .await;
         let mut urls = found
-            .map_err(|error| CommandError::new(exit::BAD_CONNECTION, format!("--discovery-srv: {error}")))?;
+            .map_err(|error| CommandError::new(Exit::Connection, format!("--discovery-srv: {error}")))?;
         let all = urls.len();
-        if or_empty(&self.insecure_discovery) == "false" {
+        if self.insecure_discovery == Some(false) {
             urls.retain(|url| url.starts_with("https://"));
         }
         match (urls.is_empty(), all) {
             (false, _) => Ok(urls),
             (true, 0) => Err(CommandError::new(
-                exit::BAD_CONNECTION,
+                Exit::Connection,
                 format!("--discovery-srv: no SRV records found for {domain}"),
             )),
             (true, _) => Err(CommandError::new(
-                exit::BAD_CONNECTION,
+                Exit::Connection,
                 format!(
                     "--insecure-discovery=false: the SRV records of {domain} list endpoints without TLS only"
                 ),
@@ -285,36 +224,9 @@ impl GlobalOptions {
     }
 }
 
-fn connection_arguments(matches: &ArgMatches) -> Vec<String> {
-    let command = GlobalOptions::command();
-    let given = command
-        .get_arguments()
-        .filter(|arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine));
-    let words = given.filter_map(|arg| {
-        let values = matches.get_raw(arg.get_id().as_str())?;
-        let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
-        let value = values.join(",");
-        match arg.get_long()? {
-            "password" | "auth-jwt-token" | "write-out" | "hex" | "debug" => None,
-            "user" => Some(format!("--user={}", value.split(':').next()?)),
-            name if arg.get_action().takes_values() => Some(format!("--{name}={value}")),
-            name => Some(format!("--{name}")),
-        }
-    });
-    words.collect()
-}
-
 /// An empty option means the same as an absent one.
 fn or_empty(option: &Option<String>) -> &str {
     option.as_deref().unwrap_or_default()
-}
-
-/// Pontoon's variables take precedence over etcdctl's.
-fn env_value(flag: &str) -> Option<String> {
-    let name = flag.to_uppercase().replace('-', "_");
-    ["PONTOONCTL_", "ETCDCTL_"]
-        .iter()
-        .find_map(|prefix| std::env::var(format!("{prefix}{name}")).ok())
 }
 
 /// The user's SSH key, in OpenSSH's default location.
@@ -328,13 +240,21 @@ pub fn tls(files: Files, skip_verify: bool, use_tls: bool) -> Result<Option<Arc<
     if !use_tls {
         return Ok(None);
     }
-    let tls = if skip_verify {
+    if files.cert.as_os_str().is_empty() != files.key.as_os_str().is_empty() {
+        return Err(CommandError::bad_arguments(
+            "a client certificate and its key must be given together",
+        ));
+    }
+    let tls = if skip_verify && Program::current().is_etcds() && !files.ca.as_os_str().is_empty() {
+        // etcdctl reads the CA even if it does not use it.
+        ClientTls::new(files.clone()).and_then(|_| ClientTls::trusting_anybody(files))
+    } else if skip_verify {
         ClientTls::trusting_anybody(files)
     } else {
         ClientTls::new(files)
     };
     tls.map(|tls| Some(Arc::new(tls)))
-        .map_err(|error| CommandError::bad_arguments(format!("{error:#}")))
+        .map_err(|error| CommandError::new(Exit::Certificate, format!("{error:#}")))
 }
 
 pub fn login(user: &str, password: &str) -> Result<Option<(String, String)>, CommandError> {

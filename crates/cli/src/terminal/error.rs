@@ -1,33 +1,71 @@
-//! The error that ends a command: its message, and etcdctl's exit code for it.
+//! The error that ends a command, and the exit codes.
+
+use std::process::ExitCode;
 
 use pontoon_client::{ApiError, ClientError, Error, WatchError};
 use pontoon_proto::message;
 
-/// etcdctl's exit codes.
-pub mod exit {
-    /// The server rejected the request, or an error has no more specific code.
-    pub const ERROR: u8 = 1;
-    /// Connecting or logging in failed.
-    pub const BAD_CONNECTION: u8 = 2;
+use super::program::Program;
+
+/// How a command ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    Success,
+    /// The server rejected the request, a check failed, or an error has no more specific code.
+    Error,
+    /// Connecting or authenticating failed.
+    Connection,
+    /// The same, in the cases where etcdctl also has a code for it.
+    Login,
     /// The input on stdin is malformed.
-    pub const INVALID_INPUT: u8 = 3;
+    InvalidInput,
     /// An option has a value that is not supported.
-    pub const BAD_FEATURE: u8 = 4;
+    Unsupported,
     /// Interrupted by a signal, or a watch canceled by the server.
-    pub const INTERRUPTED: u8 = 5;
+    Interrupted,
     /// Reading or writing a file or a pipe failed.
-    pub const IO: u8 = 6;
+    Io,
+    /// A certificate or a private key cannot be read.
+    Certificate,
     /// `serve` only: the member was removed from its cluster, so it should not be restarted.
-    pub const REMOVED: u8 = 6;
-    pub const BAD_ARGUMENTS: u8 = 128;
+    Removed,
+    /// A command or an option is unknown, or an option's value has the wrong type.
+    BadOption,
+    BadArguments,
+}
+
+impl Exit {
+    pub fn code(self, program: Program) -> u8 {
+        let (pontoon, etcd) = match self {
+            Exit::Success => (0, 0),
+            Exit::Error => (1, 1),
+            Exit::Connection => (2, 1),
+            Exit::Login => (2, 2),
+            Exit::InvalidInput => (3, 3),
+            Exit::Unsupported => (4, 4),
+            Exit::Interrupted => (5, 5),
+            Exit::Io => (6, 1),
+            Exit::Certificate => (6, 128),
+            Exit::Removed => (6, 0),
+            Exit::BadOption if program == Program::Etcd => (128, 2),
+            Exit::BadOption => (128, 1),
+            Exit::BadArguments => (128, 128),
+        };
+        if program.is_etcds() { etcd } else { pontoon }
+    }
+}
+
+impl From<Exit> for ExitCode {
+    fn from(exit: Exit) -> ExitCode {
+        exit.code(Program::current()).into()
+    }
 }
 
 #[derive(Debug)]
 pub struct CommandError {
     /// Empty if nothing is to be printed.
     pub message: String,
-    /// See [`exit`].
-    pub code: u8,
+    pub exit: Exit,
     /// The API error of the failed call, if this error was converted from a [`ClientError`].
     pub api_error: Option<ApiError>,
 }
@@ -41,46 +79,87 @@ impl CommandError {
         error.into()
     }
 
-    pub fn new(code: u8, message: impl Into<String>) -> Self {
+    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
         CommandError {
             message: message.into(),
-            code,
+            exit,
             api_error: None,
         }
     }
 
     pub fn other(message: impl Into<String>) -> Self {
-        CommandError::new(exit::ERROR, message)
+        CommandError::new(Exit::Error, message)
     }
 
     pub fn invalid_input(message: impl Into<String>) -> Self {
-        CommandError::new(exit::INVALID_INPUT, message)
+        CommandError::new(Exit::InvalidInput, message)
     }
 
     pub fn bad_arguments(message: impl Into<String>) -> Self {
-        CommandError::new(exit::BAD_ARGUMENTS, message)
+        CommandError::new(Exit::BadArguments, message)
     }
 
     pub fn unsupported(message: impl Into<String>) -> Self {
-        CommandError::new(exit::BAD_FEATURE, message)
+        CommandError::new(Exit::Unsupported, message)
     }
 
     /// An exit code without a message, for errors that have already been printed.
-    pub fn silent(code: u8) -> Self {
-        CommandError::new(code, "")
+    pub fn silent(exit: Exit) -> Self {
+        CommandError::new(exit, "")
+    }
+
+    /// The error of work on files. A failed system call is no evidence that their contents are wrong.
+    pub fn of_files(error: impl Into<anyhow::Error>) -> Self {
+        let error = error.into();
+        let mut causes = error
+            .chain()
+            .filter_map(|cause| cause.downcast_ref::<std::io::Error>());
+        let is_io = causes.any(|cause| cause.raw_os_error().is_some());
+        CommandError::new(if is_io { Exit::Io } else { Exit::Error }, format!("{error:#}"))
+    }
+
+    /// Changes the exit code under etcd's program names, for a command to which etcd gives a code of its own.
+    #[must_use]
+    pub fn in_etcd(self, exit: Exit) -> Self {
+        let exit = if Program::current().is_etcds() {
+            exit
+        } else {
+            self.exit
+        };
+        CommandError { exit, ..self }
+    }
+
+    /// For a command whose exit code 1 means that a key does not exist.
+    #[must_use]
+    pub fn unlike_missing_key(self) -> Self {
+        let exit = if matches!(self.exit, Exit::Error | Exit::Connection) {
+            Exit::Login
+        } else {
+            self.exit
+        };
+        CommandError { exit, ..self }
     }
 }
 
 impl From<ClientError> for CommandError {
     fn from(error: ClientError) -> Self {
-        let code = match error {
-            ClientError::Unreachable { .. } | ClientError::Login(_) => exit::BAD_CONNECTION,
-            ClientError::Server(_) => exit::ERROR,
-            ClientError::Address(_) => return CommandError::bad_arguments(format!("--endpoints: {error}")),
+        let exit = match error {
+            ClientError::Unreachable { .. } | ClientError::Login(_) => Exit::Connection,
+            _ if matches!(
+                error.api_error(),
+                Some(ApiError::InvalidAuthToken | ApiError::UserEmpty)
+            ) =>
+            {
+                Exit::Connection
+            }
+            ClientError::Server(_) => Exit::Error,
+            ClientError::Address(_) => {
+                return CommandError::bad_arguments(format!("--endpoints: {error}")).in_etcd(Exit::Error);
+            }
         };
         CommandError {
             api_error: error.api_error(),
-            ..CommandError::new(code, error.to_string())
+            ..CommandError::new(exit, error.to_string())
         }
     }
 }

@@ -5,15 +5,15 @@
 
 use std::io::{ErrorKind, Write};
 
-use super::error::{CommandError, exit};
+use super::error::{CommandError, Exit};
 
 /// Writes to stdout and flushes, so that a reader sees each event at once.
 pub fn write(bytes: &[u8]) -> Result<(), CommandError> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(CommandError::silent(0)),
-        Err(error) => Err(CommandError::new(exit::IO, format!("cannot write: {error}"))),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(CommandError::silent(Exit::Success)),
+        Err(error) => Err(CommandError::new(Exit::Io, format!("cannot write: {error}"))),
     }
 }
 

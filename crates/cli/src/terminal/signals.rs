@@ -7,7 +7,7 @@ use std::task::Poll;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
-use super::error::{CommandError, exit};
+use super::error::{CommandError, Exit};
 
 /// These signals also terminate a process by default. They are handled unless the parent has set them to be
 /// ignored, as `nohup` does: a handler would undo that, also for child processes.
@@ -74,7 +74,7 @@ impl Signals {
     ) -> Result<T, CommandError> {
         tokio::select! {
             done = work => done,
-            () = self.received() => Err(CommandError::silent(exit::ERROR)),
+            () = self.received() => Err(CommandError::silent(Exit::Error)),
         }
     }
 }

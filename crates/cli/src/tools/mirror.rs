@@ -23,7 +23,7 @@ use pontoon_transport::tls::Files;
 use super::replication::batch::{Batches, Change, Overwrites};
 use super::replication::read_ahead::read_ahead;
 use super::replication::{TxnLimit, changes_by_revision, read_prefix, report_retry, split_endpoints};
-use crate::terminal::args::prefix_range;
+use crate::terminal::args::{parse_go_bool, prefix_range};
 use crate::terminal::context::{Context, login, tls};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -74,10 +74,10 @@ pub struct Args {
     /// Same as the option without dest-, but for the destination
     #[arg(long, value_name = "VALUE")]
     dest_key: Option<String>,
-    /// Accepted for compatibility with etcdctl; the URL scheme determines whether TLS is used
-    #[arg(long, hide = true, value_name = "VALUE")]
+    /// Same as the option without dest-, but for the destination
+    #[arg(long, value_name = "VALUE", value_parser = parse_go_bool)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    dest_insecure_transport: Option<String>,
+    dest_insecure_transport: Option<bool>,
 }
 
 struct Destination {
@@ -114,7 +114,9 @@ impl Destination {
             key: path(args.dest_key),
             ..Files::default()
         };
-        let use_tls = files != Files::default() || args.destination.contains("https://");
+        let use_tls = files != Files::default()
+            || args.destination.contains("https://")
+            || args.dest_insecure_transport == Some(false);
         let bytes = |prefix: Option<OsString>| Bytes::from(prefix.unwrap_or_default().into_vec());
         let prefix = bytes(args.prefix);
         let given = bytes(args.dest_prefix);

@@ -4,21 +4,23 @@ pub mod user_keys;
 
 use bytes::Bytes;
 use clap::ArgAction;
+use pontoon_client::{ApiError, Client, ClientError};
 use pontoon_proto::pb::authpb::permission::Type;
 use pontoon_proto::pb::authpb::{Permission, UserAddOptions};
 use pontoon_proto::pb::etcdserverpb::*;
 
-use crate::terminal::args::{OPEN_END, bytes_parser, prefix_range};
+use crate::terminal::args::{OPEN_END, bytes_parser, parse_go_bool, prefix_range};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::{range_name, role_lines};
+use crate::terminal::program::Program;
 use crate::terminal::shown::for_terminal;
 use crate::terminal::{output, password};
 
 /// Manage authentication: enable, disable, status
 #[derive(clap::Subcommand)]
 pub enum AuthCommand {
-    /// Enable authentication; requires a root user with the root role
+    /// Enable authentication; requires a root user, who is granted the root role
     Enable,
     /// Disable authentication
     Disable,
@@ -117,17 +119,21 @@ pub struct PasswordInput {
     /// If false, read the password once from stdin, without a prompt
     #[arg(long, value_name = "VALUE", action = ArgAction::Set, default_value_t = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(hide_possible_values = true)]
+    #[arg(value_parser = parse_go_bool)]
     interactive: bool,
 }
 
 impl PasswordInput {
     fn read(&self, user: &str) -> Result<String, CommandError> {
         if self.interactive {
-            password::prompt_twice(user)
-        } else {
-            password::read_line()
+            return password::prompt_twice(user);
         }
+        let line = password::read_line()?;
+        // etcdctl stores only the first word, and existing scripts may log in with that.
+        if Program::current().is_etcds() {
+            return Ok(line.split_whitespace().next().unwrap_or_default().to_string());
+        }
+        Ok(line)
     }
 }
 
@@ -189,7 +195,7 @@ pub struct PermissionRange {
 pub async fn run_auth(context: &Context, command: AuthCommand) -> Result<(), CommandError> {
     match command {
         AuthCommand::Enable => {
-            context.client.auth_enable(AuthEnableRequest {}).await?;
+            enable(&context.client).await?;
             output::line("Authentication Enabled")
         }
         AuthCommand::Disable => {
@@ -205,6 +211,25 @@ pub async fn run_auth(context: &Context, command: AuthCommand) -> Result<(), Com
             context.print_line(message, &response)
         }
     }
+}
+
+/// Like etcdctl, creates and grants the root role if that is necessary.
+async fn enable(client: &Client) -> Result<(), ClientError> {
+    match client.auth_enable(AuthEnableRequest {}).await {
+        Err(error) if error.api_error() == Some(ApiError::RootRoleNotExist) => {}
+        result => return result.map(drop),
+    }
+    let root = || "root".to_string();
+    match client.role_add(AuthRoleAddRequest { name: root() }).await {
+        Err(error) if error.api_error() != Some(ApiError::RoleAlreadyExists) => return Err(error),
+        _ => {}
+    }
+    let grant = AuthUserGrantRoleRequest {
+        user: root(),
+        role: root(),
+    };
+    client.user_grant_role(grant).await?;
+    client.auth_enable(AuthEnableRequest {}).await.map(drop)
 }
 
 pub async fn run_user(context: &Context, command: UserCommand) -> Result<(), CommandError> {
@@ -265,17 +290,16 @@ async fn user_add(context: &Context, args: UserAddArgs) -> Result<(), CommandErr
     // Read the keys first, so that a bad key file does not leave behind a user who cannot log in.
     let key_file = args.public_key.or(args.key_file.filter(|_| args.cert.is_none()));
     let keys = key_file.as_deref().map(user_keys::read_keys).transpose()?;
-    let (name, password) = match (args.new_user_password, username.split_once(':')) {
+    let given = args.new_user_password.filter(|password| !password.is_empty());
+    let (name, password) = match (given, username.split_once(':')) {
+        _ if no_password => (username.clone(), String::new()),
         (Some(password), _) => (username.clone(), password),
-        (None, _) if no_password => (username.clone(), String::new()),
+        (None, Some(("", _))) => return Err(CommandError::bad_arguments("empty user name is not allowed")),
         (None, Some((name, password))) => (name.to_string(), password.to_string()),
         // An empty password never authenticates.
         (None, None) if keys.is_some() => (username.clone(), String::new()),
         (None, None) => (username.clone(), args.input.read(username)?),
     };
-    if name.is_empty() {
-        return Err(CommandError::bad_arguments("empty user name is not allowed"));
-    }
     let request = AuthUserAddRequest {
         name: name.clone(),
         password,
@@ -345,8 +369,9 @@ pub async fn run_role(context: &Context, command: RoleCommand) -> Result<(), Com
             context.print_line(message, &response)
         }
         RoleCommand::RevokePermission { role, range } => {
+            let given = range.key.clone();
             let (key, range_end) = permission_range(range)?;
-            let message = revoked_message(&key, &range_end, &role);
+            let message = revoked_message(&given, &range_end, &role);
             let request = AuthRoleRevokePermissionRequest { role, key, range_end };
             let response = client.role_revoke_permission(request).await?;
             context.print(message, &response)
@@ -379,6 +404,8 @@ fn permission_range(range: PermissionRange) -> Result<(Bytes, Bytes), CommandErr
         (true, true, _) => Err(CommandError::bad_arguments(
             "--from-key and --prefix flags are mutually exclusive",
         )),
+        // etcdctl ignores the end of the range in this case.
+        (false, false, _) if key.is_empty() => Ok((prefix_range(key).0, Bytes::new())),
         (true, _, Some(_)) => Err(CommandError::bad_arguments(
             "unexpected endkey argument with --prefix flag",
         )),

@@ -12,8 +12,9 @@ use pontoon_proto::pb::pontoon::client::{
 use sha2::{Digest, Sha256};
 use ssh_key::PublicKey as SshKey;
 
-use crate::terminal::context::{Context, GlobalOptions};
+use crate::terminal::context::{Context, Wait};
 use crate::terminal::error::CommandError;
+use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::output;
 use crate::terminal::shown::shown;
 
@@ -36,7 +37,7 @@ pub struct LoginProofArgs {
 }
 
 pub async fn login_proof(global: &GlobalOptions, args: LoginProofArgs) -> Result<(), CommandError> {
-    let context = Context::new(global, Some(&args.username)).await?;
+    let context = Context::with_key_user(global, Wait::UntilTimeout, Some(&args.username)).await?;
     output::line(context.client.login_proof().await?)
 }
 

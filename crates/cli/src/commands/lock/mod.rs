@@ -11,7 +11,7 @@ mod witness;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
-use std::process::{ExitCode, ExitStatus};
+use std::process::{ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,16 +25,17 @@ use self::job::Job;
 use self::witness::Witness;
 use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::pair_lines;
 use crate::terminal::output;
+use crate::terminal::program::Program;
 use crate::terminal::signals::Signals;
 
-/// TTL of a candidate's lease, in seconds.
-const ELECTION_TTL: i64 = 60;
+/// The TTL of a candidate's lease, and of a lock without a positive TTL, in seconds.
+const DEFAULT_TTL: i64 = 60;
 /// The time between SIGTERM and SIGKILL after the lock is lost. The next holder may already be running.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// How long the revocation of the lease may take after a signal. This allows for a failover.
+/// How long the revocation of the lease may take after a signal or a failure. This allows for a failover.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const HELP_LOCK: &str = "\
@@ -100,7 +101,7 @@ pub async fn elect(context: &Context, args: ElectArgs) -> Result<ExitCode, Comma
 }
 
 async fn campaign(context: &Context, name: Bytes, value: Bytes) -> Result<ExitCode, CommandError> {
-    with_session(context, ELECTION_TTL, async |session, signals| {
+    with_session(context, DEFAULT_TTL, async |session, signals| {
         let election = context.client.election(name);
         let elected = async { Ok(election.campaign_with(session, value).await?) };
         let leadership = signals.unless_interrupted(elected).await?;
@@ -111,6 +112,11 @@ async fn campaign(context: &Context, name: Bytes, value: Bytes) -> Result<ExitCo
 
 pub async fn lock(context: &Context, args: LockArgs) -> Result<ExitCode, CommandError> {
     let LockArgs { name, command, ttl } = args;
+    let ttl = if ttl <= 0 && Program::current().is_etcds() {
+        DEFAULT_TTL
+    } else {
+        ttl
+    };
     with_session(context, ttl, async |session, signals| {
         let mutex = context.client.mutex(name);
         let locked = async { Ok(mutex.lock_with(session).await?) };
@@ -138,8 +144,13 @@ async fn with_session(
     let session = signals.unless_interrupted(opened).await?;
     let lease = session.lease();
     let outcome = work(session, &mut signals).await;
+    let has_failed = outcome.is_err();
     let overdue = async {
-        signals.ever_received().await;
+        if !has_failed {
+            // After its TTL, the lease has expired anyway.
+            let ttl = Duration::from_secs(ttl.max(0).unsigned_abs());
+            let _ = tokio::time::timeout(ttl, signals.ever_received()).await;
+        }
         tokio::time::sleep(REVOKE_TIMEOUT).await;
     };
     let revoked = tokio::select! {
@@ -189,6 +200,10 @@ async fn run_command(
         .args(&words[1..])
         .env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()))
         .env("ETCD_LOCK_REV", guard.revision().to_string());
+    // etcdctl gives the command no input, so scripts call it in a loop that reads from stdin.
+    if Program::current().is_etcds() {
+        command.stdin(Stdio::null());
+    }
     let mut job = Job::start(&mut command).map_err(|error| {
         let name = words[0].to_string_lossy();
         CommandError::other(format!("cannot run {name:?}: {error}"))
@@ -203,7 +218,7 @@ async fn run_command(
     // Printing blocks on a full pipe or a paused terminal, so it must not come before the job is stopped.
     output::error_line(message::locked_command_terminated());
     // Ignore the command's exit code: part of its work was done without the lock.
-    Ok(ExitCode::from(exit::ERROR))
+    Err(CommandError::silent(Exit::Error))
 }
 
 /// Waits for a job. The first signal terminates it, and the second kills it. The lock is still held, so the
@@ -243,13 +258,11 @@ async fn supervise(
 fn exit_code(status: std::io::Result<ExitStatus>) -> Result<ExitCode, CommandError> {
     let status =
         status.map_err(|error| CommandError::other(format!("cannot wait for the command: {error}")))?;
-    let by_signal = || {
-        status
-            .signal()
-            .map_or(i32::from(exit::ERROR), |signal| 128 + signal)
+    let by_signal = || match status.signal() {
+        Some(signal) if !Program::current().is_etcds() => 128 + signal,
+        _ => 255,
     };
-    let code = status.code().unwrap_or_else(by_signal);
-    Ok(ExitCode::from(u8::try_from(code).unwrap_or(exit::ERROR)))
+    Ok(ExitCode::from(status.code().unwrap_or_else(by_signal) as u8))
 }
 
 /// Prints each new leader.

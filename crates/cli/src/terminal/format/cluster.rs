@@ -9,6 +9,7 @@ use prost::Message;
 use serde_json::{Value, json};
 
 use super::{Fields, Printable, comma_lines, json_header, json_object_omitempty, only_header, table};
+use crate::terminal::program::Program;
 
 pub fn member_lines(response: &MemberListResponse) -> Vec<u8> {
     comma_lines(member_rows(response))
@@ -85,6 +86,35 @@ impl Printable for MemberListResponse {
 
     fn protobuf(&self) -> Option<Vec<u8>> {
         Some(self.encode_to_vec())
+    }
+}
+
+/// A member list for `-w json --hex`.
+pub struct HexMembers(pub MemberListResponse);
+
+impl Printable for HexMembers {
+    fn json(&self) -> Value {
+        let hex = |id: u64| format!("{id:x}");
+        let header = self.0.header.unwrap_or_default();
+        let member = |member: &Member| {
+            let id = json!(hex(member.id));
+            if !Program::current().is_etcds() {
+                let mut fields = json_member(member);
+                fields["ID"] = id;
+                return fields;
+            }
+            // etcdctl 3.5 has other fields in this form, and spells one differently.
+            let client_urls = Some(&member.client_ur_ls).filter(|urls| !urls.is_empty());
+            json!({"ID": id, "name": member.name, "peerURLs": member.peer_ur_ls, "clientURLS": client_urls})
+        };
+        json!({
+            "header": {
+                "cluster_id": hex(header.cluster_id),
+                "member_id": hex(header.member_id),
+                "raft_term": header.raft_term,
+            },
+            "members": Value::from_iter(self.0.members.iter().map(member)),
+        })
     }
 }
 

@@ -16,7 +16,7 @@ mod watch;
 pub use auth::{range_name, role_lines};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-pub use cluster::{alarm_lines, alarm_name, member_lines};
+pub use cluster::{HexMembers, alarm_lines, alarm_name, member_lines};
 pub use endpoint::{EndpointHash, EndpointHealth, EndpointStatus, PerEndpoint, size};
 pub use history::{as_text, history_lines, key_label, value_preview};
 pub use history_summary::summary_lines;
@@ -26,6 +26,7 @@ use pontoon_proto::pb::etcdserverpb::ResponseHeader;
 use serde_json::{Map, Value, json};
 pub use watch::{event_lines, type_name};
 
+use super::error::CommandError;
 use super::shown::{for_terminal, lines_for_terminal, needs_escape, shown};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,15 +39,22 @@ pub enum OutputFormat {
 }
 
 impl OutputFormat {
-    pub fn parse(text: &str) -> Option<OutputFormat> {
+    pub fn parse(text: &str) -> Result<OutputFormat, CommandError> {
         match text {
-            "simple" => Some(OutputFormat::Simple),
-            "json" => Some(OutputFormat::Json),
-            "fields" => Some(OutputFormat::Fields),
-            "table" => Some(OutputFormat::Table),
-            "protobuf" => Some(OutputFormat::Protobuf),
-            _ => None,
+            "simple" => Ok(OutputFormat::Simple),
+            "json" => Ok(OutputFormat::Json),
+            "fields" => Ok(OutputFormat::Fields),
+            "table" => Ok(OutputFormat::Table),
+            "protobuf" => Ok(OutputFormat::Protobuf),
+            _ => Err(CommandError::unsupported(format!(
+                "--write-out {text:?}: expected simple, json, fields, table or protobuf"
+            ))),
         }
+    }
+
+    /// The error of a command that does not support this format.
+    pub fn unsupported(self) -> CommandError {
+        CommandError::unsupported(format!("{} not supported as output format", self.name()))
     }
 
     pub fn name(self) -> &'static str {

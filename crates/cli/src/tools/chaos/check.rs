@@ -31,8 +31,9 @@ pub async fn find_lost_writes(
     let mut lost = LostWrites::default();
     for member in members.all() {
         let error_message = |error: ClientError| format!("cannot read through {}: {error}", member.name);
-        let client =
-            Client::with(std::slice::from_ref(&member.url), options.clone()).map_err(error_message)?;
+        let client = Client::with(std::slice::from_ref(&member.url), options.clone())
+            .map(Client::fail_fast)
+            .map_err(error_message)?;
         // A learner serves only serializable reads.
         let kinds = [(true, "serializable"), (false, "linearizable")];
         for (serializable, kind) in kinds.into_iter().filter(|kind| kind.0 || member.is_voter) {

@@ -56,7 +56,9 @@ impl FailoverTimes {
 
 /// A member's state, and its own records with their times on the local clock.
 async fn read_journal(member: &Member, options: &Options) -> Option<(ClusterSnapshot, Vec<(Id, Record)>)> {
-    let client = Client::with(std::slice::from_ref(&member.url), options.clone()).ok()?;
+    let client = Client::with(std::slice::from_ref(&member.url), options.clone())
+        .map(Client::fail_fast)
+        .ok()?;
     let mut state = ClusterSnapshot::default();
     let mut behind_ms = i64::MAX;
     for _ in 0..CLOCK_SAMPLES {

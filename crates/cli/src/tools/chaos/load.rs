@@ -105,7 +105,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Load {
     /// Creates the counters and starts all clients.
     pub async fn start(keys: Keys, endpoints: Vec<String>, options: &Options) -> Result<Load, ClientError> {
-        let client = Client::with(&endpoints, options.clone())?;
+        let client = Client::with(&endpoints, options.clone()).map(Client::fail_fast)?;
         for writer in 0..WRITERS {
             client.put(keys.initial_counter(writer)).await?;
         }
@@ -208,7 +208,10 @@ impl Shared {
         let mut endpoints = self.endpoints.clone();
         let first_member = first_member % endpoints.len().max(1);
         endpoints.rotate_left(first_member);
-        Client::with(&endpoints, self.options.clone()).ok().map(Arc::new)
+        Client::with(&endpoints, self.options.clone())
+            .map(Client::fail_fast)
+            .ok()
+            .map(Arc::new)
     }
 
     /// Abandons a member that does not respond, so that the next request goes to another one.

@@ -40,7 +40,9 @@ impl Members {
     /// Finds all members of the cluster behind these endpoints. Each must be reachable at one of them or at
     /// an advertised URL.
     pub async fn find(given: &[String], options: &Options) -> Result<Members, String> {
-        let list = Client::with(given, options.clone()).map_err(|error| error.to_string())?;
+        let list = Client::with(given, options.clone())
+            .map(Client::fail_fast)
+            .map_err(|error| error.to_string())?;
         let list = list.member_list_as(MemberListRequest { linearizable: false });
         let list = list.await.map_err(|error| error.to_string())?.members;
         let options = Options {
@@ -165,7 +167,7 @@ impl Member {
 }
 
 async fn identify(url: &str, options: &Options) -> Result<(u64, Client), ClientError> {
-    let client = Client::with(&[url.to_string()], options.clone())?;
+    let client = Client::with(&[url.to_string()], options.clone()).map(Client::fail_fast)?;
     let status = client.status().await?;
     Ok((status.header.map_or(0, |header| header.member_id), client))
 }

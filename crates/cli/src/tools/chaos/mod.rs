@@ -50,7 +50,7 @@ use super::cluster::control_client::ControlClient;
 use super::cluster::control_server::MAX_DELAY_MS;
 use crate::terminal::args::parse_duration;
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::OutputFormat;
 use crate::terminal::output;
 
@@ -85,7 +85,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         finished = finished => finished,
         () = second_interrupt.next() => {
             let message = "interrupted: the keys that were written may remain";
-            return Err(CommandError::new(exit::INTERRUPTED, message));
+            return Err(CommandError::new(Exit::Interrupted, message));
         }
     };
     let report = Report {
@@ -98,8 +98,8 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     context.print(report.text().into_bytes(), &report)?;
     Ok(match (report.passed(), report.is_interrupted()) {
         (true, _) => ExitCode::SUCCESS,
-        (_, true) => ExitCode::from(exit::INTERRUPTED),
-        _ => ExitCode::from(exit::ERROR),
+        (_, true) => ExitCode::from(Exit::Interrupted),
+        _ => ExitCode::from(Exit::Error),
     })
 }
 
@@ -136,7 +136,7 @@ async fn choose_injector(
     let dir = &args.cluster;
     let unreachable = |error: anyhow::Error| {
         let next = "start one with: pontoon cluster, or name its directory with --cluster DIR";
-        CommandError::new(exit::BAD_CONNECTION, format!("{error:#}: {next}; {others}"))
+        CommandError::new(Exit::Connection, format!("{error:#}: {next}; {others}"))
     };
     let control = ControlClient::open(dir.as_ref()).map_err(unreachable)?;
     let state = control.state().await.map_err(|error| {
@@ -158,14 +158,14 @@ async fn find_members(
         let next = format!(
             "no fault was injected; find the problem with: pontoon doctor --endpoints {endpoints_list}"
         );
-        CommandError::new(exit::BAD_CONNECTION, format!("{why}; {next}"))
+        CommandError::new(Exit::Connection, format!("{why}; {next}"))
     };
     let members = Members::find(endpoints, &context.options)
         .await
         .map_err(unhealthy)?;
     if members.voters().len() < MIN_VOTERS {
         return Err(CommandError::new(
-            exit::BAD_CONNECTION,
+            Exit::Connection,
             format!(
                 "{} voters cannot tolerate a failure: chaos needs a cluster of {MIN_VOTERS}, \
                  such as: pontoon cluster",
@@ -179,7 +179,7 @@ async fn find_members(
         .await
     {
         Ok(_) => Ok(members),
-        Err(Aborted::Interrupted) => Err(CommandError::silent(exit::INTERRUPTED)),
+        Err(Aborted::Interrupted) => Err(CommandError::silent(Exit::Interrupted)),
         Err(Aborted::Failed(why)) => Err(unhealthy(why)),
     }
 }
@@ -255,7 +255,7 @@ async fn check_consistency(
 
 async fn remove_keys(context: &Context, members: &Members, keys: &Keys) {
     let removed = async {
-        let client = Client::with(&members.urls(), context.options.clone())?;
+        let client = Client::with(&members.urls(), context.options.clone()).map(Client::fail_fast)?;
         client.delete_range(keys.delete_request()).await
     };
     if let Err(error) = removed.await {

@@ -124,7 +124,9 @@ async fn await_leader<'a>(members: &[&'a Member]) -> &'a Member {
 
 /// Uses `/ui/state`, which needs no login.
 async fn is_serving_leader(member: &Member) -> Option<bool> {
-    let client = Client::new(&[member.client_url()], STATE_TIMEOUT, STATE_TIMEOUT).ok()?;
+    let client = Client::new(&[member.client_url()], STATE_TIMEOUT, STATE_TIMEOUT)
+        .map(Client::fail_fast)
+        .ok()?;
     let json = client.look("/ui/state").await.ok()?.all().await.ok()?;
     let state: ClusterSnapshot = serde_json::from_slice(&json).ok()?;
     let here = state.here()?;

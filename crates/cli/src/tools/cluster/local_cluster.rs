@@ -50,7 +50,9 @@ impl LocalCluster {
     /// Transfers leadership to this member.
     pub async fn transfer_leadership(&self, name: &str) -> anyhow::Result<String> {
         let target = &self.members[self.index_of(name)?];
-        let client = |url: String| Client::new(&[url], Duration::from_secs(1), LEADER_TRANSFER_TIMEOUT);
+        let client = |url: String| {
+            Client::new(&[url], Duration::from_secs(1), LEADER_TRANSFER_TIMEOUT).map(Client::fail_fast)
+        };
         let status = client(target.client_url())?.status().await?;
         let id = |header: Option<pontoon_proto::pb::etcdserverpb::ResponseHeader>| {
             header.map_or(0, |it| it.member_id)

@@ -133,7 +133,10 @@ async fn supervise(
         }
     }
     if let Err(failed) = output::write(announce::welcome(cluster, dir).as_bytes()) {
-        anyhow::ensure!(failed.code == 0, failed.message);
+        anyhow::ensure!(
+            failed.exit == crate::terminal::error::Exit::Success,
+            failed.message
+        );
         // The reader has closed the pipe.
         return Ok(());
     }
@@ -187,7 +190,7 @@ async fn wait_ready(members: &[Member]) {
 
 async fn is_serving(endpoint: &str) -> bool {
     let second = Duration::from_secs(1);
-    let Ok(client) = Client::new(&[endpoint.to_string()], second, second) else {
+    let Ok(client) = Client::new(&[endpoint.to_string()], second, second).map(Client::fail_fast) else {
         return false;
     };
     client

@@ -18,7 +18,7 @@ use pontoon_proto::status::health::{Check, Finding, Verdict};
 use self::cluster_view::ClusterView;
 use self::report::Findings;
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 
 const LONG_ABOUT: &str = "\
 Check this machine and the cluster for problems, and suggest fixes.
@@ -76,7 +76,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     let findings = Findings(findings);
     context.print(findings.lines().into_bytes(), &findings)?;
     Ok(match findings.worst() {
-        Verdict::Fail => ExitCode::from(exit::ERROR),
+        Verdict::Fail => ExitCode::from(Exit::Error),
         _ => ExitCode::SUCCESS,
     })
 }

@@ -20,7 +20,7 @@ use pontoon_proto::status::cluster::{ClusterSnapshot, Leadership};
 use serde_json::{Value, json};
 
 use super::journal::JournalEvent;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 
 /// The newest known version of the format.
 const FORMAT: u64 = 1;
@@ -41,7 +41,7 @@ impl IncidentWriter {
     pub fn create(path: &str) -> Result<Self, CommandError> {
         let file = File::create(path);
         let file =
-            file.map_err(|error| CommandError::new(exit::IO, format!("cannot write {path}: {error}")))?;
+            file.map_err(|error| CommandError::new(Exit::Io, format!("cannot write {path}: {error}")))?;
         Ok(IncidentWriter {
             path: path.to_string(),
             file,
@@ -86,7 +86,7 @@ impl IncidentWriter {
     fn write_line(&mut self, line: &str) -> Result<(), CommandError> {
         let path = &self.path;
         let written = writeln!(self.file, "{line}");
-        written.map_err(|error| CommandError::new(exit::IO, format!("cannot write {path}: {error}")))
+        written.map_err(|error| CommandError::new(Exit::Io, format!("cannot write {path}: {error}")))
     }
 }
 
@@ -100,7 +100,7 @@ pub struct Incident {
 }
 
 pub fn read(path: &str) -> Result<Incident, CommandError> {
-    let cannot = |error: std::io::Error| CommandError::new(exit::IO, format!("cannot read {path}: {error}"));
+    let cannot = |error: std::io::Error| CommandError::new(Exit::Io, format!("cannot read {path}: {error}"));
     let mut text = Vec::new();
     let file = File::open(path).map_err(cannot)?;
     file.take(MAX_FILE_BYTES + 1)

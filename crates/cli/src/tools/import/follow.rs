@@ -11,8 +11,9 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::migration::{Migration, REPORT_INTERVAL, all_keys};
 use super::revision::current_revision;
 use super::writer::Writer;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::output;
+use crate::terminal::program::Program;
 use crate::tools::replication::changes_by_revision;
 use crate::tools::replication::read_ahead::{Backlog, read_ahead, revision_of};
 
@@ -144,7 +145,7 @@ impl Progress {
 fn exit_at_next_interrupt() {
     tokio::spawn(async {
         if tokio::signal::ctrl_c().await.is_ok() {
-            std::process::exit(i32::from(exit::INTERRUPTED));
+            std::process::exit(Exit::Interrupted.code(Program::current()).into());
         }
     });
 }

@@ -128,8 +128,8 @@ impl Migration {
             Some(list) => split_endpoints(list),
         };
         Ok(Migration {
-            source: Client::with(&split_endpoints(&args.from), source)?,
-            target: Client::with(&target, context.options.clone())?,
+            source: Client::with(&split_endpoints(&args.from), source).map(Client::fail_fast)?,
+            target: Client::with(&target, context.options.clone()).map(Client::fail_fast)?,
             leases: LeaseMirror::default(),
             max_ops: args.txn_limit.max_ops(),
             written: AtomicU64::new(0),

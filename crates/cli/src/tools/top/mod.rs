@@ -28,7 +28,7 @@ use self::screen::View;
 use super::cluster::control_client::ControlClient;
 use super::events::journal::{Journal, JournalEvent, headline};
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::OutputFormat;
 
 /// Switches to another member if the stream is silent for this long.
@@ -80,7 +80,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     // The first connection must succeed. Later ones are retried until they do.
     let stream = context.client.look("/ui/events").await?;
     let (_raw_terminal, mut pressed) =
-        RawTerminal::start().map_err(|error| CommandError::new(exit::IO, error.to_string()))?;
+        RawTerminal::start().map_err(|error| CommandError::new(Exit::Io, error.to_string()))?;
     let mut top = Top {
         context,
         client: context.client.clone(),
@@ -231,7 +231,7 @@ impl Top<'_> {
             .draw(&self.events, self.control.is_some(), width, height);
         let mut out = std::io::stdout().lock();
         let drawn = out.write_all(screen.as_bytes()).and_then(|()| out.flush());
-        drawn.map_err(|error| CommandError::new(exit::IO, format!("cannot write: {error}")))
+        drawn.map_err(|error| CommandError::new(Exit::Io, format!("cannot write: {error}")))
     }
 }
 

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use super::plan::{Scope, Target};
 use super::policy::Leases;
 use crate::commands::history::Keys;
-use crate::terminal::context::GlobalOptions;
+use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::shown::needs_escape;
 
 pub struct CommandLines {

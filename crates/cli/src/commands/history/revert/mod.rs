@@ -32,8 +32,9 @@ use self::writer::{Failure, Limit, Writer};
 use super::filter::parse_author;
 use super::{HIDDEN_AUTHORS, Keys, Record, count_keys, resolve};
 use crate::commands::LocalData;
-use crate::terminal::context::{Context, GlobalOptions};
-use crate::terminal::error::{CommandError, exit};
+use crate::terminal::context::Context;
+use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::output;
 use crate::terminal::time::Time;
 
@@ -152,7 +153,7 @@ pub async fn run(
     print_lease_advice(&totals, plan.short_lease.as_ref());
     // Scripts rely on the exit code 0 of a revert that has neither option.
     let must_restore = args.yes && (args.author.is_some() || args.regrant_leases.is_some());
-    let nothing_restored = ExitCode::from(if must_restore { exit::ERROR } else { 0 });
+    let nothing_restored = ExitCode::from(if must_restore { Exit::Error } else { Exit::Success });
     if totals.writes() == 0 && totals.skip > 0 {
         let skipped = count_keys(totals.skip);
         output::error_line(format!(
@@ -248,8 +249,8 @@ fn print_lease_advice(totals: &Totals, short_lease: Option<&ShortLease>) {
 
 /// A closed pipe normally counts as success, but here it would hide that the plan was not applied.
 fn print_error(error: CommandError, message: &str) -> CommandError {
-    match error.code {
-        0 => CommandError::new(exit::IO, message),
+    match error.exit {
+        Exit::Success => CommandError::new(Exit::Io, message),
         _ => error,
     }
 }
