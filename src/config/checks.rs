@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -11,6 +10,7 @@ use pontoon_proto::input::ClusterSelector;
 use pontoon_transport::dns::parse_servers;
 use pontoon_transport::tls::protocol::is_weak;
 
+use super::data_dir::Contents;
 use super::server_config::{
     ArchiveSource, Config, Connections, Discovery, HttpOptions, OnDivergence, Retention,
 };
@@ -40,7 +40,7 @@ impl Values {
         let listen_peer_urls = self.list("listen-peer-urls");
         let initial_advertise_peer_urls = self.urls_or("initial-advertise-peer-urls", &listen_peer_urls);
         let config = Config {
-            data_dir: self.data_dir(&name),
+            data_dir: self.data_dir.clone(),
             wal_dir: self.optional("wal-dir"),
             advertise_client_urls,
             initial_cluster: self.initial_cluster(&name, &initial_advertise_peer_urls)?,
@@ -141,7 +141,7 @@ impl Values {
         // As in etcd, the list no longer applies once a member has data. It is often out of date by then.
         if let Some(problem) = self
             .missing_from_initial_cluster()
-            .filter(|_| !has_member(&config.data_dir))
+            .filter(|_| Contents::of(&config.data_dir) == Contents::Nothing)
         {
             bail!(problem);
         }
@@ -188,6 +188,11 @@ impl Values {
             ));
         }
         warnings.extend(self.missing_from_initial_cluster());
+        warnings.extend(
+            [tls::CLIENTS, tls::PEERS]
+                .iter()
+                .filter_map(|names| self.unused_tls(names)),
+        );
         warnings.extend(self.overridden.clone());
         warnings
     }
@@ -250,23 +255,6 @@ impl Values {
             discard: cluster("restore-discard")?.map(|selector| selector.id),
             instance_credentials: self.boolean("restore-instance-credentials"),
         }))
-    }
-
-    pub(super) fn data_dir(&self, name: &str) -> PathBuf {
-        match self.get("data-dir") {
-            "" => {
-                // If etcd ran here without this setting, use its default directory so that its data is not
-                // ignored.
-                let [ours, etcd_dir] =
-                    ["pontoon", "etcd"].map(|ending| PathBuf::from(format!("{name}.{ending}")));
-                if !ours.exists() && etcd_dir.exists() {
-                    etcd_dir
-                } else {
-                    ours
-                }
-            }
-            dir => PathBuf::from(dir),
-        }
     }
 
     fn connections(&self) -> anyhow::Result<Connections> {
@@ -390,22 +378,16 @@ impl Values {
     }
 }
 
-/// Whether this data directory holds an etcd or Pontoon member.
-pub(super) fn has_member(data_dir: &Path) -> bool {
-    ["member", "member.toml"]
-        .iter()
-        .any(|name| data_dir.join(name).exists())
-}
-
 /// Reads `--initial-cluster`.
 pub fn parse_initial_cluster(text: &str) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
     let mut members: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for member in text.split(',') {
+    for member in kind::items(text) {
         let context = || format!("{member:?} is not of the form name=url");
         let (name, url) = member.split_once('=').with_context(context)?;
         let url = kind::url(url).with_context(context)?;
         members.entry(name.trim().to_string()).or_default().push(url);
     }
+    ensure!(!members.is_empty(), "expected name=url");
     Ok(members)
 }
 

@@ -8,15 +8,17 @@
 //! 3. the file of `--config-file` (TOML, YAML or JSON);
 //! 4. the default.
 //!
-//! In etcd, a configuration file disables flags and environment variables. Here it does not, so a container
-//! can set a member's name while all members share one file. The source of each value is kept for
-//! `--print-config` and for error messages.
+//! In etcd, a configuration file disables flags and environment variables. Here it does that only in etcd's
+//! [`Dialect`], so a container can set a member's name while all members share one file. The source of each value
+//! is kept for `--print-config` and for error messages.
 //!
 //! [`settings`] holds the table, [`file`](mod@file) reads the configuration file, [`sources`] collects the
-//! values, and [`kind`] parses them by type. [`checks`], [`tls`], [`kubernetes`], [`logging`] and [`traces`]
+//! values, [`data_dir`] chooses among directories, and [`kind`] parses the values by type.
+//! [`checks`], [`tls`], [`kubernetes`], [`logging`] and [`traces`]
 //! validate them, and [`server_config`] holds the result.
 
 mod checks;
+mod data_dir;
 mod etcd_version;
 mod feature_gates;
 mod file;
@@ -42,5 +44,5 @@ pub use self::server_config::{
     ArchiveSource, Config, Connections, Discovery, HttpOptions, OnDivergence, Retention, Tls,
 };
 pub use self::settings::{SETTINGS, Setting, Support, arguments, spellings};
-pub use self::sources::{Values, unknown_variables};
+pub use self::sources::{Dialect, Values, unknown_variables};
 pub use self::traces::Tracing;

@@ -95,7 +95,7 @@ pub const SETTINGS: &[Setting] = &[
         "data-dir",
         Text,
         "",
-        "Directory for all data of this member [default: NAME.pontoon, or NAME.etcd if only that exists]",
+        "Directory for all data of this member [default: NAME.pontoon; NAME.etcd if only that is in use, or under the name etcd]",
     ),
     served(
         "wal-dir",
@@ -845,6 +845,39 @@ const FORMERLY_EXPERIMENTAL: &[&str] = &[
     "warning-unary-request-duration",
     "watch-progress-notify-interval",
 ];
+
+/// The settings that etcd does not have, besides those for restores.
+const PONTOONS_OWN: &[&str] = &[
+    "auto-compaction-interval",
+    "auto-recover-space",
+    "bulk-read-cpu-percent",
+    "cache-bytes",
+    "discovery-nameserver",
+    "disk-reserve-bytes",
+    "enable-web-page",
+    "founding-wait",
+    "join",
+    "leader-priority",
+    "lease-checkpoint-interval",
+    "max-in-flight",
+    "max-read-replicas",
+    "memory-limit",
+    "on-divergence",
+    "read-replica",
+    "read-replica-statefulset",
+    "recover",
+    "reported-etcd-version",
+    "root-password-file",
+    "scrub-bytes-per-second",
+    "service-account-dir",
+    "statefulset",
+    "termination-grace-period",
+    "volume-claim-template",
+];
+
+pub(super) fn is_pontoons_own(name: &str) -> bool {
+    PONTOONS_OWN.contains(&name) || name.starts_with("restore-")
+}
 
 /// The names of a setting, starting with the canonical one.
 pub fn spellings(name: &str) -> impl Iterator<Item = String> {

@@ -2,23 +2,34 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::ArgMatches;
 
-use super::checks::has_member;
+use super::data_dir::{self, Reading};
 use super::file;
 use super::kind::{Kind, Value};
-use super::settings::{PREFIXES, SETTINGS, Setting, Support, find, name_of_variable, spellings, suggestion};
+use super::settings::{
+    PREFIXES, SETTINGS, Setting, Support, find, is_pontoons_own, name_of_variable, spellings, suggestion,
+};
 
-/// The data directory of a container image, which every other source overrides.
-const DEFAULT_DATA_DIR: &str = "PONTOON_DEFAULT_DATA_DIR";
+/// The value of `--initial-cluster` that etcd treats as unset, whatever the member's name.
+const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
+
+/// The rules for reading settings, which depend on the name that the binary was invoked under.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    Pontoon,
+    /// A file in etcd's format disables etcd's flags and variables. Unknown keys in it, and TLS settings that
+    /// restrict nothing, are only warnings.
+    Etcd,
+}
 
 /// Where a value came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Origin {
+pub(super) enum Origin {
     Flag,
     Env(String),
     File(String),
@@ -93,6 +104,8 @@ fn label(name: &str, text: &str, origin: &Origin) -> String {
 pub struct Values {
     entries: BTreeMap<&'static str, Entry>,
     pub(super) parse_time: ParseTime,
+    pub(super) dialect: Dialect,
+    pub(super) data_dir: PathBuf,
     /// Warnings about values that were given but are not used.
     pub(super) overridden: Vec<String>,
 }
@@ -110,6 +123,7 @@ impl Values {
         matches: &ArgMatches,
         environment: Environment<'_>,
         parse_time: ParseTime,
+        dialect: Dialect,
     ) -> anyhow::Result<Values> {
         let file = matches
             .get_one::<String>("config-file")
@@ -117,54 +131,63 @@ impl Values {
             .cloned()
             .or_else(|| from_environment("config-file", environment).map(|(path, _)| path));
         let file = match file {
-            Some(path) => file::read(Path::new(&path))?,
-            None => file::FileValues::new(),
+            Some(path) => file::read(Path::new(&path), dialect)?,
+            None => file::Contents::default(),
         };
-        let mut values = Values::parse(parse_time, |setting| {
-            let flag = matches
-                .get_one::<String>(setting.name)
-                .map(|value| (value.clone(), Origin::Flag));
-            let from_file = || {
-                let (value, location) = file.get(setting.name)?;
-                Some((value.clone(), Origin::File(location.clone())))
-            };
-            flag.or_else(|| from_environment(setting.name, environment))
-                .or_else(from_file)
-        })?;
+        let sources = Sources {
+            matches,
+            environment,
+            file: &file,
+            dialect,
+        };
+        let mut values = Values::parse(parse_time, |setting| sources.effective(setting.name))?;
+        values.dialect = dialect;
         let names = SETTINGS.iter().map(|setting| setting.name).chain(["config-file"]);
         values.overridden = names.filter_map(|name| disagreement(name, environment)).collect();
-        if let Some(dir) = environment(DEFAULT_DATA_DIR).filter(|dir| !dir.is_empty()) {
-            values.use_default_data_dir(dir);
-        }
+        values.overridden.extend(sources.disabled_by_file());
+        values.overridden.extend(file.warnings.clone());
+        values.choose_data_dir(&sources)?;
         Ok(values)
     }
 
-    /// Images up to 0.3.0 ignored `ETCD_DATA_DIR` and the file, so their containers have their data in `dir`.
-    fn use_default_data_dir(&mut self, dir: String) {
-        let Entry { text, origin, .. } = &self.entries["data-dir"];
-        match origin {
-            // The Dockerfile of 0.3.0 had no default, so the data may be in the working directory.
-            Origin::Default
-                if has_member(&self.data_dir(self.get("name"))) && !has_member(Path::new(&dir)) =>
-            {
-                return;
-            }
-            Origin::Default => {}
-            Origin::Flag => return,
-            Origin::Env(name) if name == "PONTOON_DATA_DIR" => return,
-            _ if Path::new(text) == Path::new(&dir) || !has_member(Path::new(&dir)) => return,
-            _ => self.overridden.push(format!(
-                "{} is ignored, because this container already has data in {dir}: check which directory has \
-                 the right data, and select it with PONTOON_DATA_DIR",
-                self.label("data-dir")
-            )),
-        }
-        let entry = Entry {
-            value: Some(Value::Text(dir.clone())),
-            text: dir,
-            origin: Origin::Env(DEFAULT_DATA_DIR.to_string()),
+    fn choose_data_dir(&mut self, sources: &Sources<'_>) -> anyhow::Result<()> {
+        let is_given = |(dir, _): &(String, Origin)| !dir.trim().is_empty();
+        let mut all = sources.all("data-dir");
+        let released_dir = all.first().cloned().filter(is_given);
+        all.retain(is_given);
+        let effective_dir = sources.effective("data-dir").filter(is_given);
+        let names = sources.all("name");
+        let in_file = |(_, origin): &&(String, Origin)| matches!(origin, Origin::File(_));
+        let settings = data_dir::Settings {
+            dialect: self.dialect,
+            effective: Reading {
+                name: self.get("name"),
+                dir: effective_dir.as_ref(),
+            },
+            released: Reading {
+                name: names.first().map_or("default", |(name, _)| name),
+                dir: released_dir.as_ref(),
+            },
+            etcds: sources.file.is_in_etcds_format.then(|| Reading {
+                name: names.iter().find(in_file).map_or("default", |(name, _)| name),
+                dir: all.iter().find(in_file),
+            }),
+            all: &all,
+            may_bootstrap: self.list("join").is_empty() && self.get("initial-cluster-state") != "existing",
         };
-        self.entries.insert("data-dir", entry);
+        let (chosen, warning) = data_dir::choose(&settings, sources.environment)?;
+        let text = chosen.path.display().to_string();
+        let entry = Entry {
+            value: Some(Value::Text(text.clone())),
+            text,
+            origin: chosen.origin,
+        };
+        if entry.origin != Origin::Default || effective_dir.is_some() {
+            self.entries.insert("data-dir", entry);
+        }
+        self.data_dir = chosen.path;
+        self.overridden.extend(warning);
+        Ok(())
     }
 
     fn parse(
@@ -182,6 +205,8 @@ impl Values {
         Ok(Values {
             entries,
             parse_time,
+            dialect: Dialect::Pontoon,
+            data_dir: PathBuf::new(),
             overridden: Vec::new(),
         })
     }
@@ -255,6 +280,56 @@ impl fmt::Display for Values {
     }
 }
 
+struct Sources<'a> {
+    matches: &'a ArgMatches,
+    environment: Environment<'a>,
+    file: &'a file::Contents,
+    dialect: Dialect,
+}
+
+impl Sources<'_> {
+    /// Every value of a setting, in order of precedence.
+    fn all(&self, name: &str) -> Vec<(String, Origin)> {
+        let flag = self
+            .matches
+            .get_one::<String>(name)
+            .map(|value| (value.clone(), Origin::Flag));
+        let variables =
+            variables(name, self.environment).map(|(variable, value)| (value, Origin::Env(variable)));
+        let file = self.file.values.get(name);
+        let file = file.map(|(value, location)| (value.clone(), Origin::File(location.clone())));
+        flag.into_iter().chain(variables).chain(file).collect()
+    }
+
+    fn effective(&self, name: &str) -> Option<(String, Origin)> {
+        let mut all = self.all(name).into_iter();
+        let given = all.find(|(_, origin)| !self.is_disabled(name, origin))?;
+        let is_unset =
+            self.dialect == Dialect::Etcd && name == "initial-cluster" && given.0 == DEFAULT_CLUSTER;
+        (!is_unset).then_some(given)
+    }
+
+    fn is_disabled(&self, name: &str, origin: &Origin) -> bool {
+        let is_etcds = match origin {
+            Origin::Flag => true,
+            Origin::Env(variable) => variable.starts_with("ETCD_"),
+            Origin::File(_) | Origin::Default => false,
+        };
+        is_etcds && self.dialect == Dialect::Etcd && self.file.is_in_etcds_format && !is_pontoons_own(name)
+    }
+
+    fn disabled_by_file(&self) -> impl Iterator<Item = String> {
+        SETTINGS.iter().flat_map(move |Setting { name, .. }| {
+            let origins = self.all(name).into_iter().map(|(_, origin)| origin);
+            origins
+                .filter(move |origin| self.is_disabled(name, origin))
+                .map(move |origin| {
+                    format!("--{name} ({origin}) is ignored: as in etcd, the configuration file replaces it")
+                })
+        })
+    }
+}
+
 fn from_environment(name: &str, environment: Environment<'_>) -> Option<(String, Origin)> {
     let (variable, value) = variables(name, environment).next()?;
     Some((value, Origin::Env(variable)))
@@ -287,7 +362,7 @@ pub fn unknown_variables(variables: impl Iterator<Item = String>) -> Vec<String>
     let unknown = |variable: String| {
         let name = name_of_variable(&variable)?;
         let is_known = name == "config-file"
-            || variable == DEFAULT_DATA_DIR
+            || [data_dir::DEFAULT_VARIABLE, data_dir::FORMER_VARIABLE].contains(&variable.as_str())
             || find(&name).is_some()
             || is_set_by_platform(&name);
         (!is_known).then(|| {

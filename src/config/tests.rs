@@ -16,7 +16,12 @@ pub fn gather(arguments_given: &[&str], environment: &[(&str, &str)]) -> anyhow:
             .find(|(key, _)| *key == name)
             .map(|(_, value)| value.to_string())
     };
-    Values::gather(&matches, &get, |_| Err("expected RFC 3339".to_string()))
+    Values::gather(
+        &matches,
+        &get,
+        |_| Err("expected RFC 3339".to_string()),
+        Dialect::Pontoon,
+    )
 }
 
 pub fn refusal(arguments_given: &[&str]) -> String {

@@ -3,6 +3,7 @@
 //!
 //! The URLs determine whether a port is encrypted. A TLS setting that would have no effect is an error,
 //! because an operator who sets a CA, a revocation list or allowed names expects access to be restricted.
+//! Under the name etcd, a certificate that restricts nothing is only a warning.
 
 use std::path::PathBuf;
 
@@ -11,7 +12,7 @@ use pontoon_transport::address;
 use pontoon_transport::tls::{Admission, Files, Options, Protocol};
 
 use super::server_config::Tls;
-use super::sources::Values;
+use super::sources::{Dialect, Values};
 
 /// The names of the TLS settings of one port.
 pub(super) struct TlsSettings {
@@ -74,12 +75,11 @@ impl Values {
         let auto = names.of("auto-tls");
         let is_auto_tls = self.boolean(&auto);
         let is_served = self.is_encrypted(names.listen);
-        let uses_discovery = names.discovery.is_some_and(|name| self.is_given(name));
-        if !is_served && !uses_discovery && !self.is_encrypted(names.dial) {
-            if is_auto_tls || [&cert, &key, &ca].iter().any(|name| self.is_given(name)) {
-                bail!("--{cert}: certificates are configured, but no listen URL uses https://");
-            }
-            return Ok(Tls::Off);
+        if !self.uses_tls(names) {
+            return match self.unused_tls(names) {
+                Some(problem) if self.dialect == Dialect::Pontoon => bail!(problem),
+                _ => Ok(Tls::Off),
+            };
         }
         match (self.is_given(&cert), self.is_given(&key), is_auto_tls) {
             (true, true, _) => Ok(Tls::On(options)),
@@ -93,6 +93,20 @@ impl Values {
             (false, false, false) if !is_served => Ok(Tls::On(options)),
             _ => bail!("an https:// URL needs --{cert} and --{key}, or --{auto}"),
         }
+    }
+
+    fn uses_tls(&self, names: &TlsSettings) -> bool {
+        let uses_discovery = names.discovery.is_some_and(|name| self.is_given(name));
+        uses_discovery || self.is_encrypted(names.listen) || self.is_encrypted(names.dial)
+    }
+
+    /// Describes the problem if a port has certificates, but no TLS.
+    pub(super) fn unused_tls(&self, names: &TlsSettings) -> Option<String> {
+        let files = ["cert-file", "key-file", "trusted-ca-file"].map(|name| names.of(name));
+        let auto = Some(names.of("auto-tls")).filter(|auto| self.boolean(auto));
+        let given = files.into_iter().find(|name| self.is_given(name)).or(auto)?;
+        let problem = format!("--{given}: certificates are configured, but no listen URL uses https://");
+        (!self.uses_tls(names)).then_some(problem)
     }
 
     fn tls_options(&self, names: &TlsSettings) -> anyhow::Result<Options> {

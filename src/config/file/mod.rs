@@ -13,8 +13,8 @@
 //!   cert-file: n1.pem                # --peer-cert-file
 //! ```
 //!
-//! A key without a value is treated as unset. Unknown keys are errors, whereas etcd ignores them. Each value
-//! keeps its line number for error messages.
+//! A key without a value is treated as unset. Unknown and repeated keys are errors, except in etcd's
+//! [`Dialect`]. Each value keeps its line number for error messages.
 //!
 //! Files: [`tree`] and [`variables`] parse the formats into one tree. [`json`] converts JSON's escapes.
 
@@ -27,12 +27,13 @@ mod variables;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use pontoon_proto::input::decode_text;
 
 use self::tree::{Entry, Node};
 use super::kind::Kind;
 use super::settings::{find, suggestion};
+use super::sources::Dialect;
 
 /// The format of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,11 +90,16 @@ const SECTIONS: &[Section] = &[
     },
 ];
 
-/// Settings by name, each with its value as text, and its file and line.
-pub type FileValues = BTreeMap<&'static str, (String, String)>;
+#[derive(Debug, Default)]
+pub struct Contents {
+    /// Settings by name, each with its value as text, and its file and line.
+    pub values: BTreeMap<&'static str, (String, String)>,
+    pub is_in_etcds_format: bool,
+    pub warnings: Vec<String>,
+}
 
 /// Reads a file.
-pub fn read(path: &Path) -> anyhow::Result<FileValues> {
+pub fn read(path: &Path, dialect: Dialect) -> anyhow::Result<Contents> {
     let context = || format!("--config-file {}", path.display());
     let bytes = std::fs::read(path).with_context(context)?;
     let text = decode_text(&bytes).with_context(context)?;
@@ -101,7 +107,11 @@ pub fn read(path: &Path) -> anyhow::Result<FileValues> {
     let mut file = File {
         path,
         form,
-        found: FileValues::new(),
+        is_lenient: dialect == Dialect::Etcd && form == Form::Yaml,
+        found: Contents {
+            is_in_etcds_format: form == Form::Yaml,
+            ..Contents::default()
+        },
     };
     for entry in entries {
         file.add_entry(entry)?;
@@ -130,11 +140,17 @@ fn parse(path: &Path, text: &str) -> anyhow::Result<(Form, Vec<Entry>)> {
 struct File<'a> {
     path: &'a Path,
     form: Form,
-    found: FileValues,
+    /// Whether the keys that etcd passes over are only warnings.
+    is_lenient: bool,
+    found: Contents,
 }
 
 impl File<'_> {
-    fn add_entry(&mut self, entry: Entry) -> anyhow::Result<()> {
+    fn add_entry(&mut self, mut entry: Entry) -> anyhow::Result<()> {
+        if self.is_lenient {
+            // Go's decoder ignores the case of keys.
+            entry.key.make_ascii_lowercase();
+        }
         let section = SECTIONS.iter().find(|section| section.name == entry.key);
         match (section, entry.node) {
             (Some(section), Node::Section(entries)) => self.add_section(section, entries),
@@ -158,6 +174,8 @@ impl File<'_> {
                 .find(|(name_in_section, _)| *name_in_section == key);
             let name = match other {
                 Some((_, name)) => name.to_string(),
+                // Widely copied files use the name of the flag.
+                None if key.starts_with(section.prefix) => key.clone(),
                 None => format!("{}{key}", section.prefix),
             };
             self.set(&name, &format!("{}: {key}", section.name), line, &node)?;
@@ -169,7 +187,7 @@ impl File<'_> {
     fn set(&mut self, name: &str, key: &str, line: usize, node: &Node) -> anyhow::Result<()> {
         let location = self.location(line);
         let Some(setting) = find(name) else {
-            bail!("{location}: unknown setting {key:?}{}", suggestion(name));
+            return self.pass_over(format!("{location}: unknown setting {key:?}{}", suggestion(name)));
         };
         if matches!(node, Node::List(_)) && !setting.kind.accepts_list() {
             bail!("{location}: {key:?}: expected a single value, not a list");
@@ -180,10 +198,16 @@ impl File<'_> {
         if matches!(node, Node::Nothing) {
             return Ok(());
         }
-        match self.found.insert(setting.name, (value, location.clone())) {
+        match self.found.values.insert(setting.name, (value, location.clone())) {
             None => Ok(()),
-            Some((_, earlier)) => bail!("{location}: {key:?} is already set at {earlier}"),
+            Some((_, earlier)) => self.pass_over(format!("{location}: {key:?} is already set at {earlier}")),
         }
+    }
+
+    fn pass_over(&mut self, problem: String) -> anyhow::Result<()> {
+        ensure!(self.is_lenient, problem);
+        self.found.warnings.push(problem);
+        Ok(())
     }
 
     fn value(&self, kind: Kind, node: &Node) -> Option<String> {
