@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use super::durable_fs::{cannot_write, create_dir_durably, ignore_missing, sync_dir};
+use super::durable_fs::{cannot_write, create_dir_durably, ignore_missing, rename_dir, sync_dir};
 use super::member_file::{COPY, MemberFile, parse_id};
 use super::own_files::{self, OWN_DIR};
 use super::{DataDir, Recovery};
@@ -85,7 +85,7 @@ fn next_path(root: &Path, members: &[OldMember]) -> PathBuf {
 fn rename_aside(own: &Path, aside: &Path) -> io::Result<()> {
     // An interrupted deletion may have left a directory without a member.
     ignore_missing(std::fs::remove_dir_all(aside))?;
-    std::fs::rename(own, aside)
+    rename_dir(own, aside)
 }
 
 /// Moves a member that Pontoon 0.1.0 created.
@@ -94,7 +94,7 @@ fn move_top_level(root: &Path, aside: &Path) -> io::Result<()> {
     create_dir_durably(aside)?;
     // `member.toml` moves last, so that the next start completes an interrupted move.
     for name in ["wal", "snapshots", "state", "running", COPY, "member.toml"] {
-        ignore_missing(std::fs::rename(root.join(name), aside.join(name)))?;
+        ignore_missing(rename_dir(&root.join(name), &aside.join(name)))?;
         sync_dir(aside)?;
         sync_dir(root)?;
     }
@@ -116,7 +116,7 @@ pub(super) fn finish_recovery(root: &Path) -> anyhow::Result<()> {
             own_files::discard(&own)?;
             std::fs::remove_dir_all(&own)?;
         }
-        std::fs::rename(&old.path, &own)?;
+        rename_dir(&old.path, &own)?;
         sync_dir(&root.join("member"))
     };
     replace().with_context(|| cannot_write(root))

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Context;
 use pontoon_store::storage::fs::free_bytes;
 
-use super::durable_fs::{ignore_missing, remove_dir, replace_file, sync_dir};
+use super::durable_fs::{ignore_missing, remove_dir, rename_dir, replace_file, sync_dir};
 use crate::raft::replica::Divergence;
 
 const MARKER: &str = "diverged";
@@ -50,7 +50,7 @@ pub fn set_state_aside(dir: &Path, reserve: u64) -> io::Result<()> {
     }
     remove_dir(&kept)?;
     if free_bytes(dir)? >= 2 * size(&state)? + reserve {
-        std::fs::rename(&state, &kept)?;
+        rename_dir(&state, &kept)?;
         tracing::warn!(dir = %kept.display(), "kept the diverged state for diagnosis");
     } else {
         remove_dir(&state)?;

@@ -71,6 +71,36 @@ pub(super) fn remove_dir(path: &Path) -> io::Result<()> {
     sync_dir(path)
 }
 
+/// Renames a directory. overlayfs cannot do that for one in an image layer, so its files are linked into a new
+/// directory instead. The old one is removed only when the new one is complete and durable.
+pub(super) fn rename_dir(from: &Path, to: &Path) -> io::Result<()> {
+    match std::fs::rename(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
+        result => return result,
+    }
+    let partial = to.with_file_name("moving");
+    ignore_missing(std::fs::remove_dir_all(&partial))?;
+    link_all(from, &partial)?;
+    std::fs::rename(&partial, to)?;
+    sync_dir(to.parent().unwrap_or(to))?;
+    std::fs::remove_dir_all(from)
+}
+
+fn link_all(from: &Path, to: &Path) -> io::Result<()> {
+    create_private_dir(to)?;
+    for entry in std::fs::read_dir(from)? {
+        let entry = entry?;
+        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        if entry.file_type()?.is_dir() {
+            link_all(&source, &target)?;
+        } else if std::fs::hard_link(&source, &target).is_err() {
+            std::fs::copy(&source, &target)?;
+            File::open(&target)?.sync_all()?;
+        }
+    }
+    sync_dir(to)
+}
+
 /// Ignores a "not found" error from a removal.
 pub(super) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     match result {

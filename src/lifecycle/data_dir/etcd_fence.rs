@@ -16,7 +16,7 @@ use std::sync::Mutex;
 use pontoon_archive::backup::etcd_wal;
 use pontoon_proto::poison::IgnorePoison;
 
-use super::durable_fs::{ignore_missing, sync_dir};
+use super::durable_fs::{ignore_missing, rename_dir, sync_dir};
 
 // Relative to `--data-dir`.
 pub(super) const SNAP_DIR: &str = "member/snap";
@@ -78,7 +78,7 @@ pub(super) fn raise(root: &Path) -> io::Result<()> {
     if has_etcd_data(root) {
         // A copy from an earlier takeover is older than the data that replaces it.
         ignore_missing(std::fs::remove_dir_all(&kept))?;
-        std::fs::rename(&snap, &kept)?;
+        rename_dir(&snap, &kept)?;
         tracing::info!(kept = %kept.display(), "moved etcd's database aside; etcd can no longer start on --data-dir");
     } else {
         ignore_missing(std::fs::remove_dir(&snap))?;

@@ -60,7 +60,7 @@ fn convert(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -> anyho
     let database = Backup::open(&file, true).with_context(|| file.display().to_string())?;
     let wal = EtcdWal::read(wal_dir, database.consistent_index()?)?;
     wal.check_applied()?;
-    let members = etcd_members::read(&root.join(SNAP_DIR), &wal)?;
+    let members = etcd_members::read(&root.join(SNAP_DIR), &wal, &database)?;
     let Some(me) = members.get(&wal.member_id) else {
         bail!(message::not_an_etcd_member(
             wal.member_id,

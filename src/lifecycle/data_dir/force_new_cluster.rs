@@ -21,7 +21,7 @@ use pontoon_store::storage::fs::{Fs, ReadOnlyFs, RealFs};
 use pontoon_store::storage::{DiskBudget, EngineDirs, Sizes, sled_trees};
 
 use super::aside::OldMember;
-use super::durable_fs::{remove_dir, sync_dir};
+use super::durable_fs::{remove_dir, rename_dir, sync_dir};
 use super::member_file::{MemberFile, parse_id};
 use super::{DataDir, Recovery, aside, diverged, history_id, running_marker};
 use crate::raft::force_new_cluster::{
@@ -194,7 +194,7 @@ fn keep_state(dir: &Path) -> std::io::Result<()> {
     let [state, kept] = ["state", "state.damaged"].map(|name| dir.join(name));
     if state.exists() {
         remove_dir(&kept)?;
-        std::fs::rename(state, kept)?;
+        rename_dir(&state, &kept)?;
     }
     sync_dir(dir)
 }

@@ -30,7 +30,9 @@ pub(super) enum Action {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct MemberJson {
+    pub id: u64,
     pub name: String,
+    pub is_learner: bool,
     #[serde(rename = "peerURLs")]
     pub peer_urls: Option<Vec<String>>,
     pub is_promote: bool,

@@ -1,8 +1,9 @@
 //! Reconstructs the membership of an etcd cluster from one member's files, as etcd does at startup: by
 //! loading the newest `.snap` file and applying the configuration changes that follow it in the WAL.
 //!
-//! The `members` bucket of the database is not used. Before etcd 3.5.20 it misses promotions and
-//! replacements, and in 3.4 it keeps the old members after a restore.
+//! etcd 3.8 writes no `.snap` files, so the `members` bucket of the database is the last resort. It is used only
+//! from 3.6 on: before 3.5.20 it misses promotions and replacements, and in 3.4 it keeps the old members after a
+//! restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,6 +17,7 @@ use serde_json::Value;
 
 use super::etcd_member_change::{Action, Change, MemberJson};
 use super::etcd_wal::{EtcdWal, Position};
+use super::{Backup, MEMBERS, META};
 
 /// A member of an etcd cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +62,7 @@ struct ConfState {
 }
 
 /// Returns the members by id, as of the end of the WAL.
-pub fn read(snap_dir: &Path, wal: &EtcdWal) -> io::Result<BTreeMap<u64, EtcdMember>> {
+pub fn read(snap_dir: &Path, wal: &EtcdWal, database: &Backup) -> io::Result<BTreeMap<u64, EtcdMember>> {
     // Like etcd, fall back to older snapshots, and finally to replaying the whole log.
     let mut problem = "no .snap file matches the WAL".to_string();
     let newest_first = wal.snapshots.iter().rev().copied().chain([Position::default()]);
@@ -78,7 +80,33 @@ pub fn read(snap_dir: &Path, wal: &EtcdWal) -> io::Result<BTreeMap<u64, EtcdMemb
             Err(error) => problem = format!("{}: {error}", file.display()),
         }
     }
-    Err(io::Error::other(message::etcd_members_unknown(problem)))
+    let Some(members) = from_database(database)? else {
+        return Err(io::Error::other(message::etcd_members_unknown(problem)));
+    };
+    let changes = wal.changes.range(database.consistent_index()? + 1..);
+    Ok(replay(members, changes.map(|(_, change)| change)))
+}
+
+/// Returns `None` for a database of etcd 3.5 or earlier, which has no storage version.
+fn from_database(database: &Backup) -> io::Result<Option<BTreeMap<u64, EtcdMember>>> {
+    let meta: Vec<_> = database.pairs(META)?.collect::<io::Result<_>>()?;
+    if !meta.iter().any(|(key, _)| key == "storageVersion") {
+        return Ok(None);
+    }
+    let member = |pair: io::Result<(Bytes, Bytes)>| {
+        let json: MemberJson = serde_json::from_slice(&pair?.1)?;
+        let member = EtcdMember {
+            name: json.name,
+            peer_urls: json.peer_urls.unwrap_or_default(),
+            is_learner: json.is_learner,
+        };
+        Ok((json.id, member))
+    };
+    database
+        .pairs(MEMBERS)?
+        .map(member)
+        .collect::<io::Result<_>>()
+        .map(Some)
 }
 
 fn parse_snapshot(bytes: Bytes) -> io::Result<BTreeMap<u64, EtcdMember>> {

@@ -235,7 +235,10 @@ impl Backup {
     }
 
     /// Iterates over a bucket's key-value pairs. A missing bucket is treated as empty.
-    fn pairs(&self, name: &str) -> io::Result<impl Iterator<Item = io::Result<(Bytes, Bytes)>> + '_> {
+    pub(super) fn pairs(
+        &self,
+        name: &str,
+    ) -> io::Result<impl Iterator<Item = io::Result<(Bytes, Bytes)>> + '_> {
         let pairs = self
             .buckets
             .get(name.as_bytes())

@@ -1,6 +1,7 @@
 //! Takeover of etcd data directories: Pontoon either serves etcd's data as one cluster, or refuses to start.
 
 mod history;
+mod later_versions;
 mod member_dir;
 mod site;
 
