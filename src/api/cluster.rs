@@ -92,7 +92,9 @@ impl Service for Api {
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         let id = request.into_inner().id;
-        let (_, members) = self.change_members(Change::Remove(RemoveMember { id })).await?;
+        let (_, mut members) = self.change_members(Change::Remove(RemoveMember { id })).await?;
+        // A member that removes itself has not applied the change.
+        members.retain(|member| member.id != id);
         let header = self.header_of_cluster();
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }

@@ -33,7 +33,11 @@ fn needs_voter(path: &str) -> bool {
 
 /// The error that a learner returns. etcd's Go client tries another endpoint only if the code matches its own
 /// release: UNAVAILABLE up to 3.5, and FAILED_PRECONDITION from 3.6.
-pub(super) fn not_supported(headers: &HeaderMap) -> Status {
+pub(super) fn not_supported(replica: &Replica, headers: &HeaderMap) -> Status {
+    if !replica.is_in_membership() {
+        // A removed member is no voter either, but the learner's error would end a Go client's watch for good.
+        return Status::unavailable(format!("{}, or removed from it", Error::NotInCluster.text()));
+    }
     let error = Error::LearnerNotSupported;
     let version = headers.get("client-api-version");
     if version.is_some_and(|version| version == "3.4" || version == "3.5") {
@@ -58,7 +62,7 @@ impl LearnerFilter {
     /// The error response, if this member is a learner and does not serve `path`.
     pub fn refusal(&self, path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
         let is_refused = needs_voter(path) && !self.replica.serves_whole_api();
-        is_refused.then(|| not_supported(headers).into_http())
+        is_refused.then(|| not_supported(&self.replica, headers).into_http())
     }
 }
 

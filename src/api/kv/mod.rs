@@ -227,7 +227,8 @@ impl Api {
 
     /// The error for a linearizable read, if this member is a learner.
     fn learner_error(&self, headers: &HeaderMap) -> Option<Status> {
-        (!self.server.replica().serves_whole_api()).then(|| learner_filter::not_supported(headers))
+        (!self.server.replica().serves_whole_api())
+            .then(|| learner_filter::not_supported(self.server.replica(), headers))
     }
 
     async fn range_as(

@@ -67,6 +67,13 @@ impl<'de> Visitor<'de> for KnownFields<'_> {
             }
             let value = match field.kind() {
                 Kind::Message(of) if !field.is_map() => object.next_value_seed(KnownFields(&of))?,
+                Kind::Bytes => match object.next_value()? {
+                    // `base64` wraps its output, and Go's decoder skips the line breaks.
+                    Value::String(text) if text.contains(['\r', '\n']) => {
+                        text.replace(['\r', '\n'], "").into()
+                    }
+                    value => value,
+                },
                 _ => object.next_value::<Value>()?,
             };
             fields.insert(name, value);

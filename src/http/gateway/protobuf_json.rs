@@ -129,6 +129,7 @@ mod tests {
     fn json_is_printed_as_etcd_prints_it() {
         let range = "etcdserverpb.RangeRequest";
         for (name, input, printed) in [
+            (range, r#"{"key":"Zm\r\n9v\n"}"#, r#"{"key":"Zm9v"}"#),
             (
                 range,
                 r#"{"key":"Zm9v","limit":"5","sortOrder":"DESCEND","sort_target":1}"#,

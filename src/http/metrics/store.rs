@@ -61,7 +61,7 @@ fn sizes(page: &mut MetricsText, server: &Server) {
     );
     page.gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "Size of all retained keys and values, across all revisions.",
+        "Estimated size of the database after a defragmentation.",
         reader.size_in_use(),
     );
     page.gauge(

@@ -32,6 +32,14 @@ impl Replica {
         membership.get_joint_config().iter().any(|set| set.contains(&me)) || is_read_replica(membership, me)
     }
 
+    /// Whether the newest membership in the log includes this member, in any role.
+    pub fn is_in_membership(&self) -> bool {
+        let metrics = self.raft().server_metrics();
+        let metrics = metrics.borrow_watched();
+        let me = self.identity().member_id();
+        metrics.membership_config.membership().get_node(&me).is_some()
+    }
+
     /// Whether this member is a read replica.
     pub fn is_read_replica(&self) -> bool {
         let metrics = self.raft().server_metrics();

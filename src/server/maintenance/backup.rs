@@ -90,7 +90,7 @@ impl Backups {
         let writer = self.writer.clone().lock_owned().await;
         // Pages are not full, and small keys are outweighed by their metadata.
         let reader = self.replica.reader();
-        let size = reader.size_in_use() / 4 * 5 + reader.key_count() as u64 * METADATA_BYTES;
+        let size = reader.logical_size() / 4 * 5 + reader.key_count() as u64 * METADATA_BYTES;
         if !self.quota_guard.has_disk_space_for(size) {
             return Err(BackupError::Disk(io::Error::new(
                 io::ErrorKind::StorageFull,

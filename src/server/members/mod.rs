@@ -102,9 +102,13 @@ impl Members {
     /// added, if any.
     pub async fn change(&self, change: RequestedChange) -> Result<u64, Error> {
         let deadline = Instant::now() + self.timeout;
+        let me = self.replica.identity().member_id();
+        let removes_self = matches!(&change, RequestedChange::Remove(remove) if remove.id == me);
         loop {
             match timeout_at(deadline, self.change_once(&change, deadline)).await {
                 Err(_) => return Err(Error::Timeout),
+                // A follower may never receive the entry that removes it.
+                Ok(Outcome::Changed(changed)) if removes_self => return Ok(changed.member_id),
                 Ok(Outcome::Changed(changed)) => return self.applied(changed, deadline).await,
                 Ok(Outcome::Error(text)) => return Err(Error::parse(&text).unwrap_or(Error::Timeout)),
                 Ok(Outcome::Unknown(why)) => {

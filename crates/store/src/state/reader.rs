@@ -242,14 +242,22 @@ impl Reader {
         self.footprint().saturating_sub(exempt.footprint)
     }
 
-    /// Total size of the keys and values of all retained versions.
+    /// An estimate of the [`size`](Self::size) after a defragmentation.
     pub fn size_in_use(&self) -> u64 {
+        let usage = self.current.load().usage();
+        // sled's files are about half as large again as their contents, even when they are new.
+        let stored = usage.live_bytes() + usage.tree / 2;
+        stored.max(self.logical_size()).min(self.size())
+    }
+
+    /// Total size of the keys and values of all retained versions.
+    pub fn logical_size(&self) -> u64 {
         self.current.load().logical_bytes().min(self.size())
     }
 
     /// Upper bounds for a snapshot: its size, and the part of it that is copied rather than hard-linked.
     pub fn snapshot_bytes(&self) -> (u64, u64) {
-        let all = self.size_in_use();
+        let all = self.logical_size();
         (
             all,
             all.min(self.size().saturating_sub(self.current.load().linkable_bytes())),

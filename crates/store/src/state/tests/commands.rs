@@ -21,7 +21,7 @@ fn garbage_collection_frees_compacted_versions() {
     }
     member.persister.save().unwrap();
     let before = (
-        member.state.reader().size_in_use(),
+        member.state.reader().logical_size(),
         member.engine.size_on_disk().unwrap(),
     );
     let compact = CompactionRequest {
@@ -38,11 +38,11 @@ fn garbage_collection_frees_compacted_versions() {
         },
     );
     while member.persister.gc_step(100).unwrap() {}
-    assert_eq!(member.state.reader().size_in_use(), before.0);
+    assert_eq!(member.state.reader().logical_size(), before.0);
     drop(view);
     while member.persister.gc_step(100).unwrap() {}
     let after = (
-        member.state.reader().size_in_use(),
+        member.state.reader().logical_size(),
         member.engine.size_on_disk().unwrap(),
     );
     assert!(
