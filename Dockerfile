@@ -47,12 +47,12 @@ RUN groupadd -g 10001 pontoon \
     && chown pontoon:pontoon /var/lib/pontoon
 COPY --from=build /out/pontoon /usr/local/bin/pontoon
 # These links support `docker exec … etcdctl …`, and Kubernetes manifests whose command is `etcd --name …`.
-RUN ln -s pontoon /usr/local/bin/etcdctl && ln -s pontoon /usr/local/bin/etcd
+RUN for name in etcd etcdctl etcdutl; do ln -s pontoon /usr/local/bin/$name; done
 USER 10001:10001
 ENV PONTOON_DEFAULT_DATA_DIR=/var/lib/pontoon
 VOLUME /var/lib/pontoon
 EXPOSE 2379 2380
 HEALTHCHECK --interval=2s --timeout=3s --start-period=5s --retries=10 CMD ["pontoon", "health"]
-# The command is a subcommand of `pontoon`, or starts with `etcd` or `etcdctl`, as for etcd's image.
+# The command is a subcommand of `pontoon`, or starts with `etcd`, `etcdctl` or `etcdutl`, as for etcd's image.
 ENTRYPOINT ["pontoon"]
 CMD ["serve"]

@@ -41,7 +41,7 @@ lint-docs:
 
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:
-    shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-readme-compose,run-suite,setup,test-programs}.sh \
+    shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-image-swap,check-readme-compose,run-suite,setup,test-programs}.sh \
         tests/kubernetes/forward-api-server
     actionlint
     ruff check bench/{count,large} bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
@@ -60,7 +60,7 @@ audit:
 test filter="":
     cargo test {{ filter }}
 
-# Run the further tests of the gate, which also need only the Rust toolchain
+# Run the further tests of the gate, after `just setup gate`
 test-gate: build
     scripts/run-suite.sh --gate
 

@@ -75,6 +75,7 @@ refusal=$(docker exec -e AWS_ACCESS_KEY_ID=test -e AWS_SECRET_ACCESS_KEY=test -e
 [[ $refusal == *"Connection refused"* ]] || { echo "$refusal" && exit 1; }
 echo "the image serves as nobody: $(docker image inspect -f '{{.Size}}' "pontoon:$version" | awk '{printf "%.1f MB", $1 / 1e6}')"
 scripts/check-etcd-commands.sh "pontoon:$version" "pontoon/etcd:$version"
+scripts/check-image-swap.sh "pontoon/etcd:$version"
 
 # As `kubeadm init` makes them, readable by root alone.
 certificates=$(mktemp -d)

@@ -178,10 +178,10 @@ def entry(name: str, kind: bytes, mode: int, owner: int = 0, link: str = "") -> 
 
 
 def image_layer(binary: Path) -> bytes:
-    """Returns the image layer: the binary, its etcd and etcdctl links, /tmp and the data directory."""
+    """Returns the image layer: the binary, its links with etcd's names, /tmp and the data directories."""
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as tar:
-        for directory in ["etc", "usr", "usr/local", "usr/local/bin", "var", "var/lib"]:
+        for directory in ["etc", "usr", "usr/local", "usr/local/bin", "var", "var/etcd", "var/lib", "var/lib/etcd"]:
             tar.addfile(entry(directory, tarfile.DIRTYPE, 0o755))
         tar.addfile(entry("tmp", tarfile.DIRTYPE, 0o1777))
         tar.addfile(entry("var/lib/pontoon", tarfile.DIRTYPE, 0o700, NOBODY))
@@ -193,17 +193,33 @@ def image_layer(binary: Path) -> bytes:
         program.size = binary.stat().st_size
         with binary.open("rb") as file:
             tar.addfile(program, file)
-        for name in ["etcd", "etcdctl"]:
+        for name in ["etcd", "etcdctl", "etcdutl"]:
             tar.addfile(entry(f"usr/local/bin/{name}", tarfile.SYMTYPE, 0o777, link="pontoon"))
     return layer.getvalue()
 
 
+OWN_IMAGE: dict[str, Any] = {
+    "User": f"{NOBODY}:{NOBODY}",
+    "Env": ["PATH=/usr/local/bin", "PONTOON_DEFAULT_DATA_DIR=/var/lib/pontoon"],
+    "Cmd": ["serve"],
+    "WorkingDir": "/var/lib/pontoon",
+    "Healthcheck": {"Test": ["CMD", "pontoon", "health"], "Interval": 2_000_000_000},
+}
+# Like etcd's image, it runs as root, and has no health check, which would fail with TLS or authentication.
+ETCD_IMAGE: dict[str, Any] = {
+    "User": "",
+    "Env": ["PATH=/usr/local/bin", "PONTOON_FORMER_DATA_DIR=/var/lib/pontoon"],
+    "Cmd": ["/usr/local/bin/etcd"],
+    "WorkingDir": "/var/lib/etcd",
+}
+
+
 def image(binary: Path, version: str, architecture: Architecture, output: Path) -> None:
-    """Writes two images for `docker load` that contain only the binary. One runs as nobody. The other replaces etcd's
-    image in existing manifests, so it runs as root, which owns the keys and data there."""
+    """Writes two images for `docker load` that contain only the binary. One runs as nobody, and the other replaces
+    etcd's image."""
     layer = image_layer(binary)
-    images = {f"pontoon:{version}": f"{NOBODY}:{NOBODY}", f"pontoon/etcd:{version}": ""}
-    configs = {tag: json.dumps(image_config(architecture, user, layer)).encode() for tag, user in images.items()}
+    images = {f"pontoon:{version}": OWN_IMAGE, f"pontoon/etcd:{version}": ETCD_IMAGE}
+    configs = {tag: json.dumps(image_config(architecture, own, layer)).encode() for tag, own in images.items()}
     names = {tag: f"{hashlib.sha256(config).hexdigest()}.json" for tag, config in configs.items()}
     manifest = [{"Config": names[tag], "RepoTags": [tag], "Layers": ["layer.tar"]} for tag in images]
     contents = {names[tag]: config for tag, config in configs.items()}
@@ -214,19 +230,16 @@ def image(binary: Path, version: str, architecture: Architecture, output: Path) 
             tar.addfile(info, io.BytesIO(content))
 
 
-def image_config(architecture: Architecture, user: str, layer: bytes) -> dict[str, Any]:
+def image_config(architecture: Architecture, own: dict[str, Any], layer: bytes) -> dict[str, Any]:
     return {
         "architecture": architecture.debian,
         "os": "linux",
         "config": {
-            "User": user,
-            "Env": ["PATH=/usr/local/bin", "PONTOON_DEFAULT_DATA_DIR=/var/lib/pontoon"],
+            **own,
             "Entrypoint": ["pontoon"],
-            "Cmd": ["serve"],
-            "WorkingDir": "/var/lib/pontoon",
+            # Compose passes the anonymous volume of an earlier container on only if the image declares it.
             "Volumes": {"/var/lib/pontoon": {}},
             "ExposedPorts": {"2379/tcp": {}, "2380/tcp": {}},
-            "Healthcheck": {"Test": ["CMD", "pontoon", "health"], "Interval": 2_000_000_000},
         },
         "rootfs": {"type": "layers", "diff_ids": ["sha256:" + hashlib.sha256(layer).hexdigest()]},
     }

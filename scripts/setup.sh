@@ -3,7 +3,7 @@
 # system-wide, and everything else in target/tools.
 #
 #   scripts/setup.sh just     only just
-#   scripts/setup.sh gate     also the linters, which is enough for .ci/run
+#   scripts/setup.sh gate     also the linters and etcd 3.5, which is enough for .ci/run
 #   scripts/setup.sh [full]   everything
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -39,6 +39,24 @@ from_debian() {
     dpkg -s "$@" >/dev/null 2>&1 || { apt_get update && apt_get install -y --no-install-recommends "$@"; }
 }
 
+# The reference for the command line and the settings. Debian 12 has only 3.4, so the packages come from Debian 13.
+unpack_etcd() (
+    from_debian debian-archive-keyring
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    cd "$work"
+    mkdir -p lists/partial cache "$tools/etcd-3.5"
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian trixie main" >sources.list
+    options=(-qq -o Dir::Etc::SourceList="$work/sources.list" -o Dir::Etc::SourceParts=- -o Dir::State::Lists="$work/lists"
+        -o Dir::Cache="$work/cache" -o Acquire::Languages=none -o APT::Sandbox::User="$(id -un)")
+    apt-get "${options[@]}" update
+    apt-get "${options[@]}" download etcd-server/trixie etcd-client/trixie
+    for package in *.deb; do
+        dpkg-deb -x "$package" root
+    done
+    mv root/usr/bin/{etcd,etcdctl,etcdutl} "$tools/etcd-3.5/"
+)
+
 install_rust_tool just
 [ "$tier" != just ] || exit 0
 
@@ -48,6 +66,7 @@ python3 -m venv "$tools/python"
 ln -sf "$tools"/python/bin/{mypy,ruff} "$tools/bin/"
 install_rust_tool cargo-deny
 command -v actionlint >/dev/null || from_conda actionlint actionlint
+[ -x "$tools/etcd-3.5/etcdutl" ] || unpack_etcd
 [ "$tier" != gate ] || exit 0
 
 packages=(
