@@ -3,6 +3,7 @@
 pub mod clients;
 mod compaction_races;
 mod deployments;
+mod drop_in;
 mod etcdctl;
 mod etcdctl_parity;
 mod kv;
