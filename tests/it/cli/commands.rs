@@ -219,7 +219,7 @@ fn serve_accepts_etcd_command_lines() {
         assert!(printed(name, value), "{name} in {text}");
     }
     let (code, text) = serve(&["-nam=a"], &[]);
-    assert_eq!(code, Some(1), "{text}");
+    assert_eq!(code, Some(128), "{text}");
     // At startup, a member logs the names of unknown variables but not their values.
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", taken.local_addr().unwrap());

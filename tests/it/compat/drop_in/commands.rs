@@ -137,8 +137,8 @@ fn judge(case: &Case, etcd: &Outcome, pontoon: &Outcome) -> Option<&'static str>
         return Some(differences::named("Timeouts"));
     }
     if let (Some(etcd), Some(pontoon)) = (etcd.errors(), pontoon.errors())
-        && pontoon.contains("--write-out")
-        && !etcd.contains("output format")
+        && (etcd.contains("output format") != pontoon.contains("--write-out")
+            || etcd.contains("unknown consistency") != pontoon.contains("unknown consistency"))
     {
         return Some(differences::named("Several mistakes"));
     }
