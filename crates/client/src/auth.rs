@@ -5,6 +5,7 @@
 //! that need a token share one. Errors are matched by their text, because the lock service drops their codes
 //! and a cancelled watch carries only the text as its reason.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use pontoon_proto::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::pb::pontoon::client::IdentifyRequest;
 use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_transport::root_cause::root_cause;
+use tokio::runtime::{self, Handle};
 use tokio::time::timeout_at;
 use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
@@ -35,8 +37,9 @@ type PendingLogin = BoxFuture<'static, Result<Login, ClientError>>;
 #[derive(Default)]
 pub(super) struct State {
     pub login: Login,
-    /// Any of the waiting calls can drive it. It is canceled when the last one is.
-    pending: Option<WeakShared<PendingLogin>>,
+    /// Any of the waiting calls can drive a login. It is canceled when the last one is. It depends on the
+    /// connection and the timers of its runtime, which may be idle, so runtimes do not share it.
+    pending: HashMap<runtime::Id, WeakShared<PendingLogin>>,
 }
 
 /// The result of the latest login.
@@ -128,19 +131,23 @@ impl Client {
 
     /// Returns the login in progress, and whether this call has started it.
     fn join_login(&self, state: &mut State) -> (Shared<PendingLogin>, bool) {
-        if let Some(pending) = state.pending.as_ref().and_then(WeakShared::upgrade) {
+        let runtime = Handle::current().id();
+        if let Some(pending) = state.pending.get(&runtime).and_then(WeakShared::upgrade) {
             return (pending, false);
         }
         let client = self.clone();
         let log_in = async move {
             let result = client.log_in().await;
             let mut state = lock(&client.auth);
-            state.pending = None;
+            state.pending.remove(&runtime);
             state.login = result?;
             Ok(state.login.clone())
         };
         let pending = log_in.boxed().shared();
-        state.pending = pending.downgrade();
+        state.pending.retain(|_, pending| pending.upgrade().is_some());
+        state
+            .pending
+            .extend(pending.downgrade().map(|pending| (runtime, pending)));
         (pending, true)
     }
 

@@ -50,7 +50,8 @@ impl Client {
 pub struct Session {
     client: Arc<Client>,
     lease: i64,
-    lost: watch::Receiver<bool>,
+    /// When the lease may expire. The channel closes when renewals end.
+    expiry: watch::Receiver<Instant>,
     renewal_task: JoinHandle<()>,
     /// The runtime that revokes the lease if the session is dropped. Without it, the lease expires.
     revoker: Option<Handle>,
@@ -74,16 +75,15 @@ impl Session {
     /// Keeps a lease alive that the caller has granted, with a request that it sent at `sent`.
     pub fn adopt(client: Arc<Client>, granted: &LeaseGrantResponse, sent: Instant) -> Session {
         let LeaseGrantResponse { id: lease, ttl, .. } = *granted;
-        let (lost_sender, lost) = watch::channel(false);
+        let (expiry_sender, expiry) = watch::channel(sent + seconds(ttl));
         let task_client = client.clone();
         let renewal_task = tokio::spawn(async move {
-            renew_until_lost(&task_client, lease, sent, seconds(ttl)).await;
-            let _ = lost_sender.send(true);
+            renew_until_lost(&task_client, lease, seconds(ttl), &expiry_sender).await;
         });
         Session {
             client,
             lease,
-            lost,
+            expiry,
             renewal_task,
             revoker: None,
         }
@@ -101,14 +101,19 @@ impl Session {
 
     /// Resolves when the lease may have expired.
     pub async fn lost(&self) {
-        let mut lost = self.lost.clone();
-        // The renewal task signals the loss before it ends.
-        let _ = lost.wait_for(|lost| *lost).await;
+        // The renewal task may belong to a runtime that is idle.
+        let mut expiry = self.expiry.clone();
+        loop {
+            let at = *expiry.borrow_and_update();
+            if !matches!(tokio::time::timeout_at(at, expiry.changed()).await, Ok(Ok(()))) {
+                return;
+            }
+        }
     }
 
     /// Whether the lease may have expired.
     pub fn is_lost(&self) -> bool {
-        *self.lost.borrow()
+        self.expiry.has_changed().is_err() || *self.expiry.borrow() <= Instant::now()
     }
 
     /// Revokes the lease, which deletes the attached keys.
@@ -133,17 +138,18 @@ impl Drop for Session {
 }
 
 /// Renews the lease until it is lost.
-async fn renew_until_lost(client: &Client, lease: i64, mut renewed: Instant, mut ttl: Duration) {
+async fn renew_until_lost(client: &Client, lease: i64, mut ttl: Duration, expiry: &watch::Sender<Instant>) {
     loop {
-        tokio::time::sleep_until(renewed + ttl / 3).await;
+        let deadline = *expiry.borrow();
+        tokio::time::sleep_until(deadline - ttl * 2 / 3).await;
         let sent = Instant::now();
-        let deadline = renewed + ttl;
         match tokio::time::timeout_at(deadline, renew(client, lease, ttl / 6)).await {
-            Ok(0) | Err(_) => return,
-            Ok(granted) => {
-                renewed = sent;
+            // After the deadline, the session has been reported as lost.
+            Ok(granted @ 1..) if Instant::now() < deadline => {
                 ttl = seconds(granted);
+                expiry.send_replace(sent + ttl);
             }
+            _ => return,
         }
     }
 }

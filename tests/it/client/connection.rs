@@ -4,14 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use pontoon::client::{Client, ClientTls, Error, Options, StreamExt, TlsPem};
+use pontoon::client::{Client, ClientTls, Error, Op, Options, StreamExt, TlsPem, Txn};
 use pontoon::pb::etcdserverpb::MemberRemoveRequest;
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
 use super::{calls, client_with, expect};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::memory::memory_dir;
-use crate::support::process::wait_for;
+use crate::support::process::{free_port, wait_for};
 use crate::support::rpc::enable_auth;
 use crate::support::tls::{Addresses, Authority, flags_of};
 
@@ -37,6 +39,71 @@ async fn write_waits_for_a_member_that_starts() {
     ));
     let (written, ()) = join(client.set("a", ""), cluster.restart(0)).await;
     assert_eq!(written.unwrap(), 2);
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn calls_wait_for_a_load_balancer_to_find_a_backend() {
+    let cluster = Cluster::start(1).await;
+    let backend = cluster.members[0].client_url.replace("http://", "");
+    for is_write in [false, true] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client: Client = listener.local_addr().unwrap().to_string().parse().unwrap();
+        let balance = async {
+            for _ in 0..6 {
+                // The client has sent something by the time the connection closes.
+                let _ = listener.accept().await.unwrap().0.read_u8().await;
+            }
+            loop {
+                let (mut from, _) = listener.accept().await.unwrap();
+                let mut to = TcpStream::connect(&backend).await.unwrap();
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut from, &mut to).await });
+            }
+        };
+        tokio::select! {
+            () = balance => {}
+            written = client.set("a", ""), if is_write => assert_eq!(written.unwrap(), 2),
+            found = client.get("a"), if !is_write => assert_eq!(found.unwrap(), None),
+        }
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn guard_of_an_idle_or_dropped_runtime_is_lost() {
+    let cluster = Cluster::start(1).await;
+    let client = client_with(&cluster, Options::default());
+    let acquire = move || {
+        let lock = |name| {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
+            let guard = runtime.block_on(client.mutex(name).ttl(Duration::from_secs(2)).lock());
+            (guard.unwrap(), runtime)
+        };
+        let (guard, runtime) = lock("dropped");
+        drop(runtime);
+        assert!(guard.is_lost());
+        lock("idle")
+    };
+    let (guard, runtime) = tokio::task::spawn_blocking(acquire).await.unwrap();
+    expect("the loss", guard.lost()).await;
+    assert!(guard.is_lost());
+    runtime.shutdown_background();
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn guarded_transaction_may_have_all_but_one_operation() {
+    let cluster = Cluster::start(1).await;
+    let guard = client_with(&cluster, Options::default())
+        .mutex("m")
+        .lock()
+        .await
+        .unwrap();
+    let txn = (0..127).fold(Txn::new(), |txn, key| txn.then(Op::put(key.to_string(), "")));
+    assert_eq!(guard.commit(txn).await.unwrap().responses.len(), 127);
 }
 
 #[test(multi_thread)]
@@ -132,6 +199,10 @@ async fn tls_mistakes_fail_with_their_cause() {
         (
             format!("{plaintext},{plaintext}").parse().unwrap(),
             "requires TLS",
+        ),
+        (
+            format!("{url},127.0.0.1:{},{url}", free_port()).parse().unwrap(),
+            "certificate",
         ),
         (client(url, &other, Some(&good)), "certificate"),
         (

@@ -47,7 +47,13 @@ impl Client {
             }
             match self.checkpoint(key).await {
                 Ok(checkpoint) => drop(latest.send_replace(Some(checkpoint))),
-                Err(error) => tracing::debug!(%error, "failed to confirm that the caches are current"),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to confirm that the caches are current");
+                    // Another cache may still have permission for its key.
+                    if !error.is_retryable() {
+                        *lock(last_attempt) = None;
+                    }
+                }
             }
         }
     }

@@ -12,23 +12,14 @@ use crate::failover::{Connection, Deadline, Retry, Scope, stub};
 use crate::kv::Keys;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::{TxnRequest, TxnResponse};
-use crate::watch::History;
 use crate::{Error, lock};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Fence {
-    history: Mutex<History>,
     checked: Mutex<Weak<Connection>>,
 }
 
 impl Fence {
-    pub fn new(history: History) -> Fence {
-        Fence {
-            history: Mutex::new(history),
-            checked: Mutex::default(),
-        }
-    }
-
     /// Executes a transaction, or fails with [`Error::LockLost`] if the cluster has been restored.
     pub async fn txn(&self, holder: &Position, txn: TxnRequest) -> Result<TxnResponse, Error> {
         let client = &holder.client;
@@ -45,7 +36,7 @@ impl Fence {
                 .call_until(deadline, Retry::Never, txn.clone(), send)
                 .await?
             {
-                lock(&self.history).extend(response.header.unwrap_or_default());
+                lock(&holder.history).extend(response.header.unwrap_or_default());
                 return Ok(client.namespace.apply(response));
             }
             self.check_connection(holder, deadline).await?;
@@ -55,7 +46,7 @@ impl Fence {
     async fn check_connection(&self, holder: &Position, deadline: Deadline) -> Result<(), Error> {
         let client = &holder.client;
         // A concurrent write may extend the history beyond this read.
-        let history = *lock(&self.history);
+        let history = *lock(&holder.history);
         let read = |connection: Arc<Connection>, request| async move {
             let response = stub!(KvClient, connection).range(request).await?;
             Ok(response.map(|range| (range.header.unwrap_or_default(), Arc::downgrade(&connection))))

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use super::fence::Fence;
 use super::queue::Position;
 use crate::pb::etcdserverpb::response_op::Response;
-use crate::{Error, Op, Session, Txn, TxnOutcome};
+use crate::{ApiError, Error, Op, Session, Txn, TxnOutcome};
 
 /// The delay before the lock's key is watched again, after the cluster has rejected the watch.
 const WATCH_RETRY: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ impl MutexGuard {
         task.spawn(report_removal(position.clone(), is_removed.clone()));
         MutexGuard {
             session,
-            fence: Fence::new(position.history),
+            fence: Fence::default(),
             position,
             is_removed,
             _task: task,
@@ -82,21 +82,22 @@ impl MutexGuard {
         if self.is_lost() {
             return Err(Error::LockLost);
         }
-        let guarded = self.position.if_first().then(txn);
-        let outcome = self
-            .fence
-            .txn(&self.position, guarded.into())
-            .await
-            .and_then(|outer| {
-                let mut outer = TxnOutcome::from(outer);
-                let Some(Response::ResponseTxn(inner)) = outer.responses.pop() else {
-                    return Err(Error::LockLost);
-                };
-                Ok(TxnOutcome {
-                    revision: outer.revision,
-                    ..inner.into()
-                })
-            });
+        let send = |condition: Txn| self.fence.txn(&self.position, condition.then(txn.clone()).into());
+        let mut result = send(self.position.if_first()).await;
+        // The second comparison counts against the limit. Without it, the fence still detects a restore.
+        if matches!(result, Err(Error::Rejected(ApiError::TooManyOps))) {
+            result = send(self.position.if_queued()).await;
+        }
+        let outcome = result.and_then(|outer| {
+            let mut outer = TxnOutcome::from(outer);
+            let Some(Response::ResponseTxn(inner)) = outer.responses.pop() else {
+                return Err(Error::LockLost);
+            };
+            Ok(TxnOutcome {
+                revision: outer.revision,
+                ..inner.into()
+            })
+        });
         if matches!(outcome, Err(Error::LockLost)) {
             self.is_removed.send_replace(true);
         }

@@ -4,6 +4,8 @@
 //! checks again when that key is deleted. Requests are retried, so waiters keep their positions when a member
 //! fails.
 
+use std::sync::{Arc, Mutex};
+
 use bytes::Bytes;
 use pontoon_proto::lock_queue::{lease_key, newest_key_before, oldest_key};
 
@@ -14,7 +16,7 @@ use crate::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::pb::etcdserverpb::{Compare, ResponseHeader};
 use crate::retry::until_available;
 use crate::watch::{History, Responses};
-use crate::{ApiError, Client, Condition, Error, Op, Txn, TxnOutcome, WatchError, prefix_end};
+use crate::{ApiError, Client, Condition, Error, Op, Txn, TxnOutcome, WatchError, lock, prefix_end};
 
 /// A key in a queue.
 #[derive(Debug, Clone)]
@@ -24,8 +26,8 @@ pub(super) struct Position {
     pub create_revision: i64,
     /// The revision at which the queue was last read.
     pub revision: i64,
-    /// The history to which `revision` belongs.
-    pub history: History,
+    /// The history to which `revision` belongs. Watches and guarded writes extend it.
+    pub history: Arc<Mutex<History>>,
     pub is_first: bool,
     prefix: Bytes,
 }
@@ -52,7 +54,7 @@ impl Position {
                 .first()
                 .map_or(joined.revision, |own| own.create_revision),
             revision: joined.revision,
-            history: History::of(header),
+            history: Arc::new(Mutex::new(History::of(header))),
             is_first: joined.kvs(1).first().is_some_and(|first| first.key == key),
             prefix: prefix.clone(),
             key,
@@ -60,7 +62,7 @@ impl Position {
     }
 
     /// A transaction that succeeds while the key is in the queue.
-    fn if_queued(&self) -> Txn {
+    pub fn if_queued(&self) -> Txn {
         Txn::new().when(Condition::create_revision(&self.key).equals(self.create_revision))
     }
 
@@ -94,14 +96,15 @@ impl Position {
     /// Waits until the key is deleted, or the cluster is restored.
     pub async fn wait_until_lost(&mut self) -> Result<(), Error> {
         while self.wait_for_deletion(&self.key).await? != Wakeup::Restore {
+            let history = *lock(&self.history);
             let (found, header) =
                 commit_idempotent(&self.client, Txn::new().then(Op::get(&self.key))).await?;
             let created = found.kvs(0).first().map(|own| own.create_revision);
-            if self.history.excludes(header) || created != Some(self.create_revision) {
+            if history.excludes(header) || created != Some(self.create_revision) {
                 break;
             }
             self.revision = found.revision;
-            self.history = History::of(header);
+            lock(&self.history).extend(header);
         }
         Ok(())
     }
@@ -110,7 +113,7 @@ impl Position {
     async fn read(&mut self, txn: Txn) -> Result<TxnOutcome, Error> {
         let (found, header) = commit_idempotent(&self.client, txn).await?;
         self.revision = found.revision;
-        self.history = History::of(header);
+        *lock(&self.history) = History::of(header);
         Ok(found)
     }
 
@@ -121,7 +124,7 @@ impl Position {
             let mut request = Keys::one(key).watch(self.revision + 1);
             request.filters.push(FilterType::Noput.into());
             let watch = async {
-                Responses::open(&self.client, request, self.history)
+                Responses::open_for_lock(&self.client, request, self.history.clone())
                     .await?
                     .receive()
                     .await

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use pontoon_proto::pb::pontoon::client::IdentifyRequest;
+use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_transport::root_cause::root_cause;
 use pontoon_transport::tls;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, timeout};
-use tonic::Request;
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Uri};
+use tonic::{Code, Request, Status};
 
 use super::activity::{Activity, Tracked};
 use super::target::Target;
@@ -39,6 +41,7 @@ pub(crate) struct Connection {
     pub has_ordered_progress: OnceCell<bool>,
     pub(super) has_alternatives: bool,
     activity: Activity,
+    is_etcd: OnceCell<bool>,
     mismatch: OnceCell<Option<String>>,
     is_retired: watch::Sender<bool>,
     /// Has seen only the target that this connection belongs to.
@@ -78,6 +81,7 @@ impl Connection {
             has_ordered_progress: OnceCell::new(),
             has_alternatives: target.endpoints.len() > 1,
             activity,
+            is_etcd: OnceCell::new(),
             mismatch: OnceCell::new(),
             is_retired: watch::Sender::new(false),
             target_changes,
@@ -89,9 +93,31 @@ impl Connection {
         }
     }
 
+    /// Returns `false` if that cannot be determined.
+    pub async fn is_etcd(&self) -> bool {
+        self.identify().await.unwrap_or(false)
+    }
+
+    /// Makes one request for each connection, and returns whether the server is etcd.
+    pub(super) async fn identify(&self) -> Result<bool, Status> {
+        let request = || async {
+            match stub!(DiscoveryClient, self).identify(IdentifyRequest {}).await {
+                Ok(_) => Ok(false),
+                Err(status) if status.code() == Code::Unimplemented => Ok(true),
+                Err(status) => Err(status),
+            }
+        };
+        self.is_etcd.get_or_try_init(request).await.copied()
+    }
+
+    /// Whether the server has sent its first HTTP/2 frame.
+    pub(super) fn is_established(&self) -> bool {
+        self.activity.received_bytes() >= FRAME_HEADER_BYTES
+    }
+
     /// After the connection has broken, returns an error if the cause is TLS. No request was then executed.
     pub(super) async fn find_mismatch(&self, options: &Options) -> Option<ClientError> {
-        if self.activity.received_bytes() >= FRAME_HEADER_BYTES {
+        if self.is_established() {
             return None;
         }
         let address = options.address(&self.endpoint).ok()?;

@@ -7,13 +7,11 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use pontoon_proto::pb::pontoon::client::IdentifyRequest;
-use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_transport::root_cause::root_cause;
 use tokio::time::{Instant, sleep_until};
-use tonic::{Code, Status, TimeoutExpired};
+use tonic::{Status, TimeoutExpired};
 
-use super::{Connection, Deadline, Failure, Router, Scope, stub};
+use super::{Connection, Deadline, Failure, Router, Scope};
 use crate::retry::Backoff;
 use crate::{ApiError, ClientError};
 
@@ -73,7 +71,8 @@ impl Budget {
         let max_in_flight = if self.retry == Retry::Never {
             1
         } else {
-            self.endpoints
+            // A single endpoint can be replaced during the call.
+            self.endpoints.max(2)
         };
         self.left > 0 && in_flight < max_in_flight
     }
@@ -177,15 +176,32 @@ impl Router {
         let Some(latest) = latest else {
             return match retry {
                 Retry::Idempotent => self.connection().await,
-                Retry::Queued | Retry::Never => self.verified_connection().await,
+                Retry::Queued => self.verified_connection().await,
+                Retry::Never => self.established_connection().await,
             };
         };
         latest.superseded().await;
         let connection = self.connection().await?;
         // etcd deletes the key of a canceled lock request, even if a second request has acquired the lock
         // with that key. So the attempts must not overlap.
-        if retry == Retry::Queued && is_etcd(&connection).await {
+        if retry == Retry::Queued && connection.is_etcd().await {
             return std::future::pending().await;
+        }
+        Ok(connection)
+    }
+
+    /// A load balancer without a backend accepts a connection and closes it. The outcome of a write that was
+    /// sent on it would be unknown.
+    async fn established_connection(&self) -> Result<Arc<Connection>, ClientError> {
+        let connection = self.verified_connection().await?;
+        if !connection.is_established()
+            && let Err(status) = connection.identify().await
+            && !connection.is_established()
+        {
+            self.abandon(&connection);
+            let mismatch = connection.find_mismatch(self.options()).await;
+            return Err(mismatch
+                .unwrap_or_else(|| ClientError::unreachable(&connection.endpoint, root_cause(&status))));
         }
         Ok(connection)
     }
@@ -235,7 +251,9 @@ impl Router {
 }
 
 fn error_of(retry: Retry, connection: &Connection, status: Status) -> ClientError {
-    if Failure::of(&status) == Failure::Unsent {
+    let failure = Failure::of(&status);
+    let was_turned_away = failure == Failure::Disconnected && !connection.is_established();
+    if failure == Failure::Unsent || (was_turned_away && retry != Retry::Never) {
         ClientError::unreachable(&connection.endpoint, root_cause(&status))
     } else if retry == Retry::Never && Failure::is_ambiguous(&status) {
         ClientError::outcome_unknown(status)
@@ -257,13 +275,6 @@ struct Attempt<U> {
     connection: Arc<Connection>,
     duration: Duration,
     result: Result<U, (Failure, ClientError)>,
-}
-
-async fn is_etcd(connection: &Connection) -> bool {
-    let response = stub!(DiscoveryClient, connection)
-        .identify(IdentifyRequest {})
-        .await;
-    response.is_err_and(|status| status.code() == Code::Unimplemented)
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ impl Search<'_> {
         let mut connections: Vec<Option<Arc<Connection>>> = vec![None; count];
         let mut last_turn = 0;
         let mut last_tried = started;
-        let mut last_error: Option<ClientError> = None;
+        let mut errors = Vec::new();
         let mut steps = FuturesUnordered::new();
         loop {
             let progress = Progress {
@@ -61,7 +61,7 @@ impl Search<'_> {
             };
             match choose(&progress) {
                 Choice::Use(turn) => return Ok(connections[turn].take().expect("the choice is connected")),
-                Choice::Fail => return Err(last_error.expect("every endpoint has failed")),
+                Choice::Fail => return Err(prevailing(errors)),
                 Choice::Try(turn) => {
                     health[turn] = Health::Dialing;
                     last_turn = turn;
@@ -76,10 +76,7 @@ impl Search<'_> {
                     }
                     Some((turn, Err(error))) => {
                         health[turn] = Health::Unreachable;
-                        // The search fails permanently only if every endpoint does.
-                        if error.is_retryable() || last_error.is_none() {
-                            last_error = Some(error);
-                        }
+                        errors.push(error);
                     }
                     None => {}
                 },
@@ -134,6 +131,17 @@ impl Search<'_> {
             }
         }
     }
+}
+
+/// A search fails permanently only if most endpoints do. A single one may be a mistake in the list.
+fn prevailing(errors: Vec<ClientError>) -> ClientError {
+    let (passing, lasting): (Vec<_>, Vec<_>) = errors.into_iter().partition(ClientError::is_retryable);
+    let mut most = if lasting.len() > passing.len() {
+        lasting
+    } else {
+        passing
+    };
+    most.pop().expect("every endpoint has failed")
 }
 
 fn is_overdue(connection: Option<&Connection>, tried: Instant) -> bool {

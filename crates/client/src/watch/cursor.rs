@@ -82,6 +82,10 @@ impl Cursor {
         Ok(Some(response))
     }
 
+    pub fn has_fragments(&self) -> bool {
+        self.fragments.is_some()
+    }
+
     fn advance_past(&mut self, response: &WatchResponse) {
         self.next = self.next.max(response.header.unwrap_or_default().revision + 1);
     }

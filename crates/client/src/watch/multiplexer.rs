@@ -24,11 +24,11 @@ use crate::pb::etcdserverpb::{
 /// How often a stream requests its position. A watch cannot resume if a later revision has been compacted.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The size of the queue of each watch. A larger response fits into an empty queue.
-const QUEUE_BYTES: u32 = 1 << 20;
+pub(super) const QUEUE_BYTES: u32 = 1 << 20;
 
 /// A watch has at most one command of each kind in the channel, which bounds it.
 pub(super) enum Command {
-    Create(WatchCreateRequest, Queue),
+    Create(WatchCreateRequest, Destination),
     Cancel(i64),
     RequestProgress(i64),
 }
@@ -43,11 +43,17 @@ pub(super) enum Message {
     Failed(Status),
 }
 
-pub(super) type Queue = mpsc::UnboundedSender<Message>;
+/// Where the responses of a watch go.
+pub(super) struct Destination {
+    pub queue: mpsc::UnboundedSender<Message>,
+    /// The bytes that the queue still accepts.
+    pub room: Arc<Semaphore>,
+    /// The first revision that the watch needs, or 0.
+    pub start_revision: i64,
+}
 
 struct Subscriber {
-    queue: Queue,
-    room: Arc<Semaphore>,
+    destination: Destination,
     created_at: i64,
     /// The progress requests that had no response when the watch was created. etcd can send such a response
     /// after the confirmation, although it does not cover the watch's earlier events.
@@ -129,10 +135,9 @@ impl Multiplexer {
 
     fn execute(&mut self, command: Command) {
         match command {
-            Command::Create(request, queue) => {
+            Command::Create(request, destination) => {
                 self.unconfirmed.push_back(Subscriber {
-                    queue,
-                    room: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
+                    destination,
                     created_at: 0,
                     earlier_requests: self.unanswered_requests,
                 });
@@ -148,7 +153,10 @@ impl Multiplexer {
 
     fn tick(&mut self, has_ordered_progress: bool) {
         // An owner that gave up before it read its confirmation has no ID to cancel.
-        let abandoned = self.subscribers.iter().filter(|(_, it)| it.queue.is_closed());
+        let abandoned = self
+            .subscribers
+            .iter()
+            .filter(|(_, it)| it.destination.queue.is_closed());
         for id in Vec::from_iter(abandoned.map(|(id, _)| *id)) {
             self.cancel(id);
         }
@@ -171,7 +179,9 @@ impl Multiplexer {
             }
         } else if id == REQUESTED_PROGRESS {
             let covered = self.subscribers.iter_mut().filter_map(|(id, subscriber)| {
-                let may_be_earlier = subscriber.earlier_requests > 0 && revision <= subscriber.created_at;
+                let start = subscriber.destination.start_revision;
+                let may_skip_events = start > 0 && (start..=subscriber.created_at).contains(&revision);
+                let may_be_earlier = subscriber.earlier_requests > 0 && may_skip_events;
                 subscriber.earlier_requests = subscriber.earlier_requests.saturating_sub(1);
                 (!may_be_earlier).then_some(*id)
             });
@@ -194,7 +204,7 @@ impl Multiplexer {
         let Some(subscriber) = self.subscribers.get(&id) else {
             return;
         };
-        let room = subscriber.room.clone();
+        let room = subscriber.destination.room.clone();
         let permit = if self.is_dedicated {
             room.acquire_many_owned(size(&response)).await.ok()
         } else {
@@ -242,7 +252,7 @@ impl Multiplexer {
 impl Subscriber {
     fn send(&self, message: Message) {
         // The next tick cancels a watch whose owner is gone.
-        let _ = self.queue.send(message);
+        let _ = self.destination.queue.send(message);
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Status};
 
-use super::multiplexer::{Command, Message, Multiplexer, stream_ended};
+use super::multiplexer::{Command, Destination, Message, Multiplexer, stream_ended};
 use crate::auth::is_token_error;
 use crate::failover::Connection;
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
@@ -71,13 +71,27 @@ impl Subscription {
     pub async fn open(
         client: &Client,
         connection: Arc<Connection>,
-        request: Request<WatchCreateRequest>,
+        mut request: Request<WatchCreateRequest>,
         is_dedicated: bool,
+        room: Arc<Semaphore>,
     ) -> Result<(Subscription, WatchResponse), Status> {
+        let start_revision = request.get_ref().start_revision;
+        // etcd sends no progress to any watch of a stream while one of them starts after the current revision.
+        // The cursor drops the additional events.
+        if !is_dedicated && start_revision > 1 && connection.is_etcd().await {
+            request.get_mut().start_revision -= 1;
+        }
         let stream = client.watch_streams.get(connection, &request, is_dedicated);
         let (queue, mut messages) = mpsc::unbounded_channel();
+        let destination = Destination {
+            queue,
+            room,
+            start_revision,
+        };
         // If the stream has just ended, this closes the queue.
-        let _ = stream.commands.send(Command::Create(request.into_inner(), queue));
+        let _ = stream
+            .commands
+            .send(Command::Create(request.into_inner(), destination));
         let confirmation = match messages.recv().await {
             Some(Message::Response(confirmation, _)) => confirmation,
             Some(Message::Failed(status)) => return Err(status),

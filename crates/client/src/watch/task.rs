@@ -1,35 +1,44 @@
 //! Runs a watch in a task, so that it fails over and follows the store's revision while its owner is busy.
 
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tonic::{Code, Response};
 
 use super::cursor::{Cursor, REQUESTED_PROGRESS};
-use super::multiplexer::Message;
+use super::multiplexer::{Message, QUEUE_BYTES};
 use super::subscription::Subscription;
 use super::{History, WatchError};
 use crate::auth::is_token_error;
 use crate::failover::{Failure, Retry, Scope};
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::retry::Backoff;
-use crate::{Client, ClientError};
+use crate::{Client, ClientError, lock};
 
 /// The longest delay between two attempts to resume.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 /// A watch gives up its own stream after this many progress notifications in a row, which is about 10 s.
 const MAX_IDLE_RESPONSES: usize = 20;
 
-/// A response, and the first revision after it.
-type Delivery = Result<(WatchResponse, i64), WatchError>;
+/// A response and the first revision after it, with the permit that bounds the channel.
+type Delivery = (Result<(WatchResponse, i64), WatchError>, OwnedSemaphorePermit);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Plain,
+    /// Also delivers the progress notifications that nobody has requested.
+    WithProgress,
+    /// Starts on its own stream. In etcd, each new watch holds up the progress of its stream.
+    Brief,
+}
 
 /// The owner's end of a watch. Dropping it cancels the watch.
 #[derive(Debug)]
 pub(crate) struct Responses {
-    /// Holds one response. The task stops reading while it is full.
-    deliveries: mpsc::Receiver<Delivery>,
+    deliveries: mpsc::UnboundedReceiver<Delivery>,
     progress_requests: mpsc::Sender<()>,
     next_revision: i64,
     _task: JoinSet<()>,
@@ -42,7 +51,16 @@ impl Responses {
         request: WatchCreateRequest,
         history: History,
     ) -> Result<Responses, WatchError> {
-        Responses::start(client, request, history, false).await
+        Responses::start(client, request, Arc::new(Mutex::new(history)), Kind::Plain).await
+    }
+
+    /// Like [`open`](Self::open), for the frequent and brief watches of a lock. They extend its history.
+    pub async fn open_for_lock(
+        client: &Client,
+        request: WatchCreateRequest,
+        history: Arc<Mutex<History>>,
+    ) -> Result<Responses, WatchError> {
+        Responses::start(client, request, history, Kind::Brief).await
     }
 
     /// Like [`open`](Self::open), but also delivers the progress notifications that nobody has requested.
@@ -51,14 +69,14 @@ impl Responses {
         request: WatchCreateRequest,
         history: History,
     ) -> Result<Responses, WatchError> {
-        Responses::start(client, request, history, true).await
+        Responses::start(client, request, Arc::new(Mutex::new(history)), Kind::WithProgress).await
     }
 
     async fn start(
         client: &Client,
         request: WatchCreateRequest,
-        history: History,
-        delivers_all_progress: bool,
+        history: Arc<Mutex<History>>,
+        kind: Kind,
     ) -> Result<Responses, WatchError> {
         // One response covers any number of requests.
         let (progress_requests, owner_requests) = mpsc::channel(1);
@@ -68,20 +86,21 @@ impl Responses {
             request,
             history,
             subscription: None,
-            is_dedicated: false,
+            room: Arc::new(Semaphore::new(QUEUE_BYTES as usize)),
+            is_dedicated: kind == Kind::Brief,
             idle_responses: 0,
             backoff: Backoff::up_to(MAX_DELAY),
             owner_requests,
             progress: OwedProgress::None,
-            delivers_all_progress,
+            delivers_all_progress: kind == Kind::WithProgress,
         };
         let revision = watch.subscribe().await?;
         // Servers send no progress to a stream with a watch of a future revision.
-        if watch.cursor.next > revision + 1 {
+        if !watch.is_dedicated && watch.cursor.next > revision + 1 {
             watch.change_stream(true);
         }
         let next_revision = watch.cursor.next;
-        let (sender, deliveries) = mpsc::channel(1);
+        let (sender, deliveries) = mpsc::unbounded_channel();
         let mut task = JoinSet::new();
         task.spawn(watch.run(sender));
         Ok(Responses {
@@ -98,7 +117,7 @@ impl Responses {
 
     pub fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchResponse, WatchError>> {
         let delivery = ready!(self.deliveries.poll_recv(cx));
-        let (response, next_revision) = delivery.ok_or_else(ClientError::runtime_stopped)??;
+        let (response, next_revision) = delivery.ok_or_else(ClientError::runtime_stopped)?.0?;
         self.next_revision = next_revision;
         Poll::Ready(Ok(response))
     }
@@ -116,8 +135,10 @@ struct WatchTask {
     client: Client,
     request: WatchCreateRequest,
     cursor: Cursor,
-    history: History,
+    history: Arc<Mutex<History>>,
     subscription: Option<Subscription>,
+    /// Limits the responses that the owner has not received yet, across all subscriptions.
+    room: Arc<Semaphore>,
     /// Whether the watch needs a stream of its own.
     is_dedicated: bool,
     idle_responses: usize,
@@ -136,10 +157,22 @@ enum OwedProgress {
 }
 
 impl WatchTask {
-    async fn run(mut self, deliveries: mpsc::Sender<Delivery>) {
-        while let Ok(slot) = deliveries.reserve().await {
-            let result = self.next_response().await;
-            slot.send(result.map(|response| (response, self.cursor.next)));
+    /// Keeps running while the owner is busy, so that a watch whose queue is full gets its own stream at once.
+    async fn run(mut self, deliveries: mpsc::UnboundedSender<Delivery>) {
+        // Errors and joined fragments have no room of their own, so they are delivered one at a time.
+        let turn = Arc::new(Semaphore::new(1));
+        loop {
+            let (result, room) = match self.next_response().await {
+                Ok((response, room)) => (Ok((response, self.cursor.next)), room),
+                Err(error) => (Err(error), None),
+            };
+            let permit = match room {
+                Some(room) => room,
+                None => turn.clone().acquire_owned().await.expect("it is never closed"),
+            };
+            if deliveries.send((result, permit)).is_err() {
+                return;
+            }
         }
     }
 
@@ -155,9 +188,9 @@ impl WatchTask {
             watch_id: 0,
             ..self.request.clone()
         });
-        let is_dedicated = self.is_dedicated;
+        let (is_dedicated, room) = (self.is_dedicated, &self.room);
         let open = move |connection, request| async move {
-            Subscription::open(client, connection, request, is_dedicated)
+            Subscription::open(client, connection, request, is_dedicated, room.clone())
                 .await
                 .map(Response::new)
         };
@@ -166,11 +199,10 @@ impl WatchTask {
             .call_until(deadline, Retry::Idempotent, create, open)
             .await?;
         self.cursor.start(&confirmation)?;
-        self.history
-            .verify(client, &self.request.key, &confirmation)
-            .await?;
+        let history = *lock(&self.history);
+        history.verify(client, &self.request.key, &confirmation).await?;
         let header = confirmation.header.unwrap_or_default();
-        self.history.extend(header);
+        lock(&self.history).extend(header);
         if self.progress != OwedProgress::None {
             subscription.request_progress();
         }
@@ -184,7 +216,7 @@ impl WatchTask {
         self.subscription = None;
     }
 
-    async fn next_response(&mut self) -> Result<WatchResponse, WatchError> {
+    async fn next_response(&mut self) -> Result<(WatchResponse, Option<OwnedSemaphorePermit>), WatchError> {
         loop {
             let Some(subscription) = &mut self.subscription else {
                 self.backoff.wait().await;
@@ -212,10 +244,17 @@ impl WatchTask {
                 {
                     self.subscription = None;
                 }
-                Message::Response(response, _room) => {
+                // Only the revision by which a shared stream starts early was compacted.
+                Message::Response(response, _)
+                    if !self.is_dedicated && response.compact_revision == self.cursor.next =>
+                {
+                    self.change_stream(true);
+                }
+                Message::Response(response, room) => {
+                    let room = room.filter(|_| !self.cursor.has_fragments());
                     let is_ordered = connection.has_ordered_progress.get() == Some(&true);
                     if let Some(response) = self.accept(response, is_ordered)? {
-                        return Ok(response);
+                        return Ok((response, room));
                     }
                 }
                 Message::ProgressRequested => self.progress = OwedProgress::Sent,
@@ -246,7 +285,7 @@ impl WatchTask {
         is_ordered: bool,
     ) -> Result<Option<WatchResponse>, WatchError> {
         self.backoff = Backoff::up_to(MAX_DELAY);
-        self.history.extend(response.header.unwrap_or_default());
+        lock(&self.history).extend(response.header.unwrap_or_default());
         let is_progress = response.watch_id == REQUESTED_PROGRESS;
         self.idle_responses = if is_progress { self.idle_responses + 1 } else { 0 };
         if self.is_dedicated && self.idle_responses >= MAX_IDLE_RESPONSES {

@@ -68,7 +68,7 @@ pub async fn find_refusal(address: &Address, tls: Arc<ClientTls>) -> Option<io::
 pub async fn find_mismatch(address: &Address, tls: Option<Arc<ClientTls>>) -> Option<String> {
     if address.is_encrypted {
         let refusal = find_refusal(address, tls?).await?;
-        return (refusal.kind() == io::ErrorKind::InvalidData).then(|| refusal.to_string());
+        return (refusal.kind() == io::ErrorKind::InvalidData).then(|| describe(&refusal));
     }
     let mut address = address.clone();
     address.is_encrypted = true;
@@ -80,4 +80,13 @@ pub async fn find_mismatch(address: &Address, tls: Option<Arc<ClientTls>>) -> Op
     };
     let uses_tls = handshake.ok()?.map_or_else(is_alert, |_| true);
     uses_tls.then(|| "the server requires TLS: use https:// and the server's CA".to_string())
+}
+
+fn describe(refusal: &io::Error) -> String {
+    match refusal.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::AlertReceived(_)) => {
+            format!("the server refused our certificate or TLS settings: {refusal}")
+        }
+        _ => refusal.to_string(),
+    }
 }
