@@ -191,7 +191,7 @@ impl Values {
         warnings.extend(
             [tls::CLIENTS, tls::PEERS]
                 .iter()
-                .filter_map(|names| self.unused_tls(names)),
+                .filter_map(|names| self.unused_tls(names).or_else(|| self.unchecked_clients(names))),
         );
         warnings.extend(self.overridden.clone());
         warnings

@@ -8,7 +8,8 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
+use pontoon_archive::backup::etcd_wal;
 
 use super::sources::{Dialect, Environment, Origin};
 
@@ -44,16 +45,20 @@ pub(super) struct Candidate {
     pub path: PathBuf,
     pub origin: Origin,
     contents: Contents,
+    /// Whether release 0.5.0 or a later one created the member.
+    is_recent: bool,
 }
 
 impl Candidate {
     fn at(path: impl Into<PathBuf>, origin: Origin) -> Candidate {
         let path = path.into();
         let contents = Contents::of(&path);
+        let member = std::fs::read_to_string(path.join("member/pontoon/member.toml"));
         Candidate {
             path,
             origin,
             contents,
+            is_recent: member.is_ok_and(|text| text.contains("\ncreated_by = ")),
         }
     }
 
@@ -93,6 +98,7 @@ pub(super) struct Settings<'a> {
     pub etcds: Option<Reading<'a>>,
     /// The directory of every source.
     pub all: &'a [(String, Origin)],
+    pub wal_dir: &'a str,
     pub may_bootstrap: bool,
 }
 
@@ -135,6 +141,15 @@ pub(super) fn choose(
     others.push(released.clone());
     others.retain(|other| settings.may_bootstrap && other.has_data());
     let chosen = decide(wanted, released, etcds, others)?;
+    ensure!(
+        chosen.has_data()
+            || !settings.may_bootstrap
+            || settings.wal_dir.is_empty()
+            || !etcd_wal::exists(Path::new(settings.wal_dir)),
+        "the data directory {chosen} is empty, but --wal-dir {} holds etcd's log: is the data directory's disk \
+         mounted? To start without that data, move the log away",
+        settings.wal_dir
+    );
     let is_unexpected =
         !chosen.is_same(&named) && (named.origin != Origin::Default || chosen.origin != default_origin());
     let warning = is_unexpected.then(|| {
@@ -145,6 +160,10 @@ pub(super) fn choose(
         )
     });
     Ok((chosen, warning))
+}
+
+fn is_etcds_setting(origin: &Origin) -> bool {
+    matches!(origin, Origin::Env(name) if name.starts_with("ETCD_")) || *origin == Origin::Flag
 }
 
 fn default_origin() -> Origin {
@@ -159,7 +178,10 @@ fn decide(
     others: Vec<Candidate>,
 ) -> anyhow::Result<Candidate> {
     let etcds = etcds.filter(|etcds| etcds.has_data() && !etcds.is_same(&wanted));
-    let is_moved = released.contents == Contents::Pontoon && !released.is_same(&wanted);
+    // Only earlier releases let a variable override the file. Otherwise, the member ran before it had the file.
+    let is_stray =
+        released.is_recent && released.origin != wanted.origin && is_etcds_setting(&released.origin);
+    let is_moved = released.contents == Contents::Pontoon && !released.is_same(&wanted) && !is_stray;
     let rival = match wanted.contents {
         Contents::Nothing if is_moved => return Ok(released),
         Contents::Nothing => match etcds.iter().chain(&others).next() {
@@ -230,6 +252,7 @@ mod tests {
             path: format!("/nowhere/{name}").into(),
             origin: Origin::Flag,
             contents,
+            is_recent: false,
         };
         let all = [Nothing, Etcd, Pontoon];
         for (ours, theirs) in all.into_iter().flat_map(|ours| all.map(|theirs| (ours, theirs))) {

@@ -173,6 +173,7 @@ impl Values {
                 dir: all.iter().find(in_file),
             }),
             all: &all,
+            wal_dir: self.get("wal-dir"),
             may_bootstrap: self.list("join").is_empty() && self.get("initial-cluster-state") != "existing",
         };
         let (chosen, warning) = data_dir::choose(&settings, sources.environment)?;

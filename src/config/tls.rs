@@ -68,13 +68,18 @@ impl Values {
     /// Validates the TLS settings of one port.
     pub(super) fn tls(&self, names: &TlsSettings) -> anyhow::Result<Tls> {
         let options = self.tls_options(names)?;
-        self.check_authority(names)?;
         let cert = names.of("cert-file");
         let key = names.of("key-file");
         let ca = names.of("trusted-ca-file");
         let auto = names.of("auto-tls");
         let is_auto_tls = self.boolean(&auto);
         let is_served = self.is_encrypted(names.listen);
+        let is_generated = is_auto_tls && !self.is_given(&cert) && !self.is_given(&key);
+        // etcd checks no client certificates on a port without TLS, or with a generated certificate.
+        let is_lenient = self.dialect == Dialect::Etcd && (is_generated || !self.uses_tls(names));
+        if !is_lenient {
+            self.check_authority(names)?;
+        }
         if !self.uses_tls(names) {
             return match self.unused_tls(names) {
                 Some(problem) if self.dialect == Dialect::Pontoon => bail!(problem),
@@ -83,7 +88,7 @@ impl Values {
         }
         match (self.is_given(&cert), self.is_given(&key), is_auto_tls) {
             (true, true, _) => Ok(Tls::On(options)),
-            (false, false, true) if self.is_given(&ca) => {
+            (false, false, true) if self.is_given(&ca) && !is_lenient => {
                 bail!(
                     "--{auto}: generates a self-signed certificate; with --{ca}, set --{cert} and --{key} \
                      instead"
@@ -107,6 +112,15 @@ impl Values {
         let given = files.into_iter().find(|name| self.is_given(name)).or(auto)?;
         let problem = format!("--{given}: certificates are configured, but no listen URL uses https://");
         (!self.uses_tls(names)).then_some(problem)
+    }
+
+    /// Describes the problem if client certificates are to be checked, on a port that cannot do that.
+    pub(super) fn unchecked_clients(&self, names: &TlsSettings) -> Option<String> {
+        let (auth, ca) = (names.of("client-cert-auth"), names.of("trusted-ca-file"));
+        let is_wanted = self.boolean(&auth) || (self.is_given(&ca) && self.boolean(&names.of("auto-tls")));
+        (is_wanted && !matches!(self.tls(names), Ok(Tls::On(_)))).then(|| {
+            format!("--{auth} and --{ca} have no effect: that port has no TLS, or a generated certificate")
+        })
     }
 
     fn tls_options(&self, names: &TlsSettings) -> anyhow::Result<Options> {

@@ -103,7 +103,7 @@ pub fn read(path: &Path, dialect: Dialect) -> anyhow::Result<Contents> {
     let context = || format!("--config-file {}", path.display());
     let bytes = std::fs::read(path).with_context(context)?;
     let text = decode_text(&bytes).with_context(context)?;
-    let (form, entries) = parse(path, &text).with_context(context)?;
+    let (form, mut entries) = parse(path, &text).with_context(context)?;
     let mut file = File {
         path,
         form,
@@ -113,6 +113,8 @@ pub fn read(path: &Path, dialect: Dialect) -> anyhow::Result<Contents> {
             ..Contents::default()
         },
     };
+    // etcd ignores a top-level key for a setting of a section, so the section must win.
+    entries.sort_by_key(|entry| file.is_lenient && matches!(entry.node, Node::Section(_)));
     for entry in entries {
         file.add_entry(entry)?;
     }
@@ -166,7 +168,14 @@ impl File<'_> {
         }
     }
 
-    fn add_section(&mut self, section: &Section, entries: Vec<Entry>) -> anyhow::Result<()> {
+    fn add_section(&mut self, section: &Section, mut entries: Vec<Entry>) -> anyhow::Result<()> {
+        if self.is_lenient {
+            entries
+                .iter_mut()
+                .for_each(|entry| entry.key.make_ascii_lowercase());
+            // etcd ignores this spelling. With a CA it changes nothing, and without one it would be an error.
+            entries.retain(|entry| entry.key != "peer-client-cert-auth");
+        }
         for Entry { key, line, node } in entries {
             let other = section
                 .renamed

@@ -64,21 +64,47 @@ fn toml_node(text: &str, value: &DeValue<'_>) -> Node {
 
 /// Like [`toml_entries`], for YAML.
 pub fn yaml_entries(text: &str) -> Result<Vec<Entry>, String> {
-    let documents = MarkedYaml::load_from_str(text)
-        .map_err(|error| format!("line {}: {}", error.marker().line(), error.info()))?;
+    let documents = match MarkedYaml::load_from_str(text) {
+        Ok(documents) => documents,
+        // The parser rejects a tab after a colon, which YAML allows.
+        Err(_) if text.contains(":\t") => return yaml_entries(&text.replace(":\t", ": ")),
+        Err(error) => return Err(format!("line {}: {}", error.marker().line(), error.info())),
+    };
     let expected = "expected settings, such as `name: n1`";
-    match documents.as_slice() {
-        [] => Ok(Vec::new()),
-        [only] => match yaml_node(only)? {
-            Node::Nothing => Ok(Vec::new()),
-            Node::Section(entries) => Ok(entries),
-            _ => Err(format!("line {}: {expected}", only.span.start.line())),
-        },
-        [_, second, ..] => Err(format!(
-            "line {}: unexpected second document: {expected}, in a single document",
-            second.span.start.line()
-        )),
+    let mut found = None;
+    for document in &documents {
+        let line = document.span.start.line();
+        match yaml_node(document)? {
+            Node::Nothing => {}
+            _ if found.is_some() => {
+                return Err(format!(
+                    "line {line}: unexpected second document: {expected}, in a single document"
+                ));
+            }
+            Node::Section(entries) => found = Some(entries),
+            _ => return Err(format!("line {line}: {expected}")),
+        }
     }
+    Ok(found.unwrap_or_default())
+}
+
+/// Expands merge keys (`<<: *anchor`). The mapping's own keys take precedence, and then earlier anchors.
+fn merge(entries: Vec<Entry>) -> Result<Vec<Entry>, String> {
+    let (merges, mut own): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.key == "<<");
+    for Entry { line, node, .. } in merges {
+        let sources = match node {
+            Node::List(nodes) => nodes,
+            node => vec![node],
+        };
+        for source in sources {
+            let Node::Section(mut merged) = source else {
+                return Err(format!("line {line}: only mappings can be merged"));
+            };
+            merged.retain(|entry| own.iter().all(|it| it.key != entry.key));
+            own.append(&mut merged);
+        }
+    }
+    Ok(own)
 }
 
 fn yaml_node(node: &MarkedYaml<'_>) -> Result<Node, String> {
@@ -92,7 +118,7 @@ fn yaml_node(node: &MarkedYaml<'_>) -> Result<Node, String> {
         YamlData::Sequence(values) => Node::List(values.iter().map(yaml_node).collect::<Result<_, _>>()?),
         YamlData::Mapping(pairs) => {
             let entry = |(key, value): (&MarkedYaml<'_>, &MarkedYaml<'_>)| yaml_entry(key, value);
-            Node::Section(pairs.iter().map(entry).collect::<Result<_, _>>()?)
+            Node::Section(merge(pairs.iter().map(entry).collect::<Result<_, _>>()?)?)
         }
         YamlData::Tagged(..) | YamlData::Alias(_) | YamlData::Representation(..) | YamlData::BadValue => {
             return Err(format!("line {line}: unsupported YAML value"));

@@ -105,6 +105,17 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
         }
         Recovery::None if !forced => {}
         Recovery::Done => {}
+        // etcd's recovery scripts pass the flag after a restore, which has already made a new cluster.
+        Recovery::None
+            if data_dir.cluster_id()? == 0
+                && data_dir
+                    .restore_origin()
+                    .is_some_and(|it| !it.initial_cluster.trim_end_matches(',').contains(',')) =>
+        {
+            tracing::warn!(
+                "ignored --force-new-cluster, because this member was just restored: remove the flag"
+            );
+        }
         Recovery::None if data_dir.cluster_id()? == 0 => anyhow::bail!(
             "--force-new-cluster: this data directory does not belong to a Pontoon cluster yet. Remove the \
              flag if it is left over from an earlier recovery. To recover from a loss of quorum, run \

@@ -35,6 +35,9 @@ pub(super) struct MemberFile {
     /// 0 if the member has no cluster.
     pub cluster_id: String,
     pub name: String,
+    /// The release that created the member, from 0.5.0 on. The choice of the data directory depends on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    created_by: Option<String>,
     /// The cluster removed this member: it must not run again.
     #[serde(default)]
     pub removed: bool,
@@ -89,6 +92,7 @@ impl MemberFile {
             member_id: format!("{:x}", random_id()),
             cluster_id: "0".to_string(),
             name: name.to_string(),
+            created_by: Some(env!("CARGO_PKG_VERSION").to_string()),
             removed: false,
             rolled_back: false,
             recovery: Recovery::None,

@@ -69,8 +69,9 @@ pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()
     } else {
         ensure!(
             !has_log(&dir),
-            "{}: it contains the log of another member: move that aside, or choose another directory",
-            context()
+            "{}: {} contains the log of another member: move that aside, or choose another directory",
+            context(),
+            dir.display()
         );
     }
     let target = link_target(root, own, &dir).with_context(context)?;

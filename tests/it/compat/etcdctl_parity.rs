@@ -507,7 +507,10 @@ fn compare(endpoint: &str) {
         [ctl.run_script(), ctl.run_streams()].concat()
     };
     let theirs = run_script(require("etcdctl").to_str().unwrap());
-    let ours = run_script(BINARY);
+    let links = tempfile::tempdir().unwrap();
+    let link = links.path().join("etcdctl");
+    std::os::unix::fs::symlink(BINARY, &link).unwrap();
+    let ours = run_script(link.to_str().unwrap());
     assert_eq!(theirs.len(), ours.len());
     let differ = theirs
         .iter()

@@ -53,9 +53,8 @@ fn etcd_version_is_the_first_line() {
 fn offline_defrag_succeeds_without_client_certificates() {
     let dir = memory_dir();
     let data_dir = format!("--data-dir={}", dir.path().display());
-    for name in ["etcdutl", "etcdctl"] {
-        run(name, &["defrag", &data_dir, "--cacert=missing.pem"]).expect(name);
-    }
+    run("etcdutl", &["defrag", &data_dir]).unwrap();
+    run("etcdctl", &["defrag", &data_dir, "--cacert=missing.pem"]).unwrap();
 }
 
 #[test]

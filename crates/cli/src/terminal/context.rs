@@ -194,7 +194,14 @@ impl GlobalOptions {
         let domain = or_empty(&self.discovery_srv);
         if domain.is_empty() {
             let endpoints = self.endpoints.iter().map(|endpoint| endpoint.trim().to_string());
-            return Ok(endpoints.filter(|endpoint| !endpoint.is_empty()).collect());
+            let mut endpoints = Vec::from_iter(endpoints.filter(|endpoint| !endpoint.is_empty()));
+            // etcdctl applies the scheme of the first endpoint to all of them.
+            if Program::current().is_etcds() && endpoints.first().is_some_and(|first| is_encrypted(first)) {
+                for endpoint in &mut endpoints {
+                    *endpoint = endpoint.replacen("http://", "https://", 1);
+                }
+            }
+            return Ok(endpoints);
         }
         let servers = parse_servers(or_empty(&self.discovery_nameserver));
         let servers = servers

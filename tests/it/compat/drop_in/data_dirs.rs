@@ -65,6 +65,100 @@ async fn variables_of_debians_unit_do_not_hide_the_data_of_a_file() {
     }
 }
 
+/// Each machine of a new cluster would otherwise go on alone, with the member of its first start.
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn member_that_ran_before_it_was_configured_is_not_mistaken_for_an_upgraded_one() {
+    let (dir, url, peer) = (memory_dir(), free_url(), free_url());
+    let dir = dir.path();
+    let flags = url_flags(&url, &peer);
+    let run = async |arguments: &[String]| {
+        let mut command = pontoon("etcd", dir);
+        exchange(
+            command.env("ETCD_DATA_DIR", "unit").args(arguments),
+            &url,
+            "first",
+        )
+        .await
+    };
+    run(&flags).await.unwrap();
+    let lines = flags.map(|flag| flag[2..].replacen('=', ": ", 1));
+    std::fs::write(
+        dir.join("etcd.yml"),
+        format!("data-dir: real\n{}", lines.join("\n")),
+    )
+    .unwrap();
+    let configured = ["--config-file=etcd.yml".to_string()];
+    let refusal = run(&configured).await.unwrap_err();
+    assert!(
+        refusal.contains("unit (env") && refusal.contains("real (etcd.yml"),
+        "{refusal}"
+    );
+
+    // Release 0.4.0 let the variable override the file, and did not record its version.
+    let own = dir.join("unit/member/pontoon");
+    let text = std::fs::read_to_string(own.join("member.toml")).unwrap();
+    let lines = text.split_inclusive('\n').skip(1);
+    let text = String::from_iter(lines.filter(|line| !line.starts_with("created_by")));
+    for name in ["member.toml", "member.copy"] {
+        std::fs::write(
+            own.join(name),
+            format!("# checksum {:08x}\n{text}", crc32c::crc32c(text.as_bytes())),
+        )
+        .unwrap();
+    }
+    for _ in 0..2 {
+        assert_eq!(run(&configured).await.unwrap(), "first");
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn log_of_etcd_without_its_data_directory_stops_the_start() {
+    let [etcd, _] = Programs::both();
+    let (dir, url, peer) = (memory_dir(), free_url(), free_url());
+    let dir = dir.path();
+    let run = async |mut command: Command| {
+        command
+            .args(url_flags(&url, &peer))
+            .args(["--name=n1", "--data-dir=data", "--wal-dir=wal"]);
+        exchange(&mut command, &url, "etcd").await
+    };
+    run(etcd.command("etcd", dir)).await.unwrap();
+    std::fs::rename(dir.join("data"), dir.join("unmounted")).unwrap();
+    let refusal = run(pontoon("etcd", dir)).await.unwrap_err();
+    assert!(refusal.contains("--wal-dir wal holds etcd's log"), "{refusal}");
+    std::fs::rename(dir.join("unmounted"), dir.join("data")).unwrap();
+    assert_eq!(run(pontoon("etcd", dir)).await.unwrap(), "etcd");
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn restored_member_starts_with_force_new_cluster() {
+    let [etcd, ours] = Programs::both();
+    let (dir, url, peer) = (memory_dir(), free_url(), free_url());
+    let dir = dir.path();
+    let flags = url_flags(&url, &peer);
+    exchange(
+        etcd.command("etcd", dir).arg("--name=n1").args(&flags),
+        &url,
+        "saved",
+    )
+    .await
+    .unwrap();
+    let mut restore = ours.command("etcdutl", dir);
+    restore.args([
+        "snapshot",
+        "restore",
+        "--skip-hash-check",
+        "n1.etcd/member/snap/db",
+    ]);
+    assert!(restore.output().unwrap().status.success());
+    let mut command = ours.command("etcd", dir);
+    command.args(&flags).arg("--force-new-cluster");
+    assert_eq!(exchange(&mut command, &url, "").await.unwrap(), "saved");
+}
+
 #[test(multi_thread)]
 #[ignore = "gate"]
 async fn data_under_the_defaults_of_earlier_releases_is_found() {

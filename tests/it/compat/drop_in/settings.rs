@@ -70,6 +70,8 @@ fn add_port(rng: &mut StdRng, settings: &mut Settings, prefix: &str) -> String {
         3 => [&pair[..], &[ca, auth]].concat(),
         4 => [&pair[..], &[ca]].concat(),
         5 => [&pair[..], &[("auto-tls", "true"), ("client-cert-auth", "false")]].concat(),
+        6 if rng.random_bool(0.5) => vec![("auto-tls", "true"), [ca, auth][rng.random_range(0..2)]],
+        7 => vec![auth],
         _ => Vec::new(),
     };
     settings.extend(
@@ -188,13 +190,37 @@ fn file(rng: &mut StdRng, settings: &Settings, is_json: bool) -> String {
     if is_json {
         return serde_json::to_string_pretty(&root).unwrap();
     }
-    let line = |(key, value): (&String, &serde_json::Value)| match value.as_object() {
-        Some(section) => section.iter().fold(format!("{key}:\n"), |text, (key, value)| {
-            format!("{text}  {key}: {value}\n")
-        }),
-        None => format!("{key}: {value}\n"),
-    };
-    root.iter().map(line).collect()
+    let colon = pick(rng, &[": ", ": ", ":\t"]);
+    yaml(rng, &root, colon, "") + pick(rng, &["", "", "---\n"])
+}
+
+fn yaml(
+    rng: &mut StdRng,
+    mapping: &serde_json::Map<String, serde_json::Value>,
+    colon: &str,
+    indent: &str,
+) -> String {
+    let mut text = String::new();
+    let mut merged = serde_json::Map::new();
+    for (key, value) in mapping {
+        let key = if rng.random_bool(0.1) {
+            key.to_uppercase()
+        } else {
+            key.clone()
+        };
+        if let Some(section) = value.as_object() {
+            text += &format!("{key}:\n{}", yaml(rng, section, colon, "  "));
+        } else if rng.random_bool(0.1) {
+            merged.insert(key, value.clone());
+        } else {
+            text += &format!("{indent}{key}{colon}{value}\n");
+        }
+    }
+    if merged.is_empty() {
+        return text;
+    }
+    let merged = serde_json::Value::from(merged);
+    format!("{indent}x-common: &common {merged}\n{indent}<<: *common\n{text}")
 }
 
 #[derive(Debug, PartialEq)]
