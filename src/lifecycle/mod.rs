@@ -466,6 +466,8 @@ async fn prepare_to_serve(
 
 /// Transfers leadership and finishes in-flight client requests.
 async fn drain(server: &Server, ports: Ports) {
+    const CLEANUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+
     server
         .replica()
         .transfers()
@@ -473,6 +475,8 @@ async fn drain(server: &Server, ports: Ports) {
         .await;
     server.close_streams();
     ports.drain().await;
+    // They cannot finish without a quorum.
+    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, server.await_cleanups()).await;
 }
 
 /// Persists the state and marks the data directory as cleanly shut down.

@@ -106,6 +106,7 @@ impl Components {
             admission: inputs.admission,
             single_cluster: SingleCluster::default(),
             etcd_version: config.http.etcd_version,
+            cleanups: tokio::sync::watch::Sender::default(),
             replica,
         };
         Ok(Components {

@@ -92,6 +92,8 @@ pub struct Server {
     admission: Arc<Admission>,
     single_cluster: SingleCluster,
     etcd_version: EtcdVersion,
+    /// Each cleanup in progress holds a receiver.
+    cleanups: tokio::sync::watch::Sender<()>,
 }
 
 impl Server {
@@ -315,6 +317,19 @@ impl Server {
         self.lessor.close();
         self.watches.close();
         self.cluster_monitor.close();
+    }
+
+    /// Cleans up after a request, in a task that a graceful shutdown waits for.
+    pub fn spawn_cleanup(&self, cleanup: impl Future<Output = ()> + Send + 'static) {
+        let in_progress = self.cleanups.subscribe();
+        tokio::spawn(async move {
+            cleanup.await;
+            drop(in_progress);
+        });
+    }
+
+    pub async fn await_cleanups(&self) {
+        self.cleanups.closed().await;
     }
 
     /// Stops this member after a local failure.

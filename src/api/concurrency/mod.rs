@@ -16,7 +16,7 @@
 //! the same key. The retry puts the key again. The first member deletes the key only if it is unchanged since
 //! its own put, so a request never cleans up after a different request. The two puts may commit in either order,
 //! so a request whose put is not the latest repeats it before it grants the lock. A member that shuts down
-//! deletes the keys of its waiters, as in etcd, because they may not retry.
+//! deletes the keys of its waiters, unless they retry at once.
 //!
 //! Errors have the code UNKNOWN and etcd's text, as in etcd.
 //!

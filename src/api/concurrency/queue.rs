@@ -38,8 +38,8 @@ use crate::server::watches::Responses;
 const SESSION_TTL: i64 = 60;
 /// The delay before a transaction with an unknown outcome is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a member that shuts down tries to delete the key of a waiter. It may have no quorum.
-const SHUTDOWN_CLEANUP: Duration = Duration::from_secs(1);
+/// How long a waiter has to retry on another member, before a member that shuts down deletes its key.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 
 impl Api {
     /// Authenticates the caller once, as a token may expire while it waits.
@@ -92,25 +92,24 @@ impl QueuePosition {
         self.is_kept = true;
         self.key.clone()
     }
-
-    /// Deletes the key, unless another request has put it since.
-    fn leave(&self) -> impl Future<Output = ()> + use<> {
-        let caller = self.caller.clone();
-        let key = self.key.clone();
-        let put_at = self.put_at;
-        async move {
-            if let Err(status) = caller.delete_if(modified_at(&key, put_at), &key).await {
-                tracing::debug!(%status, "cannot delete a queue key: it remains until its lease expires");
-            }
-        }
-    }
 }
 
 impl Drop for QueuePosition {
     fn drop(&mut self) {
-        if !self.is_kept {
-            tokio::spawn(self.leave());
+        if self.is_kept {
+            return;
         }
+        let caller = self.caller.clone();
+        let key = self.key.clone();
+        let put_at = self.put_at;
+        self.caller.api.server.spawn_cleanup(async move {
+            if caller.api.server.is_stopping() {
+                tokio::time::sleep(SHUTDOWN_GRACE).await;
+            }
+            if let Err(status) = caller.delete_if(modified_at(&key, put_at), &key).await {
+                tracing::debug!(%status, "cannot delete a queue key: it remains until its lease expires");
+            }
+        });
     }
 }
 
@@ -287,11 +286,7 @@ impl QueueClient {
         position.is_kept = false;
         let first = self.follow_queue(position).await;
         position.is_kept = match &first {
-            // The shutdown waits for this request, but would not wait for a task.
-            Err(_) if self.api.server.is_stopping() => {
-                let _ = tokio::time::timeout(SHUTDOWN_CLEANUP, position.leave()).await;
-                true
-            }
+            Err(_) if self.api.server.is_stopping() => false,
             Ok(header) => header.is_none(),
             Err(status) => position.has_own_lease && status.code() == Code::Unavailable,
         };

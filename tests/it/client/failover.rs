@@ -104,7 +104,6 @@ async fn run_calls(fault: Fault, hits_leader: bool) {
                 client: endpoints.join(",").parse().unwrap(),
                 bystander: others.join(",").parse().unwrap(),
                 dir: cluster.data_dir(),
-                kind: fault,
                 barrier: barrier.clone(),
             };
             cases.push(async move {
@@ -160,7 +159,6 @@ struct Case {
     /// A client of the two healthy members.
     bystander: Client,
     dir: PathBuf,
-    kind: Fault,
     barrier: Rc<Barrier>,
 }
 
@@ -183,7 +181,7 @@ impl Case {
     }
 
     /// Runs `acquire` behind another holder, which releases the lock after the fault.
-    async fn behind_holder<T>(&self, keeps_position: bool, acquire: impl Future<Output = T>) -> T {
+    async fn behind_holder<T>(&self, acquire: impl Future<Output = T>) -> T {
         let holder = self.bystander.mutex(&self.key).lock().await.unwrap();
         let (acquired, (waiter, released)) = tokio::join!(acquire, async {
             await_queue(&self.bystander, &self.key, 2).await;
@@ -194,9 +192,9 @@ impl Case {
         });
         assert!(released.elapsed() < PROMPTLY);
         let first = self.bystander.election(&self.key).leader().await.unwrap();
-        let created = first.expect("the lock has a holder").create_revision;
-        assert!(
-            !keeps_position || Some(created) == waiter,
+        assert_eq!(
+            first.map(|kv| kv.create_revision),
+            waiter,
             "the waiter lost its position"
         );
         acquired
@@ -285,9 +283,7 @@ async fn held_lock(case: &Case) {
 }
 
 async fn waiting_lock(case: &Case) {
-    let guard = case
-        .behind_holder(true, case.client.mutex(&case.key).lock())
-        .await;
+    let guard = case.behind_holder(case.client.mutex(&case.key).lock()).await;
     guard.unwrap().unlock().await.unwrap();
 }
 
@@ -297,18 +293,14 @@ async fn lock_service(case: &Case) {
         name: case.key.clone().into(),
         lease: session.lease(),
     };
-    // A member that shuts down deletes the keys of its waiters.
-    let keeps_position = !matches!(case.kind, Fault::Restart);
-    case.behind_holder(keeps_position, case.client.lock(request))
-        .await
-        .unwrap();
+    case.behind_holder(case.client.lock(request)).await.unwrap();
 }
 
 async fn campaign(case: &Case) {
     let election = case.client.election(&case.key);
     let mut leaders = election.observe();
     leaders.next().await.unwrap().unwrap();
-    let _leadership = case.behind_holder(true, election.campaign("next")).await.unwrap();
+    let _leadership = case.behind_holder(election.campaign("next")).await.unwrap();
     let leader = promptly(leaders.skip(1).next()).await.unwrap().unwrap();
     assert_eq!(leader.kv.unwrap().value, "next");
 }

@@ -18,7 +18,7 @@ pub struct Store {
     pub revision: i64,
     initial: String,
     _server: Running,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl Store {
@@ -42,7 +42,7 @@ impl Store {
             revision: 0,
             initial: String::new(),
             _server: server,
-            _dir: dir,
+            dir,
         };
         store.reset().await;
         store
@@ -151,7 +151,8 @@ impl Store {
     /// Describes the keys, leases, users, roles and added members.
     pub async fn contents(&self) -> String {
         let client = &self.client;
-        let found = client.read(Query::prefix("")).await.unwrap();
+        let found = client.read(Query::prefix("")).await;
+        let found = found.unwrap_or_else(|error| panic!("{}: {error:?}", self.dir.path().display()));
         let is_compacted = client
             .read(Query::key("a").revision((self.revision - 1).max(1)))
             .await
