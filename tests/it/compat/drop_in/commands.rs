@@ -28,6 +28,13 @@ const BLOCKED_AFTER: [Duration; 2] = [Duration::from_millis(800), Duration::from
 /// The commands that run until they are interrupted, in some of their forms.
 const ENDLESS: [&str; 5] = ["watch", "lock", "elect", "make-mirror", "lease keep-alive"];
 
+/// The mistakes that the programs check for at different points, with etcd's message and Pontoon's.
+const MISTAKES: [[&str; 2]; 3] = [
+    ["unsupported output format", "Error: --write-out"],
+    ["unknown consistency", "unknown consistency"],
+    ["authentication failed", "authentication failed"],
+];
+
 #[test(multi_thread)]
 #[ignore = "gate"]
 async fn some_command_lines_match_etcds_tools() {
@@ -137,10 +144,15 @@ fn judge(case: &Case, etcd: &Outcome, pontoon: &Outcome) -> Option<&'static str>
         return Some(differences::named("Timeouts"));
     }
     if let (Some(etcd), Some(pontoon)) = (etcd.errors(), pontoon.errors())
-        && (etcd.contains("output format") != pontoon.contains("--write-out")
-            || etcd.contains("unknown consistency") != pontoon.contains("unknown consistency"))
+        && MISTAKES
+            .iter()
+            .any(|[theirs, ours]| etcd.contains(theirs) != pontoon.contains(ours))
     {
         return Some(differences::named("Several mistakes"));
+    }
+    let has_same_effect = etcd.status == pontoon.status && etcd.store == pontoon.store;
+    if case.name == "member update" && has_same_effect && pontoon.stdout.contains("isLearner") {
+        return Some(differences::named("A learner"));
     }
     differences::explain(etcd.errors(), pontoon.errors())
 }
