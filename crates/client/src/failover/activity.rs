@@ -3,35 +3,38 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
 use tokio::time::Instant;
-
-use crate::lock;
 
 /// The time of the last read, and the number of bytes so far. Clones share them.
 #[derive(Clone)]
-pub(super) struct Activity(Arc<Mutex<(Instant, usize)>>);
+pub(super) struct Activity(watch::Sender<(Instant, usize)>);
 
 impl Activity {
     pub fn start() -> Activity {
-        Activity(Arc::new(Mutex::new((Instant::now(), 0))))
+        Activity(watch::Sender::new((Instant::now(), 0)))
     }
 
     pub fn silence(&self) -> Duration {
-        lock(&self.0).0.elapsed()
+        self.0.borrow().0.elapsed()
     }
 
     pub fn received_bytes(&self) -> usize {
-        lock(&self.0).1
+        self.0.borrow().1
+    }
+
+    pub async fn await_bytes(&self, total: usize) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.0.subscribe().wait_for(|(_, bytes)| *bytes >= total).await;
     }
 
     fn record(&self, bytes: usize) {
-        let mut activity = lock(&self.0);
-        *activity = (Instant::now(), activity.1.saturating_add(bytes));
+        self.0
+            .send_modify(|activity| *activity = (Instant::now(), activity.1.saturating_add(bytes)));
     }
 }
 

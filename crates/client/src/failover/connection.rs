@@ -99,7 +99,7 @@ impl Connection {
     }
 
     /// Makes one request for each connection, and returns whether the server is etcd.
-    pub(super) async fn identify(&self) -> Result<bool, Status> {
+    async fn identify(&self) -> Result<bool, Status> {
         let request = || async {
             match stub!(DiscoveryClient, self).identify(IdentifyRequest {}).await {
                 Ok(_) => Ok(false),
@@ -108,6 +108,15 @@ impl Connection {
             }
         };
         self.is_etcd.get_or_try_init(request).await.copied()
+    }
+
+    /// Waits for the server's first HTTP/2 frame. Only a request can reveal that the connection has closed.
+    pub(super) async fn establish(&self) -> Result<(), Status> {
+        tokio::select! {
+            biased;
+            () = self.activity.await_bytes(FRAME_HEADER_BYTES) => Ok(()),
+            Err(status) = self.identify() => if self.is_established() { Ok(()) } else { Err(status) },
+        }
     }
 
     /// Whether the server has sent its first HTTP/2 frame.

@@ -194,10 +194,7 @@ impl Router {
     /// sent on it would be unknown.
     async fn established_connection(&self) -> Result<Arc<Connection>, ClientError> {
         let connection = self.verified_connection().await?;
-        if !connection.is_established()
-            && let Err(status) = connection.identify().await
-            && !connection.is_established()
-        {
+        if let Err(status) = connection.establish().await {
             self.abandon(&connection);
             let mismatch = connection.find_mismatch(self.options()).await;
             return Err(mismatch
