@@ -9,7 +9,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
-use pontoon_archive::backup::etcd_wal;
 
 use super::sources::{Dialect, Environment, Origin};
 
@@ -142,10 +141,7 @@ pub(super) fn choose(
     others.retain(|other| settings.may_bootstrap && other.has_data());
     let chosen = decide(wanted, released, etcds, others)?;
     ensure!(
-        chosen.has_data()
-            || !settings.may_bootstrap
-            || settings.wal_dir.is_empty()
-            || !etcd_wal::exists(Path::new(settings.wal_dir)),
+        chosen.has_data() || !settings.may_bootstrap || !has_etcds_log(settings.wal_dir),
         "the data directory {chosen} is empty, but --wal-dir {} holds etcd's log: is the data directory's disk \
          mounted? To start without that data, move the log away",
         settings.wal_dir
@@ -234,6 +230,15 @@ fn in_image(named: Candidate, image: Option<&Candidate>) -> Candidate {
         _ => image.has_data() && !named.is_own_variable(),
     };
     if prefers_image { image.clone() } else { named }
+}
+
+/// Only etcd has a hyphen in the names of its segments.
+fn has_etcds_log(dir: &str) -> bool {
+    let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.any(|entry| {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        name.ends_with(".wal") && name.contains('-')
+    })
 }
 
 fn is_volume(dir: &Path) -> bool {
