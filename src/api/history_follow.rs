@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt};
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
-use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, StreamStart};
+use pontoon_proto::pb::pontoon::client::{Change, FollowRequest, FollowResponse, StreamStart};
 use pontoon_store::state::ChangeCursor;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
@@ -83,14 +83,19 @@ async fn send_changes(
     mut cursor: ChangeCursor,
     to: &mpsc::Sender<(FollowResponse, Permit)>,
 ) -> Result<(), Status> {
-    let send = |mut response: FollowResponse, mut memory: Permit| async move {
-        memory.shrink_to(response.encoded_len() as u64);
+    // A response is read only once the queue has room, so that a stalled stream holds only one.
+    let await_room = async || match timeout(MAX_STALL, to.reserve()).await {
+        Ok(Ok(room)) => Ok(room),
+        _ => Err(stalled()),
+    };
+    let finish = async |mut response: FollowResponse, mut memory: Permit| {
+        // Small changes take several times their encoded size as structs.
+        let structs = response.changes.capacity() * size_of::<Change>();
+        memory.shrink_to((response.encoded_len() + structs) as u64);
         // The caller may have lost the root role since the stream started.
         server.permit_root(credentials).await.map_err(status)?;
         response.header = Some(header(server, server.reader().revision()));
-        to.send_timeout((response, memory), MAX_STALL)
-            .await
-            .map_err(|_| stalled())
+        Ok::<_, Status>((response, memory))
     };
     let metrics = server.metrics();
     let archived = metrics
@@ -106,10 +111,14 @@ async fn send_changes(
         ..StreamStart::default()
     };
     let ticket = &credentials.ticket;
-    send(cursor.first_response(start), ticket.account().no_memory()).await?;
+    let first = finish(cursor.first_response(start), ticket.account().no_memory()).await?;
+    await_room().await?.send(first);
+    // While it is catching up, a stream takes turns with other bulk reads.
+    let mut threads = Resource::BulkReads;
     let mut barrier_passed: Option<Instant> = None;
     let mut pin_moved = Instant::now();
     loop {
+        let room = await_room().await?;
         let is_heartbeat = barrier_passed.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL);
         if is_heartbeat {
             let time_ms = now_ms();
@@ -121,12 +130,18 @@ async fn send_changes(
         let account = ticket.account();
         let (memory, slot) = if cursor.position() < newest {
             let memory = ticket.reserve_message().await.map_err(status)?;
-            let slot = account.read_slot(Resource::Reads).await.map_err(status)?;
+            let slot = account.read_slot(threads).await.map_err(status)?;
             (memory, Some(slot))
         } else {
             (account.no_memory(), None)
         };
         let (response, took) = timed(|| cursor.next_response());
+        let has_caught_up = cursor.position() >= newest;
+        if !has_caught_up {
+            threads = Resource::BulkReads;
+            // Within the slot, or many streams would run up a debt that every bulk read has to wait for.
+            server.long_work().throttle().pause_task(took).await;
+        }
         if let Some(slot) = slot {
             slot.release(took);
         }
@@ -141,12 +156,11 @@ async fn send_changes(
             || response.auth.is_some()
             || response.complete_ms != 0
         {
-            send(response, memory).await?;
+            room.send(finish(response, memory).await?);
         }
-        if cursor.position() >= newest {
+        if has_caught_up {
+            threads = Resource::Reads;
             sleep(POLL_INTERVAL).await;
-        } else {
-            server.long_work().throttle().pause_task(took).await;
         }
     }
 }

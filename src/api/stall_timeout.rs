@@ -26,7 +26,11 @@ pub fn with_stall_timeout<T>(
         let mut source = pin!(source);
         // An error means that the client has disconnected or stalled.
         while let Ok(Ok(permit)) = timeout(max_stall, sender.reserve()).await {
-            let message = source.next().await;
+            let message = tokio::select! {
+                message = source.next() => message,
+                // The source may hold memory while it waits for its turn.
+                () = sender.closed() => return,
+            };
             let has_more = matches!(message, Some(Ok(_)));
             permit.send(message);
             if !has_more {

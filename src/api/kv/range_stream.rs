@@ -1,20 +1,18 @@
 //! The RangeStream method of the KV service: returns a range in chunks, all at one revision.
 //!
-//! Chunks are read as the client consumes them, off the thread that serves small requests.
+//! Chunks are read as the client consumes them, on the same threads as a Range of that size.
 
 use futures::{Stream, TryStreamExt};
 use pontoon_proto::pb::etcdserverpb::RangeStreamResponse;
-use pontoon_store::state::RangeChunks;
+use pontoon_store::state::{RangeChunks, ReadSize};
 use prost::Message;
-use tokio::time::Instant;
 use tonic::Status;
 
-use crate::admission::{Permit, Resource, Ticket};
+use crate::admission::{Permit, Ticket};
 use crate::api::stall_timeout::{MAX_STALL, with_stall_timeout};
+use crate::api::streamed::read_size;
 use crate::api::{header, read_error, status};
 use crate::server::Server;
-use crate::server::runtimes::BULK_RESPONSE_BYTES;
-use crate::server::runtimes::bulk_throttle::timed;
 
 /// Starts reading the chunks, and returns them as a stream.
 pub fn stream(
@@ -26,6 +24,7 @@ pub fn stream(
     let reader = ChunkReader {
         server,
         ticket,
+        keys: chunks.max_keys(),
         chunks,
         bytes: 0,
     };
@@ -39,6 +38,7 @@ struct ChunkReader {
     server: Server,
     ticket: Ticket,
     chunks: RangeChunks,
+    keys: usize,
     /// The size of the chunks so far.
     bytes: usize,
 }
@@ -46,11 +46,19 @@ struct ChunkReader {
 impl ChunkReader {
     async fn read(mut self) -> Result<Option<((RangeStreamResponse, Permit), Self)>, Status> {
         let mut memory = self.ticket.reserve_message().await.map_err(status)?;
-        let account = self.ticket.account();
-        let slot = account.read_slot(Resource::Reads).await.map_err(status)?;
-        let began = Instant::now();
-        let (chunk, took) = timed(|| self.chunks.next_chunk());
-        slot.release(began.elapsed());
+        let size = read_size(self.keys, self.bytes);
+        let mut chunks = self.chunks;
+        let long_work = self.server.long_work().clone();
+        let next = async move {
+            let chunk = chunks.next_chunk();
+            if size == ReadSize::Bulk {
+                long_work.throttle().pause_thread();
+            }
+            (chunk, chunks)
+        };
+        let read = self.server.long_work().read(self.ticket.account(), size, next);
+        let (chunk, chunks) = read.await.map_err(status)?;
+        self.chunks = chunks;
         let Some(mut chunk) = chunk.map_err(|error| read_error(&self.server, error))? else {
             return Ok(None);
         };
@@ -59,9 +67,6 @@ impl ChunkReader {
         let len = chunk.encoded_len();
         memory.shrink_to(len as u64);
         self.bytes += len;
-        if self.bytes > BULK_RESPONSE_BYTES {
-            self.server.long_work().throttle().pause_task(took).await;
-        }
         let range_response = Some(chunk);
         Ok(Some(((RangeStreamResponse { range_response }, memory), self)))
     }

@@ -8,6 +8,7 @@ use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use prost::Message;
 
 use super::cursor::RangeCursor;
+use super::read_size::MAX_LONG_KEYS;
 use super::{ReadError, has_filter, order, revision_of};
 use crate::mvcc::{KeyRange, ReadBudget, Revision, SLICE_BYTES, Versions};
 use crate::state::Reader;
@@ -51,6 +52,12 @@ impl RangeChunks {
                 ..ReadBudget::default()
             }),
         })
+    }
+
+    /// The most keys that the chunks return. Counting stops once they are too many for a long read.
+    pub fn max_keys(&self) -> usize {
+        let count = self.reader.store().count_keys(&self.keys, MAX_LONG_KEYS + 1);
+        count.min(self.cursor.as_ref().map_or(0, RangeCursor::max_keys))
     }
 
     /// Returns the next chunk. The last chunk carries the count, `more`, and a header with only the revision.

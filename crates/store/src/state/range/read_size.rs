@@ -14,7 +14,7 @@ use crate::mvcc::{KeyRange, Store};
 /// Visiting more index entries than this takes longer than a few tens of microseconds.
 const MAX_SHORT_KEYS: usize = 64;
 /// Loading or sorting more keys than this takes longer than a few milliseconds.
-const MAX_LONG_KEYS: usize = 10_000;
+pub(super) const MAX_LONG_KEYS: usize = 10_000;
 /// The length prefix of a gRPC message is four bytes, which limits a response to 4 GiB.
 const MAX_RESPONSE_GIB: u64 = 4;
 
