@@ -63,7 +63,7 @@ impl Api {
 }
 
 /// Only root sees other users' names and addresses. Permission to read a key does not include permission to
-/// learn who else uses the cluster.
+/// learn who else uses the cluster. A label is visible like the value, as its writer has chosen it.
 struct VisibleAuthors {
     is_root: bool,
     caller: Stamp,

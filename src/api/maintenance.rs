@@ -128,6 +128,7 @@ impl Service for Api {
             storage_version: "3.5.0".to_string(),
             downgrade_info: Some(DowngradeInfo::default()),
             feature_level: reader.feature_level(),
+            max_feature_level: server.max_feature_level().unwrap_or(0),
         }))
     }
 

@@ -192,6 +192,7 @@ pub fn status(error: Error) -> Status {
 }
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
+static LABEL: HeaderName = HeaderName::from_static(pontoon_proto::label::HEADER);
 
 fn credentials<T>(request: &tonic::Request<T>) -> Credentials {
     credentials_in(request.metadata().as_ref(), request.extensions())
@@ -203,10 +204,12 @@ fn credentials_in(headers: &HeaderMap, extensions: &http::Extensions) -> Credent
     let text = |name| optional_header(headers, name)?.to_str().ok();
     let token = text(&TOKEN).or_else(|| text(&header::AUTHORIZATION));
     let common_name = extensions.get::<CommonName>();
+    let label = optional_header(headers, &LABEL).filter(|label| !label.is_empty());
     Credentials {
         common_name: common_name.map(|name| name.0.clone()),
         token: token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).to_string()),
         verified_user: extensions.get().cloned(),
+        label: label.map(|label| String::from_utf8_lossy(label.as_bytes()).into()),
         ticket: extensions.get().cloned().unwrap_or_default(),
     }
 }

@@ -18,6 +18,8 @@ use super::settings::{SETTINGS, Support};
 use super::sources::Values;
 use super::{feature_gates, kind, tls};
 
+/// A downgrade goes back one release, so no lower level is tested.
+const LOWEST_HELD_LEVEL: u32 = 6;
 /// The quota if none is set, as in etcd.
 const DEFAULT_QUOTA: u64 = 2 << 30;
 /// The upper bound of `--max-request-bytes`: a log entry must fit into a message between members.
@@ -78,6 +80,7 @@ impl Values {
             corrupt_check_time: Some(self.duration("corrupt-check-time")).filter(|every| !every.is_zero()),
             initial_corrupt_check: self.boolean("initial-corrupt-check")
                 || feature_gates::is_on(self, "InitialCorruptCheck")?,
+            max_feature_level: self.max_feature_level()?,
             on_divergence: match self.get("on-divergence") {
                 "exit" => OnDivergence::Exit,
                 "log" => OnDivergence::Log,
@@ -146,6 +149,22 @@ impl Values {
             bail!(problem);
         }
         Ok(config)
+    }
+
+    fn max_feature_level(&self) -> anyhow::Result<Option<u32>> {
+        if self.get("max-feature-level").is_empty() {
+            return Ok(None);
+        }
+        let level = self.get("max-feature-level").trim().parse().ok();
+        let level = level
+            .filter(|level| *level >= LOWEST_HELD_LEVEL)
+            .with_context(|| {
+                let label = self.label("max-feature-level");
+                format!(
+                    "{label}: must be a feature level of at least {LOWEST_HELD_LEVEL}, which is that of 0.4.0"
+                )
+            })?;
+        Ok(Some(level))
     }
 
     fn memory_limit(&self) -> anyhow::Result<Option<u64>> {

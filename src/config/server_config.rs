@@ -191,6 +191,8 @@ pub struct Config {
     pub corrupt_check_time: Option<Duration>,
     /// `--initial-corrupt-check`.
     pub initial_corrupt_check: bool,
+    /// `--max-feature-level`.
+    pub max_feature_level: Option<u32>,
     /// `--on-divergence`.
     pub on_divergence: OnDivergence,
     /// `--quota-backend-bytes`; `None` means no quota.

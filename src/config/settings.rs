@@ -436,6 +436,13 @@ pub const SETTINGS: &[Setting] = &[
         "How often to compact in revision mode (a bare number means milliseconds)",
     ),
     served(
+        "max-feature-level",
+        Custom,
+        "",
+        "Keep the cluster at this feature level after an upgrade, so that it can still be downgraded; 6 is the \
+         level of 0.4.0. Empty: the highest level that all members support",
+    ),
+    served(
         "on-divergence",
         Choice(&["repair", "exit", "log"]),
         "repair",
@@ -859,6 +866,7 @@ const PONTOONS_OWN: &[&str] = &[
     "join",
     "leader-priority",
     "lease-checkpoint-interval",
+    "max-feature-level",
     "max-in-flight",
     "max-read-replicas",
     "memory-limit",

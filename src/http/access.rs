@@ -83,7 +83,7 @@ pub(super) fn add_cors_headers(
     );
     headers.insert(
         header::ACCESS_CONTROL_ALLOW_HEADERS,
-        HeaderValue::from_static("accept, content-type, authorization"),
+        HeaderValue::from_static("accept, content-type, authorization, pontoon-label"),
     );
 }
 

@@ -87,6 +87,13 @@ pub async fn start(
                  start the version that ran before, or a newer one"
         );
     }
+    if let Some(max_feature_level) = config.max_feature_level.filter(|max| *max < level) {
+        tracing::warn!(
+            feature_level = level,
+            max_feature_level,
+            "--max-feature-level cannot lower the cluster's level: to downgrade, restore a backup"
+        );
+    }
     data_dir.mark_opened()?;
 
     let inputs = Inputs {
@@ -277,7 +284,7 @@ pub fn bootstrap_config(
             .restore_origin()
             .map(|origin| origin.hash)
             .unwrap_or_default(),
-        feature_level,
+        feature_level: feature_level.min(config.max_feature_level.unwrap_or(u32::MAX)),
         expects_restore: config.restore_from.is_some(),
         earlier_cluster_id: Arc::new(earlier_cluster_id.into()),
         earlier_last_entry: earlier_last_entry.map(|(term, index)| LogId {

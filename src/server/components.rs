@@ -106,6 +106,7 @@ impl Components {
             admission: inputs.admission,
             single_cluster: SingleCluster::default(),
             etcd_version: config.http.etcd_version,
+            max_feature_level: config.max_feature_level,
             cleanups: tokio::sync::watch::Sender::default(),
             replica,
         };

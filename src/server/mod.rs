@@ -38,6 +38,7 @@ pub mod watches;
 use std::sync::Arc;
 
 use pontoon_proto::error::Error;
+use pontoon_proto::label::Label;
 use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
@@ -92,6 +93,7 @@ pub struct Server {
     admission: Arc<Admission>,
     single_cluster: SingleCluster,
     etcd_version: EtcdVersion,
+    max_feature_level: Option<u32>,
     /// Each cleanup in progress holds a receiver.
     cleanups: tokio::sync::watch::Sender<()>,
 }
@@ -105,6 +107,11 @@ impl Server {
     /// The etcd version that this member reports.
     pub fn etcd_version(&self) -> EtcdVersion {
         self.etcd_version
+    }
+
+    /// `--max-feature-level`.
+    pub fn max_feature_level(&self) -> Option<u32> {
+        self.max_feature_level
     }
 
     /// The readiness check of a pod.
@@ -211,6 +218,8 @@ impl Server {
     /// checked again.
     pub async fn propose_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
         self.long_work.throttle().note_other_request();
+        let label = credentials.label.as_deref().map(str::parse::<Label>);
+        let label = label.transpose().map_err(|_| Error::InvalidLabel)?;
         let account = credentials.ticket.account();
         let estimate = &match self.reader().quick_estimate(&op) {
             Some(estimate) => estimate,
@@ -222,7 +231,11 @@ impl Server {
             Box::pin(credentials.ticket.reserve_response(bytes)).await?;
         }
         self.quota_guard.check_read_replica(proposals::growth(estimate))?;
-        let writer = Some(Writer { account, estimate });
+        let writer = Some(Writer {
+            account,
+            estimate,
+            label: label.as_ref(),
+        });
         if !self.reader().is_auth_enabled() {
             return self
                 .proposer

@@ -47,6 +47,8 @@ pub struct Member {
     pub listen_peer_url: String,
     /// The binary to run from the next start on.
     pub binary: PathBuf,
+    /// Variables for this member only.
+    pub env: Vec<(String, String)>,
     dir: PathBuf,
     /// The flags with which the member finds its cluster.
     bootstrap_flags: Vec<String>,
@@ -248,7 +250,10 @@ impl Cluster {
         command.args(["--initial-advertise-peer-urls", &member.peer_url]);
         command.args(&member.bootstrap_flags);
         command.args(["--initial-cluster-token", &self.token]);
-        command.args(&self.flags).envs(self.env.clone());
+        command
+            .args(&self.flags)
+            .envs(self.env.clone())
+            .envs(member.env.clone());
         if !is_etcd && !self.flags.iter().any(|flag| flag == "--founding-wait") {
             command.args(["--founding-wait", "0"]);
         }
@@ -525,6 +530,7 @@ impl Member {
             listen_peer_url: format!("http://127.0.0.1:{listen_port}"),
             name,
             binary: BINARY.into(),
+            env: Vec::new(),
             dir,
             bootstrap_flags: Vec::new(),
             child: None,

@@ -3,6 +3,8 @@
 //! The stamp has the leader's time in milliseconds, so two histories that have diverged never agree on a
 //! later revision, even if a client repeats the same writes. Equal fingerprints at one revision therefore
 //! show that all earlier revisions are equal too.
+//!
+//! The label is left out. An archiver of 0.4.0 drops it, and must still continue the same archive.
 
 use pontoon_proto::pb::pontoon::client::Change;
 use pontoon_store::mvcc::Revision;
@@ -30,13 +32,9 @@ impl Fingerprinter {
         self.0.take_if(|(current, _)| *current != revision);
         let (_, hash) = self.0.get_or_insert_with(|| {
             let mut hash = new_hash();
-            hash.update(
-                &change
-                    .stamp
-                    .clone()
-                    .unwrap_or_default()
-                    .encode_length_delimited_to_vec(),
-            );
+            let mut stamp = change.stamp.clone().unwrap_or_default();
+            stamp.label.clear();
+            hash.update(&stamp.encode_length_delimited_to_vec());
             (revision, hash)
         });
         hash.update(&[u8::from(change.deleted)]);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pontoon_proto::label;
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status};
@@ -49,6 +50,9 @@ impl Client {
             let mut message = Request::new(request.clone());
             if let Some(token) = token {
                 message.metadata_mut().insert("token", token);
+            }
+            if let Some(label) = &self.label {
+                message.metadata_mut().insert(label::HEADER, label.clone());
             }
             if deadline.scope == Scope::Call {
                 message.set_timeout(deadline.remaining());

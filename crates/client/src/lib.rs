@@ -92,6 +92,7 @@ use std::time::Duration;
 pub use bytes::Bytes;
 pub use futures::{Stream, StreamExt};
 pub use pontoon_proto::error::Error as ApiError;
+pub use pontoon_proto::label::{InvalidLabel, Label};
 pub use pontoon_proto::pb::mvccpb::KeyValue;
 pub use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::poison::IgnorePoison;
@@ -125,6 +126,7 @@ pub struct Client {
     watch_streams: Arc<watch::Streams>,
     checkpoints: Arc<cache::Checkpoints>,
     namespace: Namespace,
+    label: Option<tonic::metadata::AsciiMetadataValue>,
     fails_fast: bool,
 }
 
@@ -171,6 +173,7 @@ impl Client {
             watch_streams: Arc::default(),
             checkpoints: Arc::default(),
             namespace: Namespace::default(),
+            label: None,
             fails_fast: false,
         })
     }
@@ -179,6 +182,7 @@ impl Client {
     pub fn of(&self, endpoint: &str) -> Result<Client, ClientError> {
         let client = Client {
             namespace: self.namespace.clone(),
+            label: self.label.clone(),
             fails_fast: self.fails_fast,
             ..Client::with(&[endpoint.to_string()], self.options().clone())?
         };
@@ -197,6 +201,22 @@ impl Client {
         Client {
             fails_fast: true,
             ..self
+        }
+    }
+
+    /// Returns a client on the same connection whose writes have a label, so that `pontoon revert --label` can undo
+    /// exactly those. etcd ignores the label.
+    ///
+    /// ```
+    /// let client: pontoon_client::Client = "127.0.0.1:2379".parse()?;
+    /// let deployment = client.with_label(&"deploy-42".parse()?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn with_label(&self, label: &Label) -> Client {
+        Client {
+            label: Some(label.as_str().parse().expect("a label is printable ASCII")),
+            ..self.clone()
         }
     }
 

@@ -1,4 +1,5 @@
 //! The names that select the author of a change: a user, a client, or both as `USER@CLIENT`.
+//! `USER@` and `@CLIENT` select only in that role, for a name that has both.
 
 use crate::pb::pontoon::client::Stamp;
 
@@ -14,8 +15,12 @@ impl Stamp {
 
     /// Whether `name` selects the author.
     pub fn is_by(&self, name: &str) -> bool {
-        !name.is_empty()
-            && (name == self.user || name == self.client || self.author().as_deref() == Some(name))
+        let is = |part: &str, text: Option<&str>| !part.is_empty() && text == Some(part);
+        is(&self.user, Some(name))
+            || is(&self.client, Some(name))
+            || is(&self.user, name.strip_suffix('@'))
+            || is(&self.client, name.strip_prefix('@'))
+            || self.author().as_deref() == Some(name)
     }
 }
 
@@ -30,10 +35,10 @@ mod tests {
             client: "127.0.0.2".into(),
             ..Stamp::default()
         };
-        for name in ["deploy", "127.0.0.2", "deploy@127.0.0.2"] {
+        for name in ["deploy", "127.0.0.2", "deploy@127.0.0.2", "deploy@", "@127.0.0.2"] {
             assert!(stamp.is_by(name), "{name}");
         }
-        for name in ["", "@", "deploy@", "deploy@127.0.0.3"] {
+        for name in ["", "@", "@deploy", "127.0.0.2@", "deploy@127.0.0.3"] {
             assert!(!stamp.is_by(name) && !Stamp::default().is_by(name), "{name}");
         }
     }

@@ -129,6 +129,8 @@ errors! {
     PasswordTooLong = InvalidArgument "bcrypt: password length exceeds 72 bytes",
     /// User and role names are limited to 32,768 bytes, as longer names cannot be stored in a backup.
     NameTooLong = InvalidArgument "pontoon: the name is longer than 32768 bytes",
+    /// The `pontoon-label` metadata or header of a write is too long, or has other characters than printable ASCII.
+    InvalidLabel = InvalidArgument "pontoon: a label must have 1 to 64 printable ASCII characters",
     /// A response is limited to 4 GiB, the maximum length of a gRPC message.
     ResponseTooLarge = ResourceExhausted "pontoon: the response is larger than 4 GiB",
     /// The response needs more memory than this member has for all its clients. Nothing was written.

@@ -12,6 +12,7 @@ mod author;
 pub mod codec;
 pub mod error;
 pub mod input;
+pub mod label;
 pub mod lock_queue;
 pub mod login_proof;
 pub mod message;

@@ -19,6 +19,10 @@ clusterDomain: cluster.local
 settings:
   auto-compaction-retention: 24h
 
+# Keeps the cluster at this feature level, so that `helm rollback` still works after an upgrade: 6 for 0.4.0. 0 sets
+# no limit. See docs/operating/upgrades.md.
+maxFeatureLevel: 0
+
 # Each member's volume. Kubernetes does not allow changes to these values after the installation.
 persistence:
   # At least four times quota-backend-bytes, plus 512Mi.

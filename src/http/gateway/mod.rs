@@ -32,6 +32,7 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full};
+use pontoon_proto::label;
 use pontoon_proto::message;
 use pontoon_proto::pb;
 use prost_reflect::{DynamicMessage, ExtensionDescriptor, MessageDescriptor, MethodDescriptor, Value};
@@ -253,13 +254,13 @@ fn account(head: &Parts) -> Account {
     ticket.map_or_else(Account::unlimited, |ticket| ticket.account().clone())
 }
 
-/// The gRPC metadata from HTTP headers: the token, the timeout, the trace context, and headers with the
-/// prefix `grpc-metadata-`.
+/// The gRPC metadata from HTTP headers: the token, the timeout, the label, the trace context, and headers
+/// with the prefix `grpc-metadata-`.
 fn metadata(headers: &HeaderMap) -> MetadataMap {
     let mut metadata = MetadataMap::new();
     for (name, value) in headers {
         let name = match name.as_str() {
-            name @ ("authorization" | "grpc-timeout" | "traceparent" | "tracestate") => name,
+            name @ ("authorization" | "grpc-timeout" | label::HEADER | "traceparent" | "tracestate") => name,
             name => match name.strip_prefix("grpc-metadata-") {
                 Some(name) => name,
                 None => continue,

@@ -170,6 +170,7 @@ mod tests {
             ..Change::default()
         };
         let stamp = Stamp {
+            label: String::new(),
             time_ms: 1000,
             user: "-".to_string(),
             client: "a\tb".to_string(),

@@ -58,6 +58,8 @@ pub struct Credentials {
     /// The user, if the enclosing call has already authenticated. A blocking call, such as Lock, may outlive
     /// its token.
     pub verified_user: Option<VerifiedUser>,
+    /// From the `pontoon-label` header, and not validated yet. It grants no permissions.
+    pub label: Option<Box<str>>,
     /// The request's memory, and the account of its connection. It grants no permissions.
     pub ticket: Ticket,
 }

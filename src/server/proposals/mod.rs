@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_proto::error::Error;
+use pontoon_proto::label::Label;
 use pontoon_proto::pb::etcdserverpb::AlarmType;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
@@ -60,6 +61,7 @@ const LAST_ATTEMPT: Duration = Duration::from_secs(1);
 pub struct Writer<'a> {
     pub account: &'a Account,
     pub estimate: &'a Estimate,
+    pub label: Option<&'a Label>,
 }
 
 /// Limits on proposals.
@@ -151,6 +153,10 @@ impl Proposer {
             user: principal.user.to_string(),
             auth_revision: principal.revision,
             client: writer.map_or("", |writer| writer.account.name()).to_string(),
+            label: writer
+                .and_then(|writer| writer.label)
+                .map(Label::to_string)
+                .unwrap_or_default(),
             ..self.header()
         };
         self.propose_with(op, header, writer).await
@@ -252,7 +258,9 @@ impl Proposer {
 
     async fn wait_for_window(
         &self,
-        Writer { account, estimate }: Writer<'_>,
+        Writer {
+            account, estimate, ..
+        }: Writer<'_>,
         cost: u64,
     ) -> Result<Permit, Error> {
         let turn = pin!(account.acquire(Resource::Writes, cost, window::weight(cost, estimate)));

@@ -213,9 +213,9 @@ async fn users_are_restored_and_outdated_ones_cause_a_warning() {
 #[ignore = "gate"]
 async fn user_deleted_during_an_outage_is_dated_by_its_change() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
-    wait_for(PATIENCE, "feature level 6", || async {
+    wait_for(PATIENCE, "feature level 7", || async {
         let metrics = http::get(&cluster.members[0].client_url, "/metrics").await.text();
-        metrics.contains("\npontoon_feature_level 6\n").then_some(())
+        metrics.contains("\npontoon_feature_level 7\n").then_some(())
     })
     .await;
     succeeds(archive.pontoon(&["user", "add", "former", "--no-password"])).await;

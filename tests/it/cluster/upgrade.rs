@@ -12,6 +12,8 @@
 //! its log.
 //! `data-dir-4-killed.tar.gz` has format 4. It has 20 large values and a snapshot. Its log ends with a
 //! transaction that exceeded its effect limit by copying those values, and a put.
+//! `data-dir-5-killed.tar.gz` has format 5 and a snapshot of format 6. Its first put had a label while the level
+//! was held at 6. The 60 labeled puts after it are in its snapshot and its log.
 //! `data-dir-0.4.0.tar.gz` has the keys, lease, user and role of the format 1 fixtures. 0.4.0 wrote it, and
 //! was killed.
 //! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.4.0.
@@ -288,6 +290,38 @@ async fn format_4_data_directory_replays_its_refused_transaction() {
     assert_eq!(cluster.figure(0, "revision").await, Some(22));
 }
 
+/// Newest first.
+async fn labels(cluster: &Cluster) -> Vec<String> {
+    let changes = all_changes(channel(&cluster.members[0].client_url), 0).await;
+    changes
+        .into_iter()
+        .map(|change| change.stamp.unwrap().label)
+        .collect()
+}
+
+/// Both with the stored applied state, and without it. A limit below the cluster's level has no effect.
+#[test]
+async fn format_5_data_directory_opens_with_its_labels() {
+    for is_state_deleted in [false, true] {
+        let mut cluster = Cluster::prepare(1, &["--max-feature-level=6"]).await;
+        unpack("data-dir-5-killed.tar.gz", &cluster.members[0].data_dir());
+        if is_state_deleted {
+            std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
+        }
+        cluster.restart(0).await;
+        let expected = (1..=60).rev().map(|number| format!("run-{number}"));
+        assert_eq!(
+            labels(&cluster).await,
+            Vec::from_iter(expected.chain([String::new()]))
+        );
+        assert!(
+            cluster.members[0]
+                .log()
+                .contains("cannot lower the cluster's level")
+        );
+    }
+}
+
 /// Returns sled's database files under a directory.
 fn sled_files(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap();
@@ -350,33 +384,46 @@ pub fn previous_release() -> String {
         .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-ignored`")
 }
 
-/// Both releases have the same feature level, so each opens the other's directory. The previous one also
-/// restores this release's backup, and sends it a snapshot.
+/// Sets `--max-feature-level` in the environment, where the previous release ignores it.
+fn set_hold(cluster: &mut Cluster, member: usize, level: &str) {
+    cluster.members[member].env = vec![("PONTOON_MAX_FEATURE_LEVEL".into(), level.into())];
+}
+
+/// The previous release opens this one's directory only while the level is held. It also restores this release's
+/// backup, and sends it a snapshot.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn previous_release_and_this_one_exchange_their_data() {
     let previous = previous_release();
     let level = current_feature_level().await;
     let mut cluster = Cluster::prepare(1, &[]).await;
+    let url = cluster.members[0].client_url.clone();
     let mut expected = Vec::new();
-    for (revision, binary) in (2..).zip([&previous, BINARY]) {
+    for (revision, (binary, hold)) in
+        (2..).zip([(&previous[..], ""), (BINARY, "6"), (&previous, "6"), (BINARY, "")])
+    {
         cluster.members[0].binary = binary.into();
+        set_hold(&mut cluster, 0, hold);
         cluster.restart(0).await;
-        cluster.client(0).put("key", "value").await.unwrap();
+        await_feature_level(&cluster, if revision == 5 { level } else { 6 }).await;
+        succeeds(&["put", "key", "value", "--write-label=v2", "--endpoints", &url]);
         expected.push(format!("{revision} put key @127.0.0.1 Request"));
+        assert_eq!(summaries(&all_changes(channel(&url), 0).await), expected);
         cluster.kill(0);
     }
     cluster.restart(0).await;
-    await_feature_level(&cluster, level).await;
+    assert_eq!(labels(&cluster).await, ["v2", "", "", ""]);
     let backup = cluster.dir().join("backup.db");
     let backup = backup.to_str().unwrap();
-    let url = cluster.members[0].client_url.clone();
     succeeds(&["snapshot", "save", backup, "--endpoints", &url]);
     cluster.kill(0);
     cluster.members[0].binary = previous.clone().into();
-    cluster.restart(0).await;
-    assert_eq!(summaries(&all_changes(channel(&url), 0).await), expected);
-    cluster.kill(0);
+    cluster.spawn(0);
+    wait_for(PATIENCE, "the previous release to exit", || {
+        std::future::ready(cluster.has_ended(0))
+    })
+    .await;
+    assert!(cluster.members[0].log().contains("has format 5"));
 
     cluster.wipe(0);
     let mut restore = std::process::Command::new(&previous);
@@ -415,7 +462,7 @@ async fn large_deletes_succeed_between_the_previous_release_and_this_one() {
     }
 }
 
-/// Upgrades all members, downgrades them, and upgrades them again, while clients keep working.
+/// Upgrades all members with the level held, downgrades them, and upgrades them for good, while clients keep working.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
@@ -431,13 +478,23 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_url.clone()).collect();
     let workload = Workload::start(&endpoints, 2, seed);
     let lease = Leases::new(&endpoints[0]).grant(0, 600).await.unwrap().id;
-    for binary in [BINARY, &previous, BINARY] {
+    for (binary, hold) in [(BINARY, "6"), (&previous, ""), (BINARY, "")] {
         for member in 0..3 {
+            assert_eq!(feature_level(&cluster).await, Some(6));
             let writes = Tally::of(&workload.recorder.operations()).writes;
             await_progress(&workload.recorder, writes).await;
             cluster.terminate(member).await;
             cluster.members[member].binary = binary.into();
+            set_hold(&mut cluster, member, hold);
             cluster.restart(member).await;
+            succeeds(&[
+                "put",
+                "labeled",
+                "v",
+                "--write-label=v2",
+                "--endpoints",
+                &endpoints[member],
+            ]);
             tokio::time::timeout(
                 Duration::from_secs(60),
                 await_progress(&workload.recorder, writes),

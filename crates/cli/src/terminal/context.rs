@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_client::{Client, Identity, Options};
+use pontoon_client::{Client, Identity, Label, Options};
 use pontoon_transport::address::is_encrypted;
 use pontoon_transport::dns::{Resolver, parse_servers};
 use pontoon_transport::tls::{ClientTls, Files};
@@ -33,6 +33,8 @@ pub struct Context {
     pub client: Arc<Client>,
     /// The settings of `client`, for commands that open further clients.
     pub options: Options,
+    /// `--write-label`, which `client` has already.
+    label: Option<Label>,
     pub format: OutputFormat,
     pub style: Style,
 }
@@ -47,6 +49,7 @@ impl Context {
         Ok(Context {
             client: Arc::new(Client::with(&global.endpoints, Options::default())?),
             options: Options::default(),
+            label: None,
             format: global.offline_format()?,
             style: Style::default(),
         })
@@ -92,6 +95,7 @@ impl Context {
         } else {
             client
         };
+        let client = with_label(client, global.write_label.as_ref());
         let token = or_empty(&global.auth_jwt_token);
         if !token.is_empty() {
             client.use_token(token.to_string());
@@ -99,12 +103,18 @@ impl Context {
         Ok(Context {
             client: Arc::new(client),
             options,
+            label: global.write_label.clone(),
             format,
             style: Style {
                 hex: global.hex,
                 ..Style::default()
             },
         })
+    }
+
+    /// Applies `--write-label` to the client of another cluster.
+    pub fn label_writes(&self, client: Client) -> Client {
+        with_label(client, self.label.as_ref())
     }
 
     /// Prints a response in the format selected by `-w`. `simple` is its human-readable text.
@@ -124,6 +134,10 @@ impl Context {
     pub fn unsupported_format(&self) -> CommandError {
         self.format.unsupported()
     }
+}
+
+fn with_label(client: Client, label: Option<&Label>) -> Client {
+    label.map(|label| client.with_label(label)).unwrap_or(client)
 }
 
 impl GlobalOptions {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, Parser};
+use pontoon_client::Label;
 
 use super::args::{parse_go_bool, parse_go_duration};
 use super::error::CommandError;
@@ -39,6 +40,9 @@ pub struct GlobalOptions {
     /// Output format: simple, json, fields, table or protobuf
     #[arg(short, long, value_name = "VALUE", default_value = "simple")]
     pub(super) write_out: String,
+    /// Label to record with each write, by which `history --label` and `revert --label` select it
+    #[arg(long, value_name = "VALUE")]
+    pub(super) write_label: Option<Label>,
     /// Print bytes in hexadecimal
     #[arg(long)]
     pub(super) hex: bool,
@@ -221,7 +225,7 @@ fn connection_arguments(matches: &ArgMatches) -> Vec<String> {
         let value = flag_value(matches, arg)?;
         let value = value.to_string_lossy();
         match arg.get_long()? {
-            "password" | "auth-jwt-token" | "write-out" | "hex" | "debug" => None,
+            "password" | "auth-jwt-token" | "write-out" | "write-label" | "hex" | "debug" => None,
             "user" => Some(format!("--user={}", value.split(':').next()?)),
             name if arg.get_action().takes_values() => Some(format!("--{name}={value}")),
             name => Some(format!("--{name}")),

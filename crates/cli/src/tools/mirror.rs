@@ -141,7 +141,7 @@ impl Destination {
         };
         let endpoints = split_endpoints(&args.destination);
         Ok(Destination {
-            client: Client::with(&endpoints, options)?,
+            client: context.label_writes(Client::with(&endpoints, options)?),
             prefix,
             dest_prefix,
             max_ops: args.txn_limit.max_ops(),

@@ -8,6 +8,7 @@
 //! * A command of level N is proposed only once the cluster has level N.
 //! * A member that encounters an unknown command stops.
 //! * A build below the cluster's level refuses to start, which prevents downgrades.
+//! * A member with `--max-feature-level` reports no higher level, which keeps a downgrade possible.
 //!
 //! | level | adds |
 //! |---|---|
@@ -17,6 +18,7 @@
 //! | 4 | stamps on versions ([`HISTORY_LEVEL`]); `RequireFeatureLevel`; read replicas ([`READ_REPLICA_LEVEL`]) |
 //! | 5 | an auth revision for each user ([`USER_REVISION_LEVEL`]); dates for recovery ([`RECOVERY_LEVEL`]) |
 //! | 6 | a limit on the effect of a command ([`EFFECT_LEVEL`]) |
+//! | 7 | labels in stamps ([`LABEL_LEVEL`]) |
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
@@ -26,7 +28,7 @@ use crate::mvcc::{SnapshotSource, Store, Write};
 use crate::storage::{self, keys};
 
 /// The level of this build.
-pub const FEATURE_LEVEL: u32 = 6;
+pub const FEATURE_LEVEL: u32 = 7;
 /// The level of a cluster that has never set one.
 pub const FIRST_LEVEL: u32 = 1;
 
@@ -42,6 +44,8 @@ pub const USER_REVISION_LEVEL: u32 = 5;
 pub const RECOVERY_LEVEL: u32 = 5;
 /// The first level at which apply refuses a command that exceeds the `max_effect` in its header.
 pub const EFFECT_LEVEL: u32 = 6;
+/// The first level at which a stamp has the label of its command.
+pub const LABEL_LEVEL: u32 = 7;
 
 /// The command that raises the cluster's level.
 pub fn raise_command(level: u32) -> Op {

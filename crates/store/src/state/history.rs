@@ -12,7 +12,7 @@ use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::outcome::header;
-use super::{ReadError, Reader, clock};
+use super::{LABEL_LEVEL, ReadError, Reader, clock};
 use crate::mvcc::{EncodedStamp, KeyRange, Revision, Version, Versions};
 use crate::storage;
 
@@ -30,7 +30,7 @@ pub(super) struct Stamper {
 
 impl Stamper {
     /// Returns the stamp for the versions that a command writes, or `None` if it cannot write any.
-    pub fn stamp(&mut self, command: &Command) -> Option<EncodedStamp> {
+    pub fn stamp(&mut self, command: &Command, feature_level: u32) -> Option<EncodedStamp> {
         let new_cause = i32::from(match command.op.as_ref()? {
             Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) => Cause::Request,
             Op::LeaseRevoke(_) => Cause::LeaseRevoked,
@@ -38,19 +38,27 @@ impl Stamper {
             _ => return None,
         });
         let header = command.header.as_ref()?;
+        let new_label = if feature_level >= LABEL_LEVEL {
+            header.label.as_str()
+        } else {
+            ""
+        };
         let Stamp {
             time_ms,
             user,
             client,
             cause,
+            label,
         } = &mut self.last;
         if (*time_ms, *cause) != (header.time_ms, new_cause)
             || *user != header.user
             || *client != header.client
+            || label != new_label
         {
             (*time_ms, *cause) = (header.time_ms, new_cause);
             user.clone_from(&header.user);
             client.clone_from(&header.client);
+            new_label.clone_into(label);
             self.encoded = None;
         }
         Some(
@@ -116,6 +124,7 @@ impl Reader {
             changes,
             compact_revision: view.compacted().max(0),
             caller: None,
+            records_labels: self.feature_level() >= LABEL_LEVEL,
         })
     }
 
@@ -152,6 +161,7 @@ mod tests {
                 time_ms: i64::from(bits & 1),
                 user: "u".repeat(usize::from(bits & 2)),
                 client: "c".repeat(usize::from(bits & 4)),
+                label: "l".repeat(usize::from(bits & 16)),
                 ..Default::default()
             }),
             op: Some(match bits & 8 {
@@ -160,10 +170,15 @@ mod tests {
             }),
         };
         let mut stamper = Stamper::default();
-        for (one, other) in (0..16).flat_map(|one| (0..16).map(move |other| (one, other))) {
-            let stamps = [one, other].map(|bits| stamper.stamp(&command(bits)));
+        for (one, other) in (0..32).flat_map(|one| (0..32).map(move |other| (one, other))) {
+            let stamps = [one, other].map(|bits| stamper.stamp(&command(bits), LABEL_LEVEL));
             assert_eq!(stamps[0] == stamps[1], one == other);
-            assert_eq!(stamps[1], Stamper::default().stamp(&command(other)));
+            assert_eq!(stamps[1], Stamper::default().stamp(&command(other), LABEL_LEVEL));
         }
+        // The previous release ignores labels, and must compute the same stamp.
+        assert_eq!(
+            stamper.stamp(&command(16), LABEL_LEVEL - 1),
+            stamper.stamp(&command(0), LABEL_LEVEL)
+        );
     }
 }

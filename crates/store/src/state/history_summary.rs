@@ -14,7 +14,7 @@ use super::{ReadError, Reader};
 use crate::mvcc::{KeyRange, Revision, Versions};
 
 const MAX_SUMMARIES: usize = 1000;
-/// Authors are not indexed. A search for one examines at most this many revisions per request.
+/// Authors and labels are not indexed. A search for one examines at most this many revisions per request.
 const MAX_SEARCHED_REVISIONS: usize = 5000;
 /// A page ends with the revision that reaches one of these sizes.
 const ENOUGH_LOADED_BYTES: usize = 8 << 20;
@@ -36,8 +36,12 @@ impl Reader {
             Ok(limit @ 1..=MAX_SUMMARIES) => limit,
             _ => MAX_SUMMARIES,
         };
-        let author = &request.author;
-        let max_examined = if author.is_empty() {
+        let SummarizeRequest { author, label, .. } = request;
+        let selects_all = author.is_empty() && label.is_empty();
+        let is_selected = |stamp: &Stamp| {
+            (author.is_empty() || stamp.is_by(author)) && (label.is_empty() || stamp.label == *label)
+        };
+        let max_examined = if selects_all {
             limit
         } else {
             MAX_SEARCHED_REVISIONS
@@ -66,7 +70,7 @@ impl Reader {
             loaded_bytes += first.size();
             let mut stamp = first.stamp.map(|stamp| stamp.decode()).transpose()?;
             let author_hidden = stamp.as_mut().is_some_and(&hide_author);
-            if !author.is_empty() && !stamp.as_ref().is_some_and(|stamp| stamp.is_by(author)) {
+            if !selects_all && !stamp.as_ref().is_some_and(is_selected) {
                 continue;
             }
             // Copies, because a slice would keep its whole block in memory.

@@ -76,7 +76,8 @@ pub use self::counts::OpCounts;
 pub use self::damage::range_value_compares;
 pub use self::estimate::Estimate;
 pub use self::feature_level::{
-    EFFECT_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, USER_KEYS_LEVEL, USER_REVISION_LEVEL,
+    EFFECT_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, LABEL_LEVEL, USER_KEYS_LEVEL,
+    USER_REVISION_LEVEL,
 };
 pub use self::follow::ChangeCursor;
 use self::outcome::ApplyError;
@@ -180,7 +181,7 @@ impl State {
     ) -> storage::Result<Option<ApplyOutcome>> {
         let mut write = self.store.write_within(budget);
         if self.feature_level >= HISTORY_LEVEL {
-            write.set_stamp(self.stamper.stamp(command));
+            write.set_stamp(self.stamper.stamp(command, self.feature_level));
         }
         let max_effect = self.max_effect(command);
         write.limit_effect(max_effect);

@@ -113,6 +113,9 @@ containers:
       {{- /* These are not flags, so that the image of 0.2.0 still starts. */}}
       - {name: PONTOON_VOLUME_CLAIM_TEMPLATE, value: data}
       - {name: PONTOON_TERMINATION_GRACE_PERIOD, value: "{{ int $values.terminationGracePeriodSeconds }}"}
+      {{- with $values.maxFeatureLevel }}
+      - {name: PONTOON_MAX_FEATURE_LEVEL, value: "{{ int . }}"}
+      {{- end }}
       {{- /* For `kubectl exec POD -- pontoon ...`. */}}
       {{- if $values.tls.client.enabled }}
       - {name: PONTOONCTL_ENDPOINTS, value: "https://localhost:2379"}

@@ -55,6 +55,10 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "The password was generated, or a token was used as a password.",
             "Use a shorter password, or use public key authentication: pontoon user add-key.",
         ),
+        Error::InvalidLabel => (
+            "A program passed other data in place of a label, such as a whole commit message.",
+            "Use a short label, such as the ID of a deployment.",
+        ),
         Error::NameTooLong => (
             "A program passed other data in place of a name.",
             "Use a shorter name.",

@@ -10,8 +10,9 @@ use super::{Fields, Printable, Style, json_header, json_object_omitempty, quote,
 use crate::terminal::shown::{needs_escape, shown};
 use crate::terminal::time::format_time;
 
-const HEAD: [&str; 6] = ["REVISION", "TIME", "USER", "CLIENT", "KEY", "CHANGE"];
-const KEY_COLUMN: usize = 4;
+const HEAD: [&str; 7] = ["REVISION", "TIME", "USER", "CLIENT", "LABEL", "KEY", "CHANGE"];
+const LABEL_COLUMN: usize = 4;
+const KEY_COLUMN: usize = 5;
 /// A preview shows at most this many characters of a value.
 const PREVIEW_CHARS: usize = 48;
 
@@ -63,19 +64,38 @@ pub fn history_lines(changes: &[Change], with_keys: bool, style: Style) -> Strin
             row.remove(KEY_COLUMN);
         }
     }
-    aligned(&rows)
+    aligned(rows)
+}
+
+/// Removes the column of labels if it is empty below the heading.
+fn omit_unused_labels(rows: &mut [Vec<String>]) {
+    if rows[1..].iter().all(|row| row[LABEL_COLUMN].is_empty()) {
+        for row in rows {
+            row.remove(LABEL_COLUMN);
+        }
+    }
+}
+
+/// The `table` format, for rows that begin with a revision and the [`stamp_cells`].
+pub(super) fn stamp_table(head: &[&str], body: impl Iterator<Item = Vec<String>>) -> String {
+    let mut rows = vec![head.iter().map(ToString::to_string).collect()];
+    rows.extend(body);
+    omit_unused_labels(&mut rows);
+    let head = rows.remove(0);
+    table(&Vec::from_iter(head.iter().map(String::as_str)), rows)
 }
 
 /// Aligns the columns of a heading and its rows. A heading without rows is omitted.
-pub(super) fn aligned(rows: &[Vec<String>]) -> String {
-    let [heading, _, ..] = rows else {
+pub(super) fn aligned(mut rows: Vec<Vec<String>>) -> String {
+    omit_unused_labels(&mut rows);
+    let [heading, _, ..] = &rows[..] else {
         return String::new();
     };
     let last = heading.len() - 1;
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: Vec<usize> = (0..last).filter_map(width).collect();
     let mut out = String::new();
-    for row in rows {
+    for row in &rows {
         for (cell, width) in row.iter().zip(&widths) {
             out += cell;
             out += &" ".repeat(width - cell.chars().count() + 2);
@@ -86,8 +106,8 @@ pub(super) fn aligned(rows: &[Vec<String>]) -> String {
     out
 }
 
-/// The cells for the time, the user and the client.
-pub(super) fn stamp_cells(stamp: &Stamp, author_hidden: bool) -> [String; 3] {
+/// The cells for the time, the user, the client and the label.
+pub(super) fn stamp_cells(stamp: &Stamp, author_hidden: bool) -> [String; 4] {
     let author = |name: &str| match name {
         _ if author_hidden => "(hidden)".to_string(),
         "" => "-".to_string(),
@@ -97,13 +117,18 @@ pub(super) fn stamp_cells(stamp: &Stamp, author_hidden: bool) -> [String; 3] {
         0 => "-".to_string(),
         time_ms => format_time(time_ms),
     };
-    [time, author(&stamp.user), author(&stamp.client)]
+    [
+        time,
+        author(&stamp.user),
+        author(&stamp.client),
+        shown(&stamp.label),
+    ]
 }
 
 fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
     let kv = change.kv.clone().unwrap_or_default();
     let stamp = change.stamp.clone().unwrap_or_default();
-    let [time, user, client] = stamp_cells(&stamp, change.author_hidden);
+    let [time, user, client, label] = stamp_cells(&stamp, change.author_hidden);
     let what = match (change.deleted, stamp.cause()) {
         (true, Cause::Request) => "delete".to_string(),
         (true, Cause::LeaseRevoked) => "delete (lease revoked)".to_string(),
@@ -120,6 +145,7 @@ fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
         time,
         user,
         client,
+        label,
         key_label(&kv.key, style),
         what,
     ]
@@ -131,6 +157,7 @@ pub(super) fn json_stamp(stamp: &Stamp) -> Value {
         ("time_ms", json!(stamp.time_ms)),
         ("user", json!(stamp.user)),
         ("client", json!(stamp.client)),
+        ("label", json!(stamp.label)),
         ("cause", json!(stamp.cause().as_str_name())),
     ])
 }
@@ -152,6 +179,7 @@ fn add_change(fields: Fields, change: &Change) -> Fields {
             .text("User", &stamp.user)
             .text("Client", &stamp.client)
             .text("Cause", stamp.cause().as_str_name())
+            .text("Label", &stamp.label)
     };
     fields
         .each(change.kv.as_slice(), |fields, kv| kv_fields(fields, "", kv))
@@ -185,7 +213,7 @@ impl Printable for ListHistoryResponse {
             .changes
             .iter()
             .map(|change| row(change, Style::default()).to_vec());
-        Some(table(&HEAD, rows.collect()))
+        Some(stamp_table(&HEAD, rows))
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {

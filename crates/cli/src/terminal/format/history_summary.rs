@@ -7,21 +7,21 @@ use pontoon_proto::pb::pontoon::client::{RevisionSummary, SummarizeResponse};
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::history::{aligned, json_stamp, key_label, stamp_cells};
-use super::{Printable, Style, json_header, json_object_omitempty, table};
+use super::history::{aligned, json_stamp, key_label, stamp_cells, stamp_table};
+use super::{Printable, Style, json_header, json_object_omitempty};
 
-const HEAD: [&str; 5] = ["REVISION", "TIME", "USER", "CLIENT", "CHANGE"];
+const HEAD: [&str; 6] = ["REVISION", "TIME", "USER", "CLIENT", "LABEL", "CHANGE"];
 
 /// The `simple` format: aligned columns under a heading, or nothing if there are no revisions.
 pub fn summary_lines(summaries: &[RevisionSummary], style: Style) -> String {
     let mut rows = vec![HEAD.map(str::to_string).to_vec()];
     rows.extend(summaries.iter().map(|summary| row(summary, style)));
-    aligned(&rows)
+    aligned(rows)
 }
 
 fn row(summary: &RevisionSummary, style: Style) -> Vec<String> {
     let stamp = summary.stamp.clone().unwrap_or_default();
-    let [time, user, client] = stamp_cells(&stamp, summary.author_hidden);
+    let [time, user, client, label] = stamp_cells(&stamp, summary.author_hidden);
     let cause = match stamp.cause() {
         Cause::Request => "",
         Cause::LeaseRevoked => " (lease revoked)",
@@ -32,6 +32,7 @@ fn row(summary: &RevisionSummary, style: Style) -> Vec<String> {
         time,
         user,
         client,
+        label,
         describe(summary, style) + cause,
     ]
 }
@@ -81,7 +82,7 @@ impl Printable for SummarizeResponse {
             .summaries
             .iter()
             .map(|summary| row(summary, Style::default()));
-        Some(table(&HEAD, rows.collect()))
+        Some(stamp_table(&HEAD, rows))
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {

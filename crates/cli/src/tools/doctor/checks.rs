@@ -16,6 +16,9 @@ const MAX_CLOCK_DIFFERENCE_S: i64 = 2;
 /// A busy member may be this far behind.
 const MAX_LAG_ENTRIES: u64 = 5000;
 
+/// The features that `--max-feature-level` can hold back, each with its level.
+const FEATURES: [(u32, &str); 1] = [(7, "labels on writes, which undos need in order to stack")];
+
 pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
     let health = assess(&cluster.members);
     let mut findings = health.findings;
@@ -155,23 +158,40 @@ fn versions(cluster: &ClusterView) -> Option<Finding> {
             "finish the upgrade, one member at a time: mixed versions are meant for upgrades only",
         ));
     }
-    let level = match cluster
+    let level = cluster
         .reachable()
         .map(|(.., status)| status.feature_level)
-        .min()?
-    {
-        0 => String::new(),
-        level => format!(", feature level {level}"),
-    };
+        .min()?;
     let who = if cluster.reachable().count() == cluster.members.len() {
         "all"
     } else {
         "the queried members"
     };
-    Some(Finding::ok(
-        Check::Versions,
-        format!("{who} run {}{level}", all.first()?),
-    ))
+    let mut found = format!("{who} run {}", all.first()?);
+    if level > 0 {
+        found += &format!(", feature level {level}");
+    }
+    let holders = |has_limit: &dyn Fn(u32) -> bool| {
+        let members = cluster
+            .reachable()
+            .filter(|(.., status)| has_limit(status.max_feature_level));
+        Vec::from_iter(members.map(|member| version(member).0)).join(", ")
+    };
+    let too_late = holders(&|max| (1..level).contains(&max));
+    if !too_late.is_empty() {
+        return Some(Finding::warn(
+            Check::Versions,
+            format!("{found}, which is above --max-feature-level of {too_late}"),
+            "remove the setting: it cannot lower the level, so a downgrade needs a backup",
+        ));
+    }
+    let waiting = FEATURES.iter().filter(|(needed, _)| *needed > level);
+    let waiting = Vec::from_iter(waiting.map(|(_, feature)| *feature)).join(", ");
+    let holding = holders(&|max| max > 0 && max == level);
+    if !waiting.is_empty() && !holding.is_empty() {
+        found += &format!(", held by --max-feature-level of {holding}; waiting features: {waiting}");
+    }
+    Some(Finding::ok(Check::Versions, found))
 }
 
 fn clocks(cluster: &ClusterView) -> Option<Finding> {
