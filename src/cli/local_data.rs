@@ -1,17 +1,21 @@
-//! Reads backups and archives for `revert --from` and `history --archive`.
+//! Reads backups and archives for `revert` and `history`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use anyhow::ensure;
 use bytes::Bytes;
 use pontoon_archive::backup::{Backup, OpenError};
 use pontoon_archive::coverage::Coverage;
 use pontoon_archive::files::READ_PATIENCE;
-use pontoon_archive::read::Query;
-use pontoon_cli::commands::{ArchiveQuery, BackupPairs, KeyRange, LocalData};
+use pontoon_archive::names::Selector;
+use pontoon_archive::read::{Query, Request, Target};
+use pontoon_cli::commands::{
+    ArchiveQuery, ArchivedInterval, BackupPairs, IntervalQuery, KeyRange, LocalData, Point,
+};
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::output;
-use pontoon_cli::terminal::time::format_time;
+use pontoon_cli::terminal::time::{Time, format_time};
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Change;
 use pontoon_store::mvcc;
@@ -22,7 +26,8 @@ pub struct Files;
 
 impl LocalData for Files {
     fn backup_pairs(&self, file: &Path, range: &KeyRange) -> Result<BackupPairs, CommandError> {
-        live_pairs(file, range).map_err(super::snapshot::read_error(file))
+        let pairs = Backup::open(file, false).and_then(|backup| live_pairs(&backup, range));
+        pairs.map_err(super::snapshot::read_error(file))
     }
 
     async fn archived_changes(&self, query: &ArchiveQuery<'_>) -> Result<Vec<Change>, CommandError> {
@@ -55,11 +60,46 @@ impl LocalData for Files {
         }
         Ok(changes)
     }
+
+    async fn archived_interval(&self, query: &IntervalQuery<'_>) -> Result<ArchivedInterval, CommandError> {
+        let source = archive::open(query.location, query.options, READ_PATIENCE)?;
+        let location = archive::load(&source, query.location).await?;
+        let request = Request {
+            target: match query.start {
+                Point::Revision(revision) => Target::Revision(revision),
+                Point::Time(time) => Target::Time(time.millis),
+            },
+            cluster: archive::selector(query.options).or(Some(Selector::new(query.cluster_id, None))),
+            cluster_flag: "--cluster",
+            restore_at: None,
+            now_ms: Time::now().millis,
+        };
+        archive::read(&source, &location, &std::env::temp_dir(), |reader| {
+            let head = location.select(request.cluster, request.cluster_flag)?;
+            let extracted = reader.extract(&request)?;
+            ensure!(
+                extracted.timeline == head.id && head.id.cluster.0 == query.cluster_id,
+                "that point is in timeline {}, which is not the history of the cluster at the endpoints; to restore \
+                 its values for all authors, use `pontoon archive extract` and `pontoon revert --from`",
+                extracted.timeline
+            );
+            let range = mvcc::KeyRange::new(&query.range.key, &query.range.range_end);
+            let (last_revision, changes) = reader.changes_after(head, range, extracted.revision)?;
+            let start = live_pairs(&Backup::from_file(extracted.database, true)?, query.range)?;
+            Ok(ArchivedInterval {
+                start: BackupPairs {
+                    revision: extracted.revision,
+                    ..start
+                },
+                changes,
+                last_revision,
+            })
+        })
+    }
 }
 
 /// A backup is in revision order, so the range is sorted in memory.
-fn live_pairs(file: &Path, range: &KeyRange) -> Result<BackupPairs, OpenError> {
-    let backup = Backup::open(file, false)?;
+fn live_pairs(backup: &Backup, range: &KeyRange) -> Result<BackupPairs, OpenError> {
     let mut revision = backup.compacted()?.max(1);
     let mut pairs = BTreeMap::new();
     for version in backup.versions()? {

@@ -4,9 +4,11 @@ use serde_json::{Value, json};
 
 use super::http::{Answer, ask, post};
 
+#[derive(Clone)]
 pub struct Author {
     url: String,
     token: String,
+    label: String,
 }
 
 impl Author {
@@ -17,6 +19,15 @@ impl Author {
         Author {
             url: url.to_string(),
             token: login["token"].as_str().unwrap().to_string(),
+            label: String::new(),
+        }
+    }
+
+    /// The same user, with a label on every write unless that is empty.
+    pub fn labeled(&self, label: &str) -> Author {
+        Author {
+            label: label.to_string(),
+            ..self.clone()
         }
     }
 
@@ -30,7 +41,8 @@ impl Author {
     }
 
     pub async fn request(&self, method: &str, path: &str, body: &[u8]) -> Answer {
-        let response = ask(&self.url, method, path, &[("authorization", &self.token)], body).await;
+        let headers = [("authorization", &self.token[..]), ("pontoon-label", &self.label)];
+        let response = ask(&self.url, method, path, &headers, body).await;
         assert_eq!(response.status, 200, "{path}: {}", response.text());
         response
     }

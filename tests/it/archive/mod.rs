@@ -22,8 +22,8 @@ use crate::support::process::{await_exit, kill_and_reap, signal, spawn_logged, t
 
 /// An archive's location, and the settings with which commands reach it and the cluster.
 #[derive(Clone)]
-struct Archive {
-    location: String,
+pub struct Archive {
+    pub location: String,
     /// The whole environment of a command, so that no `AWS_*` variable is inherited.
     env: Vec<(&'static str, String)>,
     /// Added to every `archive` command.
@@ -33,7 +33,7 @@ struct Archive {
 
 impl Archive {
     /// An archive in a directory.
-    fn of(cluster: &Cluster) -> Archive {
+    pub fn of(cluster: &Cluster) -> Archive {
         let endpoints = Vec::from_iter(cluster.members.iter().map(|member| &member.client_url[..]));
         Archive {
             location: text(&cluster.dir().join("archive")).to_string(),
@@ -66,7 +66,7 @@ impl Archive {
     }
 
     /// Starts an archiver with a short interval, unless `args` sets another.
-    fn start(&self, args: &[&str]) -> Archiver {
+    pub fn start(&self, args: &[&str]) -> Archiver {
         self.start_with_defaults(&[&["--interval", "50ms"], args].concat())
     }
 
@@ -95,7 +95,7 @@ impl Archive {
         String::from_utf8(run(self.pontoon(&["doctor"])).await.stdout).unwrap()
     }
 
-    async fn await_revision(&self, revision: i64) {
+    pub async fn await_revision(&self, revision: i64) {
         wait_for(
             PATIENCE,
             &format!("revision {revision} to be archived"),
@@ -137,7 +137,7 @@ impl Archive {
 }
 
 /// A running archiver, which is killed when it is dropped.
-struct Archiver {
+pub struct Archiver {
     child: Child,
     log: PathBuf,
 }

@@ -10,5 +10,7 @@ mod local_cluster;
 mod member_names;
 mod revert;
 mod revert_by_author;
+mod revert_by_label;
+mod revert_model;
 mod top;
 mod verdicts;

@@ -113,9 +113,9 @@ async fn revert_prints_a_plan_applies_it_and_can_be_undone() {
         cli.endpoint
     ));
     let expected = "\
-delete  app/created  new
-create  app/deleted  old
-update  app/updated  new -> old
+delete  app/created  new  (changed by 127.0.0.1)
+create  app/deleted  old  (changed by 127.0.0.1)
+update  app/updated  new -> old  (changed by 127.0.0.1)
 Plan to restore revision 4: 1 to create, 1 to update, 1 to delete, 0 skipped
 ";
     assert_eq!(plan.out, expected);
@@ -168,7 +168,7 @@ async fn revert_neither_resurrects_nor_removes_a_lock() {
 
     let expected = "\
 skip    lock/held  has a lease
-delete  lock/plain  1
+delete  lock/plain  1  (changed by 127.0.0.1)
 skip    lock/released  had a lease
 Plan to restore revision 2: 0 to create, 0 to update, 1 to delete, 2 skipped
 Reverted 1 key at revision 6
@@ -218,7 +218,10 @@ async fn large_plan_is_summarized_except_as_json() {
     let line = format!("revert k/ --prefix --rev {target}");
     let plan = cli.ok(&line).out;
     assert_eq!(plan.lines().count(), 53);
-    assert_has(&plan, "delete  k/new  1\ncreate  ... and 250 more");
+    assert_has(
+        &plan,
+        "delete  k/new  1  (changed by 127.0.0.1)\ncreate  ... and 250 more",
+    );
     assert_eq!(cli.ok(&format!("{line} -w json")).out.lines().count(), 302);
 }
 
@@ -289,9 +292,9 @@ async fn batches_keep_what_others_wrote_since_the_first_plan() {
 
     let resumed = cli.ok(suggested(&error));
     assert_has(&resumed.out, " 0 to create, 0 to update, 0 to delete, 5 skipped");
-    assert_eq!(
-        resumed.err,
-        "Nothing was written: skipped 5 keys, and no other key differs.\n"
+    assert_has(
+        &resumed.err,
+        "skipped 5 keys, and no other key differs.\nTo undo this revert",
     );
     let mut expected = values(&mut client, target).await;
     expected.remove(keys[1].as_bytes());

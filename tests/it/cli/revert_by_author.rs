@@ -9,8 +9,6 @@ use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::leases::{Leases, attach};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Request, enable_auth};
-use crate::support::stressed;
-use crate::support::undo_model::{self, Selection, Undoer};
 use crate::support::workload::delete;
 
 #[test]
@@ -33,14 +31,24 @@ async fn revert_by_author_keeps_other_authors_writes() {
 
     let expected = "\
 create  k/deleted  theirs
-skip    k/fixed  changed by another author
+skip    k/fixed  changed by another author  (root@127.0.0.1)
 delete  k/own  bad
 Plan to undo the changes by script after revision 1: 1 to create, 0 to update, 1 to delete, 1 skipped
 Reverted 2 keys at revision 8
 ";
     let applied = cli.ok("revert k/ --prefix --rev 1 --author script\t --yes --user root:word");
     assert_eq!(applied.out, expected);
-    assert_has(suggested(&applied.err), "--author=root@127.0.0.1");
+    assert_has(suggested(&applied.err), "--rev 7 --label=undo-2-7-");
+}
+
+/// The former owner's renewals must keep failing, or it would not notice that it has lost its locks.
+async fn assert_replaced(leases: &mut Leases, ttl: i64) {
+    assert_eq!(leases.keep_alive(&[LEASE]).await.unwrap()[0].ttl, 0);
+    let [replacement] = &leases.list().await.unwrap().leases[..] else {
+        panic!("expected one lease")
+    };
+    let lease = leases.times(replacement.id, true).await.unwrap();
+    assert_eq!((lease.granted_ttl, lease.keys.len()), (ttl, 1));
 }
 
 #[test]
@@ -63,8 +71,7 @@ async fn keys_of_a_revoked_lease_are_restored_and_removed_again() {
     assert!(leases.list().await.unwrap().leases.is_empty());
     let applied = cli.ok(suggested(&plan.err));
     assert_has(&applied.err, "Their keys expire at");
-    let lease = leases.times(LEASE, true).await.unwrap();
-    assert_eq!((lease.granted_ttl, lease.keys.len()), (900, 1));
+    assert_replaced(&mut leases, 900).await;
 
     cli.ok(&format!("{} --yes", suggested(&applied.err)));
     assert_eq!(client.get("k").await.unwrap(), None);
@@ -189,7 +196,7 @@ async fn short_regranted_lease_is_reported_and_its_expiry_is_no_author() {
     assert_has(&cli.ok(&format!("{} --yes", undo(5))).out, "k/lock/7  was a lock");
     assert_has(
         &cli.ok(&undo(900)).err,
-        "lease 7 is still alive, so it keeps its TTL of 5 s",
+        " is still alive, so it keeps its TTL of 5 s",
     );
     let has_expired = || async {
         cluster
@@ -202,8 +209,7 @@ async fn short_regranted_lease_is_reported_and_its_expiry_is_no_author() {
     };
     wait_for(PATIENCE, "the lease to expire", has_expired).await;
     assert_has(&cli.ok(&format!("{} --yes", undo(900))).out, "Reverted 1 key");
-    let lease = leases.times(LEASE, true).await.unwrap();
-    assert_eq!((lease.granted_ttl, lease.keys.len()), (900, 1));
+    assert_replaced(&mut leases, 900).await;
 }
 
 #[test]
@@ -230,73 +236,4 @@ async fn advice_at_the_quota_warns_that_compaction_ends_an_undo() {
     for next in compactions {
         assert_has(next, "history that an undo needs");
     }
-}
-
-/// Runs `revert --author`, and then only the commands that it suggests.
-struct CommandUndoer {
-    cli: Cli,
-    next: String,
-    running: Option<PausedRevert>,
-}
-
-impl CommandUndoer {
-    /// Stores the command that `text` suggests, and returns whether there is one.
-    fn follow(&mut self, text: &str, label: &str) -> bool {
-        let is_suggested = text.contains(label);
-        if is_suggested {
-            self.next = suggested(text).replace("--user=root", "--user=root:word");
-        }
-        is_suggested
-    }
-
-    fn print_plan(&mut self) -> bool {
-        let plan = self.cli.ok(&format!("{} --in-batches", self.next));
-        self.follow(&plan.err, "To apply this plan")
-    }
-}
-
-impl Undoer for CommandUndoer {
-    async fn plan(&mut self, selection: &Selection) -> bool {
-        let Selection {
-            author,
-            prefix,
-            first,
-            last,
-        } = selection;
-        self.next = format!(
-            "revert {prefix} --prefix --rev {} --keep-after {last} --author {author} --user root:word",
-            first - 1
-        );
-        self.print_plan()
-    }
-
-    async fn plan_undo(&mut self) -> bool {
-        self.print_plan()
-    }
-
-    async fn apply(&mut self) {
-        self.running = Some(PausedRevert::start(&self.cli, &self.next));
-    }
-
-    async fn finish(&mut self) -> bool {
-        let (is_success, applied) = self.running.take().unwrap().ends();
-        let is_all_skipped =
-            applied.out.contains("Reverted no keys") || applied.err.contains("no other key differs");
-        assert_eq!(is_success, !is_all_skipped, "{}", applied.err);
-        self.follow(&applied.err, "To undo this revert")
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-async fn reverts_by_author_match_the_model() {
-    let cluster = Cluster::start_with(1, &undo_model::FLAGS).await;
-    let url = &cluster.members[0].client_url;
-    enable_auth(url, "word").await;
-    let mut undoer = CommandUndoer {
-        cli: Cli::of(&cluster),
-        next: String::new(),
-        running: None,
-    };
-    undo_model::check(url, &mut undoer, stressed(30)).await;
 }

@@ -81,6 +81,33 @@ impl<'a> Reader<'a> {
         }
         Ok(found.changes.into_values().rev().collect())
     }
+
+    /// Returns the last revision before the first gap after `revision`, and all changes in between, newest first.
+    pub fn changes_after(
+        self,
+        timeline: &'a Timeline,
+        range: KeyRange,
+        revision: i64,
+    ) -> Result<(i64, Vec<Change>)> {
+        let reader = self.of(timeline)?;
+        let periods = reader.coverage.periods();
+        let period = periods.iter().find(|it| (it.first..=it.last).contains(&revision));
+        // No time is recent enough, so the revisions alone decide.
+        let query = Query {
+            range,
+            limit: usize::MAX,
+            min_time_ms: Some(i64::MAX),
+            is_selected: &|_| true,
+        };
+        let mut found = Found {
+            query: &query,
+            changes: BTreeMap::new(),
+            until: period.map_or(revision, |period| period.last),
+            recent_from: revision + 1,
+        };
+        reader.search(&mut found)?;
+        Ok((found.until, found.changes.into_values().rev().collect()))
+    }
 }
 
 impl TimelineReader<'_> {

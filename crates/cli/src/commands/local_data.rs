@@ -1,4 +1,4 @@
-//! The interface to backups and archives, for `revert --from` and `history --archive`.
+//! The interface to backups and archives, for `revert` and `history`.
 //!
 //! Reading those files needs the storage code, which this crate does not depend on. The `pontoon` binary
 //! implements [`LocalData`] and passes it to [`Command::run`](super::Command::run).
@@ -11,6 +11,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Change;
 
 use crate::terminal::error::CommandError;
+use crate::terminal::time::Time;
 
 /// Reads data that is stored outside the cluster.
 pub trait LocalData {
@@ -22,6 +23,12 @@ pub trait LocalData {
         &self,
         query: &ArchiveQuery<'_>,
     ) -> impl Future<Output = Result<Vec<Change>, CommandError>>;
+
+    /// Returns the state of a range at a point in an archive, and its changes since.
+    fn archived_interval(
+        &self,
+        query: &IntervalQuery<'_>,
+    ) -> impl Future<Output = Result<ArchivedInterval, CommandError>>;
 }
 
 /// A key or a range of keys, as in a `RangeRequest`.
@@ -66,6 +73,30 @@ pub struct ArchiveQuery<'a> {
     pub is_selected: &'a (dyn Fn(&Change) -> bool + Sync),
 }
 
+/// Selects the history of a range in an archive, from one point on.
+pub struct IntervalQuery<'a> {
+    pub location: &'a str,
+    pub options: &'a ArchiveOptions,
+    pub range: &'a KeyRange,
+    pub start: Point,
+    /// The cluster that the history must belong to.
+    pub cluster_id: u64,
+}
+
+#[derive(Clone, Copy)]
+pub enum Point {
+    Revision(i64),
+    Time(Time),
+}
+
+/// A part of an archive that has no gap.
+pub struct ArchivedInterval {
+    pub start: BackupPairs,
+    /// All changes after `start`, up to `last_revision`, newest first.
+    pub changes: Vec<Change>,
+    pub last_revision: i64,
+}
+
 // The options of every command that reads an archive. A doc comment would replace those commands' help.
 #[derive(clap::Args, Clone, Debug, Default, PartialEq)]
 pub struct ArchiveOptions {
@@ -79,4 +110,16 @@ pub struct ArchiveOptions {
     /// S3: get credentials from the metadata service of this instance or container
     #[arg(long)]
     pub instance_credentials: bool,
+}
+
+impl ArchiveOptions {
+    /// Fails if an option is set, for a command that has no `--archive`.
+    pub(super) fn reject(&self) -> Result<(), CommandError> {
+        if *self == ArchiveOptions::default() {
+            return Ok(());
+        }
+        Err(CommandError::bad_arguments(
+            "the options for reading an archive require --archive",
+        ))
+    }
 }

@@ -27,7 +27,9 @@ use clap::{CommandFactory, Subcommand};
 use pontoon_client::ApiError;
 use pontoon_proto::ETCD_VERSION;
 
-pub use self::local_data::{ArchiveOptions, ArchiveQuery, BackupPairs, KeyRange, LocalData};
+pub use self::local_data::{
+    ArchiveOptions, ArchiveQuery, ArchivedInterval, BackupPairs, IntervalQuery, KeyRange, LocalData, Point,
+};
 pub use self::maintenance::offline_defrag;
 use crate::terminal::context::{Context, Wait};
 use crate::terminal::error::{CommandError, Exit};

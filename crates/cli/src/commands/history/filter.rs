@@ -3,6 +3,7 @@
 use pontoon_proto::pb::pontoon::client::{Change, Stamp};
 
 use super::resolve;
+use super::writers::Writers;
 use crate::terminal::error::CommandError;
 use crate::terminal::time::Time;
 
@@ -14,9 +15,8 @@ pub struct Filter {
     /// Only changes up to this time
     #[arg(long, value_name = "TIME")]
     pub until: Option<Time>,
-    /// Only changes by this user, client or USER@CLIENT
-    #[arg(long, value_name = "NAME", value_parser = parse_author)]
-    pub author: Option<String>,
+    #[command(flatten)]
+    pub writers: Writers,
     /// Only deletes, including those caused by the end of a lease
     #[arg(long)]
     pub deletes: bool,
@@ -41,15 +41,7 @@ impl Filter {
         let unknown = Stamp::default();
         let stamp = change.stamp.as_ref().unwrap_or(&unknown);
         (change.deleted || !self.deletes)
-            && self.author.as_ref().is_none_or(|name| stamp.is_by(name))
+            && self.writers.include(Some(stamp))
             && self.until.is_none_or(|until| stamp.time_ms <= until.millis)
-    }
-}
-
-/// Ignores the spaces around a name that was copied from a table.
-pub fn parse_author(text: &str) -> Result<String, &'static str> {
-    match text.trim() {
-        "" => Err("the name is empty"),
-        name => Ok(name.to_string()),
     }
 }

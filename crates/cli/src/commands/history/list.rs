@@ -3,8 +3,9 @@
 use std::process::ExitCode;
 
 use pontoon_proto::message;
-use pontoon_proto::pb::pontoon::client::{ListHistoryResponse, SummarizeResponse};
+use pontoon_proto::pb::pontoon::client::{Change, ListHistoryResponse, SummarizeResponse};
 
+use super::by_label::Grouping;
 use super::filter::Filter;
 use super::search::Search;
 use super::{ADD_PREFIX, HIDDEN_AUTHORS, Keys};
@@ -20,6 +21,8 @@ Examples:
   pontoon history app/ --prefix --since 1h
   pontoon history '' --prefix --deletes --summary
   pontoon history app/ --prefix --author deploy --since 09:00 --until 09:30
+  pontoon history app/ --prefix --by-label
+  pontoon history app/ --prefix --label deploy-42
   pontoon history app/db/host -w json          with whole values
   pontoon history app/db/host --archive /var/backups/pontoon";
 
@@ -34,7 +37,10 @@ pub struct Args {
     /// Print one line per revision, with the number of keys that it changed
     #[arg(long, conflicts_with = "archive")]
     summary: bool,
-    /// Maximum number of changes, or of revisions with --summary
+    /// Print one line per label and author, with the number of their changes
+    #[arg(long, conflicts_with = "summary")]
+    by_label: bool,
+    /// Maximum number of changes, or of lines with --summary or --by-label
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
     /// Read this archive instead of the cluster: a directory, or s3://BUCKET/PREFIX
@@ -52,29 +58,40 @@ pub async fn run(
     args.filter.check()?;
     // One more than the limit shows whether there are older changes.
     let limit = args.limit as usize + 1;
+    let mut grouping = Grouping::default();
     if let Some(location) = &args.archive {
+        let has_label = |change: &Change| change.stamp.as_ref().is_some_and(|stamp| !stamp.label.is_empty());
         let query = ArchiveQuery {
             location,
             options: &args.archive_options,
             range: &args.keys.range(),
-            limit,
+            limit: if args.by_label { usize::MAX } else { limit },
             min_time_ms: args.filter.since.map(|since| since.millis),
-            is_selected: &|change| args.filter.selects_archived(change),
+            is_selected: &|change| {
+                args.filter.selects_archived(change) && (!args.by_label || has_label(change))
+            },
         };
-        let history = ListHistoryResponse {
-            changes: local_data.archived_changes(&query).await?,
-            ..ListHistoryResponse::default()
+        let changes = local_data.archived_changes(&query).await?;
+        let notes = if args.by_label {
+            changes.into_iter().for_each(|change| grouping.add_change(change));
+            print_labels(context, &args, grouping, 0)?
+        } else {
+            let history = ListHistoryResponse {
+                changes,
+                ..ListHistoryResponse::default()
+            };
+            print_changes(context, &args, history)?
         };
-        print_changes(context, &args, history)?.print(&args, 0);
+        notes.print(&args, 0);
         return Ok(ExitCode::SUCCESS);
     }
-    if args.archive_options != ArchiveOptions::default() {
-        return Err(CommandError::bad_arguments(
-            "the options for reading an archive require --archive",
-        ));
-    }
+    args.archive_options.reject()?;
     let search = Search::new(context, args.keys.range(), &args.filter).await?;
-    let notes = if args.summary {
+    let notes = if args.by_label {
+        let found = search.for_each_summary(usize::MAX, |summary| grouping.add_summary(summary));
+        let compacted = found.await?.compact_revision;
+        print_labels(context, &args, grouping, compacted)?
+    } else if args.summary {
         print_summaries(context, &args, search.summaries(limit).await?)?
     } else {
         print_changes(context, &args, search.changes(limit).await?)?
@@ -118,6 +135,24 @@ fn print_summaries(
     })
 }
 
+fn print_labels(
+    context: &Context,
+    args: &Args,
+    grouping: Grouping,
+    compacted: i64,
+) -> Result<Notes, CommandError> {
+    let mut groups = grouping.finish();
+    let more = groups.0.len() > args.limit as usize;
+    groups.0.truncate(args.limit as usize);
+    context.print(groups.lines().into_bytes(), &groups)?;
+    Ok(Notes {
+        is_empty: groups.0.is_empty(),
+        hides_authors: groups.0.iter().any(|group| group.author_hidden),
+        more,
+        compacted,
+    })
+}
+
 /// The omissions of a list, which are reported on stderr.
 struct Notes {
     is_empty: bool,
@@ -129,11 +164,15 @@ struct Notes {
 impl Notes {
     fn print(&self, args: &Args, min_revision: i64) {
         if self.is_empty {
-            output::error_line("no changes found");
+            output::error_line(if args.by_label {
+                "no changes with a label found"
+            } else {
+                "no changes found"
+            });
             if !args.keys.prefix {
                 output::error_line(ADD_PREFIX);
             }
-            if args.filter.author.is_some() && args.archive.is_none() {
+            if !args.filter.writers.authors.is_empty() && args.archive.is_none() {
                 output::error_line(HIDDEN_AUTHORS);
             }
         }

@@ -1,9 +1,10 @@
 //! History and undo: `history`, `diff`, `revert`, and the `--at` option of `get`.
 //!
-//! Pontoon's History service lists versions ([`list`]), selects them by author, and finds the revision at a
+//! Pontoon's History service lists versions ([`list`]), selects them by author or label, and finds the revision at a
 //! time ([`resolve`]). `diff` and `revert` otherwise use ordinary reads and transactions, so with `--rev`
 //! they also work against etcd.
 
+mod by_label;
 pub mod diff;
 mod differences;
 mod filter;
@@ -12,6 +13,7 @@ mod pairs;
 pub mod resolve;
 pub mod revert;
 mod search;
+mod writers;
 
 use bytes::Bytes;
 use pontoon_client::ClientError;
@@ -27,8 +29,8 @@ use crate::terminal::format::{OutputFormat, Printable};
 use crate::terminal::output;
 
 /// The fix for every error about compacted history.
-const USE_THE_ARCHIVE: &str = "if the cluster has an archive, `pontoon archive extract` writes a backup of \
-                               that point, which `pontoon revert --from` accepts";
+const USE_THE_ARCHIVE: &str = "if the cluster has an archive, add --archive to `pontoon revert` or `pontoon \
+                               history`, or write a backup of that point with `pontoon archive extract`";
 
 const ADD_PREFIX: &str = "KEY selects a single key; add --prefix to select the keys under it";
 const HIDDEN_AUTHORS: &str = "with authentication, only root can search for other users' changes";

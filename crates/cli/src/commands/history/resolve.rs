@@ -25,14 +25,28 @@ pub async fn revision_at(context: &Context, time: Time) -> Result<i64, CommandEr
 pub(super) async fn revision_to_restore(context: &Context, time: Time) -> Result<i64, CommandError> {
     let found = look_up(context, time).await?;
     match report(time, &found)? {
-        1 => Err(CommandError::bad_arguments(format!(
-            "{time} is before the first write, so every key would be deleted; use --rev 1 if you intend that"
-        ))),
+        1 => Err(before_first_write(time)),
         _ if found.clock_set_back_revision != 0 => Err(CommandError::other(format!(
             "{time} is ambiguous; find the revision with `pontoon history KEY`, and use --rev"
         ))),
         revision => Ok(revision),
     }
+}
+
+/// Like [`revision_to_restore`], for a time that an archive has resolved.
+pub(super) fn report_archived(time: Time, revision: i64) -> Result<(), CommandError> {
+    output::error_line(format!("{time} is revision {revision}"));
+    if revision == 1 {
+        Err(before_first_write(time))
+    } else {
+        Ok(())
+    }
+}
+
+fn before_first_write(time: Time) -> CommandError {
+    CommandError::bad_arguments(format!(
+        "{time} is before the first write, so every key would be deleted; use --rev 1 if you intend that"
+    ))
 }
 
 fn report(time: Time, found: &RevisionAtResponse) -> Result<i64, CommandError> {

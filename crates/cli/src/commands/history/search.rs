@@ -1,12 +1,12 @@
 //! Finds the changes or revisions that match a filter in the cluster's history.
 //!
-//! Times are resolved to revisions first. The member applies the other filters when it summarizes, so a
-//! filtered list reads the summaries, and then the changes of those revisions. A member that cannot filter
-//! rejects the call, and so never returns unfiltered results.
+//! Times are resolved to revisions first. A filtered list reads the summaries, and then the changes of the matching
+//! revisions. The member filters by one author and one label at most, so the filter is applied here too.
 
 use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
 use pontoon_proto::pb::pontoon::client::{
-    Change, ListHistoryRequest, ListHistoryResponse, Stamp, SummarizeRequest, SummarizeResponse,
+    Change, ListHistoryRequest, ListHistoryResponse, RevisionSummary, Stamp, SummarizeRequest,
+    SummarizeResponse,
 };
 
 use super::filter::Filter;
@@ -15,7 +15,7 @@ use crate::commands::KeyRange;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 
-const CANNOT_SUMMARIZE: &str = "--summary, --author and --deletes require Pontoon 0.3.0 or later on the \
+const CANNOT_SUMMARIZE: &str = "--summary and the filters require Pontoon 0.3.0 or later on the \
                                 server; upgrade it, or omit them";
 
 pub struct Search<'a> {
@@ -52,6 +52,20 @@ impl<'a> Search<'a> {
 
     /// Returns the summaries of the newest `limit` matching revisions.
     pub async fn summaries(&self, limit: usize) -> Result<SummarizeResponse, CommandError> {
+        let mut summaries = Vec::new();
+        let found = self
+            .for_each_summary(limit, |summary| summaries.push(summary))
+            .await?;
+        Ok(SummarizeResponse { summaries, ..found })
+    }
+
+    /// Visits the newest `limit` matching revisions. Returns the header and the compacted revision.
+    pub async fn for_each_summary(
+        &self,
+        mut limit: usize,
+        mut visit: impl FnMut(RevisionSummary),
+    ) -> Result<SummarizeResponse, CommandError> {
+        let writers = &self.filter.writers;
         let kind = if self.filter.deletes {
             Kind::Deletes
         } else {
@@ -60,10 +74,16 @@ impl<'a> Search<'a> {
         let mut request = SummarizeRequest {
             key: self.range.key.clone(),
             range_end: self.range.range_end.clone(),
-            limit: limit as i64,
+            // A search that the member cannot narrow needs full pages.
+            limit: if writers.authors.len() > 1 || writers.labels.len() > 1 {
+                0
+            } else {
+                i64::try_from(limit).unwrap_or(0)
+            },
             min_revision: self.min_revision,
             before_revision: self.before_revision,
-            author: self.filter.author.clone().unwrap_or_default(),
+            author: only(&writers.authors),
+            label: only(&writers.labels),
             kind: kind.into(),
         };
         let mut found = SummarizeResponse::default();
@@ -75,13 +95,16 @@ impl<'a> Search<'a> {
             found.header = found.header.or(page.header);
             found.compact_revision = page.compact_revision;
             for summary in page.summaries {
-                if self.is_too_old(summary.revision, summary.stamp.as_ref(), page.compact_revision) {
+                let stamp = summary.stamp.as_ref();
+                if limit == 0 || self.is_too_old(summary.revision, stamp, page.compact_revision) {
                     return Ok(found);
                 }
-                found.summaries.push(summary);
-                request.limit -= 1;
+                if writers.include(stamp) {
+                    visit(summary);
+                    limit -= 1;
+                }
             }
-            if request.limit <= 0 || page.next_before_revision == 0 {
+            if limit == 0 || page.next_before_revision == 0 {
                 return Ok(found);
             }
             request.before_revision = page.next_before_revision;
@@ -91,7 +114,7 @@ impl<'a> Search<'a> {
     /// Returns the newest `limit` matching changes.
     pub async fn changes(&self, limit: usize) -> Result<ListHistoryResponse, CommandError> {
         let mut found = ListHistoryResponse::default();
-        if self.filter.author.is_none() && !self.filter.deletes {
+        if self.filter.writers.is_everyone() && !self.filter.deletes {
             let request = list_request(self.range.clone(), self.min_revision, self.before_revision);
             self.add_changes(request, limit, &mut found).await?;
             return Ok(found);
@@ -144,6 +167,14 @@ impl<'a> Search<'a> {
     fn is_too_old(&self, revision: i64, stamp: Option<&Stamp>, compacted: i64) -> bool {
         let min_time_ms = self.filter.since.map(|since| since.millis);
         self.min_revision == 0 && revision <= compacted && stamp.map(|stamp| stamp.time_ms) < min_time_ms
+    }
+}
+
+/// The name in a list of exactly one, or else an empty text.
+fn only(names: &[impl ToString]) -> String {
+    match names {
+        [name] => name.to_string(),
+        _ => String::new(),
     }
 }
 

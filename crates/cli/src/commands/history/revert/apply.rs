@@ -3,7 +3,7 @@
 //! The API does not report the server's limits on a transaction. So batches start within the default limits,
 //! and are halved whenever the server rejects one, which it does before writing anything.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -11,8 +11,8 @@ use pontoon_client::Client;
 use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::TxnRequest;
 
-use super::plan::{Plan, Step};
-use super::policy::Action;
+use super::plan::Plan;
+use super::revision_list::RevisionList;
 use super::writer::{Committed, Failure, Limit, Write, Writer, exceeded_limit};
 use crate::commands::history::count_keys;
 use crate::terminal::error::CommandError;
@@ -25,32 +25,24 @@ pub const DEFAULT_REQUEST_BYTES: usize = 3 << 19;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What has been written.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub struct Applied {
     pub keys: usize,
     pub transactions: usize,
     /// Keys of the plan that other clients changed before their batch was written.
     pub skipped: usize,
-    /// The revision of the first transaction.
-    pub first_revision: i64,
-    /// The revision of the last transaction.
-    pub revision: i64,
+    /// The revisions of the transactions.
+    pub revisions: RevisionList,
 }
 
 impl Applied {
     fn add_transaction(&mut self, keys: usize, committed: &Committed) {
-        if self.transactions == 0 {
-            self.first_revision = committed.revision;
-        }
         self.keys += keys - committed.raced.len();
         self.skipped += committed.raced.len();
         self.transactions += 1 + committed.corrections.len();
-        self.revision = *committed.corrections.last().unwrap_or(&committed.revision);
-    }
-
-    /// Whether other clients wrote between two transactions.
-    pub fn is_interleaved(&self) -> bool {
-        self.revision - self.first_revision >= self.transactions as i64
+        for revision in [committed.revision].iter().chain(&committed.corrections) {
+            self.revisions.push(*revision);
+        }
     }
 }
 
@@ -62,22 +54,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Adds the step's write, unless the step is skipped.
-    pub fn add(&mut self, step: &Step) {
-        if matches!(step.action, Action::Skip(_)) {
-            return;
-        }
-        let difference = &step.difference;
-        // Copies, because a slice would keep its whole page in memory.
-        let write = Write {
-            key: Bytes::copy_from_slice(&difference.key),
-            value: difference
-                .then
-                .as_ref()
-                .map(|pair| Bytes::copy_from_slice(&pair.value)),
-            lease: difference.then.as_ref().map_or(0, |pair| pair.lease),
-            expected_revision: difference.now.as_ref().map_or(0, |pair| pair.mod_revision),
-        };
+    pub fn add(&mut self, write: Write) {
         self.bytes += write.bytes();
         self.writes.push(write);
     }
@@ -100,12 +77,15 @@ impl Batch {
         }
     }
 
-    /// Also returns the keys that were skipped.
-    pub async fn commit(&self, writer: &mut Writer<'_>) -> Result<(Applied, BTreeSet<Bytes>), Failure> {
+    /// Returns the keys that were skipped.
+    pub async fn commit(
+        &self,
+        writer: &mut Writer<'_>,
+        applied: &mut Applied,
+    ) -> Result<BTreeSet<Bytes>, Failure> {
         let committed = writer.commit(&self.writes).await?;
-        let mut applied = Applied::default();
         applied.add_transaction(self.writes.len(), &committed);
-        Ok((applied, committed.raced))
+        Ok(committed.raced)
     }
 
     fn remove(&mut self, key: &[u8]) {
@@ -123,15 +103,38 @@ impl Batch {
     }
 }
 
-/// Applies a plan of `total` writes in key order, and keeps `applied` up to date. Skips each key that has
+/// The writes of a plan, with all puts before the first delete. The undo of a rename then never leaves a record
+/// under neither name.
+struct PutsFirst<'a> {
+    plan: Plan<'a>,
+    deletes: VecDeque<Write>,
+}
+
+impl PutsFirst<'_> {
+    async fn next(&mut self) -> Result<Option<Write>, CommandError> {
+        while let Some(step) = self.plan.next().await? {
+            match Write::of(&step) {
+                Some(put @ Write { value: Some(_), .. }) => return Ok(Some(put)),
+                delete => self.deletes.extend(delete),
+            }
+        }
+        Ok(self.deletes.pop_front())
+    }
+}
+
+/// Applies a plan of `total` writes, and keeps `applied` up to date. Skips each key that has
 /// changed since the plan, and passes it to `on_skip`.
 pub async fn in_batches(
     writer: &mut Writer<'_>,
-    mut plan: Plan<'_>,
+    plan: Plan<'_>,
     total: usize,
     applied: &mut Applied,
     mut on_skip: impl FnMut(&[u8]) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
+    let mut remaining = PutsFirst {
+        plan,
+        deletes: VecDeque::new(),
+    };
     let mut pending = Batch::default();
     let mut max_writes = DEFAULT_OPERATIONS;
     let mut max_bytes = DEFAULT_REQUEST_BYTES;
@@ -139,9 +142,9 @@ pub async fn in_batches(
     loop {
         while pending.writes.len() < max_writes
             && pending.bytes < max_bytes
-            && let Some(step) = plan.next().await?
+            && let Some(write) = remaining.next().await?
         {
-            pending.add(&step);
+            pending.add(write);
         }
         if pending.writes.is_empty() {
             // Nothing else can make this plan differ from the printed one.

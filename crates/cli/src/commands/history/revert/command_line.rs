@@ -5,9 +5,11 @@
 
 use std::os::unix::ffi::OsStrExt;
 
-use super::plan::{Scope, Target};
+use super::Args;
+use super::plan::Revisions;
 use super::policy::Leases;
-use crate::commands::history::Keys;
+use super::revision_list::RevisionList;
+use super::undo_id::UndoId;
 use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::shown::needs_escape;
 
@@ -20,43 +22,45 @@ pub struct CommandLines {
 }
 
 impl CommandLines {
-    pub fn new(
-        global: &GlobalOptions,
-        cluster_id: u64,
-        keys: &Keys,
-        scope: &Scope,
-        keep_after: i64,
-    ) -> CommandLines {
+    pub fn new(global: &GlobalOptions, args: &Args, cluster_id: u64, revisions: Revisions) -> CommandLines {
         let mut start = "pontoon revert".to_string();
         let options = global.connection_arguments().iter();
         let mut end: String = options
             .map(|word| format!(" {}", shell_quote(word.as_bytes())))
             .collect();
         end += &format!(" --cluster-id={cluster_id:x}");
-        let key = shell_quote(&keys.key);
-        if keys.key.starts_with(b"-") {
+        let key = shell_quote(&args.keys.key);
+        if args.keys.key.starts_with(b"-") {
             end += &format!(" -- {key}");
         } else {
             start += &format!(" {key}");
         }
-        if keys.prefix {
+        if args.keys.prefix {
             start += " --prefix";
         }
-        match scope.leases {
+        match args.leases() {
             Leases::Skip => {}
             Leases::Reattach => start += " --with-leases",
             Leases::Regrant(ttl) => start += &format!(" --regrant-leases={ttl}"),
         }
-        let author = author_option(scope.author.as_deref());
-        let target = match &scope.target {
-            Target::Revision(revision) => format!("--rev {revision}"),
-            Target::Backup(file) => format!("--from={}", shell_quote(file.as_os_str().as_bytes())),
+        let target = match &args.from {
+            Some(file) => format!("--from={}", shell_quote(file.as_os_str().as_bytes())),
+            None => format!("--rev {}", revisions.target),
         };
         CommandLines {
             start,
             end,
-            same_plan: format!("{target} --keep-after {keep_after}{author}"),
+            same_plan: format!(
+                "{target} --keep-after {}{}",
+                revisions.keep_after,
+                plan_options(args)
+            ),
         }
+    }
+
+    /// Makes [`apply`](Self::apply) continue with the label of this run.
+    pub fn resume_as(&mut self, id: UndoId) {
+        self.same_plan += &format!(" --resume={id}");
     }
 
     /// Applies what remains of the plan.
@@ -65,20 +69,62 @@ impl CommandLines {
         format!("{} {}{batches} --yes{}", self.start, self.same_plan, self.end)
     }
 
-    /// Undoes the revisions by `author` after `before`, up to `last`. Has no `--yes`, because a client with
-    /// the same user and address may have written between two batches.
-    pub fn undo(&self, before: i64, last: i64, author: Option<&str>) -> String {
-        let author = author_option(author);
-        format!(
-            "{} --rev {before} --keep-after {last}{author}{}",
-            self.start, self.end
-        )
+    /// Plans the undo of all runs that had this label.
+    pub fn undo_label(&self, id: UndoId) -> String {
+        format!("{} --rev {} --label={id}{}", self.start, id.planned_at, self.end)
+    }
+
+    /// Plans the undo of some revisions, if there are any. Without `is_selectable`, it includes those in between.
+    pub fn undo_revisions(&self, revisions: &RevisionList, is_selectable: bool) -> Option<String> {
+        let (first, last) = revisions.bounds()?;
+        let list = if is_selectable {
+            format!(" --revisions={revisions}")
+        } else {
+            String::new()
+        };
+        Some(format!(
+            "{} --rev {} --keep-after {last}{list}{}",
+            self.start,
+            first - 1,
+            self.end
+        ))
     }
 }
 
-fn author_option(author: Option<&str>) -> String {
-    let option = author.map(|name| format!(" --author={}", shell_quote(name.as_bytes())));
-    option.unwrap_or_default()
+/// The options of the selection and of the archive.
+fn plan_options(args: &Args) -> String {
+    let mut words = String::new();
+    let mut add = |name: &str, value: &[u8]| words += &format!(" --{name}={}", shell_quote(value));
+    let writers = &args.selection.writers;
+    writers
+        .authors
+        .iter()
+        .for_each(|name| add("author", name.as_bytes()));
+    writers
+        .labels
+        .iter()
+        .for_each(|label| add("label", label.as_str().as_bytes()));
+    if let Some(list) = &args.selection.revisions {
+        add("revisions", list.to_string().as_bytes());
+    }
+    if let Some(location) = &args.archive {
+        add("archive", location.as_bytes());
+    }
+    let options = &args.archive_options;
+    if let Some(file) = &options.key_file {
+        add("key-file", file.as_os_str().as_bytes());
+    }
+    if let Some(cluster) = options.cluster {
+        let timeline = cluster.timeline.map(|number| format!(".{number}"));
+        add(
+            "cluster",
+            format!("{:x}{}", cluster.id, timeline.unwrap_or_default()).as_bytes(),
+        );
+    }
+    if options.instance_credentials {
+        words += " --instance-credentials";
+    }
+    words
 }
 
 fn shell_quote(word: &[u8]) -> String {

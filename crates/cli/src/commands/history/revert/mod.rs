@@ -2,36 +2,43 @@
 //!
 //! A revert is not a special operation. It compares the target state with the current one, prints the
 //! resulting [`plan`], and writes it with ordinary transactions ([`apply`]). Permissions, quotas and watches
-//! work as for any write, and a revert can itself be reverted. With `--author`, it undoes only a
-//! [`selection`] of the changes since the target.
+//! work as for any write, and a revert can itself be reverted. With a [`selection`], it undoes only
+//! some of the changes since the target. Its own writes have a unique label ([`undo_id`]).
 //!
 //! A plan can be larger than memory. It depends only on fixed revisions, so a revert in batches computes it
 //! twice with the same result: once to print it, and once to apply it. Only leases can end in between.
 
 mod apply;
-mod changes;
 mod command_line;
+mod history;
 mod plan;
 mod policy;
 mod report;
+mod revision_list;
+mod rule;
+mod run;
 mod selection;
+mod trace;
+mod undo_id;
 mod writer;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use pontoon_proto::error::Error;
 use pontoon_proto::message;
 
-use self::apply::{Applied, Batch, DEFAULT_REQUEST_BYTES};
+use self::apply::{Batch, DEFAULT_REQUEST_BYTES};
 use self::command_line::CommandLines;
+use self::history::{Archived, Records};
 use self::plan::{Current, Plan, Scope, ShortLease, Target};
 use self::policy::Leases;
 use self::report::Totals;
-use self::writer::{Failure, Limit, Writer};
-use super::filter::parse_author;
-use super::{HIDDEN_AUTHORS, Keys, Record, count_keys, resolve};
-use crate::commands::LocalData;
+use self::run::{Run, Work};
+use self::selection::{Matches, Selection};
+use self::undo_id::UndoId;
+use self::writer::Write;
+use super::{ADD_PREFIX, HIDDEN_AUTHORS, Keys, Record, count_keys, resolve};
+use crate::commands::{ArchiveOptions, IntervalQuery, LocalData, Point};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::global_options::GlobalOptions;
@@ -41,15 +48,21 @@ use crate::terminal::time::Time;
 /// A larger plan is not kept in memory, and needs `--in-batches` whatever the server's limits are.
 const MAX_TRANSACTION_BYTES: usize = 32 << 20;
 
+const NO_LABELS: &str = "The cluster does not record labels below feature level 7; see pontoon doctor.";
+
 const HELP: &str = "\
 Prints a plan, and applies it with --yes. The plan is one transaction, which fails if one of its keys \
 changes in the meantime. Keys that had a lease then, or have one now, are skipped by default. Of a \
 large plan, only the first keys of each kind are listed; -w json lists all.
 
+With --author, --label or --revisions, only the matching changes are undone, and all other writes are kept.
+
 Examples:
   pontoon revert app/ --prefix --at 15m              print the plan
   pontoon revert app/ --prefix --rev 9119 --yes
   pontoon revert app/ --prefix --at 15m --author deploy
+  pontoon revert app/ --prefix --at 15m --label deploy-42
+  pontoon revert app/ --prefix --at 2d --author deploy --archive /var/backups/pontoon
   pontoon revert app/ --prefix --from backup.db --in-batches --yes";
 
 /// Restore keys to their values at a time, at a revision or in a backup
@@ -66,21 +79,28 @@ pub struct Args {
     #[arg(long, value_name = "N", group = "target", value_parser = clap::value_parser!(i64).range(1..))]
     rev: Option<i64>,
     /// Restore the values in this backup file
-    #[arg(long, value_name = "FILE", group = "target")]
+    #[arg(long, value_name = "FILE", group = "target", conflicts_with_all = ["author", "label", "revisions", "archive"])]
     from: Option<PathBuf>,
     /// Skip keys that have changed after this revision, such as that of a plan you have reviewed
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     keep_after: Option<i64>,
-    /// Undo only the changes by this user, client or USER@CLIENT, and keep those of other authors
-    #[arg(long, value_name = "NAME", conflicts_with = "from", value_parser = parse_author)]
-    author: Option<String>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Read compacted history from this archive: a directory, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "LOCATION")]
+    archive: Option<String>,
+    #[command(flatten)]
+    archive_options: ArchiveOptions,
+    /// Write with the label of this interrupted revert, so that one command can undo both runs
+    #[arg(long, value_name = "LABEL")]
+    resume: Option<UndoId>,
     /// Use as many transactions as the plan needs; the revert is then not atomic
     #[arg(long)]
     in_batches: bool,
     /// Also restore keys whose former lease is still alive, and attach them to it; do not use this for locks
     #[arg(long)]
     with_leases: bool,
-    /// Like --with-leases, but also grant ended leases again, with this TTL
+    /// Like --with-leases, but also replace ended leases with new ones that have this TTL
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(i64).range(1..))]
     regrant_leases: Option<i64>,
     /// Fail unless the endpoints belong to the cluster with this hexadecimal ID
@@ -92,24 +112,62 @@ pub struct Args {
 }
 
 impl Args {
-    async fn scope(&self, context: &Context) -> Result<Scope, CommandError> {
-        let target = match (self.at, &self.from) {
-            (Some(time), _) => Target::Revision(resolve::revision_to_restore(context, time).await?),
-            (_, Some(file)) => Target::Backup(file.clone()),
-            _ => Target::Revision(self.rev.expect("clap requires --at, --rev or --from")),
-        };
-        let leases = match self.regrant_leases {
+    fn leases(&self) -> Leases {
+        match self.regrant_leases {
             Some(ttl) => Leases::Regrant(ttl),
             None if self.with_leases => Leases::Reattach,
             None => Leases::Skip,
+        }
+    }
+
+    /// Also returns the state to change. With an archive, that is the state which its history was joined to.
+    async fn scope(
+        &self,
+        context: &Context,
+        local_data: &impl LocalData,
+    ) -> Result<(Scope, Current), CommandError> {
+        let client = &context.client;
+        let range = self.keys.range();
+        let mut current = Current {
+            revision: 0,
+            cluster_id: self.cluster_id,
         };
-        Ok(Scope {
-            range: self.keys.range(),
+        let revision = || self.rev.expect("clap requires --at, --rev or --from");
+        let target = if let Some(location) = &self.archive {
+            let query = IntervalQuery {
+                location,
+                options: &self.archive_options,
+                range: &range,
+                start: self.at.map_or_else(|| Point::Revision(revision()), Point::Time),
+                cluster_id: current
+                    .pairs(client, &range)
+                    .await?
+                    .cluster_id()
+                    .unwrap_or_default(),
+            };
+            let interval = local_data.archived_interval(&query).await?;
+            if let Some(time) = self.at {
+                resolve::report_archived(time, interval.start.revision)?;
+            }
+            current.revision = current.pairs(client, &range).await?.revision();
+            Target::Archive(Archived::new(interval, client, &range, current.revision).await?)
+        } else {
+            self.archive_options.reject()?;
+            match (self.at, &self.from) {
+                (Some(time), _) => Target::Revision(resolve::revision_to_restore(context, time).await?),
+                (_, Some(file)) => Target::Backup(file.clone()),
+                _ => Target::Revision(revision()),
+            }
+        };
+        let scope = Scope {
+            records: Records::of(client, &range).await?,
+            range,
             target,
             keep_after: self.keep_after,
-            author: self.author.clone(),
-            leases,
-        })
+            selection: self.selection.clone(),
+            leases: self.leases(),
+        };
+        Ok((scope, current))
     }
 }
 
@@ -120,28 +178,24 @@ pub async fn run(
     local_data: &impl LocalData,
 ) -> Result<ExitCode, CommandError> {
     Record::check_format(context)?;
-    let scope = args.scope(context).await?;
-    let plan_at = |revision, cluster_id| {
-        let current = Current { revision, cluster_id };
-        Plan::new(&context.client, local_data, &scope, current)
-    };
-    let mut plan = plan_at(0, args.cluster_id).await?;
+    let (scope, current) = args.scope(context, local_data).await?;
+    let mut plan = Plan::new(&context.client, local_data, &scope, current).await?;
     if let Some((then, now)) = plan.differing_clusters() {
         output::error_line(format!(
             "warning: the backup is from cluster {then:016x}, but the endpoints belong to cluster {now:016x}"
         ));
     }
     let revisions = plan.revisions();
-    let commands = CommandLines::new(
-        global,
-        plan.cluster_id(),
-        &args.keys,
-        &scope,
-        revisions.keep_after,
-    );
+    if let Some(matches) = plan.matches() {
+        check_matches(context, &args, &scope, matches, revisions.target).await?;
+    }
+    let mut commands = CommandLines::new(global, &args, plan.cluster_id(), revisions);
 
-    let printed = print_plan(context, &scope, &mut plan).await;
-    let (totals, whole_plan) = match printed {
+    let Printed {
+        totals,
+        whole_plan,
+        undoes_after,
+    } = match print_plan(context, &scope, &mut plan).await {
         Err(error) if args.yes => {
             return Err(print_error(
                 error,
@@ -151,76 +205,107 @@ pub async fn run(
         printed => printed?,
     };
     print_lease_advice(&totals, plan.short_lease.as_ref());
-    // Scripts rely on the exit code 0 of a revert that has neither option.
-    let must_restore = args.yes && (args.author.is_some() || args.regrant_leases.is_some());
-    let nothing_restored = ExitCode::from(if must_restore { Exit::Error } else { Exit::Success });
-    if totals.writes() == 0 && totals.skip > 0 {
-        let skipped = count_keys(totals.skip);
+    let has_selection = !scope.selection.is_everything();
+    if has_selection && totals.skips_changed_keys && scope.records != Records::Labels {
         output::error_line(format!(
-            "Nothing was written: skipped {skipped}, and no other key differs."
+            "{NO_LABELS} An earlier undo therefore looks like any other write, and its keys are skipped."
         ));
-        return Ok(nothing_restored);
     }
+    // Scripts rely on the exit code 0 of a revert that has neither option.
+    let must_restore = args.yes && (has_selection || args.regrant_leases.is_some());
+    let nothing_restored = ExitCode::from(if must_restore { Exit::Error } else { Exit::Success });
     if totals.writes() == 0 {
-        output::error_line("Nothing to revert.");
-        args.keys.suggest_prefix();
-        if scope.author.is_some() {
-            output::error_line(HIDDEN_AUTHORS);
+        if totals.skip > 0 {
+            let skipped = count_keys(totals.skip);
+            output::error_line(format!(
+                "Nothing was written: skipped {skipped}, and no other key differs."
+            ));
+        } else {
+            output::error_line("Nothing to revert.");
+            args.keys.suggest_prefix();
         }
-        return Ok(ExitCode::SUCCESS);
+        if let Some(id) = args.resume {
+            output::error_line(format!("To undo this revert: {}", commands.undo_label(id)));
+        }
+        return Ok(if totals.skip > 0 {
+            nothing_restored
+        } else {
+            ExitCode::SUCCESS
+        });
+    }
+    // A label must not claim a later start than the undo has.
+    let resumed = args.resume.filter(|id| id.after <= undoes_after);
+    let id = resumed.unwrap_or_else(|| UndoId::new(undoes_after, revisions.now));
+    if scope.records == Records::Labels && (args.yes || resumed.is_some()) {
+        commands.resume_as(id);
     }
     if !args.yes {
         print_next_step(context, &commands, whole_plan.as_ref(), args.in_batches).await?;
         return Ok(ExitCode::SUCCESS);
     }
-    let mut writer = Writer::new(&context.client, revisions.now, scope.leases);
-    let applied = if args.in_batches {
-        let plan = plan_at(revisions.now, Some(plan.cluster_id())).await?;
+    let work = if args.in_batches {
+        let current = Current {
+            revision: revisions.now,
+            cluster_id: Some(plan.cluster_id()),
+        };
+        let plan = Plan::new(&context.client, local_data, &scope, current).await?;
         if plan.revisions() != revisions {
             return Err(CommandError::other(
                 "--from: the file was replaced after the plan was printed; run the command again",
             ));
         }
-        apply_in_batches(context, &mut writer, &commands, plan, totals.writes()).await
+        Work::InBatches(Box::new(plan), totals.writes())
     } else {
-        apply_at_once(context, &mut writer, &commands, whole_plan).await
+        Work::AtOnce(whole_plan)
     };
-    // Also after a failure, because earlier batches may have been written.
-    if let Some(expiry) = writer.expiry {
-        output::error_line(format!(
-            "Granted ended leases again. Their keys expire at {expiry}, unless a client renews the leases or \
-             writes the keys again."
-        ));
-    }
-    let applied = applied.map_err(|error| warn_against_compaction(error, &scope.target))?;
-    let undo_revision = revisions.now.max(applied.first_revision - 1);
-    report::print_applied(context, applied, undo_revision)?;
-    if applied.keys == 0 {
-        return Ok(nothing_restored);
-    }
-    let author = changes::author_of(&context.client, &scope.range, applied.revision).await;
-    if applied.is_interleaved() {
-        output::error_line(match author {
-            Some(_) => "An undo includes writes between the batches that have your user and address.",
-            None => "An undo includes other clients' writes between the batches.",
-        });
-    }
-    let undo = commands.undo(undo_revision, applied.revision, author.as_deref());
-    output::error_line(format!("To undo this revert: {undo}"));
-    Ok(ExitCode::SUCCESS)
+    let run = Run {
+        context,
+        scope: &scope,
+        commands: &commands,
+        revisions,
+        id,
+    };
+    Ok(if run.apply(work).await? > 0 {
+        ExitCode::SUCCESS
+    } else {
+        nothing_restored
+    })
 }
 
-/// The usual remedy for a full store would discard the values that the revert has yet to restore.
-fn warn_against_compaction(mut error: CommandError, target: &Target) -> CommandError {
-    if let Target::Revision(revision) = target
-        && error.api_error == Some(Error::NoSpace)
-    {
-        error.message += &format!(
-            "\nDo not compact past revision {revision}: that discards the values that this revert restores. \
-             Enlarge the quota or the disk, or compact only up to that revision."
-        );
+/// Fails if a name is ambiguous or selects nothing.
+async fn check_matches(
+    context: &Context,
+    args: &Args,
+    scope: &Scope,
+    matches: &Matches,
+    target: i64,
+) -> Result<(), CommandError> {
+    let writers = &scope.selection.writers;
+    for name in &writers.authors {
+        matches.reject_ambiguous(&context.client, name).await?;
     }
-    error
+    if let Some(label) = matches.undos.first() {
+        output::error_line(format!(
+            "--author does not select undos, such as {label}. To undo one of those, use --label."
+        ));
+    }
+    let Some(unmatched) = matches.unmatched(&scope.selection) else {
+        return Ok(());
+    };
+    let mut message =
+        format!("no change {unmatched} was found after revision {target}, so nothing was written");
+    let hints = [
+        (!args.keys.prefix, ADD_PREFIX),
+        (!writers.authors.is_empty(), HIDDEN_AUTHORS),
+        (
+            !writers.labels.is_empty() && scope.records != Records::Labels,
+            NO_LABELS,
+        ),
+    ];
+    for (_, hint) in hints.iter().filter(|(applies, _)| *applies) {
+        message += &format!("\n{hint}");
+    }
+    Err(CommandError::other(message))
 }
 
 fn print_lease_advice(totals: &Totals, short_lease: Option<&ShortLease>) {
@@ -255,23 +340,37 @@ fn print_error(error: CommandError, message: &str) -> CommandError {
     }
 }
 
-/// Returns the plan's totals, and its writes unless they exceed [`MAX_TRANSACTION_BYTES`].
-async fn print_plan(
-    context: &Context,
-    scope: &Scope,
-    plan: &mut Plan<'_>,
-) -> Result<(Totals, Option<Batch>), CommandError> {
+struct Printed {
+    totals: Totals,
+    /// The writes, unless they exceed [`MAX_TRANSACTION_BYTES`].
+    whole_plan: Option<Batch>,
+    /// See [`UndoId::after`].
+    undoes_after: i64,
+}
+
+async fn print_plan(context: &Context, scope: &Scope, plan: &mut Plan<'_>) -> Result<Printed, CommandError> {
     let mut totals = Totals::default();
     let mut whole_plan = Some(Batch::default());
+    let mut undoes_after = if matches!(scope.target, Target::Backup(_)) {
+        0
+    } else {
+        i64::MAX
+    };
     while let Some(step) = plan.next().await? {
         report::add_step(context, &mut totals, &step, plan.revisions())?;
+        let Some(write) = Write::of(&step) else { continue };
+        undoes_after = undoes_after.min(step.current_until);
         if let Some(batch) = &mut whole_plan {
-            batch.add(&step);
+            batch.add(write);
         }
         whole_plan = whole_plan.filter(|batch| batch.bytes() <= MAX_TRANSACTION_BYTES);
     }
-    report::print_totals(context, &totals, plan.revisions(), scope.author.as_deref())?;
-    Ok((totals, whole_plan))
+    report::print_totals(context, &totals, plan.revisions(), &scope.selection)?;
+    Ok(Printed {
+        totals,
+        whole_plan,
+        undoes_after,
+    })
 }
 
 async fn print_next_step(
@@ -297,59 +396,4 @@ async fn print_next_step(
         commands.apply(in_batches || needs_batches)
     ));
     Ok(())
-}
-
-async fn apply_at_once(
-    context: &Context,
-    writer: &mut Writer<'_>,
-    commands: &CommandLines,
-    whole_plan: Option<Batch>,
-) -> Result<Applied, CommandError> {
-    let result = match whole_plan {
-        Some(batch) => batch.commit(writer).await,
-        None => Err(Failure::TooLarge(Limit::Bytes)),
-    };
-    let (applied, skipped) = result.map_err(|failure| match failure {
-        Failure::TooLarge(_) => CommandError::other(message::revert_too_large(commands.apply(true))),
-        Failure::Conflict => CommandError::other(message::revert_conflict(commands.apply(false))),
-        Failure::Request(error) if error.is_retryable() => {
-            let mut error = CommandError::from(error);
-            error.message += "\nThe plan may or may not have been applied. It is safe to retry: ";
-            error.message += &commands.apply(false);
-            error
-        }
-        Failure::Request(error) => error.into(),
-    })?;
-    for key in skipped {
-        report::print_conflict(context, &key)?;
-    }
-    Ok(applied)
-}
-
-async fn apply_in_batches(
-    context: &Context,
-    writer: &mut Writer<'_>,
-    commands: &CommandLines,
-    plan: Plan<'_>,
-    writes: usize,
-) -> Result<Applied, CommandError> {
-    let resume = commands.apply(true);
-    // Printed first, so that it is available however the process ends.
-    output::error_line(format!(
-        "Reverting in batches. This is not atomic: clients can see a partly reverted state.\n\
-         To resume after an interruption: {resume}"
-    ));
-    let mut applied = Applied::default();
-    let on_skip = |key: &[u8]| {
-        report::print_conflict(context, key).map_err(|error| print_error(error, "cannot print a skipped key"))
-    };
-    let result = apply::in_batches(writer, plan, writes, &mut applied, on_skip).await;
-    result.map(|()| applied).map_err(|mut error| {
-        error.message += &format!(
-            "\nThe revert stopped after {} of {}. To resume: {resume}",
-            applied.keys,
-            count_keys(writes)
-        );
-        error
-    })
 }

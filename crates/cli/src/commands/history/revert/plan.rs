@@ -1,39 +1,48 @@
 //! Finds the keys that a revert affects, and gathers the facts that the [`policy`] needs about each.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::path::PathBuf;
 
 use bytes::Bytes;
 use pontoon_client::Client;
 use pontoon_proto::pb::etcdserverpb::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
+use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_proto::pb::pontoon::client::Change;
+use pontoon_proto::pb::pontoon::client::stamp::Cause;
 
-use super::changes;
+use super::history::{self, Archived, History, Records, key_of, list_request, revision_of};
 use super::policy::{self, Action, Facts, Leases, Reason};
-use super::selection::{Trace, selected_keys};
+use super::selection::{Matches, Selection};
+use super::trace::{Tracer, Traces};
 use crate::commands::history::differences::{Difference, Differences};
 use crate::commands::history::key_span;
 use crate::commands::history::pairs::Pairs;
 use crate::commands::{KeyRange, LocalData};
 use crate::terminal::error::CommandError;
+use crate::terminal::format::quote;
 use crate::terminal::time::Time;
 
 /// Steps are planned in groups, which end when they reach one of these sizes.
 const GROUP_STEPS: usize = 500;
 const GROUP_BYTES: usize = 4 << 20;
+/// A step names this many of the writers whose changes it discards.
+const MAX_WRITERS: usize = 10;
 
 /// The options that determine a plan.
 pub struct Scope {
     pub range: KeyRange,
     pub target: Target,
     pub keep_after: Option<i64>,
-    pub author: Option<String>,
+    pub selection: Selection,
     pub leases: Leases,
+    pub records: Records,
 }
 
 /// The state to restore.
 pub enum Target {
     Revision(i64),
     Backup(PathBuf),
+    Archive(Archived),
 }
 
 /// The revisions that determine a plan.
@@ -49,6 +58,10 @@ pub struct Revisions {
 pub struct Step {
     pub action: Action,
     pub difference: Difference,
+    /// The writers whose changes the step discards, unless they are the selected ones, or that make it a skip.
+    pub writers: BTreeSet<String>,
+    /// The last revision at which the state to restore is known to have been current.
+    pub current_until: i64,
 }
 
 /// The state that a plan changes.
@@ -59,16 +72,39 @@ pub struct Current {
     pub cluster_id: Option<u64>,
 }
 
+impl Current {
+    pub async fn pairs<'a>(&self, client: &'a Client, range: &KeyRange) -> Result<Pairs<'a>, CommandError> {
+        let pairs = Pairs::at(client, range, self.revision).await?;
+        match self.cluster_id.zip(pairs.cluster_id()) {
+            Some((expected, found)) if expected != found => Err(CommandError::other(format!(
+                "the plan is for cluster {expected:x}, but the endpoints belong to cluster {found:x}, so nothing \
+                 was written: set --endpoints"
+            ))),
+            _ => Ok(pairs),
+        }
+    }
+}
+
+/// A key that differs from the state to restore.
+struct Candidate {
+    difference: Difference,
+    has_changed: bool,
+    is_overwritten: bool,
+    current_until: i64,
+}
+
 /// The steps of a revert, in key order.
 pub struct Plan<'a> {
     client: &'a Client,
+    scope: &'a Scope,
+    history: History<'a>,
+    revisions: Revisions,
     differences: Differences<'a>,
-    /// The state at `--keep-after`, if there have been writes since.
+    /// Without `traces`, the state at `--keep-after`, if there have been writes since.
     reviewed: Option<Pairs<'a>>,
-    /// With `--author`, the keys that remain to be planned.
-    selected: Option<BTreeMap<Bytes, Trace>>,
+    /// With a selection or an archive, the keys that remain to be planned.
+    traces: Option<Traces>,
     group: VecDeque<Step>,
-    leases: Leases,
     /// Whether the most recently seen leases have ended.
     ended_leases: HashMap<i64, bool>,
     /// With `--regrant-leases`, the first to expire of the leases that are alive with a shorter TTL.
@@ -85,50 +121,72 @@ impl<'a> Plan<'a> {
     pub async fn new(
         client: &'a Client,
         local_data: &impl LocalData,
-        scope: &Scope,
+        scope: &'a Scope,
         current: Current,
     ) -> Result<Plan<'a>, CommandError> {
         let range = &scope.range;
         let then = match &scope.target {
             Target::Revision(revision) => Pairs::at(client, range, *revision).await,
             Target::Backup(file) => Ok(Pairs::of_backup(local_data.backup_pairs(file, range)?)),
+            Target::Archive(archived) => Ok(Pairs::of_backup(archived.pairs())),
         };
-        let now = Pairs::at(client, range, current.revision).await?;
-        if let Some((expected, found)) = current.cluster_id.zip(now.cluster_id())
-            && expected != found
-        {
-            return Err(CommandError::other(format!(
-                "the plan is for cluster {expected:x}, but the endpoints belong to cluster {found:x}, so nothing \
-                 was written: set --endpoints"
-            )));
-        }
+        let now = current.pairs(client, range).await?;
         // Another cluster may lack that revision, which would be a misleading error.
         let then = then?;
-        let reviewed = match scope.keep_after.filter(|revision| *revision != now.revision()) {
-            Some(revision) => Some(Pairs::at(client, range, revision).await.map_err(|mut error| {
-                error.message = format!(
-                    "cannot read the keys at --keep-after {revision}: {}\n\
-                     To review a new plan, omit --keep-after and --yes.",
-                    error.message
-                );
-                error
-            })?),
-            None => None,
+        let revisions = Revisions {
+            target: then.revision(),
+            now: now.revision(),
+            keep_after: scope.keep_after.unwrap_or(now.revision()),
         };
         let mut plan = Plan {
             client,
+            scope,
+            history: match &scope.target {
+                Target::Archive(archived) => History::Archived(archived),
+                _ => History::Cluster(client),
+            },
+            revisions,
             differences: Differences { then, now },
-            reviewed,
-            selected: None,
+            reviewed: None,
+            traces: None,
             group: VecDeque::new(),
-            leases: scope.leases,
             ended_leases: HashMap::new(),
             short_lease: None,
         };
-        if let Some(author) = &scope.author {
-            plan.selected = Some(selected_keys(client, range, author, plan.revisions()).await?);
+        let uses_history = !scope.selection.is_everything() || matches!(scope.target, Target::Archive(_));
+        // A revision in the future fails here in either case.
+        if revisions.keep_after > revisions.now || (revisions.keep_after < revisions.now && !uses_history) {
+            let reviewed = Pairs::at(client, range, revisions.keep_after).await;
+            plan.reviewed = Some(reviewed.map_err(|mut error| {
+                error.message = format!(
+                    "cannot read the keys at --keep-after {}: {}\n\
+                     To review a new plan, omit --keep-after and --yes.",
+                    revisions.keep_after, error.message
+                );
+                error
+            })?);
+        }
+        if uses_history {
+            plan.traces = Some(plan.tracer().traces(range).await?);
         }
         Ok(plan)
+    }
+
+    fn tracer(&self) -> Tracer<'a> {
+        Tracer {
+            history: self.history,
+            selection: &self.scope.selection,
+            revisions: self.revisions,
+        }
+    }
+
+    /// What the selection has matched, if there is one.
+    pub fn matches(&self) -> Option<&Matches> {
+        let traces = self
+            .traces
+            .as_ref()
+            .filter(|_| !self.scope.selection.is_everything());
+        traces.map(|traces| &traces.matches)
     }
 
     pub fn cluster_id(&self) -> u64 {
@@ -144,12 +202,7 @@ impl<'a> Plan<'a> {
     }
 
     pub fn revisions(&self) -> Revisions {
-        let now = self.differences.now.revision();
-        Revisions {
-            target: self.differences.then.revision(),
-            now,
-            keep_after: self.reviewed.as_ref().map_or(now, Pairs::revision),
-        }
+        self.revisions
     }
 
     pub async fn next(&mut self) -> Result<Option<Step>, CommandError> {
@@ -163,62 +216,154 @@ impl<'a> Plan<'a> {
         let mut bytes = 0;
         while self.group.len() < GROUP_STEPS
             && bytes < GROUP_BYTES
-            && let Some((difference, trace)) = self.next_difference().await?
+            && let Some(candidate) = self.next_candidate().await?
         {
+            let difference = candidate.difference;
             let pairs = difference.then.iter().chain(&difference.now);
             bytes += pairs.map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
-            let overwritten_at = trace.overwritten_at(self.client, &difference.key).await?;
             let lease = difference.then.as_ref().map_or(0, |pair| pair.lease);
             let facts = Facts {
-                has_changed: match self.selected {
-                    Some(_) => overwritten_at > Some(self.revisions().keep_after),
-                    None => self.has_changed(&difference).await?,
-                },
-                is_overwritten: overwritten_at.is_some(),
-                is_by_author: self.selected.is_some(),
+                has_changed: candidate.has_changed,
+                is_overwritten: candidate.is_overwritten,
+                is_selected: !self.scope.selection.is_everything(),
                 has_lease_ended: self.has_lease_ended(lease).await?,
             };
-            let action = policy::decide(&difference, facts, self.leases);
-            self.group.push_back(Step { action, difference });
+            self.group.push_back(Step {
+                action: policy::decide(&difference, facts, self.scope.leases),
+                difference,
+                writers: BTreeSet::new(),
+                current_until: candidate.current_until,
+            });
         }
-        if self.reviewed.is_some() && self.selected.is_none() {
+        if self.reviewed.is_some() {
             self.skip_keys_deleted_again().await?;
         }
-        Ok(())
+        self.name_writers().await
     }
 
-    async fn next_difference(&mut self) -> Result<Option<(Difference, Trace)>, CommandError> {
-        while let Some((key, trace)) = self.next_key().await? {
-            let then = match trace.base_revision {
-                Some(revision) => {
-                    let mut base = Pairs::at(self.client, &key_span(&key, &key), revision).await?;
-                    base.take(&key).await?
-                }
-                None => self.differences.then.take(&key).await?,
-            };
+    async fn next_candidate(&mut self) -> Result<Option<Candidate>, CommandError> {
+        if self.traces.is_some() {
+            return self.next_selected().await;
+        }
+        while let Some(key) = self.differences.next_key().await? {
+            let then = self.differences.then.take(&key).await?;
             let now = self.differences.now.take(&key).await?;
-            // A key that an earlier run restored is not in the plan, but its lease may be too short.
-            if let (Leases::Regrant(_), Some(then), Some(now)) = (self.leases, &then, &now)
-                && then.mod_revision != now.mod_revision
-            {
-                self.has_lease_ended(then.lease).await?;
-            }
-            if let Some(difference) = Difference::between(key, then, now) {
-                return Ok(Some((difference, trace)));
+            if let Some(difference) = self.difference(key, then, now).await? {
+                return Ok(Some(Candidate {
+                    has_changed: self.has_changed(&difference).await?,
+                    difference,
+                    is_overwritten: false,
+                    current_until: self.revisions.target,
+                }));
             }
         }
         Ok(None)
     }
 
-    async fn next_key(&mut self) -> Result<Option<(Bytes, Trace)>, CommandError> {
-        Ok(match &mut self.selected {
-            Some(selected) => selected.pop_first(),
-            None => self
-                .differences
-                .next_key()
-                .await?
-                .map(|key| (key, Trace::default())),
-        })
+    async fn next_selected(&mut self) -> Result<Option<Candidate>, CommandError> {
+        let Revisions {
+            target, keep_after, ..
+        } = self.revisions;
+        let tracer = self.tracer();
+        while let Some(traces) = &mut self.traces
+            && let Some((key, trace)) = traces.keys.pop_first()
+        {
+            let complete_after = traces.complete_after;
+            let at_target = self.differences.then.take(&key).await?;
+            let now = self.differences.now.take(&key).await?;
+            if !trace.ends_with(now.as_ref()) {
+                return Err(CommandError::other(format!(
+                    "the history of {} does not lead to its current value, so the archive is not this cluster's",
+                    quote(&key)
+                )));
+            }
+            let pair_at = async |base| {
+                if base <= target {
+                    Ok(at_target.clone())
+                } else {
+                    tracer.history.pair_at(&key, base).await
+                }
+            };
+            let mut outcome = trace.outcome(target);
+            let mut difference = self
+                .difference(key.clone(), pair_at(outcome.base).await?, now.clone())
+                .await?;
+            // A resumed undo needs no second look at the keys that it has restored.
+            if (difference.is_some() || trace.follows_undo)
+                && let Some(exact) = tracer
+                    .outcome_with_undos(&key, &trace, at_target.as_ref(), complete_after)
+                    .await?
+            {
+                outcome = exact;
+                difference = self
+                    .difference(key.clone(), pair_at(outcome.base).await?, now)
+                    .await?;
+            }
+            if let Some(difference) = difference {
+                return Ok(Some(Candidate {
+                    difference,
+                    has_changed: outcome.is_overwritten && trace.latest > keep_after,
+                    is_overwritten: outcome.is_overwritten,
+                    current_until: outcome.base_until,
+                }));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn difference(
+        &mut self,
+        key: Bytes,
+        then: Option<KeyValue>,
+        now: Option<KeyValue>,
+    ) -> Result<Option<Difference>, CommandError> {
+        // A key that an earlier run restored is not in the plan. Its lease may be too short, or a replacement.
+        if let (Leases::Regrant(_), Some(then), Some(now)) = (self.scope.leases, &then, &now)
+            && then.mod_revision != now.mod_revision
+            && self.has_lease_ended(then.lease).await?
+            && then.value == now.value
+            && now.lease != 0
+        {
+            self.has_lease_ended(now.lease).await?;
+            return Ok(None);
+        }
+        Ok(Difference::between(key, then, now))
+    }
+
+    /// Fills in the `writers` of the group's steps.
+    async fn name_writers(&mut self) -> Result<(), CommandError> {
+        let discards_anyones = self.scope.selection.is_everything();
+        let is_named = |step: &&mut Step| match step.action {
+            Action::Skip(reason) => matches!(reason, Reason::Changed | Reason::Overwritten),
+            _ => discards_anyones,
+        };
+        let mut steps = Vec::from_iter(self.group.iter_mut().filter(is_named));
+        let Some((first, last)) = steps
+            .first()
+            .zip(steps.last())
+            .filter(|_| self.scope.records != Records::Nothing)
+        else {
+            return Ok(());
+        };
+        let range = key_span(&first.difference.key, &last.difference.key);
+        let Revisions { target, now, .. } = self.revisions;
+        // The current value can be older than a backup of another cluster.
+        let current = steps.iter().filter_map(|step| step.difference.now.as_ref());
+        let start = current.fold(target + 1, |start, pair| start.min(pair.mod_revision));
+        let add = |change: &Change| {
+            let Ok(at) = steps.binary_search_by(|step| step.difference.key.cmp(key_of(change))) else {
+                return;
+            };
+            let step = &mut steps[at];
+            let is_discarded = revision_of(change) > target && !matches!(step.action, Action::Skip(_));
+            if step.writers.is_empty() || (is_discarded && step.writers.len() < MAX_WRITERS) {
+                step.writers.insert(writer_of(change));
+            }
+        };
+        self.history
+            .for_each(list_request(&range, start..now + 1), add)
+            .await?;
+        Ok(())
     }
 
     async fn has_changed(&mut self, difference: &Difference) -> Result<bool, CommandError> {
@@ -240,7 +385,7 @@ impl<'a> Plan<'a> {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let LeaseTimeToLiveResponse { ttl, granted_ttl, .. } =
             self.client.lease_time_to_live(request).await?;
-        if matches!(self.leases, Leases::Regrant(wanted) if ttl >= 0 && granted_ttl < wanted) {
+        if matches!(self.scope.leases, Leases::Regrant(wanted) if ttl >= 0 && granted_ttl < wanted) {
             let expiry = Time {
                 millis: Time::now().millis + ttl * 1000,
             };
@@ -265,15 +410,31 @@ impl<'a> Plan<'a> {
 
     /// A key that an interrupted run restored, and that a client then deleted, is absent at both revisions.
     async fn skip_keys_deleted_again(&mut self) -> Result<(), CommandError> {
-        let Revisions { keep_after, now, .. } = self.revisions();
+        let Revisions { keep_after, now, .. } = self.revisions;
         let created = self.group.iter().filter(|step| step.action == Action::Create);
         let keys = created.map(|step| step.difference.key.clone()).collect();
-        let changed = changes::changed_among(self.client, keys, keep_after + 1..now + 1).await?;
+        let changed = history::changed_among(self.client, keys, keep_after + 1..now + 1).await?;
         for step in &mut self.group {
             if changed.contains(&step.difference.key) {
                 step.action = Action::Skip(Reason::Changed);
             }
         }
         Ok(())
+    }
+}
+
+/// Such as "deploy@10.0.0.7 with the label v2".
+fn writer_of(change: &Change) -> String {
+    let unknown = Default::default();
+    let stamp = change.stamp.as_ref().unwrap_or(&unknown);
+    let author = match stamp.author() {
+        Some(author) => author,
+        None if change.author_hidden => "another user".to_string(),
+        None if stamp.cause() == Cause::LeaseExpired => "a lease expiry".to_string(),
+        None => "an unknown author".to_string(),
+    };
+    match stamp.label.as_str() {
+        "" => author,
+        label => format!("{author} with the label {label}"),
     }
 }

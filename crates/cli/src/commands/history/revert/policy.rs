@@ -23,7 +23,7 @@ pub enum Action {
 pub enum Reason {
     /// The key changed after `--keep-after`.
     Changed,
-    /// Another author changed the key after the selected one did.
+    /// The key has a later change that is not selected.
     Overwritten,
     /// The key has a new lease, which may be another client's.
     NewLease,
@@ -42,7 +42,7 @@ pub enum Leases {
     Skip,
     /// Restores a key if its former lease is alive.
     Reattach,
-    /// Also grants an ended lease again, with the same ID and this TTL in seconds.
+    /// Also replaces an ended lease with a new one, which has this TTL in seconds.
     Regrant(i64),
 }
 
@@ -51,8 +51,8 @@ pub enum Leases {
 pub struct Facts {
     pub has_changed: bool,
     pub is_overwritten: bool,
-    /// Whether the key was selected by its author.
-    pub is_by_author: bool,
+    /// Whether the key was selected by its writer.
+    pub is_selected: bool,
     pub has_lease_ended: bool,
 }
 
@@ -64,7 +64,7 @@ pub fn decide(difference: &Difference, facts: Facts, leases: Leases) -> Action {
         Action::Skip(Reason::Changed)
     } else if facts.is_overwritten {
         Action::Skip(Reason::Overwritten)
-    } else if lease_now != 0 && lease_now != lease_then && !facts.is_by_author {
+    } else if lease_now != 0 && lease_now != lease_then && !facts.is_selected {
         Action::Skip(Reason::NewLease)
     } else if lease_now != lease_then && is_lock(&difference.key, lease_now) {
         Action::Skip(Reason::HeldLock)

@@ -1,5 +1,7 @@
 //! Prints a revert's plan and its result on stdout.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use pontoon_proto::pb::mvccpb::KeyValue;
@@ -8,6 +10,8 @@ use serde_json::json;
 use super::apply::Applied;
 use super::plan::{Revisions, Step};
 use super::policy::{Action, Reason};
+use super::selection::Selection;
+use super::undo_id::UndoId;
 use crate::commands::history::differences::Difference;
 use crate::commands::history::{Record, count_keys};
 use crate::terminal::context::Context;
@@ -30,11 +34,22 @@ pub struct Totals {
     pub skips_live_leases: bool,
     /// Whether `--regrant-leases` would restore a skipped key.
     pub skips_ended_leases: bool,
+    /// Whether a skipped key has a later change.
+    pub skips_changed_keys: bool,
+    /// The number of keys in which the plan discards each writer's changes.
+    discarded: BTreeMap<String, usize>,
 }
 
 impl Totals {
     /// Counts a step, and returns the number of steps of its kind.
-    fn add(&mut self, action: Action) -> usize {
+    fn add(&mut self, step: &Step) -> usize {
+        let action = step.action;
+        for writer in step.writers.iter().filter(|_| !matches!(action, Action::Skip(_))) {
+            let is_listed = self.discarded.len() < MAX_LISTED_STEPS || self.discarded.contains_key(writer);
+            let name = if is_listed { writer } else { "further writers" };
+            *self.discarded.entry(name.to_string()).or_default() += 1;
+        }
+        self.skips_changed_keys |= matches!(action, Action::Skip(Reason::Changed | Reason::Overwritten));
         self.skips_live_leases |= matches!(action, Action::Skip(Reason::HadLease | Reason::HasLease));
         self.skips_ended_leases |= action == Action::Skip(Reason::LeaseEnded);
         let count = match action {
@@ -66,7 +81,7 @@ pub fn add_step(
     step: &Step,
     revisions: Revisions,
 ) -> Result<(), CommandError> {
-    if totals.add(step.action) > max_listed_steps(context) {
+    if totals.add(step) > max_listed_steps(context) {
         return Ok(());
     }
     let Difference { key, then, now } = &step.difference;
@@ -88,11 +103,21 @@ pub fn add_step(
         Action::Skip(Reason::Lock) => ("skip", "was a lock".to_string()),
         Action::Skip(Reason::Changed) => ("skip", format!("changed after revision {}", revisions.keep_after)),
     };
-    let line = format!("{action:<6}  {}  {detail}", key_label(key, context.style));
+    let mut line = format!("{action:<6}  {}  {detail}", key_label(key, context.style));
+    if !step.writers.is_empty() {
+        let names = Vec::from_iter(step.writers.iter().map(|name| shown(name)));
+        let words = if matches!(step.action, Action::Skip(_)) {
+            ""
+        } else {
+            "changed by "
+        };
+        line += &format!("  ({words}{})", names.join(", "));
+    }
     let record = json!({
         "action": action,
         "key": STANDARD.encode(key),
         "reason": matches!(step.action, Action::Skip(_)).then_some(detail),
+        "changed_by": step.writers,
         "then": then.as_ref().map(json_kv),
         "now": now.as_ref().map(json_kv),
     });
@@ -103,7 +128,7 @@ pub fn print_totals(
     context: &Context,
     totals: &Totals,
     revisions: Revisions,
-    author: Option<&str>,
+    selection: &Selection,
 ) -> Result<(), CommandError> {
     let Totals {
         create,
@@ -122,9 +147,10 @@ pub fn print_totals(
             output::write(format!("{action:<6}  ... and {unlisted} more; -w json lists all\n").as_bytes())?;
         }
     }
-    let goal = match author {
-        Some(name) => format!("undo the changes by {} after", shown(name)),
-        None => "restore".to_string(),
+    let goal = if selection.is_everything() {
+        "restore".to_string()
+    } else {
+        format!("undo the changes {} after", selection.describe())
     };
     let line = format!(
         "Plan to {goal} revision {}: {create} to create, {update} to update, {delete} to delete, {skip} \
@@ -139,7 +165,15 @@ pub fn print_totals(
         "delete": delete,
         "skip": skip,
     }});
-    context.print_line(line, &Record(record))
+    context.print_line(line, &Record(record))?;
+    for (writer, keys) in &totals.discarded {
+        output::error_line(format!(
+            "It discards changes to {} by {}.",
+            count_keys(*keys),
+            shown(writer)
+        ));
+    }
+    Ok(())
 }
 
 /// Names a key of the plan that another client changed before its batch was written.
@@ -150,9 +184,14 @@ pub fn print_conflict(context: &Context, key: &[u8]) -> Result<(), CommandError>
     context.print_line(line, &Record(record))
 }
 
-pub fn print_applied(context: &Context, applied: Applied, undo_revision: i64) -> Result<(), CommandError> {
+pub fn print_applied(
+    context: &Context,
+    applied: &Applied,
+    planned_at: i64,
+    id: Option<UndoId>,
+) -> Result<(), CommandError> {
     let keys = count_keys(applied.keys);
-    let revision = applied.revision;
+    let (first, revision) = applied.revisions.bounds().unwrap_or_default();
     let mut line = match applied.transactions {
         0 => "Reverted no keys".to_string(),
         1 => format!("Reverted {keys} at revision {revision}"),
@@ -166,7 +205,8 @@ pub fn print_applied(context: &Context, applied: Applied, undo_revision: i64) ->
         "skipped": applied.skipped,
         "transactions": applied.transactions,
         "revision": revision,
-        "undo_revision": undo_revision,
+        "undo_revision": planned_at.max(first - 1),
+        "label": id.map(|id| id.to_string()),
     }});
     context.print_line(line, &Record(record))
 }

@@ -1,150 +1,146 @@
-//! A selection: the changes that one author made to a range of keys, in an interval of revisions.
+//! A selection: the changes that some authors, labels or revisions made to a range of keys, in an interval.
 //!
-//! Undoing a selection never discards another author's write. It restores a key only if the key's latest
-//! change is selected, and goes back only as far as the last change that is not. With `a` selected:
-//!
-//! | changes to a key | the undo restores |
-//! |---|---|
-//! | `a1 a2` | the state before the interval |
-//! | `a1 b2 a3` | `b2` |
-//! | `a1 b2` | nothing, and lists the key as skipped |
-//! | `b1` | nothing |
-//! | `a1 b2`, and the caller's undo of `b2` | the state before the interval |
-//! | `a1`, and the expiry of its lease | the state before the interval |
-//!
-//! The history does not mark undos. If another author returns a key to an earlier state, that may be a write
-//! which must be kept, such as the delete of a finished job. So only the caller's own undos stack, and a
-//! write counts as an undo only if it changed the key, and there was another author's write to undo. If the
-//! caller is `a`, an undo looks like a repetition of `a1`, so the key is skipped.
-//!
-//! The keys come from the history. A comparison of two states would miss a key that `b` created and `a`
-//! deleted. The web page follows the same rule, in `selection.js`.
+//! An author does not select an undo. The operator may share an address with that author, and undoing the operator's
+//! earlier undo would bring another mistake back.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
-use bytes::Bytes;
 use pontoon_client::Client;
+use pontoon_proto::pb::etcdserverpb::AuthUserGetRequest;
 use pontoon_proto::pb::pontoon::client::stamp::Cause;
-use pontoon_proto::pb::pontoon::client::{Change, ListHistoryRequest, Stamp};
+use pontoon_proto::pb::pontoon::client::{Change, Stamp};
 
-use super::changes;
+use super::history::revision_of;
 use super::plan::Revisions;
-use crate::commands::KeyRange;
-use crate::commands::history::{compacted_error, key_span, service_error};
+use super::revision_list::RevisionList;
+use super::rule::Role;
+use super::undo_id::UndoId;
+use crate::commands::history::writers::Writers;
 use crate::terminal::error::CommandError;
+use crate::terminal::shown::shown;
 
-/// The cause of a change, from the caller's point of view.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Origin {
-    Caller,
-    Expiry,
-    Other,
+// A doc comment would replace the help of the command.
+#[derive(clap::Args, Clone)]
+pub struct Selection {
+    #[command(flatten)]
+    pub writers: Writers,
+    /// Only the changes of these revisions, such as 5,7-9
+    #[arg(long, value_name = "LIST")]
+    pub revisions: Option<RevisionList>,
 }
 
-impl Origin {
-    fn of(change: &Change, caller: Option<&Stamp>) -> Origin {
-        match (&change.stamp, caller) {
-            (Some(stamp), _) if stamp.cause() == Cause::LeaseExpired => Origin::Expiry,
-            (Some(stamp), Some(caller)) if stamp.user == caller.user && stamp.client == caller.client => {
-                Origin::Caller
-            }
-            _ => Origin::Other,
+impl Selection {
+    pub fn is_everything(&self) -> bool {
+        self.writers.is_everyone() && self.revisions.is_none()
+    }
+
+    /// Whether a change matches every option. It may still be an undo that only an author matches.
+    fn matches(&self, change: &Change, interval: Revisions) -> bool {
+        let revision = revision_of(change);
+        (interval.target + 1..=interval.keep_after).contains(&revision)
+            && self.writers.include(change.stamp.as_ref())
+            && self.revisions.as_ref().is_none_or(|list| list.contains(revision))
+    }
+
+    pub fn role_of(&self, change: &Change, interval: Revisions) -> Role {
+        let stamp = change.stamp.as_ref();
+        let undo = stamp.and_then(|stamp| UndoId::parse(&stamp.label));
+        let Writers { authors, labels } = &self.writers;
+        let has_only_authors = !authors.is_empty() && labels.is_empty() && self.revisions.is_none();
+        match undo {
+            _ if self.matches(change, interval) && !(undo.is_some() && has_only_authors) => Role::Selected,
+            _ if stamp.is_some_and(|stamp| stamp.cause() == Cause::LeaseExpired) => Role::Expiry,
+            Some(UndoId { after, .. }) => Role::Undo { after },
+            None => Role::Other,
         }
+    }
+
+    /// Such as "by ann or bob with the label v2".
+    pub fn describe(&self) -> String {
+        fn any_of(words: &str, names: &[impl ToString]) -> Option<String> {
+            let names = Vec::from_iter(names.iter().map(|name| shown(&name.to_string())));
+            (!names.is_empty()).then(|| format!("{words} {}", names.join(" or ")))
+        }
+        let parts = [
+            any_of("by", &self.writers.authors),
+            any_of("with the label", &self.writers.labels),
+            self.revisions
+                .as_ref()
+                .map(|_| "of the listed revisions".to_string()),
+        ];
+        Vec::from_iter(parts.into_iter().flatten()).join(" ")
     }
 }
 
-/// The changes of one key after the target.
+/// What the names of a selection have matched.
 #[derive(Default)]
-pub struct Trace {
-    last_selected: Option<i64>,
-    /// The revision and origin of the latest change, unless that is selected.
-    later: Option<(i64, Origin)>,
-    /// The revision to restore, unless that is the target.
-    pub base_revision: Option<i64>,
-    is_base_final: bool,
+pub struct Matches {
+    /// The user, the client and the label of the selected changes.
+    writers: BTreeSet<[String; 3]>,
+    /// The labels of the undos that an author matched, but did not select.
+    pub undos: BTreeSet<String>,
 }
 
-impl Trace {
-    fn add_older(&mut self, revision: i64, origin: Origin, is_by_author: bool, keep_after: i64) {
-        if self.is_base_final {
-            return;
-        }
-        if is_by_author && revision <= keep_after {
-            self.last_selected.get_or_insert(revision);
-            // An expiry belongs to the put before it.
-            self.base_revision = None;
-        } else if self.last_selected.is_some() {
-            self.base_revision.get_or_insert(revision);
-            self.is_base_final = origin != Origin::Expiry;
-        } else if self.later.is_none() {
-            let is_repetition = is_by_author && origin == Origin::Caller;
-            self.later = Some((revision, if is_repetition { Origin::Other } else { origin }));
-        }
-    }
-
-    /// Returns the revision of the key's latest change, if restoring the key would discard another author's
-    /// write.
-    pub async fn overwritten_at(&self, client: &Client, key: &Bytes) -> Result<Option<i64>, CommandError> {
-        let Some((selected, (latest, origin))) = self.last_selected.zip(self.later) else {
-            return Ok(None);
-        };
-        if origin == Origin::Other {
-            return Ok(Some(latest));
-        }
-        let request = ListHistoryRequest {
-            keys_only: false,
-            ..changes::list_request(&key_span(key, key), selected..latest + 1)
-        };
-        let mut current = None;
-        let mut depth = 0;
-        // An expiry has left no write that could be lost.
-        let mut has_write_to_undo = origin == Origin::Expiry;
-        let mut has_only_expired = true;
-        let mut has_returned = false;
-        let mut has_write_to_keep = false;
-        let compare = |change: Change, caller: Option<&Stamp>| {
-            let origin = Origin::of(&change, caller);
-            let pair = change.kv.unwrap_or_default();
-            let state = (change.deleted, pair.lease, pair.value);
-            let is_current = *current.get_or_insert_with(|| state.clone()) == state;
-            if pair.mod_revision == selected {
-                has_returned |= is_current;
+impl Matches {
+    pub fn add(&mut self, selection: &Selection, change: &Change, interval: Revisions, role: Role) {
+        let unknown = Default::default();
+        let stamp = change.stamp.as_ref().unwrap_or(&unknown);
+        if role == Role::Selected {
+            // Any number of labels can occur, unless the selection names them.
+            let label = if selection.writers.labels.is_empty() {
+                ""
             } else {
-                has_only_expired &= origin == Origin::Expiry;
-                has_write_to_undo |= origin == Origin::Other;
-                has_write_to_keep |= is_current && (origin == Origin::Other || depth == 1);
-            }
-            depth += 1;
-        };
-        if changes::for_each(client, request, compare).await? >= selected {
-            return Err(compacted_error(selected - 1));
+                &stamp.label
+            };
+            self.writers
+                .insert([&stamp.user, &stamp.client, label].map(str::to_string));
+        } else if selection.matches(change, interval) {
+            self.undos.insert(stamp.label.clone());
         }
-        let is_undone = has_only_expired || (has_returned && has_write_to_undo && !has_write_to_keep);
-        Ok((!is_undone).then_some(latest))
     }
-}
 
-/// Returns the keys that `author` changed after the target, up to `--keep-after`.
-pub async fn selected_keys(
-    client: &Client,
-    range: &KeyRange,
-    author: &str,
-    revisions: Revisions,
-) -> Result<BTreeMap<Bytes, Trace>, CommandError> {
-    let mut traces = BTreeMap::<Bytes, Trace>::new();
-    let add = |change: Change, caller: Option<&Stamp>| {
-        let origin = Origin::of(&change, caller);
-        let pair = change.kv.unwrap_or_default();
-        let is_by_author = change.stamp.is_some_and(|stamp| stamp.is_by(author));
-        // Copies, because a slice would keep its whole page in memory.
-        let trace = traces.entry(Bytes::copy_from_slice(&pair.key)).or_default();
-        trace.add_older(pair.mod_revision, origin, is_by_author, revisions.keep_after);
-    };
-    let request = changes::list_request(range, revisions.target + 1..revisions.now + 1);
-    let compacted = changes::for_each(client, request, add).await;
-    if compacted.map_err(service_error)? > revisions.target {
-        return Err(compacted_error(revisions.target));
+    /// Describes the first name that selects nothing, which is probably misspelled.
+    pub fn unmatched(&self, selection: &Selection) -> Option<String> {
+        if self.writers.is_empty() {
+            return Some(selection.describe());
+        }
+        let Writers { authors, labels } = &selection.writers;
+        let author = authors.iter().find(|name| self.authors_of(name).next().is_none());
+        let label = labels
+            .iter()
+            .find(|label| self.writers.iter().all(|writer| writer[2] != label.as_str()));
+        let author = author.map(|name| format!("by {}", shown(name)));
+        author.or(label.map(|label| format!("with the label {label}")))
     }
-    traces.retain(|_, trace| trace.last_selected.is_some());
-    Ok(traces)
+
+    /// Fails if a name is that of a user, and has also selected changes that the user did not make.
+    pub async fn reject_ambiguous(&self, client: &Client, name: &str) -> Result<(), CommandError> {
+        let others = Vec::from_iter(self.authors_of(name).filter(|stamp| stamp.user != name));
+        let Some(other) = others.first() else {
+            return Ok(());
+        };
+        let request = AuthUserGetRequest { name: name.into() };
+        let is_user = self.authors_of(name).any(|stamp| stamp.user == name)
+            || (others.iter().any(|stamp| !stamp.user.is_empty())
+                && name.parse::<IpAddr>().is_err()
+                && client.user_get(request).await.is_ok());
+        if !is_user {
+            return Ok(());
+        }
+        let [name, user, client] = [name, &other.user, &other.client].map(shown);
+        Err(CommandError::other(format!(
+            "--author {name} is ambiguous: it is a user, and also matches the changes by {user}@{client}; write \
+             {name}@ to select the user, or @{client} to select the client"
+        )))
+    }
+
+    fn authors_of(&self, name: &str) -> impl Iterator<Item = Stamp> {
+        let stamps = self.writers.iter().map(|[user, client, _]| Stamp {
+            user: user.clone(),
+            client: client.clone(),
+            ..Stamp::default()
+        });
+        stamps.filter(move |stamp| stamp.is_by(name))
+    }
 }

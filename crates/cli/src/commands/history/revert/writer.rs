@@ -4,8 +4,11 @@
 //! put changes the mod revision, including one that creates the key or only attaches a lease. No guard can
 //! detect that an absent key was created and deleted again, so the history is checked just before the write.
 //! It is checked again afterwards, and a key that was created and deleted in between is deleted again.
+//!
+//! An ended lease is replaced, and never granted under its old ID. Its owner's next renewal would succeed, so the
+//! owner would not notice that it has lost its locks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
 use pontoon_client::{Client, ClientError};
@@ -14,11 +17,14 @@ use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, Tar
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::response_op::Response;
 use pontoon_proto::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    RequestOp, TxnRequest,
 };
 
-use super::changes;
-use super::policy::Leases;
+use super::history;
+use super::plan::Step;
+use super::policy::{Action, Leases};
+use crate::commands::history::differences::Difference;
 use crate::terminal::time::Time;
 
 /// An upper bound for the encoding of one guard and one write, apart from the key and the value.
@@ -59,7 +65,9 @@ pub struct Writer<'a> {
     /// The revision at which the plan read the current state.
     planned_at: i64,
     leases: Leases,
-    /// When the first lease that was granted again expires.
+    /// The new lease for each one that has ended.
+    replacements: HashMap<i64, i64>,
+    /// When the first of those expires.
     pub expiry: Option<Time>,
 }
 
@@ -69,6 +77,7 @@ impl<'a> Writer<'a> {
             client,
             planned_at,
             leases,
+            replacements: HashMap::new(),
             expiry: None,
         }
     }
@@ -89,7 +98,7 @@ impl<'a> Writer<'a> {
                 lease: 0,
                 expected_revision: revision,
             };
-            let response = self.client.txn(transaction(&[delete])).await?;
+            let response = self.client.txn(self.transaction(&[delete])).await?;
             if response.succeeded {
                 corrections.extend(response.header.map(|header| header.revision));
             }
@@ -144,7 +153,7 @@ impl<'a> Writer<'a> {
         if !created.is_empty() {
             return Err(Failure::Conflict);
         }
-        match self.client.txn(transaction(writes)).await {
+        match self.client.txn(self.transaction(writes)).await {
             Ok(response) if response.succeeded => Ok(response.header.map_or(0, |header| header.revision)),
             Ok(_) => Err(Failure::Conflict),
             Err(error) => Err(exceeded_limit(&error).map_or(Failure::Request(error), Failure::TooLarge)),
@@ -155,30 +164,40 @@ impl<'a> Writer<'a> {
     async fn created_keys(&self, writes: &[Write], end: i64) -> Result<BTreeSet<Bytes>, ClientError> {
         let absent = writes.iter().filter(|write| write.expected_revision == 0);
         let keys = absent.map(|write| write.key.clone()).collect();
-        changes::changed_among(self.client, keys, self.planned_at + 1..end).await
+        history::changed_among(self.client, keys, self.planned_at + 1..end).await
     }
 
     async fn regrant(&mut self, writes: &[Write], ttl: i64) -> Result<(), ClientError> {
         let ids = writes.iter().map(|write| write.lease).filter(|id| *id != 0);
-        for id in BTreeSet::from_iter(ids) {
-            match self.client.lease_grant(LeaseGrantRequest { id, ttl }).await {
-                Ok(granted) => {
-                    let millis = Time::now().millis + granted.ttl * 1000;
-                    self.expiry.get_or_insert(Time { millis });
-                }
-                Err(error) if error.api_error() == Some(Error::LeaseExists) => {}
-                Err(error) => return Err(error),
+        for former in BTreeSet::from_iter(ids) {
+            let request = LeaseTimeToLiveRequest {
+                id: self.lease_for(former),
+                keys: false,
+            };
+            if self.client.lease_time_to_live(request).await?.ttl < 0 {
+                let granted = self.client.lease_grant(LeaseGrantRequest { id: 0, ttl }).await?;
+                self.replacements.insert(former, granted.id);
+                let millis = Time::now().millis + granted.ttl * 1000;
+                self.expiry.get_or_insert(Time { millis });
             }
         }
         Ok(())
     }
-}
 
-fn transaction(writes: &[Write]) -> TxnRequest {
-    TxnRequest {
-        compare: writes.iter().map(Write::guard).collect(),
-        success: writes.iter().map(Write::operation).collect(),
-        failure: Vec::new(),
+    fn lease_for(&self, former: i64) -> i64 {
+        self.replacements.get(&former).copied().unwrap_or(former)
+    }
+
+    /// Watchers receive the puts before the deletes.
+    fn transaction(&self, writes: &[Write]) -> TxnRequest {
+        let puts = writes.iter().filter(|write| write.value.is_some());
+        let deletes = writes.iter().filter(|write| write.value.is_none());
+        let operation = |write: &Write| write.operation(self.lease_for(write.lease));
+        TxnRequest {
+            compare: writes.iter().map(Write::guard).collect(),
+            success: puts.chain(deletes).map(operation).collect(),
+            failure: Vec::new(),
+        }
     }
 }
 
@@ -200,6 +219,18 @@ pub fn exceeded_limit(error: &ClientError) -> Option<Limit> {
 }
 
 impl Write {
+    /// Returns `None` if the step is skipped.
+    pub fn of(step: &Step) -> Option<Write> {
+        let Difference { key, then, now } = &step.difference;
+        // Copies, because a slice would keep its whole page in memory.
+        (!matches!(step.action, Action::Skip(_))).then(|| Write {
+            key: Bytes::copy_from_slice(key),
+            value: then.as_ref().map(|pair| Bytes::copy_from_slice(&pair.value)),
+            lease: then.as_ref().map_or(0, |pair| pair.lease),
+            expected_revision: now.as_ref().map_or(0, |pair| pair.mod_revision),
+        })
+    }
+
     pub fn bytes(&self) -> usize {
         2 * self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + WRITE_OVERHEAD_BYTES
     }
@@ -225,13 +256,13 @@ impl Write {
         }
     }
 
-    fn operation(&self) -> RequestOp {
+    fn operation(&self, lease: i64) -> RequestOp {
         let key = self.key.clone();
         let request = match self.value.clone() {
             Some(value) => Request::RequestPut(PutRequest {
                 key,
                 value,
-                lease: self.lease,
+                lease,
                 ..PutRequest::default()
             }),
             None => Request::RequestDeleteRange(DeleteRangeRequest {

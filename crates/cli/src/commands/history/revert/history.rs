@@ -1,0 +1,214 @@
+//! The reads of history that a revert needs, from the cluster or from an archive.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, Range};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pontoon_client::{Client, ClientError};
+use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_proto::pb::pontoon::client::{Change, ListHistoryRequest};
+
+use crate::commands::history::pairs::Pairs;
+use crate::commands::history::search::continue_after;
+use crate::commands::history::{is_unimplemented, key_span, service_error};
+use crate::commands::{ArchivedInterval, BackupPairs, KeyRange};
+use crate::terminal::error::CommandError;
+
+/// What the server at the endpoints records about a write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Records {
+    /// The server is etcd.
+    Nothing,
+    /// The cluster is below feature level 7.
+    Authors,
+    Labels,
+}
+
+impl Records {
+    pub async fn of(client: &Client, range: &KeyRange) -> Result<Records, ClientError> {
+        let request = list_request(&key_span(&range.key, &range.key), 1..1);
+        match client.history(request).await {
+            Ok(page) if page.records_labels => Ok(Records::Labels),
+            Ok(_) => Ok(Records::Authors),
+            Err(error) if is_unimplemented(&error) => Ok(Records::Nothing),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+pub enum History<'a> {
+    Cluster(&'a Client),
+    Archived(&'a Archived),
+}
+
+impl History<'_> {
+    /// Visits the retained changes of a range, newest first for each key. Returns the revision after which they
+    /// are complete.
+    pub async fn for_each(
+        self,
+        request: ListHistoryRequest,
+        mut visit: impl FnMut(&Change),
+    ) -> Result<i64, CommandError> {
+        let archived = match self {
+            History::Cluster(client) => {
+                let visit = |change: Change| visit(&change);
+                return for_each(client, request, visit).await.map_err(service_error);
+            }
+            History::Archived(archived) => archived,
+        };
+        let range = KeyRange {
+            key: request.key,
+            range_end: request.range_end,
+        };
+        let keys = archived
+            .changes
+            .range((Bound::Included(range.key.clone()), Bound::Unbounded));
+        let changes = keys
+            .take_while(|(key, _)| range.contains(key))
+            .flat_map(|(_, changes)| changes);
+        let revisions = request.min_revision..request.before_revision;
+        changes
+            .filter(|change| revisions.contains(&revision_of(change)))
+            .for_each(visit);
+        Ok(archived.revision)
+    }
+
+    /// The pair of a key at a revision. With an archive, that must be after the target.
+    pub async fn pair_at(self, key: &Bytes, revision: i64) -> Result<Option<KeyValue>, CommandError> {
+        match self {
+            History::Cluster(client) => {
+                Pairs::at(client, &key_span(key, key), revision)
+                    .await?
+                    .take(key)
+                    .await
+            }
+            History::Archived(archived) => {
+                let mut changes = archived.changes.get(key).into_iter().flatten();
+                let change = changes.find(|change| revision_of(change) <= revision);
+                Ok(change
+                    .filter(|change| !change.deleted)
+                    .and_then(|change| change.kv.clone()))
+            }
+        }
+    }
+}
+
+/// The history of a range from the target on: the archive's part, and then the cluster's.
+pub struct Archived {
+    /// The target.
+    revision: i64,
+    pairs: Arc<[KeyValue]>,
+    /// Newest first.
+    changes: BTreeMap<Bytes, Vec<Change>>,
+}
+
+impl Archived {
+    /// Adds the cluster's changes up to the revision `now`.
+    pub async fn new(
+        interval: ArchivedInterval,
+        client: &Client,
+        range: &KeyRange,
+        now: i64,
+    ) -> Result<Archived, CommandError> {
+        let ArchivedInterval {
+            start,
+            changes: older,
+            last_revision,
+        } = interval;
+        let mut changes = BTreeMap::<Bytes, Vec<Change>>::new();
+        let mut add = |change: Change| changes.entry(key_of(&change).clone()).or_default().push(change);
+        let request = ListHistoryRequest {
+            keys_only: false,
+            ..list_request(range, last_revision + 1..now + 1)
+        };
+        let compacted = for_each(client, request, &mut add).await.map_err(service_error)?;
+        if compacted > last_revision {
+            return Err(CommandError::other(format!(
+                "the changes after revision {last_revision} are missing from the archive, and the cluster is \
+                 compacted up to {compacted}, so this undo could discard any author's writes; if the archiver \
+                 is only behind, wait for it"
+            )));
+        }
+        older
+            .into_iter()
+            .filter(|change| revision_of(change) <= now)
+            .for_each(add);
+        Ok(Archived {
+            revision: start.revision,
+            pairs: start.pairs.collect::<Result<_, _>>()?,
+            changes,
+        })
+    }
+
+    /// The state at the target.
+    pub fn pairs(&self) -> BackupPairs {
+        let pairs = self.pairs.clone();
+        BackupPairs {
+            revision: self.revision,
+            cluster_id: None,
+            pairs: Box::new((0..pairs.len()).map(move |at| Ok(pairs[at].clone()))),
+        }
+    }
+}
+
+/// Visits the retained changes of a range, newest first. Returns the compacted revision, or 0.
+async fn for_each(
+    client: &Client,
+    mut request: ListHistoryRequest,
+    mut visit: impl FnMut(Change),
+) -> Result<i64, ClientError> {
+    loop {
+        let page = client.history(request.clone()).await?;
+        for change in page.changes {
+            continue_after(&mut request, &change);
+            visit(change);
+        }
+        if !page.more {
+            return Ok(page.compact_revision);
+        }
+    }
+}
+
+/// Returns those of `keys` that changed within `revisions`.
+///
+/// A key that was created and deleted again looks unchanged to a read and to a guard. Only the history shows
+/// the change. On etcd, which has none, the result is empty.
+pub async fn changed_among(
+    client: &Client,
+    mut keys: BTreeSet<Bytes>,
+    revisions: Range<i64>,
+) -> Result<BTreeSet<Bytes>, ClientError> {
+    let mut changed = BTreeSet::new();
+    let Some((first, last)) = keys.first().zip(keys.last()) else {
+        return Ok(changed);
+    };
+    let range = key_span(first, last);
+    let collect = |change: Change| changed.extend(keys.take(key_of(&change)));
+    match for_each(client, list_request(&range, revisions), collect).await {
+        Err(error) if !is_unimplemented(&error) => Err(error),
+        _ => Ok(changed),
+    }
+}
+
+/// A request for changes without their values.
+pub fn list_request(range: &KeyRange, revisions: Range<i64>) -> ListHistoryRequest {
+    ListHistoryRequest {
+        key: range.key.clone(),
+        range_end: range.range_end.clone(),
+        min_revision: revisions.start,
+        before_revision: revisions.end,
+        keys_only: true,
+        ..ListHistoryRequest::default()
+    }
+}
+
+pub fn key_of(change: &Change) -> &Bytes {
+    static NONE: Bytes = Bytes::new();
+    change.kv.as_ref().map_or(&NONE, |pair| &pair.key)
+}
+
+pub fn revision_of(change: &Change) -> i64 {
+    change.kv.as_ref().map_or(0, |pair| pair.mod_revision)
+}

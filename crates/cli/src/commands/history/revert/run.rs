@@ -1,0 +1,161 @@
+//! Applies a plan that has been printed, and reports how to finish it or take it back.
+
+use pontoon_proto::error::Error;
+use pontoon_proto::message;
+
+use super::apply::{self, Applied, Batch};
+use super::command_line::CommandLines;
+use super::history::Records;
+use super::plan::{Plan, Revisions, Scope, Target};
+use super::undo_id::UndoId;
+use super::writer::{Failure, Limit, Writer};
+use super::{NO_LABELS, print_error, report};
+use crate::commands::history::count_keys;
+use crate::terminal::context::Context;
+use crate::terminal::error::CommandError;
+use crate::terminal::output;
+
+pub enum Work<'a> {
+    /// The writes, unless they were too large to keep.
+    AtOnce(Option<Batch>),
+    /// The plan, and the number of its writes.
+    InBatches(Box<Plan<'a>>, usize),
+}
+
+pub struct Run<'a> {
+    pub context: &'a Context,
+    pub scope: &'a Scope,
+    pub commands: &'a CommandLines,
+    pub revisions: Revisions,
+    pub id: UndoId,
+}
+
+impl Run<'_> {
+    /// Returns the number of keys that were written.
+    pub async fn apply(&self, work: Work<'_>) -> Result<usize, CommandError> {
+        let client = self.context.client.with_label(&self.id.label());
+        let mut writer = Writer::new(&client, self.revisions.now, self.scope.leases);
+        let mut applied = Applied::default();
+        let result = match work {
+            Work::AtOnce(batch) => self.at_once(&mut writer, batch, &mut applied).await,
+            Work::InBatches(plan, writes) => self.in_batches(&mut writer, *plan, writes, &mut applied).await,
+        };
+        // Also after a failure, because earlier batches may have been written.
+        if let Some(expiry) = writer.expiry {
+            output::error_line(format!(
+                "Replaced the ended leases with new ones. Their keys expire at {expiry}, unless a client writes \
+                 them again."
+            ));
+        }
+        result.map_err(|error| self.warn_against_compaction(error))?;
+        report::print_applied(self.context, &applied, self.revisions.now, self.label())?;
+        if let Some(undo) = self.undo(&applied).filter(|_| applied.keys > 0) {
+            output::error_line(format!("To undo this revert: {undo}"));
+        }
+        Ok(applied.keys)
+    }
+
+    /// The label that the history records.
+    fn label(&self) -> Option<UndoId> {
+        (self.scope.records == Records::Labels).then_some(self.id)
+    }
+
+    fn undo(&self, applied: &Applied) -> Option<String> {
+        if let Some(id) = self.label() {
+            return Some(self.commands.undo_label(id));
+        }
+        let is_selectable = self.scope.records != Records::Nothing;
+        if !is_selectable && applied.revisions.has_gaps() {
+            output::error_line("An undo includes other clients' writes between the batches.");
+        }
+        self.commands.undo_revisions(&applied.revisions, is_selectable)
+    }
+
+    async fn at_once(
+        &self,
+        writer: &mut Writer<'_>,
+        batch: Option<Batch>,
+        applied: &mut Applied,
+    ) -> Result<(), CommandError> {
+        let commands = self.commands;
+        let result = match batch {
+            Some(batch) => batch.commit(writer, applied).await,
+            None => Err(Failure::TooLarge(Limit::Bytes)),
+        };
+        let skipped = result.map_err(|failure| match failure {
+            Failure::TooLarge(_) => CommandError::other(message::revert_too_large(commands.apply(true))),
+            Failure::Conflict => CommandError::other(message::revert_conflict(commands.apply(false))),
+            Failure::Request(error) if error.is_retryable() => {
+                let mut error = CommandError::from(error);
+                error.message += "\nThe plan may or may not have been applied. It is safe to retry: ";
+                error.message += &commands.apply(false);
+                error
+            }
+            Failure::Request(error) => error.into(),
+        })?;
+        skipped
+            .iter()
+            .try_for_each(|key| report::print_conflict(self.context, key))
+    }
+
+    async fn in_batches(
+        &self,
+        writer: &mut Writer<'_>,
+        plan: Plan<'_>,
+        writes: usize,
+        applied: &mut Applied,
+    ) -> Result<(), CommandError> {
+        let resume = self.commands.apply(true);
+        // Printed first, so that it is available however the process ends.
+        output::error_line(format!(
+            "Reverting in batches. This is not atomic: clients can see a partly reverted state.\n\
+             To resume after an interruption: {resume}"
+        ));
+        match self.scope.records {
+            Records::Labels => {
+                output::error_line(format!(
+                    "To take it back instead: {}",
+                    self.commands.undo_label(self.id)
+                ));
+            }
+            Records::Authors => output::error_line(format!(
+                "{NO_LABELS} If this command is killed, its writes cannot be selected to take them back."
+            )),
+            Records::Nothing => {}
+        }
+        let on_skip = |key: &[u8]| {
+            let printed = report::print_conflict(self.context, key);
+            printed.map_err(|error| print_error(error, "cannot print a skipped key"))
+        };
+        let result = apply::in_batches(writer, plan, writes, applied, on_skip).await;
+        result.map_err(|mut error| {
+            let total = count_keys(writes);
+            error.message += &format!(
+                "\nThe revert stopped after {} of {total}. To resume: {resume}",
+                applied.keys
+            );
+            if let Some(undo) = self.undo(applied) {
+                let what = if self.label().is_some() {
+                    "it back instead"
+                } else {
+                    "its acknowledged writes back"
+                };
+                error.message += &format!("\nTo take {what}: {undo}");
+            }
+            error
+        })
+    }
+
+    /// The usual remedy for a full store would discard the values that the revert has yet to restore.
+    fn warn_against_compaction(&self, mut error: CommandError) -> CommandError {
+        if let Target::Revision(revision) = self.scope.target
+            && error.api_error == Some(Error::NoSpace)
+        {
+            error.message += &format!(
+                "\nDo not compact past revision {revision}: that discards the values that this revert restores. \
+                 Enlarge the quota or the disk, or compact only up to that revision."
+            );
+        }
+        error
+    }
+}
