@@ -89,6 +89,8 @@ files! {
     "/ui/summaries.js", "summaries.js", SCRIPT;
     "/ui/tabs.js", "tabs.js", SCRIPT;
     "/ui/timeline.js", "timeline.js", SCRIPT;
+    "/ui/undo-rule.js", "undo-rule.js", SCRIPT;
+    "/ui/writers.js", "writers.js", SCRIPT;
     "/ui/icon.svg", "icon.svg", IMAGE;
 }
 

@@ -1,14 +1,18 @@
 // Groups consecutive revisions, so that a script's 300 deletes are one row with one undo.
 //
-// The revisions of a group have the same author and kind, and either the same top-level folder or the same
+// The changes of one author with one label are a group. Without a label, the grouping is a guess:
+// the revisions of a group have the same author and kind, and either the same top-level folder or the same
 // name below it, as in tenant1/conf and tenant2/conf. A pause ends a group. Other authors' writes do not.
 //
 // An undo selects all of the author's changes under the group's prefix. So a group never grows in a way that
 // would make it cover a change by that author which belongs to another row.
 
 import { commonPrefix } from "./key-bytes.js";
+import { parseUndoId } from "./undo-rule.js";
 
 export const MAX_PAUSE_MS = 10_000;
+/** A label may be used again, so a much longer pause also ends its group. */
+const MAX_LABELED_PAUSE_MS = 600_000;
 /** More deletes than a default transaction holds are a range delete, which must not join routine ones. */
 const BULK_DELETES = 128;
 /** With more groups of one author in progress, the least recently extended one ends. */
@@ -18,6 +22,7 @@ const causeOf = ({ stamp, deletes, isCompacted }) => [stamp.cause, deletes > BUL
 const spanOf = ({ firstKey, lastKey }) => `${firstKey}\0${lastKey}`;
 const topFolder = ({ prefix }) => prefix.match(/^\/*[^/]*\//)?.[0] ?? "";
 const nameBelow = (summary) => summary.firstKey.slice(topFolder(summary).length);
+const writerOf = ({ author, label = "" }) => `${label}\n${author}`;
 const isNear = (time, other) => Math.abs(time - other) <= MAX_PAUSE_MS;
 
 export class Group {
@@ -65,6 +70,7 @@ export class Group {
 
   /** Whether a revision from this time is close enough to join the group. */
   reaches(time) {
+    if (this.newest.label) return Math.abs(this.oldest.time - time) <= MAX_LABELED_PAUSE_MS;
     return isNear(this.oldest.time, time) && this.prefix.length > this.barrier;
   }
 
@@ -98,11 +104,12 @@ export class Group {
 /** Receives summaries newest first, and lists their groups in that order. */
 export class Grouping {
   groups = [];
-  /** For each author, the groups that can still grow, most recently extended first. */
+  /** For each author and label, the groups that can still grow, most recently extended first. */
   open = new Map();
 
   addOlder(summary) {
     const open = this.openGroups(summary).filter((group) => group.reaches(summary.time));
+    if (summary.label) return this.addLabeled(summary, open[0]);
     const admitting = open.filter((group) => group.admits(summary));
     // A script that deletes and puts each key in turn alternates between the kinds.
     let group =
@@ -115,12 +122,23 @@ export class Grouping {
     if (!summary.isHidden) for (const other of others) other.exclude(summary);
     // Without an author, only a single revision can be selected.
     if (summary.author || summary.isHidden)
-      this.open.set(summary.author, [group, ...others].slice(0, MAX_OPEN_GROUPS));
+      this.open.set(writerOf(summary), [group, ...others].slice(0, MAX_OPEN_GROUPS));
   }
 
-  /** Receives a summary that gets no row. */
+  addLabeled(summary, group) {
+    if (group && group.newest.isCompacted === summary.isCompacted) group.addOlder(summary);
+    else {
+      this.groups.push(new Group(summary));
+      this.open.set(writerOf(summary), this.groups.slice(-1));
+    }
+    // The undo of a row without a label selects all of its author's changes, except undos.
+    if (!parseUndoId(summary.label)) this.omit(summary);
+  }
+
+  /** Receives a summary that the author's rows without a label must not cover. */
   omit(summary) {
-    if (summary.author) for (const group of this.openGroups(summary)) group.exclude(summary);
+    const { author } = summary;
+    if (author) for (const group of this.openGroups({ author })) group.exclude(summary);
   }
 
   /** Whether a revision from this time could still join `group`. */
@@ -128,7 +146,8 @@ export class Grouping {
     return group.reaches(time) && this.openGroups(group.newest).includes(group);
   }
 
-  openGroups({ author, isHidden }) {
-    return ((author || isHidden) && this.open.get(author)) || [];
+  openGroups(summary) {
+    const { author, label, isHidden } = summary;
+    return ((author || label || isHidden) && this.open.get(writerOf(summary))) || [];
   }
 }

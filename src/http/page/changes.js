@@ -5,9 +5,10 @@ import { Group, Grouping } from "./change-groups.js";
 import { clusterTime } from "./connection.js";
 import { $, el, formatMoment, localIso, setText } from "./dom.js";
 import { fromText, keyName, toText } from "./key-bytes.js";
-import { RevisionPanel } from "./revision.js";
+import { ALL_MATCHES, RevisionPanel } from "./revision.js";
 import { href, remember } from "./route.js";
 import { groupLink, historyError, readSummaries } from "./summaries.js";
+import { matches, parseNames } from "./writers.js";
 
 const PAGE_ROWS = 50;
 /** A search for a rare author takes many requests. After this long, the user decides whether to continue. */
@@ -17,12 +18,18 @@ const PAGE_TIME_MS = 3000;
 const toUtc = (local) => local && new Date(local).toISOString();
 const toLocal = (utc) => (Number.isNaN(Date.parse(utc)) ? "" : localIso(Date.parse(utc)));
 
+function writersIn({ author, label }) {
+  const names = (bytes) => parseNames(toText(bytes) ?? bytes);
+  return { authors: names(author), labels: names(label) };
+}
+
 function addPage(list, { summaries, next, compacted }) {
   const { filters, grouping } = list;
+  const writers = writersIn(filters);
   for (const summary of summaries) {
     const isCanary = filters.prefix === "" && summary.prefix.startsWith(CANARY_PREFIX);
     list.omitsCanary ||= isCanary;
-    if (isCanary) grouping.omit(summary);
+    if (isCanary || !matches(writers, summary)) grouping.omit(summary);
     else if (filters.ungrouped) grouping.groups.push(new Group(summary));
     else grouping.addOlder(summary);
     list.oldestTime = summary.time;
@@ -54,9 +61,9 @@ export class ChangesView {
     $("changes-more").addEventListener("click", () => this.load(this.list));
   }
 
-  show({ prefix = "", author = "", kind = "", since = "", until = "", ungrouped = "", ...selection }) {
+  show({ prefix = "", author = "", label = "", kind = "", since = "", until = "", ungrouped = "", ...selection }) {
     const { rev = "" } = selection;
-    this.filters = { prefix, author, kind, since, until, ungrouped };
+    this.filters = { prefix, author, label, kind, since, until, ungrouped };
     const url = href("changes", this.filters);
     const previous = this.selected;
     this.selected = rev;
@@ -68,7 +75,11 @@ export class ChangesView {
       this.search();
     }
     this.markSelected();
-    this.panel.show(selection, prefix);
+    // A filter without a writer or a start would select the creation of every key.
+    $("undo-matches").hidden = !(author || label || since);
+    $("undo-matches").href = href("changes", { ...this.filters, rev: ALL_MATCHES });
+    if (rev === ALL_MATCHES) this.panel.showMatches(prefix, writersIn(this.filters), kind, this.firstRequest(this.filters));
+    else this.panel.show(selection, prefix);
     if (!rev)
       this.links()
         .find((link) => link.parentNode.dataset.revision === previous)
@@ -84,12 +95,13 @@ export class ChangesView {
   }
 
   readForm() {
-    const { prefix, author, kind, since, until, grouped } = this.fields;
+    const { prefix, author, label, kind, since, until, grouped } = this.fields;
     // The name that is displayed for a binary prefix is not its bytes.
     const isSamePrefix = prefix.value === keyName(this.filters.prefix);
     return {
       prefix: isSamePrefix ? this.filters.prefix : fromText(prefix.value),
       author: fromText(author.value.trim()),
+      label: fromText(label.value.trim()),
       kind: kind.value,
       since: toUtc(since.value),
       until: toUtc(until.value),
@@ -98,10 +110,11 @@ export class ChangesView {
   }
 
   fillForm() {
-    const { prefix, author, kind, since, until } = this.filters;
+    const { prefix, author, label, kind, since, until } = this.filters;
     const values = {
       prefix: keyName(prefix),
       author: keyName(author),
+      label: keyName(label),
       kind,
       since: toLocal(since),
       until: toLocal(until),
@@ -157,9 +170,13 @@ export class ChangesView {
     setText($("changes-says"), this.notes(list));
   }
 
-  async firstRequest({ author, kind, since, until, ungrouped }) {
+  async firstRequest(filters) {
+    const { kind, since, until, ungrouped } = filters;
     if (!["", "puts", "deletes"].includes(kind)) throw new Error("the URL has an unknown kind of change");
-    const request = { author: toText(author) ?? author, kind: (ungrouped && kind.toUpperCase()) || "ALL" };
+    // The member filters by one author and one label at most.
+    const only = (names) => (names.length === 1 ? names[0] : "");
+    const { authors, labels } = writersIn(filters);
+    const request = { author: only(authors), label: only(labels), kind: (ungrouped && kind.toUpperCase()) || "ALL" };
     if (since) {
       const { revision, outcome } = await this.revisionAt(Date.parse(since) - 1);
       request.min_revision = outcome === "COMPACTED" ? revision : String(BigInt(revision) + 1n);

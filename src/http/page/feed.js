@@ -129,17 +129,17 @@ export class GatewayClient {
     this.user = name;
   }
 
-  async fetch(path, body, signal, base = this.feed.base) {
+  async fetch(path, body, signal, base = this.feed.base, label = null) {
     // The gateway needs no content type, and without one a request to another member needs no CORS preflight.
-    const headers = this.token ? { authorization: this.token } : {};
+    const headers = { ...(this.token && { authorization: this.token }), ...(label && { "pontoon-label": label }) };
     const query = this.feed.cluster ? `?cluster_id=${this.feed.cluster}` : "";
     return fetch(base + path + query, { method: "POST", headers, body: JSON.stringify(body), signal });
   }
 
   /** Resolves to the response; an error response is thrown. */
-  async call(path, body, signal, base) {
+  async call(path, body, signal, base, label) {
     const { token } = this;
-    const response = await this.fetch(path, body, signal, base);
+    const response = await this.fetch(path, body, signal, base, label);
     const message = await response.json().catch(() => ({}));
     if (response.ok) return message;
     const reason = message.message || message.error || response.statusText;

@@ -128,6 +128,7 @@ export class KeyHistory {
       },
       "Restore",
     );
+    const label = change.stamp?.label;
     return el(
       "tr",
       {},
@@ -140,7 +141,12 @@ export class KeyHistory {
       ),
       el("td", { title: change.utc }, change.time),
       el("td", { class: "author", title: change.user }, change.user),
-      el("td", { class: "author", title: change.client }, change.client),
+      el(
+        "td",
+        { class: "author", title: [change.client, label].filter(Boolean).join(", label ") },
+        change.client,
+        label && el("div", { class: "quiet" }, label),
+      ),
       el("td", { class: "change" }, ...preview(change)),
       el("td", { class: "action" }, restore, el("span", { class: "current quiet" }, "current")),
     );

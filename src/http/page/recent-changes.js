@@ -10,6 +10,7 @@ import { RecentHistory } from "./recent-history.js";
 import { countOverwritten } from "./revert-plan.js";
 import { selectGroup } from "./selection.js";
 import { groupLink, historyError, readGroup, revisionsBetween } from "./summaries.js";
+import { selects, writersOf } from "./writers.js";
 
 /** Groups with nothing left to undo count only toward the second limit. */
 const SHOWN_GROUPS = 6;
@@ -40,9 +41,9 @@ function describePeriod({ summaries, since, deletesSince, isComplete, compacted 
 }
 
 /** Whether the `later` summaries may have undone a group. Checking a large group takes many requests, so its
- * last key must have changed, which an undo writes last. */
+ * last key must have changed, as it has after a complete undo. */
 function isWorthChecking({ oldest, newest, keys, firstKey, lastKey }, later) {
-  if (oldest !== newest && !newest.author) return false;
+  if (oldest !== newest && !newest.author && !newest.label) return false;
   if (newest.revision - oldest.revision > MAX_CHECKED_REVISIONS) return false;
   const from = keys <= SMALL_GROUP_KEYS ? firstKey : lastKey;
   return later.some((summary) => summary.firstKey <= lastKey && summary.lastKey >= from);
@@ -106,7 +107,8 @@ export class RecentChanges {
     const { oldest, newest, prefix } = group;
     if (oldest === newest || oldest.time > since || !newest.author) return group;
     const request = { ...revisionsBetween(oldest.revision, newest.revision), author: newest.author };
-    return (await readGroup(this.gateway, prefix, request)).group ?? group;
+    const includes = (summary) => selects(writersOf(newest), summary);
+    return (await readGroup(this.gateway, prefix, request, includes)).group ?? group;
   }
 
   /** Checks whether a group has anything left to undo, if its keys may have changed since the last check. */

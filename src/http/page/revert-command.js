@@ -14,10 +14,13 @@ function shellQuote(bytes) {
   return `"$(printf '${bytes.replace(/[^\w/.]/g, escape)}')"`;
 }
 
-function revertCommand(gateway, { author, prefix, target, keepAfter }, flags) {
+function revertCommand(gateway, { writers, prefix, target, keepAfter }, flags) {
+  const option = (name) => (value) => `--${name}=${shellQuote(fromText(value))}`;
   const options = [
     `--prefix --rev ${target} --keep-after ${keepAfter}`,
-    ...(author ? [`--author=${shellQuote(fromText(author))}`] : []),
+    ...writers.authors.map(option("author")),
+    ...writers.labels.map(option("label")),
+    ...(writers.revisions ? [`--revisions=${writers.revisions.text}`] : []),
     ...flags,
     `--endpoints=${shellQuote(gateway.feed.base)}`,
     `--cluster-id=${gateway.feed.cluster}`,

@@ -1,8 +1,9 @@
 // Plans the undo of a selection, by the rules of `pontoon revert` (crates/cli/src/commands/history/revert).
 // The browser downloads only the keys that changed, however large the prefix is.
 
-import { compareKeys, valueBytes } from "./key-reads.js";
-import { authorOf, changedSince, isOverwritten, selectedKeys } from "./selection.js";
+import { compareKeys, readKeys, valueBytes } from "./key-reads.js";
+import { changedSince, recordsLabels, resolveKey, selectedKeys } from "./selection.js";
+import { describeWriter, isEveryone } from "./writers.js";
 
 /** A plan is held in memory. Larger ones are left to the command line. */
 const MAX_CHANGES = 250_000;
@@ -10,6 +11,10 @@ const MAX_HISTORY_PAGES = 250;
 const MAX_BYTES = 128 << 20;
 
 const differs = ({ older, newer }) => older?.value !== newer?.value || older?.lease !== newer?.lease;
+
+/** Whether an undo has restored the value, with a replacement for its lease. */
+const hasNewLease = ({ older, newer, later }) =>
+  Boolean(later?.undo && older?.lease && newer?.lease) && older.value === newer.value;
 
 async function currentRevision(gateway, { range }) {
   const { header } = await gateway.call("/v3/kv/range", { key: range.key, count_only: true });
@@ -30,10 +35,22 @@ async function candidates(gateway, selection, now) {
   }));
 }
 
+/** Adds `isOverwritten` to a candidate, and corrects its older state if an undo or an expiry is involved. */
+async function settle(gateway, selection, item) {
+  const { key, later, followsUndo, newerRevision } = item;
+  const needsValues = followsUndo || (differs(item) && (later?.undo || later?.isExpiry));
+  if (!needsValues || isEveryone(selection.writers)) return { ...item, isOverwritten: Boolean(later) };
+  const outcome = await resolveKey(gateway, selection, key, newerRevision);
+  if (outcome.olderRevision === item.olderRevision) return { ...item, ...outcome };
+  const [older] = await readKeys(gateway, [{ key, revision: outcome.olderRevision }]);
+  return { ...item, ...outcome, older };
+}
+
 /** Adds `now` and `differences` to a selection. `differences` is null if the plan is too large. */
 export async function planRevert(gateway, selection, onProgress) {
   const now = await currentRevision(gateway, selection);
   const plan = { keepAfter: now, ...selection, now, differences: null };
+  plan.recordsLabels = await recordsLabels(gateway, selection);
   const keys = await candidates(gateway, plan, now);
   if (!keys) return plan;
   const differences = [];
@@ -42,9 +59,8 @@ export async function planRevert(gateway, selection, onProgress) {
     bytes += valueBytes([item.older, item.newer]);
     if (bytes > MAX_BYTES) return plan;
     onProgress((compared += 1), keys.length);
-    if (!differs(item)) continue;
-    const author = authorOf((item.later ?? item.selected).stamp);
-    differences.push({ ...item, author, isOverwritten: await isOverwritten(gateway, plan, item) });
+    const settled = await settle(gateway, plan, item);
+    if (differs(settled) && !hasNewLease(settled)) differences.push(settled);
   }
   return { ...plan, differences };
 }
@@ -55,8 +71,9 @@ export async function countOverwritten(gateway, selection) {
   if (!keys) return null;
   let count = 0;
   for await (const item of compareKeys(gateway, keys)) {
-    if (!differs(item)) continue;
-    if (!(await isOverwritten(gateway, selection, item))) return null;
+    const settled = await settle(gateway, selection, item);
+    if (!differs(settled) || hasNewLease(settled)) continue;
+    if (!settled.isOverwritten) return null;
     count += 1;
   }
   return count;
@@ -65,12 +82,13 @@ export async function countOverwritten(gateway, selection) {
 /** etcd's locks and elections name each key after its lease. */
 const isLock = (key, state) => state?.lease && key.endsWith(`/${BigInt(state.lease).toString(16)}`);
 
-function reasonToSkip({ key, older, newer, isOverwritten, author }, plan, withLeases) {
-  if (isOverwritten) return `changed since${author && ` by ${author}`}`;
+function reasonToSkip({ key, older, newer, isOverwritten, later }, plan, withLeases) {
+  if (isOverwritten) return `changed since by ${describeWriter(later)}`;
   if (isLock(key, newer)) return "is a lock";
   if (isLock(key, older)) return "was a lock";
   // A new lease may be another client's, unless the selected author attached it.
-  if (newer?.lease && !(withLeases && (plan.author || newer.lease === older?.lease))) return "has a lease";
+  const mayReplaceLease = !isEveryone(plan.writers) || newer?.lease === older?.lease;
+  if (newer?.lease && !(withLeases && mayReplaceLease)) return "has a lease";
   return older?.lease && !withLeases ? "had a lease" : null;
 }
 

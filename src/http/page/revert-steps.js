@@ -1,10 +1,11 @@
 // The steps of a revert, as a list and as totals.
 
-import { el, formatBytes, formatNumber } from "./dom.js";
+import { el, formatBytes, formatCount, formatNumber } from "./dom.js";
 import { commonPrefix, keyName, toText } from "./key-bytes.js";
 
 /** The limit is for each action, so that many creates cannot hide a few deletes. */
 const MAX_LISTED_STEPS = 1000;
+const MAX_LISTED_WRITERS = 20;
 const PREVIEW_CHARS = 60;
 /** The most surprising steps come first. */
 const ACTIONS = { skip: "skipped", delete: "to delete", update: "to update", create: "to create" };
@@ -39,10 +40,19 @@ export const describeSteps = (steps) =>
     .reverse()
     .join(", ");
 
-/** `withAuthors` names the author whose change each step discards. */
-export function renderSteps(label, steps, withAuthors = false) {
-  const stepRow = ({ action, key, reason, older, newer, author }) => {
-    const by = withAuthors && author ? ` (changed by ${author})` : "";
+/** Such as "This discards changes by ann (3 keys), another user (1 key)." The list of steps may be cut off. */
+export function describeDiscarded(writes) {
+  const counts = new Map();
+  for (const { discarded = [] } of writes)
+    for (const writer of discarded) counts.set(writer, (counts.get(writer) ?? 0) + 1);
+  const names = [...counts].map(([writer, keys]) => `${writer} (${formatCount(keys, "key")})`);
+  if (names.length > MAX_LISTED_WRITERS) names.splice(MAX_LISTED_WRITERS, Infinity, "further writers");
+  return names.length > 0 && `This discards changes by ${names.join(", ")}.`;
+}
+
+export function renderSteps(label, steps) {
+  const stepRow = ({ action, key, reason, older, newer, discarded }) => {
+    const by = discarded ? ` (changed by ${[...discarded].join(", ")})` : "";
     return row(action, keyName(key), reason ?? preview([newer, older].filter(Boolean)) + by);
   };
   const rows = byAction(steps).flatMap((same) => [

@@ -4,7 +4,7 @@ import { clusterTime } from "./connection.js";
 import { exceedsLimit, readKeys } from "./key-reads.js";
 import { changedSince } from "./selection.js";
 
-/** The TTL of a lease that is granted again. The history does not record the original one. */
+/** The TTL of a lease that replaces one that has ended. The history does not record the original one. */
 export const REGRANT_SECONDS = 3600;
 /** A batch starts within the default limits, and is halved whenever the member rejects it. */
 const BATCH_KEYS = 128;
@@ -17,10 +17,12 @@ const guard = ({ key, newer }) => ({
   mod_revision: newer?.modRevision ?? "0",
 });
 
-const operation = ({ key, older }) =>
+const operation = ({ key, older }, lease) =>
   older
-    ? { request_put: { key: btoa(key), value: btoa(older.value), lease: older.lease } }
+    ? { request_put: { key: btoa(key), value: btoa(older.value), lease } }
     : { request_delete_range: { key: btoa(key) } };
+
+const putsFirst = (writes) => writes.toSorted((a, b) => !a.older - !b.older);
 
 const leasesOf = (writes) => [...new Set(writes.map(({ older }) => older?.lease).filter(Boolean))];
 
@@ -54,6 +56,10 @@ export class RevertWriter {
   revisions = [];
   /** When each lease of the written keys expires. One that was still alive has kept its own TTL. */
   expiries = new Map();
+  /** The new lease for each one that has ended. With the old ID, its owner would not notice a lost lock. */
+  replacements = new Map();
+  /** The label of the writes, if the cluster records labels. */
+  label = null;
 
   constructor(gateway, plannedAt) {
     Object.assign(this, { gateway, plannedAt });
@@ -61,7 +67,8 @@ export class RevertWriter {
 
   /** Writes until all keys are done or `signal` aborts, and skips the keys that have changed. */
   async inBatches(writes, signal, onProgress) {
-    const pending = [...writes];
+    // With all puts first, the undo of a rename never leaves a record under neither name.
+    const pending = putsFirst(writes);
     let maxKeys = BATCH_KEYS;
     while (pending.length > 0 && !signal.aborted) {
       const batch = firstThatFit(pending, maxKeys);
@@ -106,7 +113,8 @@ export class RevertWriter {
       this.written -= 1;
       this.skipped.push(write);
     }
-    for (const ID of leasesOf(writes).filter((ID) => !this.expiries.has(ID))) {
+    const leases = leasesOf(writes).map((former) => this.leaseFor(former));
+    for (const ID of leases.filter((ID) => !this.expiries.has(ID))) {
       const { TTL = 0 } = await this.gateway.call("/v3/lease/timetolive", { ID });
       this.expiries.set(ID, (await clusterTime()) + Math.max(0, TTL) * 1000);
     }
@@ -115,20 +123,24 @@ export class RevertWriter {
 
   /** Resolves to the revision, or to null if a guard failed. */
   async transact(writes) {
-    const request = { compare: writes.map(guard), success: writes.map(operation) };
-    const { succeeded, header } = await this.gateway.call("/v3/kv/txn", request);
+    const success = putsFirst(writes).map((write) => operation(write, this.leaseFor(write.older?.lease)));
+    const request = { compare: writes.map(guard), success };
+    const { succeeded, header } = await this.gateway.call("/v3/kv/txn", request, undefined, undefined, this.label);
     if (!succeeded) return null;
     this.revisions.push(BigInt(header.revision));
     return this.revisions.at(-1);
   }
 
+  leaseFor(former) {
+    return this.replacements.get(former) ?? former;
+  }
+
   async regrant(writes) {
-    for (const ID of leasesOf(writes)) {
-      try {
-        await this.gateway.call("/v3/lease/grant", { ID, TTL: REGRANT_SECONDS });
-      } catch (error) {
-        if (!error.message.includes("lease already exists")) throw error;
-      }
+    for (const former of leasesOf(writes)) {
+      const { TTL = 0 } = await this.gateway.call("/v3/lease/timetolive", { ID: this.leaseFor(former) });
+      if (TTL >= 0) continue;
+      const { ID } = await this.gateway.call("/v3/lease/grant", { TTL: REGRANT_SECONDS });
+      this.replacements.set(former, ID);
     }
   }
 }

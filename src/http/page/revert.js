@@ -6,29 +6,36 @@ import { errorText } from "./feed.js";
 import { exceedsLimit } from "./key-reads.js";
 import { renderCommand } from "./revert-command.js";
 import { decide } from "./revert-plan.js";
-import { describeSteps, renderSteps } from "./revert-steps.js";
+import { describeDiscarded, describeSteps, renderSteps } from "./revert-steps.js";
 import { REGRANT_SECONDS, RevertWriter, hasTooManyOperations } from "./revert-writer.js";
+import { newUndoId } from "./undo-rule.js";
+import { isEveryone } from "./writers.js";
 
 const ATOMIC = "This is one transaction. If any of its keys changes first, nothing is written.";
 const BATCHES =
   "The plan is applied in batches, so clients can see a partly reverted state. Keys that change in the " +
   "meantime are skipped.";
-const UNLESS_RENEWED = "unless a client renews the lease or writes them again";
+const UNLESS_RENEWED = "unless a client writes them again or renews their lease";
 const LEASES =
-  `A lease that has ended is granted again. Its keys expire after ${REGRANT_SECONDS / 60} minutes, ` +
+  `A lease that has ended is replaced with a new one. Its keys expire after ${REGRANT_SECONDS / 60} minutes, ` +
   `${UNLESS_RENEWED}. A lease that is alive keeps its TTL. Do not include keys that act as locks.`;
+const NO_LABELS =
+  "The cluster does not record labels below feature level 7. An earlier undo therefore looks like any other " +
+  "write, and its keys are skipped.";
 /** After these errors, the transaction was certainly not applied. */
 const REFUSALS = /permission denied|not logged in|space exceeded|another cluster|too large|is compacted/;
 
 const isWrite = (step) => step.action !== "skip";
+const warnBeforeLeaving = (event) => event.preventDefault();
 
 export class Revert {
-  constructor(gateway, title, plan) {
-    Object.assign(this, { gateway, title, plan, withLeases: false });
+  /** `warning` precedes the plan. `resumed` is the ID of an interrupted run of the same selection. */
+  constructor(gateway, title, plan, { warning, resumed }) {
+    Object.assign(this, { gateway, title, plan, warning, id: resumed, withLeases: false });
     this.writer = new RevertWriter(gateway, plan.now);
   }
 
-  /** Resolves to {text, level, skipped, revisions}, or to null if the user did not request a write. */
+  /** Resolves to {text, level, skipped, revisions, id}, or to null if the user did not request a write. */
   async offer() {
     const { gateway, title, plan } = this;
     if (!plan.differences) {
@@ -62,7 +69,13 @@ export class Revert {
     const steps = decide(plan, this.withLeases);
     if (steps.length === 0) return { title, text: "Nothing to revert: the keys already have these values." };
     const writes = steps.filter(isWrite).length;
-    const details = [renderSteps("Plan", steps, !plan.author), ...this.leaseOption()];
+    const isInexact = !plan.recordsLabels && !isEveryone(plan.writers) && steps.some((step) => step.isOverwritten);
+    const notes = [this.warning, describeDiscarded(steps.filter(isWrite)), isInexact && NO_LABELS];
+    const details = [
+      ...notes.filter(Boolean).map((note) => el("p", { class: "warn" }, note)),
+      renderSteps("Plan", steps),
+      ...this.leaseOption(),
+    ];
     if (writes > 0) {
       const command = this.command(...(this.needsBatches ? ["--in-batches"] : []), "--yes");
       details.push(
@@ -96,7 +109,11 @@ export class Revert {
 
   /** Resolves to the reason why the revert is incomplete, if it is. */
   async apply(writes) {
-    const { writer, title } = this;
+    const { writer, title, plan } = this;
+    const after = writes.reduce((low, { olderUntil }) => (olderUntil < low ? olderUntil : low), plan.now);
+    // A label must not claim a later start than the undo has.
+    if (plan.recordsLabels && !(this.id?.after <= after)) this.id = newUndoId(after, plan.now);
+    writer.label = this.id?.label;
     if (!this.needsBatches) {
       const changed = await writer.commit(writes);
       return changed && "Nothing was written, because a key in the plan has changed.";
@@ -105,12 +122,14 @@ export class Revert {
     const bar = el("progress", { max: writes.length, value: 0, "aria-labelledby": "confirm-says" });
     const describe = (done) => `Reverting: ${formatNumber(done)} of ${formatCount(writes.length, "key")}.`;
     confirm({ title, text: describe(0), details: [bar], dismissal: "Stop" }).then(() => stop.abort());
+    addEventListener("beforeunload", warnBeforeLeaving);
     try {
       await writer.inBatches(writes, stop.signal, (done) => {
         bar.value = done;
         if (!stop.signal.aborted) setText($("confirm-says"), describe(done));
       });
     } finally {
+      removeEventListener("beforeunload", warnBeforeLeaving);
       if (!stop.signal.aborted) cancelConfirmation();
     }
     return writer.written + writer.skipped.length < writes.length ? "The revert was stopped." : null;
@@ -127,9 +146,10 @@ export class Revert {
     const sentences = [
       written > 0 && `Reverted ${formatCount(written, "key")} ${how} revision ${revisions.at(-1)}.`,
       expiry && `Keys with a lease begin to expire at ${formatMoment(expiry)}, ${UNLESS_RENEWED}.`,
-      problem && `${problem} A new plan shows what remains.`,
+      problem && `${problem} A new plan shows what remains, and finishes the revert.`,
       skipped.length > 0 && `Skipped ${formatCount(skipped.length, "key")}:`,
     ];
-    return { text: sentences.filter(Boolean).join(" "), level: problem ? "bad" : "good", skipped, revisions };
+    const text = sentences.filter(Boolean).join(" ");
+    return { text, level: problem ? "bad" : "good", skipped, revisions, id: this.id };
   }
 }

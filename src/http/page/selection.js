@@ -1,19 +1,15 @@
-// A selection is the unit of undo: {author, prefix, range, target, keepAfter} selects the author's changes to
-// the range after the revision `target`, up to `keepAfter`. An empty author selects everyone's changes.
-//
-// The rule is that of `pontoon revert --author` (revert/selection.rs): restore a key only if its latest
-// change is selected, and go back only as far as the last change that is not. The expiry of a lease, and
-// the user's own undo of later changes, do not count as changes.
+// A selection is the unit of undo: {writers, prefix, range, target, keepAfter} selects those writers' changes to
+// the range after the revision `target`, up to `keepAfter`. This module reads them from the history.
 
 import { spanRange } from "./key-bytes.js";
+import { parseUndoId, resolve } from "./undo-rule.js";
+import { checkNames, describeWriter, isEveryone, selects, writersOf } from "./writers.js";
 
-/** The most specific name of an author: a user, a client, or USER@CLIENT. */
-export const authorOf = ({ user, client } = {}) => [user, client].filter(Boolean).join("@");
-
-export const isBy = (stamp = {}, name) => !name || [stamp.user, stamp.client, authorOf(stamp)].includes(name);
+/** A step names this many of the writers whose changes it discards. */
+const MAX_WRITERS = 10;
 
 export const selectGroup = ({ newest, oldest, prefix, firstKey, lastKey, puts, deletes }) => ({
-  author: newest.author,
+  writers: writersOf(newest),
   prefix,
   range: spanRange(firstKey, lastKey),
   target: oldest.revision - 1n,
@@ -24,17 +20,23 @@ export const selectGroup = ({ newest, oldest, prefix, firstKey, lastKey, puts, d
 /** Reads one page of the changes after a revision, newest first. */
 async function readChanges(gateway, range, after, options = {}) {
   const request = { ...range, min_revision: String(after + 1n), keys_only: true, ...options };
-  const { changes = [], caller, more, ...page } = await gateway.call("/v3/history/list", request);
-  const parse = ({ kv, deleted, stamp }) => {
-    const isExpiry = stamp?.cause === "LEASE_EXPIRED";
-    const isOwn = caller && stamp && stamp.user === caller.user && stamp.client === caller.client;
-    return { key: atob(kv.key), kv, deleted, stamp, isExpiry, isOthers: !isExpiry && !isOwn };
-  };
+  const { changes = [], more, ...page } = await gateway.call("/v3/history/list", request);
+  const parse = ({ kv, deleted, stamp, author_hidden: isHidden }) => ({
+    key: atob(kv.key),
+    revision: BigInt(kv.mod_revision),
+    kv,
+    deleted,
+    stamp,
+    isHidden,
+    isExpiry: stamp?.cause === "LEASE_EXPIRED",
+    undo: parseUndoId(stamp?.label),
+  });
   const last = changes.at(-1);
   return {
     changes: changes.map(parse),
     next: more && { before_revision: last.kv.mod_revision, before_sub_revision: last.sub_revision },
     compacted: BigInt(page.compact_revision ?? 0),
+    recordsLabels: Boolean(page.records_labels),
   };
 }
 
@@ -43,65 +45,71 @@ async function* readPages(gateway, range, after, last, options) {
   for (let next = { before_revision: String(last + 1n) }; next; ) {
     const page = await readChanges(gateway, range, after, { ...options, ...next });
     if (page.compacted > after) throw new Error(`revision ${after} is compacted`);
-    yield page.changes;
+    yield page;
     next = page.next;
   }
 }
 
-/** Resolves to {key, selected, later, olderRevision} for each selected key, in key order. `selected` is its
- * last selected change, and `later` its last change in the interval if that is another one. Resolves to null
- * if that takes more than `maxPages` requests. */
-export async function selectedKeys(gateway, { author, range, target, keepAfter }, maxPages) {
+/** Resolves to the selected keys in order, or to null if that takes more than `maxPages` requests. Each has
+ * `olderRevision` and `olderUntil`, between which the state to restore was current, and `later`, its last
+ * change in the interval if that is not selected. Earlier undos count as ordinary writes here. */
+export async function selectedKeys(gateway, { writers, range, target, keepAfter }, maxPages) {
   const traces = new Map();
+  const stamps = new Map();
   let pages = 0;
-  for await (const changes of readPages(gateway, range, target, keepAfter)) {
+  for await (const { changes } of readPages(gateway, range, target, keepAfter)) {
     if ((pages += 1) > maxPages) return null;
     for (const change of changes) {
       const { key } = change;
       const trace = traces.get(key) ?? { key };
       traces.set(key, trace);
+      const isSelected = selects(writers, change);
+      if (isSelected) stamps.set(describeWriter(change), change.stamp ?? {});
       if (trace.isBaseFinal) continue;
-      if (isBy(change.stamp, author)) {
-        trace.selected ??= change;
+      if (isSelected) {
         // An expiry belongs to the put before it.
-        trace.base = null;
-      } else if (trace.selected) {
-        trace.base ??= change.kv.mod_revision;
-        trace.isBaseFinal = !change.isExpiry;
+        Object.assign(trace, { olderRevision: target, olderUntil: change.revision - 1n });
+        if (isEveryone(writers) && (trace.discarded ??= new Set()).size < MAX_WRITERS)
+          trace.discarded.add(describeWriter(change));
+      } else if (trace.olderUntil) {
+        if (trace.olderRevision === target) trace.olderRevision = change.revision;
+        Object.assign(trace, { isBaseFinal: !change.isExpiry, followsUndo: Boolean(change.undo) });
       } else trace.later ??= change;
     }
   }
-  return [...traces.values()]
-    .filter((trace) => trace.selected)
-    .map(({ key, selected, later, base }) => ({ key, selected, later, olderRevision: base ?? target }))
-    .sort((a, b) => (a.key < b.key ? -1 : 1));
+  await checkNames(gateway, writers, [...stamps.values()]);
+  return [...traces.values()].filter((trace) => trace.olderUntil).sort((a, b) => (a.key < b.key ? -1 : 1));
 }
 
-/** Whether restoring a key would discard another author's write. */
-export async function isOverwritten(gateway, { author }, { key, selected, later }) {
-  if (!later) return false;
-  // The author's own undo of another write looks like a repetition of the selected change.
-  if (!author || later.isOthers || (!later.isExpiry && isBy(later.stamp, author))) return true;
-  const [first, last] = [selected, later].map(({ kv }) => BigInt(kv.mod_revision));
-  const stateOf = ({ deleted, kv }) => [deleted, kv.lease, kv.value].join();
-  let current;
-  let depth = 0;
-  // An expiry has left no write that could be lost.
-  let hasWriteToUndo = later.isExpiry;
-  let hasOnlyExpired = true;
-  const pages = readPages(gateway, { key: btoa(key) }, first - 1n, last, { keys_only: false });
-  for await (const changes of pages) {
-    for (const change of changes) {
-      const isCurrent = stateOf(change) === (current ??= stateOf(change));
-      if (BigInt(change.kv.mod_revision) === first) return !hasOnlyExpired && !(isCurrent && hasWriteToUndo);
-      // A write that changed nothing is not an undo.
-      if (isCurrent && (change.isOthers || depth === 1)) return true;
-      depth += 1;
-      hasWriteToUndo ||= change.isOthers;
-      hasOnlyExpired &&= change.isExpiry;
+/** Applies the full rule to one key, for which it reads the values of its changes up to the revision `now`. */
+export async function resolveKey(gateway, { writers, target, keepAfter }, key, now) {
+  const changes = [];
+  let compacted;
+  const read = async (after, last) => {
+    for await (const page of readPages(gateway, { key: btoa(key) }, after, last, { keys_only: false })) {
+      changes.push(...page.changes);
+      compacted = page.compacted;
     }
-  }
-  return true;
+  };
+  await read(target, now);
+  const lowest = changes.reduce((low, { undo }) => (undo && undo.after < low ? undo.after : low), target);
+  const start = [compacted, 1n].reduce((high, bound) => (bound > high ? bound : high), lowest);
+  if (start < target) await read(start, target);
+  // An undo replaces a lease that has ended.
+  const stateOf = (kv) => (kv ? `${Boolean(kv.lease)} ${kv.value ?? ""}` : null);
+  const entry = (change) => {
+    const { revision, undo, isExpiry } = change;
+    const isSelected = revision > target && revision <= keepAfter && selects(writers, change);
+    // The source of an older undo may be a change that is not retained.
+    const role = isSelected ? "selected" : isExpiry ? "expiry" : undo?.after >= start ? "undo" : "other";
+    return { revision, role, after: undo?.after, state: stateOf(!change.deleted && change.kv) };
+  };
+  const { kvs = [] } = await gateway.call("/v3/kv/range", { key: btoa(key), revision: String(start) });
+  return resolve([{ revision: start, role: "other", state: stateOf(kvs[0]) }, ...changes.reverse().map(entry)]);
+}
+
+export async function recordsLabels(gateway, { range }) {
+  return (await readChanges(gateway, { key: range.key }, 0n, { before_revision: "1" })).recordsLabels;
 }
 
 /** Maps those of the sorted `keys` that changed after a revision, and before `end` if that is set, to their

@@ -5,7 +5,8 @@ import { el, formatCount, formatDuration, formatMoment, formatNumber } from "./d
 import { errorText } from "./feed.js";
 import { fromText, keyName, prefixRange } from "./key-bytes.js";
 import { href } from "./route.js";
-import { authorOf } from "./selection.js";
+import { parseUndoId } from "./undo-rule.js";
+import { authorOf } from "./writers.js";
 
 const CAUSES = { LEASE_REVOKED: " (lease revoked)", LEASE_EXPIRED: " (lease expired)" };
 /** A longer key loses its middle in a row. The diff has the whole key. */
@@ -27,6 +28,7 @@ const parseSummary = (summary, compacted) => ({
   prefix: atob(summary.prefix ?? ""),
   stamp: summary.stamp ?? {},
   author: authorOf(summary.stamp),
+  label: summary.stamp?.label ?? "",
   time: Number(summary.stamp?.time_ms),
   isCompacted: BigInt(summary.revision) <= compacted,
   isHidden: Boolean(summary.author_hidden),
@@ -51,7 +53,7 @@ export const revisionsBetween = (first, last) => ({
 /** Resolves to the `group` of the requested revisions that `includes` accepts, if there are any. */
 export async function readGroup(gateway, prefix, request, includes = () => true) {
   let group = null;
-  let page = { next: request.before_revision };
+  let page = { next: request.before_revision ?? "0" };
   while (page.next) {
     page = await readSummaries(gateway, prefix, { ...request, before_revision: page.next });
     for (const summary of page.summaries.filter(includes)) {
@@ -84,11 +86,12 @@ export function describeChange({ puts, deletes, keys, firstKey, lastKey, folder,
 }
 
 /** Such as "by deploy from 10.0.0.7 at 09:14:03 UTC". */
-export function describeAuthor({ oldest: { stamp, isHidden, time }, newest, revisions }) {
+export function describeAuthor({ oldest: { stamp, isHidden, time, label }, newest, revisions }) {
   const user = isHidden ? (revisions > 1 ? "other users" : "another user") : stamp.user;
   const parts = [
     user && `by ${user}`,
     stamp.client && `from ${stamp.client}`,
+    label && (parseUndoId(label) ? `as ${label}` : `with the label ${label}`),
     time && `at ${formatMoment(time)}`,
     newest.time - time >= 1000 && `for ${formatDuration(newest.time - time)}`,
   ];
@@ -99,16 +102,16 @@ export function describeAuthor({ oldest: { stamp, isHidden, time }, newest, revi
 export const describeRevisions = ({ oldest, newest }) =>
   oldest === newest ? String(newest.revision) : `${oldest.revision}–${newest.revision}`;
 
-/** The URL of an author's changes under a prefix, from one revision up to another. */
-export function selectionHref(filters, { author, prefix, first, last }) {
-  const group = first < last && { from: first, by: fromText(author), under: prefix };
+/** The URL of a writer's changes under a prefix, from one revision up to another. */
+export function selectionHref(filters, { author = "", label, revisions, prefix, first, last }) {
+  const group = first < last && { from: first, by: fromText(author), with: label, revisions, under: prefix };
   return href("changes", { ...filters, rev: last, ...group });
 }
 
 /** A row that opens the group in the Changes view, with these filters. */
 export function groupLink(group, filters, remark) {
   const { oldest, newest, prefix } = group;
-  const selection = { author: newest.author, prefix, first: oldest.revision, last: newest.revision };
+  const selection = { author: newest.author, label: newest.label, prefix, first: oldest.revision, last: newest.revision };
   return el(
     "a",
     { href: selectionHref(filters, selection), class: group.deletes ? "deletes" : "puts" },

@@ -15,8 +15,8 @@ use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, machine};
 use crate::support::leases::Leases;
 use crate::support::rpc::{Request, op, put_request};
-use crate::support::stressed;
-use crate::support::undo_model::{self, Selection, Undoer};
+use crate::support::undo_model::{self, Coverage, Selection, Undoer};
+use crate::support::{from_env, stressed};
 
 const LEASE: i64 = 7;
 /// The prefix of each incident, and its row on the Overview.
@@ -99,8 +99,10 @@ async fn four_incidents_are_undone_from_the_overview_under_load() {
         lines.sort();
         assert_eq!(root.list(prefix).await, lines.concat());
     }
+    let replacement = &root.call("/v3/lease/leases", json!({})).await["leases"][0]["ID"];
+    assert_ne!(*replacement, LEASE.to_string());
     let lease = root
-        .call("/v3/lease/timetolive", json!({"ID": LEASE, "keys": true}))
+        .call("/v3/lease/timetolive", json!({"ID": replacement, "keys": true}))
         .await;
     assert_eq!(lease["keys"].as_array().unwrap().len(), 299);
     page.assert_no_script_errors().await;
@@ -195,6 +197,53 @@ async fn undos_stack_in_the_page_whatever_the_browsers_clock_shows() {
     assert_eq!(root.list("app/").await, before);
     page.shows("#recent .settled", "300 keys deleted").await;
     page.pictures("stacked-undos").await;
+    page.assert_no_script_errors().await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn reload_is_one_row_with_a_label_and_otherwise_one_filter() {
+    let _machine = machine().await;
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    fill(&cluster, "app/", 200, 0).await;
+    let page = Page::start(&cluster, &[]).await;
+    let root = Author::log_in(&page.url, "root").await;
+    let before = root.list("app/").await;
+    let reload = async |author: Author| {
+        author.write("app/?prefix", None).await;
+        for key in numbered("app/", 200) {
+            author.write(&key, Some("bad")).await;
+        }
+    };
+    let apply = async || {
+        assert!(page.open_plan().await);
+        page.click("#confirm-ok").await;
+        page.shows("#revision-says", "Reverted 200 keys").await;
+        assert_eq!(root.list("app/").await, before);
+    };
+    reload(root.labeled("<b>v2</b>")).await;
+    page.visit("overview").await;
+    page.log_in().await;
+    page.open_row("200 keys written and 200 deleted under app/ by root")
+        .await;
+    page.shows("#revision-author", "with the label <b>v2</b>").await;
+    apply().await;
+
+    reload(root.add_user("deploy").await).await;
+    page.visit("changes?author=deploy").await;
+    page.has("#changes a", 2).await;
+    page.click("#changes a").await;
+    page.shows("#h-revision", "200 keys written under").await;
+    page.click("#undo").await;
+    page.shows("#confirm-details", "deleted keys here just before")
+        .await;
+    page.pictures("reload-warning").await;
+    page.click("#confirm-cancel").await;
+    page.click("#undo-matches").await;
+    page.shows("#h-revision", "200 keys written and 200 deleted")
+        .await;
+    page.pictures("filter").await;
+    apply().await;
     page.assert_no_script_errors().await;
 }
 
@@ -341,20 +390,30 @@ impl Page {
 }
 
 impl Undoer for Page {
+    async fn await_archived(&self, _: i64) -> bool {
+        false
+    }
+
     async fn plan(&mut self, selection: &Selection) -> bool {
         let Selection {
-            author,
-            prefix,
-            first,
-            last,
+            prefix, first, last, ..
         } = selection;
+        let [authors, labels] = [&selection.authors, &selection.labels].map(|names| names.join(","));
         // The previous selection has the same prefix in its heading.
         self.visit("changes").await;
         self.has("#revision[hidden]", 1).await;
-        self.visit(&format!(
-            "changes?rev={last}&from={first}&by={author}&under={prefix}"
-        ))
-        .await;
+        if selection.is_whole {
+            self.visit(&format!(
+                "changes?prefix={prefix}&author={authors}&label={labels}"
+            ))
+            .await;
+            self.click("#undo-matches").await;
+        } else {
+            self.visit(&format!(
+                "changes?rev={last}&from={first}&by={authors}&with={labels}&under={prefix}"
+            ))
+            .await;
+        }
         self.shows("#h-revision", prefix).await;
         self.open_plan().await
     }
@@ -372,16 +431,19 @@ impl Undoer for Page {
             .await;
     }
 
-    async fn finish(&mut self) -> bool {
+    async fn interrupt(&mut self) {
+        let stop = "if (document.querySelector('#confirm[open] progress')) document.getElementById('confirm-cancel').click()";
+        self.browser.run(stop).await;
+    }
+
+    async fn finish(&mut self) {
         loop {
             let script = "return document.querySelector('#revision-says:is(.good, .bad)')?.textContent";
             let result = self.browser.wait("the result", script).await.to_string();
-            if !result.contains("Nothing was written") {
-                return result.contains("Reverted");
-            }
             // A plan of one transaction fails as a whole.
-            if !self.open_plan().await {
-                return false;
+            let is_incomplete = result.contains("Nothing was written") || result.contains("was stopped");
+            if !is_incomplete || !self.open_plan().await {
+                return;
             }
             self.click("#confirm-ok").await;
         }
@@ -396,6 +458,17 @@ async fn undo_in_the_page_matches_the_model() {
     let mut page = Page::start(&cluster, &[]).await;
     page.visit("changes").await;
     page.log_in().await;
-    undo_model::check(&cluster.members[0].client_url, &mut page, stressed(15)).await;
+    let first = from_env("PONTOON_SEED", 1);
+    let seeds = first..first + from_env("PONTOON_SEEDS", stressed(15));
+    let mut coverage = Coverage::default();
+    undo_model::check(
+        &cluster.members[0].client_url,
+        &mut page,
+        seeds.clone(),
+        &mut coverage,
+    )
+    .await;
+    println!("{coverage:?}");
+    assert!(coverage.undos >= seeds.end - first, "{coverage:?}");
     page.assert_no_script_errors().await;
 }
