@@ -165,6 +165,8 @@ const MAX_RESPONSE_BYTES: usize = 1 << 30;
 #[derive(Clone)]
 pub struct Client {
     kv: KvClient<Channel>,
+    /// The label of its puts.
+    pub label: Option<&'static str>,
 }
 
 impl Client {
@@ -172,6 +174,7 @@ impl Client {
     pub fn new(endpoint: &str) -> Client {
         Client {
             kv: KvClient::new(channel(endpoint)).max_decoding_message_size(MAX_RESPONSE_BYTES),
+            label: None,
         }
     }
 
@@ -179,7 +182,15 @@ impl Client {
     pub async fn call(&mut self, request: Request) -> Result<Response, Status> {
         Ok(match request {
             Request::Range(r) => Response::Range(self.kv.range(r).await?.into_inner()),
-            Request::Put(r) => Response::Put(self.kv.put(r).await?.into_inner()),
+            Request::Put(r) => {
+                let mut request = tonic::Request::new(r);
+                if let Some(label) = self.label {
+                    request
+                        .metadata_mut()
+                        .insert("pontoon-label", label.parse().unwrap());
+                }
+                Response::Put(self.kv.put(request).await?.into_inner())
+            }
             Request::Delete(r) => Response::Delete(self.kv.delete_range(r).await?.into_inner()),
             Request::Txn(r) => Response::Txn(self.kv.txn(r).await?.into_inner()),
             Request::Compact(r) => Response::Compact(self.kv.compact(r).await?.into_inner()),

@@ -109,9 +109,11 @@ impl Workload {
         let recorder = Recorder::new();
         let mut clients = Vec::new();
         for number in 0..endpoints.len() * each {
+            let mut client = Client::new(&endpoints[number % endpoints.len()]);
+            client.label = (number % 2 == 1).then_some("workload");
             let worker = Worker {
                 name: format!("c{number}"),
-                client: Client::new(&endpoints[number % endpoints.len()]),
+                client,
                 recorder: recorder.clone(),
                 rng: StdRng::seed_from_u64(seed + number as u64),
                 seen: vec![Vec::new(); KEYS],

@@ -424,6 +424,7 @@ async fn previous_release_and_this_one_exchange_their_data() {
     })
     .await;
     assert!(cluster.members[0].log().contains("has format 5"));
+    cluster.kill(0);
 
     cluster.wipe(0);
     let mut restore = std::process::Command::new(&previous);
@@ -487,14 +488,6 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
             cluster.members[member].binary = binary.into();
             set_hold(&mut cluster, member, hold);
             cluster.restart(member).await;
-            succeeds(&[
-                "put",
-                "labeled",
-                "v",
-                "--write-label=v2",
-                "--endpoints",
-                &endpoints[member],
-            ]);
             tokio::time::timeout(
                 Duration::from_secs(60),
                 await_progress(&workload.recorder, writes),
