@@ -79,8 +79,9 @@ impl LocalData for Files {
             let extracted = reader.extract(&request)?;
             ensure!(
                 extracted.timeline == head.id && head.id.cluster.0 == query.cluster_id,
-                "that point is in timeline {}, which is not the history of the cluster at the endpoints; to restore \
-                 its values for all authors, use `pontoon archive extract` and `pontoon revert --from`",
+                "that point is in timeline {}, which a gap, a rollback or a restore separates from the cluster's \
+                 current history; to restore its values for all authors, use `pontoon archive extract` and \
+                 `pontoon revert --from`",
                 extracted.timeline
             );
             let range = mvcc::KeyRange::new(&query.range.key, &query.range.range_end);

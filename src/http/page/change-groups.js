@@ -18,7 +18,8 @@ const BULK_DELETES = 128;
 /** With more groups of one author in progress, the least recently extended one ends. */
 const MAX_OPEN_GROUPS = 32;
 
-const causeOf = ({ stamp, deletes, isCompacted }) => [stamp.cause, deletes > BULK_DELETES, isCompacted].join();
+const causeOf = ({ stamp, deletes, isCompacted }) =>
+  [stamp.cause, deletes > BULK_DELETES, isCompacted].join();
 const spanOf = ({ firstKey, lastKey }) => `${firstKey}\0${lastKey}`;
 const topFolder = ({ prefix }) => prefix.match(/^\/*[^/]*\//)?.[0] ?? "";
 const nameBelow = (summary) => summary.firstKey.slice(topFolder(summary).length);

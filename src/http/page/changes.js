@@ -61,7 +61,16 @@ export class ChangesView {
     $("changes-more").addEventListener("click", () => this.load(this.list));
   }
 
-  show({ prefix = "", author = "", label = "", kind = "", since = "", until = "", ungrouped = "", ...selection }) {
+  show({
+    prefix = "",
+    author = "",
+    label = "",
+    kind = "",
+    since = "",
+    until = "",
+    ungrouped = "",
+    ...selection
+  }) {
     const { rev = "" } = selection;
     this.filters = { prefix, author, label, kind, since, until, ungrouped };
     const url = href("changes", this.filters);
@@ -78,7 +87,8 @@ export class ChangesView {
     // A filter without a writer or a start would select the creation of every key.
     $("undo-matches").hidden = !(author || label || since);
     $("undo-matches").href = href("changes", { ...this.filters, rev: ALL_MATCHES });
-    if (rev === ALL_MATCHES) this.panel.showMatches(prefix, writersIn(this.filters), kind, this.firstRequest(this.filters));
+    if (rev === ALL_MATCHES)
+      this.panel.showMatches(prefix, writersIn(this.filters), kind, this.firstRequest(this.filters));
     else this.panel.show(selection, prefix);
     if (!rev)
       this.links()
@@ -176,7 +186,11 @@ export class ChangesView {
     // The member filters by one author and one label at most.
     const only = (names) => (names.length === 1 ? names[0] : "");
     const { authors, labels } = writersIn(filters);
-    const request = { author: only(authors), label: only(labels), kind: (ungrouped && kind.toUpperCase()) || "ALL" };
+    const request = {
+      author: only(authors),
+      label: only(labels),
+      kind: (ungrouped && kind.toUpperCase()) || "ALL",
+    };
     if (since) {
       const { revision, outcome } = await this.revisionAt(Date.parse(since) - 1);
       request.min_revision = outcome === "COMPACTED" ? revision : String(BigInt(revision) + 1n);
@@ -200,6 +214,7 @@ export class ChangesView {
     return [
       isEmpty && (next ? `No matches back to revision ${next}.` : "No changes match."),
       isEmpty && this.filters.author && this.gateway.user && "Only root can search for other users' changes.",
+      isEmpty && this.filters.label && "Labels are recorded only from feature level 7.",
       this.list.omitsCanary && `Canary writes are omitted. To see them, filter by ${CANARY_PREFIX}.`,
       !next && compacted > 1 && `History before revision ${compacted} is compacted, so it is incomplete.`,
       `As of ${formatMoment(this.list.searchedAt)}.`,

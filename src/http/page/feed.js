@@ -131,7 +131,10 @@ export class GatewayClient {
 
   async fetch(path, body, signal, base = this.feed.base, label = null) {
     // The gateway needs no content type, and without one a request to another member needs no CORS preflight.
-    const headers = { ...(this.token && { authorization: this.token }), ...(label && { "pontoon-label": label }) };
+    const headers = {
+      ...(this.token && { authorization: this.token }),
+      ...(label && { "pontoon-label": label }),
+    };
     const query = this.feed.cluster ? `?cluster_id=${this.feed.cluster}` : "";
     return fetch(base + path + query, { method: "POST", headers, body: JSON.stringify(body), signal });
   }

@@ -2,8 +2,8 @@
 // The browser downloads only the keys that changed, however large the prefix is.
 
 import { compareKeys, readKeys, valueBytes } from "./key-reads.js";
-import { changedSince, recordsLabels, resolveKey, selectedKeys } from "./selection.js";
-import { describeWriter, isEveryone } from "./writers.js";
+import { changedSince, mayBeUndo, recordsLabels, resolveKey, selectedKeys } from "./selection.js";
+import { describeWriter, hasOnlyAuthors, isEveryone } from "./writers.js";
 
 /** A plan is held in memory. Larger ones are left to the command line. */
 const MAX_CHANGES = 250_000;
@@ -60,7 +60,9 @@ export async function planRevert(gateway, selection, onProgress) {
     if (bytes > MAX_BYTES) return plan;
     onProgress((compared += 1), keys.length);
     const settled = await settle(gateway, plan, item);
-    if (differs(settled) && !hasNewLease(settled)) differences.push(settled);
+    if (!differs(settled) || hasNewLease(settled)) continue;
+    const lacksLabels = !plan.recordsLabels && hasOnlyAuthors(plan.writers) && !settled.isOverwritten;
+    differences.push({ ...settled, isDoubtful: lacksLabels && (await mayBeUndo(gateway, plan, settled)) });
   }
   return { ...plan, differences };
 }
@@ -82,8 +84,9 @@ export async function countOverwritten(gateway, selection) {
 /** etcd's locks and elections name each key after its lease. */
 const isLock = (key, state) => state?.lease && key.endsWith(`/${BigInt(state.lease).toString(16)}`);
 
-function reasonToSkip({ key, older, newer, isOverwritten, later }, plan, withLeases) {
+function reasonToSkip({ key, older, newer, isOverwritten, isDoubtful, later }, plan, withLeases) {
   if (isOverwritten) return `changed since by ${describeWriter(later)}`;
+  if (isDoubtful) return "may have been restored by an earlier undo";
   if (isLock(key, newer)) return "is a lock";
   if (isLock(key, older)) return "was a lock";
   // A new lease may be another client's, unless the selected author attached it.

@@ -125,7 +125,13 @@ export class RevertWriter {
   async transact(writes) {
     const success = putsFirst(writes).map((write) => operation(write, this.leaseFor(write.older?.lease)));
     const request = { compare: writes.map(guard), success };
-    const { succeeded, header } = await this.gateway.call("/v3/kv/txn", request, undefined, undefined, this.label);
+    const { succeeded, header } = await this.gateway.call(
+      "/v3/kv/txn",
+      request,
+      undefined,
+      undefined,
+      this.label,
+    );
     if (!succeeded) return null;
     this.revisions.push(BigInt(header.revision));
     return this.revisions.at(-1);

@@ -21,12 +21,22 @@ const LEASES =
   `${UNLESS_RENEWED}. A lease that is alive keeps its TTL. Do not include keys that act as locks.`;
 const NO_LABELS =
   "The cluster does not record labels below feature level 7. An earlier undo therefore looks like any other " +
-  "write, and its keys are skipped.";
+  "write by its author.";
+const RENAMED =
+  "The plan deletes a key that has the value of one that is skipped for its lease. If that key was renamed, it " +
+  "will have neither name.";
 /** After these errors, the transaction was certainly not applied. */
 const REFUSALS = /permission denied|not logged in|space exceeded|another cluster|too large|is compacted/;
 
 const isWrite = (step) => step.action !== "skip";
 const warnBeforeLeaving = (event) => event.preventDefault();
+
+function deletesSkippedValue(steps) {
+  const skipped = new Set(
+    steps.filter(({ reason, newer }) => reason === "had a lease" && !newer).map(({ older }) => older.value),
+  );
+  return steps.some(({ action, newer }) => action === "delete" && newer.value && skipped.has(newer.value));
+}
 
 export class Revert {
   /** `warning` precedes the plan. `resumed` is the ID of an interrupted run of the same selection. */
@@ -69,8 +79,13 @@ export class Revert {
     const steps = decide(plan, this.withLeases);
     if (steps.length === 0) return { title, text: "Nothing to revert: the keys already have these values." };
     const writes = steps.filter(isWrite).length;
-    const isInexact = !plan.recordsLabels && !isEveryone(plan.writers) && steps.some((step) => step.isOverwritten);
-    const notes = [this.warning, describeDiscarded(steps.filter(isWrite)), isInexact && NO_LABELS];
+    const isInexact = !plan.recordsLabels && !isEveryone(plan.writers);
+    const notes = [
+      this.warning,
+      describeDiscarded(steps.filter(isWrite)),
+      deletesSkippedValue(steps) && RENAMED,
+      isInexact && NO_LABELS,
+    ];
     const details = [
       ...notes.filter(Boolean).map((note) => el("p", { class: "warn" }, note)),
       renderSteps("Plan", steps),

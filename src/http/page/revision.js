@@ -105,7 +105,8 @@ export class RevisionPanel {
       if (shown !== this.shown) return;
       if (group?.oldest.isCompacted || BigInt(all.min_revision ?? compacted + 1n) <= compacted)
         return say(`${COMPACTED} To undo only the later changes, set Since.`);
-      if (!group) return say("No changes match. An earlier undo matches only its label, and not its author.", "bad");
+      if (!group)
+        return say("No changes match. An earlier undo matches only its label, and not its author.", "bad");
       this.drawHeading(group, filter, [...authors].filter(Boolean));
       const chosen = kind ? { ...writers, revisions: parseRevisions(formatRevisions(revisions)) } : writers;
       const selection = { ...selectGroup(group), writers: chosen };
@@ -226,7 +227,12 @@ export class RevisionPanel {
   async warnOfReload({ differences, prefix, target }, { oldest }) {
     const deleted = differences?.filter(({ older }) => !older) ?? [];
     if (deleted.length === 0 || !oldest.author) return null;
-    const request = { kind: "DELETES", author: oldest.author, before_revision: String(target + 1n), limit: 1 };
+    const request = {
+      kind: "DELETES",
+      author: oldest.author,
+      before_revision: String(target + 1n),
+      limit: 1,
+    };
     const [earlier] = (await readSummaries(this.gateway, prefix, request)).summaries;
     const isReload =
       oldest.time - earlier?.time <= MAX_PAUSE_MS &&

@@ -105,7 +105,24 @@ export async function resolveKey(gateway, { writers, target, keepAfter }, key, n
     return { revision, role, after: undo?.after, state: stateOf(!change.deleted && change.kv) };
   };
   const { kvs = [] } = await gateway.call("/v3/kv/range", { key: btoa(key), revision: String(start) });
-  return resolve([{ revision: start, role: "other", state: stateOf(kvs[0]) }, ...changes.reverse().map(entry)]);
+  return resolve([
+    { revision: start, role: "other", state: stateOf(kvs[0]) },
+    ...changes.reverse().map(entry),
+  ]);
+}
+
+/** Whether the first change to take back is a put of a value that another writer had replaced. Without a label,
+ * that cannot be distinguished from an undo. */
+export async function mayBeUndo(gateway, { target }, { key, olderRevision, olderUntil }) {
+  if (olderRevision <= target) return false;
+  const range = { key: btoa(key) };
+  const changes = [];
+  for await (const page of readPages(gateway, range, target, olderUntil + 1n, { keys_only: false }))
+    changes.push(...page.changes);
+  const { kvs = [] } = await gateway.call("/v3/kv/range", { ...range, revision: String(target) });
+  const [selected, , ...earlier] = changes;
+  const pairs = earlier.filter(({ deleted }) => !deleted).map(({ kv }) => kv);
+  return !selected.deleted && [...pairs, ...kvs].some(({ value }) => value === selected.kv.value);
 }
 
 export async function recordsLabels(gateway, { range }) {

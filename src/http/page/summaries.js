@@ -111,7 +111,13 @@ export function selectionHref(filters, { author = "", label, revisions, prefix, 
 /** A row that opens the group in the Changes view, with these filters. */
 export function groupLink(group, filters, remark) {
   const { oldest, newest, prefix } = group;
-  const selection = { author: newest.author, label: newest.label, prefix, first: oldest.revision, last: newest.revision };
+  const selection = {
+    author: newest.author,
+    label: newest.label,
+    prefix,
+    first: oldest.revision,
+    last: newest.revision,
+  };
   return el(
     "a",
     { href: selectionHref(filters, selection), class: group.deletes ? "deletes" : "puts" },

@@ -34,5 +34,9 @@ export function resolve(entries) {
   const latest = entries.length - 1;
   const isOverwritten = bases[latest] === latest;
   const base = bases[isOverwritten ? entries.findLastIndex(({ role }) => role === "selected") : latest];
-  return { olderRevision: entries[base].revision, olderUntil: entries[base + 1].revision - 1n, isOverwritten };
+  return {
+    olderRevision: entries[base].revision,
+    olderUntil: entries[base + 1].revision - 1n,
+    isOverwritten,
+  };
 }

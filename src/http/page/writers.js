@@ -16,9 +16,15 @@ export const parseNames = (text) =>
     .map((name) => name.trim().replaceAll("\\,", ","))
     .filter(Boolean);
 
-export const writersOf = ({ author, label }) => ({ authors: author ? [author] : [], labels: label ? [label] : [] });
+export const writersOf = ({ author, label }) => ({
+  authors: author ? [author] : [],
+  labels: label ? [label] : [],
+});
 
 export const isEveryone = ({ authors, labels, revisions }) => !authors.length && !labels.length && !revisions;
+
+export const hasOnlyAuthors = ({ authors, labels, revisions }) =>
+  authors.length > 0 && !labels.length && !revisions;
 
 export const matches = ({ authors, labels, revisions }, { stamp, revision }) =>
   (!authors.length || authors.some((name) => isBy(stamp, name))) &&
@@ -26,10 +32,8 @@ export const matches = ({ authors, labels, revisions }, { stamp, revision }) =>
   (!revisions || revisions.has(BigInt(revision)));
 
 /** Like `matches`, but an author alone does not select an undo: its operator may have the same address. */
-export function selects(writers, change) {
-  const hasOnlyAuthors = writers.authors.length > 0 && !writers.labels.length && !writers.revisions;
-  return matches(writers, change) && !(hasOnlyAuthors && parseUndoId(change.stamp?.label));
-}
+export const selects = (writers, change) =>
+  matches(writers, change) && !(hasOnlyAuthors(writers) && parseUndoId(change.stamp?.label));
 
 /** Such as "deploy@10.0.0.7 with the label v2". */
 export function describeWriter({ stamp = {}, isHidden }) {
@@ -52,7 +56,10 @@ export function formatRevisions(revisions) {
 export function parseRevisions(text) {
   if (!/^\d+(-\d+)?(,\d+(-\d+)?)*$/.test(text)) throw new Error("the URL has an invalid list of revisions");
   const ranges = text.split(",").map((range) => range.split("-").map(BigInt));
-  return { text, has: (revision) => ranges.some(([first, last = first]) => first <= revision && revision <= last) };
+  return {
+    text,
+    has: (revision) => ranges.some(([first, last = first]) => first <= revision && revision <= last),
+  };
 }
 
 /** Throws if a name is ambiguous, or matches none of the selected changes, whose `stamps` are given. */

@@ -291,10 +291,10 @@ async fn batches_keep_what_others_wrote_since_the_first_plan() {
     client.put("k/new", "theirs").await.unwrap();
 
     let resumed = cli.ok(suggested(&error));
-    assert_has(&resumed.out, " 0 to create, 0 to update, 0 to delete, 5 skipped");
+    assert_has(&resumed.out, " 0 to create, 0 to update, 0 to delete, 4 skipped");
     assert_has(
         &resumed.err,
-        "skipped 5 keys, and no other key differs.\nTo undo this revert",
+        "skipped 4 keys, and no other key differs.\nTo undo this revert",
     );
     let mut expected = values(&mut client, target).await;
     expected.remove(keys[1].as_bytes());

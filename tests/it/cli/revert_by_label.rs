@@ -1,13 +1,16 @@
 //! Labels, and the undos that they make exact.
 
+use std::process::Command;
+
 use serde_json::{Value, json};
 
 use super::history::{Cli, assert_has, put_all};
-use super::revert::{PausedRevert, long_keys, read, suggested};
+use super::revert::{LEASE, PausedRevert, long_keys, read, suggested};
 use crate::archive::Archive;
 use crate::support::author::Author;
 use crate::support::cluster::Cluster;
 use crate::support::http::ask;
+use crate::support::leases::Leases;
 use crate::support::rpc::enable_auth;
 
 fn json(cli: &Cli, line: &str) -> Value {
@@ -185,6 +188,16 @@ async fn interrupted_undo_of_a_rename_keeps_every_record_and_can_be_taken_back()
     assert_eq!(stopped.matches("To take it back instead").count(), 2, "{stopped}");
     cli.ok(&format!("{} --yes", suggested(&stopped)));
     assert_eq!(Vec::from_iter(read(&mut client, 0).await.into_keys()), renamed);
+
+    // The keys that were taken back have not been changed by another client, so they must not be skipped.
+    let resume = stopped
+        .lines()
+        .find(|line| line.starts_with("To resume"))
+        .unwrap();
+    assert_has(
+        &cli.fails(suggested(resume)),
+        "The revert stopped after 60 of 121 keys",
+    );
 }
 
 #[test]
@@ -300,4 +313,87 @@ async fn name_of_both_a_user_and_a_client_is_refused() {
     );
     cli.ok(&undo("127.0.0.1@"));
     assert_eq!(root.list("k/").await, "k/root\tv\n");
+}
+
+#[test]
+#[ignore = "gate"]
+async fn held_cluster_does_not_reverse_an_earlier_undo_by_the_selected_author() {
+    let cluster = Cluster::start_with(1, &["--max-feature-level=6", "--bcrypt-cost=4"]).await;
+    let cli = Cli::of(&cluster);
+    enable_auth(&cli.endpoint, "word").await;
+    let root = Author::log_in(&cli.endpoint, "root").await;
+    for (key, value) in [("k/a", "good"), ("k/b", "good"), ("k/a", "bad")] {
+        root.write(key, Some(value)).await;
+    }
+    root.add_user("script").await.write("k/b", None).await;
+    let undo = |author| format!("revert k/ --prefix --rev 3 --author {author} --yes --user root:word");
+    cli.ok(&undo("script"));
+    assert_has(
+        &cli.ok(&undo("root")).out,
+        "k/b  may have been restored by an earlier undo",
+    );
+    assert_eq!(root.list("k/").await, "k/a\tgood\nk/b\tgood\n");
+}
+
+#[test]
+#[ignore = "gate"]
+async fn plan_that_would_lose_a_record_must_be_reviewed() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    Leases::new(&cli.endpoint).grant(LEASE, 600).await.unwrap();
+    cli.ok("put reload/1 good");
+    cli.ok(&format!("put rename/old record --lease {LEASE}"));
+    for line in [
+        "del reload/1",
+        "put reload/1 bad",
+        "put rename/new record",
+        "del rename/old",
+    ] {
+        cli.ok(&format!("{line} --write-label v2"));
+    }
+    for (prefix, warning) in [
+        ("reload/", "deleted keys here at revision 4"),
+        ("rename/", "neither name"),
+    ] {
+        let refused = cli.fails(&format!("revert {prefix} --prefix --rev 4 --label v2 --yes"));
+        assert_has(&refused, warning);
+        assert_has(&cli.ok(suggested(&refused)).out, "Reverted 1 key");
+    }
+}
+
+#[test]
+#[ignore = "gate"]
+async fn archive_of_a_discarded_history_is_refused() {
+    let mut cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    cli.ok("put k good");
+    cluster.terminate(0).await;
+    let (data, copy) = (cluster.members[0].data_dir(), cluster.dir().join("copy"));
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&data, &copy])
+            .status()
+            .unwrap()
+            .success()
+    );
+    cluster.restart(0).await;
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&[]);
+    cli.ok("put k bad --write-label v2");
+    archive.await_revision(3).await;
+    drop(archiver);
+    cluster.terminate(0).await;
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&copy, &data).unwrap();
+    cluster.restart(0).await;
+    cli.ok("put k theirs");
+
+    let undo = format!("revert k --rev 2 --label v2 --archive {} --yes", archive.location);
+    assert_has(&cli.fails(&undo), "no change with the label v2");
+    cli.ok("compact 3");
+    assert_has(
+        &cli.fails(&undo),
+        "the archive differs from the cluster at revision 3",
+    );
 }

@@ -171,7 +171,7 @@ impl<'a> Search<'a> {
 }
 
 /// The name in a list of exactly one, or else an empty text.
-fn only(names: &[impl ToString]) -> String {
+pub fn only(names: &[impl ToString]) -> String {
     match names {
         [name] => name.to_string(),
         _ => String::new(),

@@ -9,6 +9,7 @@ use super::Args;
 use super::plan::Revisions;
 use super::policy::Leases;
 use super::revision_list::RevisionList;
+use super::selection::Selection;
 use super::undo_id::UndoId;
 use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::shown::needs_escape;
@@ -29,6 +30,7 @@ impl CommandLines {
             .map(|word| format!(" {}", shell_quote(word.as_bytes())))
             .collect();
         end += &format!(" --cluster-id={cluster_id:x}");
+        end += &archive_options(args);
         let key = shell_quote(&args.keys.key);
         if args.keys.key.starts_with(b"-") {
             end += &format!(" -- {key}");
@@ -53,7 +55,7 @@ impl CommandLines {
             same_plan: format!(
                 "{target} --keep-after {}{}",
                 revisions.keep_after,
-                plan_options(args)
+                selection_options(args)
             ),
         }
     }
@@ -91,40 +93,44 @@ impl CommandLines {
     }
 }
 
-/// The options of the selection and of the archive.
-fn plan_options(args: &Args) -> String {
-    let mut words = String::new();
-    let mut add = |name: &str, value: &[u8]| words += &format!(" --{name}={}", shell_quote(value));
-    let writers = &args.selection.writers;
-    writers
+fn option(name: &str, value: &[u8]) -> String {
+    format!(" --{name}={}", shell_quote(value))
+}
+
+fn selection_options(args: &Args) -> String {
+    let Selection { writers, revisions } = &args.selection;
+    let authors = writers
         .authors
         .iter()
-        .for_each(|name| add("author", name.as_bytes()));
-    writers
+        .map(|name| option("author", name.as_bytes()));
+    let labels = writers
         .labels
         .iter()
-        .for_each(|label| add("label", label.as_str().as_bytes()));
-    if let Some(list) = &args.selection.revisions {
-        add("revisions", list.to_string().as_bytes());
-    }
-    if let Some(location) = &args.archive {
-        add("archive", location.as_bytes());
-    }
+        .map(|label| option("label", label.as_str().as_bytes()));
+    let revisions = revisions.iter().map(|list| format!(" --revisions={list}"));
+    authors.chain(labels).chain(revisions).collect()
+}
+
+fn archive_options(args: &Args) -> String {
     let options = &args.archive_options;
-    if let Some(file) = &options.key_file {
-        add("key-file", file.as_os_str().as_bytes());
-    }
-    if let Some(cluster) = options.cluster {
+    let cluster = options.cluster.map(|cluster| {
         let timeline = cluster.timeline.map(|number| format!(".{number}"));
-        add(
-            "cluster",
-            format!("{:x}{}", cluster.id, timeline.unwrap_or_default()).as_bytes(),
-        );
-    }
-    if options.instance_credentials {
-        words += " --instance-credentials";
-    }
-    words
+        format!(" --cluster={:x}{}", cluster.id, timeline.unwrap_or_default())
+    });
+    let words = [
+        args.archive
+            .as_ref()
+            .map(|location| option("archive", location.as_bytes())),
+        options
+            .key_file
+            .as_ref()
+            .map(|file| option("key-file", file.as_os_str().as_bytes())),
+        cluster,
+        options
+            .instance_credentials
+            .then(|| " --instance-credentials".to_string()),
+    ];
+    words.into_iter().flatten().collect()
 }
 
 fn shell_quote(word: &[u8]) -> String {

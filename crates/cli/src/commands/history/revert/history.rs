@@ -15,6 +15,9 @@ use crate::commands::history::{is_unimplemented, key_span, service_error};
 use crate::commands::{ArchivedInterval, BackupPairs, KeyRange};
 use crate::terminal::error::CommandError;
 
+const WITHOUT_HISTORY: &str =
+    "to restore the values for all authors, use `pontoon archive extract` and `pontoon revert --from`";
+
 /// What the server at the endpoints records about a write.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Records {
@@ -26,12 +29,13 @@ pub enum Records {
 }
 
 impl Records {
-    pub async fn of(client: &Client, range: &KeyRange) -> Result<Records, ClientError> {
+    /// Also returns the compacted revision, if the server reports it.
+    pub async fn of(client: &Client, range: &KeyRange) -> Result<(Records, i64), ClientError> {
         let request = list_request(&key_span(&range.key, &range.key), 1..1);
         match client.history(request).await {
-            Ok(page) if page.records_labels => Ok(Records::Labels),
-            Ok(_) => Ok(Records::Authors),
-            Err(error) if is_unimplemented(&error) => Ok(Records::Nothing),
+            Ok(page) if page.records_labels => Ok((Records::Labels, page.compact_revision)),
+            Ok(page) => Ok((Records::Authors, page.compact_revision)),
+            Err(error) if is_unimplemented(&error) => Ok((Records::Nothing, 0)),
             Err(error) => Err(error),
         }
     }
@@ -105,7 +109,8 @@ pub struct Archived {
 }
 
 impl Archived {
-    /// Adds the cluster's changes up to the revision `now`.
+    /// Adds the cluster's changes up to the revision `now`. The archive is used only where the cluster is compacted,
+    /// and the versions that the cluster has retained there must agree with it.
     pub async fn new(
         interval: ArchivedInterval,
         client: &Client,
@@ -117,13 +122,13 @@ impl Archived {
             changes: older,
             last_revision,
         } = interval;
-        let mut changes = BTreeMap::<Bytes, Vec<Change>>::new();
-        let mut add = |change: Change| changes.entry(key_of(&change).clone()).or_default().push(change);
         let request = ListHistoryRequest {
             keys_only: false,
-            ..list_request(range, last_revision + 1..now + 1)
+            ..list_request(range, start.revision + 1..now + 1)
         };
-        let compacted = for_each(client, request, &mut add).await.map_err(service_error)?;
+        let mut newer = Vec::new();
+        let compacted = for_each(client, request, |change| newer.push(change)).await;
+        let compacted = compacted.map_err(service_error)?;
         if compacted > last_revision {
             return Err(CommandError::other(format!(
                 "the changes after revision {last_revision} are missing from the archive, and the cluster is \
@@ -131,10 +136,24 @@ impl Archived {
                  is only behind, wait for it"
             )));
         }
-        older
+        let retained = newer.split_off(newer.partition_point(|change| revision_of(change) > compacted));
+        let older = older
             .into_iter()
-            .filter(|change| revision_of(change) <= now)
-            .for_each(add);
+            .filter(|change| revision_of(change) <= compacted);
+        let mut changes = BTreeMap::<Bytes, Vec<Change>>::new();
+        for change in newer.into_iter().chain(older) {
+            changes.entry(key_of(&change).clone()).or_default().push(change);
+        }
+        for change in retained {
+            let mut copies = changes.get(key_of(&change)).into_iter().flatten();
+            if !copies.any(|copy| is_copy(copy, &change)) {
+                return Err(CommandError::other(format!(
+                    "the archive differs from the cluster at revision {}, so this undo would not be exact: the \
+                     cluster was rolled back, or an archiver of 0.4.0 has dropped the labels; {WITHOUT_HISTORY}",
+                    revision_of(&change)
+                )));
+            }
+        }
         Ok(Archived {
             revision: start.revision,
             pairs: start.pairs.collect::<Result<_, _>>()?,
@@ -151,6 +170,12 @@ impl Archived {
             pairs: Box::new((0..pairs.len()).map(move |at| Ok(pairs[at].clone()))),
         }
     }
+}
+
+/// Ignores the author, which the cluster may have hidden.
+fn is_copy(one: &Change, other: &Change) -> bool {
+    let stamp = |change: &Change| change.stamp.clone().map(|stamp| (stamp.time_ms, stamp.label));
+    one.kv == other.kv && stamp(one) == stamp(other)
 }
 
 /// Visits the retained changes of a range, newest first. Returns the compacted revision, or 0.

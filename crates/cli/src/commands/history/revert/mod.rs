@@ -9,6 +9,7 @@
 //! twice with the same result: once to print it, and once to apply it. Only leases can end in between.
 
 mod apply;
+mod cautions;
 mod command_line;
 mod history;
 mod plan;
@@ -34,10 +35,10 @@ use self::plan::{Current, Plan, Scope, ShortLease, Target};
 use self::policy::Leases;
 use self::report::Totals;
 use self::run::{Run, Work};
-use self::selection::{Matches, Selection};
+use self::selection::Selection;
 use self::undo_id::UndoId;
 use self::writer::Write;
-use super::{ADD_PREFIX, HIDDEN_AUTHORS, Keys, Record, count_keys, resolve};
+use super::{Keys, Record, count_keys, resolve};
 use crate::commands::{ArchiveOptions, IntervalQuery, LocalData, Point};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit};
@@ -133,7 +134,13 @@ impl Args {
             cluster_id: self.cluster_id,
         };
         let revision = || self.rev.expect("clap requires --at, --rev or --from");
-        let target = if let Some(location) = &self.archive {
+        let (records, compacted) = Records::of(client, &range).await?;
+        if self.archive.is_none() {
+            self.archive_options.reject()?;
+        }
+        // The archive may not have the newest revisions yet.
+        let is_retained = self.rev.is_some_and(|revision| revision >= compacted);
+        let target = if let Some(location) = self.archive.as_ref().filter(|_| !is_retained) {
             let query = IntervalQuery {
                 location,
                 options: &self.archive_options,
@@ -152,7 +159,6 @@ impl Args {
             current.revision = current.pairs(client, &range).await?.revision();
             Target::Archive(Archived::new(interval, client, &range, current.revision).await?)
         } else {
-            self.archive_options.reject()?;
             match (self.at, &self.from) {
                 (Some(time), _) => Target::Revision(resolve::revision_to_restore(context, time).await?),
                 (_, Some(file)) => Target::Backup(file.clone()),
@@ -160,7 +166,8 @@ impl Args {
             }
         };
         let scope = Scope {
-            records: Records::of(client, &range).await?,
+            records,
+            is_resumed: self.resume.is_some(),
             range,
             target,
             keep_after: self.keep_after,
@@ -187,7 +194,7 @@ pub async fn run(
     }
     let revisions = plan.revisions();
     if let Some(matches) = plan.matches() {
-        check_matches(context, &args, &scope, matches, revisions.target).await?;
+        cautions::check_matches(context, &scope, matches, revisions.target).await?;
     }
     let mut commands = CommandLines::new(global, &args, plan.cluster_id(), revisions);
 
@@ -206,11 +213,10 @@ pub async fn run(
     };
     print_lease_advice(&totals, plan.short_lease.as_ref());
     let has_selection = !scope.selection.is_everything();
-    if has_selection && totals.skips_changed_keys && scope.records != Records::Labels {
-        output::error_line(format!(
-            "{NO_LABELS} An earlier undo therefore looks like any other write, and its keys are skipped."
-        ));
+    if has_selection {
+        cautions::print_selection_notes(&scope, &totals);
     }
+    let is_risky = cautions::warn_of_lost_keys(context, &scope, &totals, &plan).await?;
     // Scripts rely on the exit code 0 of a revert that has neither option.
     let must_restore = args.yes && (has_selection || args.regrant_leases.is_some());
     let nothing_restored = ExitCode::from(if must_restore { Exit::Error } else { Exit::Success });
@@ -236,12 +242,14 @@ pub async fn run(
     // A label must not claim a later start than the undo has.
     let resumed = args.resume.filter(|id| id.after <= undoes_after);
     let id = resumed.unwrap_or_else(|| UndoId::new(undoes_after, revisions.now));
-    if scope.records == Records::Labels && (args.yes || resumed.is_some()) {
+    // With `--keep-after`, the user has seen the warnings, or has chosen the interval.
+    let applies = args.yes && !(is_risky && has_selection && args.keep_after.is_none());
+    if scope.records == Records::Labels && (applies || resumed.is_some()) {
         commands.resume_as(id);
     }
-    if !args.yes {
+    if !applies {
         print_next_step(context, &commands, whole_plan.as_ref(), args.in_batches).await?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(nothing_restored);
     }
     let work = if args.in_batches {
         let current = Current {
@@ -270,42 +278,6 @@ pub async fn run(
     } else {
         nothing_restored
     })
-}
-
-/// Fails if a name is ambiguous or selects nothing.
-async fn check_matches(
-    context: &Context,
-    args: &Args,
-    scope: &Scope,
-    matches: &Matches,
-    target: i64,
-) -> Result<(), CommandError> {
-    let writers = &scope.selection.writers;
-    for name in &writers.authors {
-        matches.reject_ambiguous(&context.client, name).await?;
-    }
-    if let Some(label) = matches.undos.first() {
-        output::error_line(format!(
-            "--author does not select undos, such as {label}. To undo one of those, use --label."
-        ));
-    }
-    let Some(unmatched) = matches.unmatched(&scope.selection) else {
-        return Ok(());
-    };
-    let mut message =
-        format!("no change {unmatched} was found after revision {target}, so nothing was written");
-    let hints = [
-        (!args.keys.prefix, ADD_PREFIX),
-        (!writers.authors.is_empty(), HIDDEN_AUTHORS),
-        (
-            !writers.labels.is_empty() && scope.records != Records::Labels,
-            NO_LABELS,
-        ),
-    ];
-    for (_, hint) in hints.iter().filter(|(applies, _)| *applies) {
-        message += &format!("\n{hint}");
-    }
-    Err(CommandError::other(message))
 }
 
 fn print_lease_advice(totals: &Totals, short_lease: Option<&ShortLease>) {

@@ -36,6 +36,7 @@ pub struct Scope {
     pub selection: Selection,
     pub leases: Leases,
     pub records: Records,
+    pub is_resumed: bool,
 }
 
 /// The state to restore.
@@ -88,8 +89,7 @@ impl Current {
 /// A key that differs from the state to restore.
 struct Candidate {
     difference: Difference,
-    has_changed: bool,
-    is_overwritten: bool,
+    conflict: Option<Reason>,
     current_until: i64,
 }
 
@@ -102,7 +102,7 @@ pub struct Plan<'a> {
     differences: Differences<'a>,
     /// Without `traces`, the state at `--keep-after`, if there have been writes since.
     reviewed: Option<Pairs<'a>>,
-    /// With a selection or an archive, the keys that remain to be planned.
+    /// If the plan follows the history, the keys that remain to be planned.
     traces: Option<Traces>,
     group: VecDeque<Step>,
     /// Whether the most recently seen leases have ended.
@@ -153,7 +153,12 @@ impl<'a> Plan<'a> {
             ended_leases: HashMap::new(),
             short_lease: None,
         };
-        let uses_history = !scope.selection.is_everything() || matches!(scope.target, Target::Archive(_));
+        let uses_history = match scope.target {
+            // Only the history shows that an interrupted run was taken back, so that its keys must be restored again.
+            Target::Revision(_) => !scope.selection.is_everything() || scope.is_resumed,
+            Target::Archive(_) => true,
+            Target::Backup(_) => false,
+        };
         // A revision in the future fails here in either case.
         if revisions.keep_after > revisions.now || (revisions.keep_after < revisions.now && !uses_history) {
             let reviewed = Pairs::at(client, range, revisions.keep_after).await;
@@ -223,8 +228,7 @@ impl<'a> Plan<'a> {
             bytes += pairs.map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
             let lease = difference.then.as_ref().map_or(0, |pair| pair.lease);
             let facts = Facts {
-                has_changed: candidate.has_changed,
-                is_overwritten: candidate.is_overwritten,
+                conflict: candidate.conflict,
                 is_selected: !self.scope.selection.is_everything(),
                 has_lease_ended: self.has_lease_ended(lease).await?,
             };
@@ -250,9 +254,8 @@ impl<'a> Plan<'a> {
             let now = self.differences.now.take(&key).await?;
             if let Some(difference) = self.difference(key, then, now).await? {
                 return Ok(Some(Candidate {
-                    has_changed: self.has_changed(&difference).await?,
+                    conflict: self.has_changed(&difference).await?.then_some(Reason::Changed),
                     difference,
-                    is_overwritten: false,
                     current_until: self.revisions.target,
                 }));
             }
@@ -300,10 +303,22 @@ impl<'a> Plan<'a> {
                     .await?;
             }
             if let Some(difference) = difference {
+                let lacks_labels =
+                    self.scope.records != Records::Labels && self.scope.selection.has_only_authors();
+                let conflict = if outcome.is_overwritten {
+                    Some(if trace.latest > keep_after {
+                        Reason::Changed
+                    } else {
+                        Reason::Overwritten
+                    })
+                } else if lacks_labels && tracer.may_be_undo(&key, outcome, at_target.as_ref()).await? {
+                    Some(Reason::MayBeUndo)
+                } else {
+                    None
+                };
                 return Ok(Some(Candidate {
                     difference,
-                    has_changed: outcome.is_overwritten && trace.latest > keep_after,
-                    is_overwritten: outcome.is_overwritten,
+                    conflict,
                     current_until: outcome.base_until,
                 }));
             }

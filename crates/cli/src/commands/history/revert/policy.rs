@@ -25,6 +25,8 @@ pub enum Reason {
     Changed,
     /// The key has a later change that is not selected.
     Overwritten,
+    /// The selected change looks like an undo, and the cluster has recorded no label for it.
+    MayBeUndo,
     /// The key has a new lease, which may be another client's.
     NewLease,
     HasLease,
@@ -49,8 +51,8 @@ pub enum Leases {
 /// The facts about a key that its two states do not show.
 #[derive(Clone, Copy)]
 pub struct Facts {
-    pub has_changed: bool,
-    pub is_overwritten: bool,
+    /// The reason to skip the key that its history gives.
+    pub conflict: Option<Reason>,
     /// Whether the key was selected by its writer.
     pub is_selected: bool,
     pub has_lease_ended: bool,
@@ -60,10 +62,8 @@ pub fn decide(difference: &Difference, facts: Facts, leases: Leases) -> Action {
     let lease_then = difference.then.as_ref().map_or(0, |pair| pair.lease);
     let lease_now = difference.now.as_ref().map_or(0, |pair| pair.lease);
     let regrants = matches!(leases, Leases::Regrant(_));
-    if facts.has_changed {
-        Action::Skip(Reason::Changed)
-    } else if facts.is_overwritten {
-        Action::Skip(Reason::Overwritten)
+    if let Some(reason) = facts.conflict {
+        Action::Skip(reason)
     } else if lease_now != 0 && lease_now != lease_then && !facts.is_selected {
         Action::Skip(Reason::NewLease)
     } else if lease_now != lease_then && is_lock(&difference.key, lease_now) {

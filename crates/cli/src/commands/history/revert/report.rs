@@ -1,9 +1,11 @@
 //! Prints a revert's plan and its result on stdout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use serde_json::json;
 
@@ -38,18 +40,42 @@ pub struct Totals {
     pub skips_changed_keys: bool,
     /// The number of keys in which the plan discards each writer's changes.
     discarded: BTreeMap<String, usize>,
+    /// The first and the last key to delete.
+    pub deleted_span: Option<(Bytes, Bytes)>,
+    /// Hashes of the values that the plan deletes, and of those that it does not restore because of their lease.
+    deleted_values: HashSet<u64>,
+    skipped_values: HashSet<u64>,
+    hasher: RandomState,
 }
 
 impl Totals {
     /// Counts a step, and returns the number of steps of its kind.
     fn add(&mut self, step: &Step) -> usize {
         let action = step.action;
+        let Difference { key, then, now } = &step.difference;
+        let hash = |pair: &KeyValue| (!pair.value.is_empty()).then(|| self.hasher.hash_one(&pair.value));
+        match (action, then, now) {
+            (Action::Delete, _, Some(now)) => {
+                self.deleted_values.extend(hash(now));
+                let key = Bytes::copy_from_slice(key);
+                self.deleted_span
+                    .get_or_insert_with(|| (key.clone(), key.clone()))
+                    .1 = key.clone();
+            }
+            (Action::Skip(Reason::HadLease | Reason::LeaseEnded), Some(then), None) => {
+                self.skipped_values.extend(hash(then));
+            }
+            _ => {}
+        }
         for writer in step.writers.iter().filter(|_| !matches!(action, Action::Skip(_))) {
             let is_listed = self.discarded.len() < MAX_LISTED_STEPS || self.discarded.contains_key(writer);
             let name = if is_listed { writer } else { "further writers" };
             *self.discarded.entry(name.to_string()).or_default() += 1;
         }
-        self.skips_changed_keys |= matches!(action, Action::Skip(Reason::Changed | Reason::Overwritten));
+        self.skips_changed_keys |= matches!(
+            action,
+            Action::Skip(Reason::Changed | Reason::Overwritten | Reason::MayBeUndo)
+        );
         self.skips_live_leases |= matches!(action, Action::Skip(Reason::HadLease | Reason::HasLease));
         self.skips_ended_leases |= action == Action::Skip(Reason::LeaseEnded);
         let count = match action {
@@ -60,6 +86,10 @@ impl Totals {
         };
         *count += 1;
         *count
+    }
+
+    pub fn deletes_a_skipped_value(&self) -> bool {
+        !self.deleted_values.is_disjoint(&self.skipped_values)
     }
 
     pub fn writes(&self) -> usize {
@@ -97,6 +127,7 @@ pub fn add_step(
         Action::Delete => ("delete", preview(now)),
         Action::Skip(Reason::Overwritten) => ("skip", "changed by another author".to_string()),
         Action::Skip(Reason::HasLease | Reason::NewLease) => ("skip", "has a lease".to_string()),
+        Action::Skip(Reason::MayBeUndo) => ("skip", "may have been restored by an earlier undo".to_string()),
         Action::Skip(Reason::HadLease) => ("skip", "had a lease".to_string()),
         Action::Skip(Reason::LeaseEnded) => ("skip", "its lease has ended".to_string()),
         Action::Skip(Reason::HeldLock) => ("skip", "is a lock".to_string()),

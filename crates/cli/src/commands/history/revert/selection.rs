@@ -35,6 +35,11 @@ impl Selection {
         self.writers.is_everyone() && self.revisions.is_none()
     }
 
+    pub fn has_only_authors(&self) -> bool {
+        let Writers { authors, labels } = &self.writers;
+        !authors.is_empty() && labels.is_empty() && self.revisions.is_none()
+    }
+
     /// Whether a change matches every option. It may still be an undo that only an author matches.
     fn matches(&self, change: &Change, interval: Revisions) -> bool {
         let revision = revision_of(change);
@@ -46,10 +51,10 @@ impl Selection {
     pub fn role_of(&self, change: &Change, interval: Revisions) -> Role {
         let stamp = change.stamp.as_ref();
         let undo = stamp.and_then(|stamp| UndoId::parse(&stamp.label));
-        let Writers { authors, labels } = &self.writers;
-        let has_only_authors = !authors.is_empty() && labels.is_empty() && self.revisions.is_none();
         match undo {
-            _ if self.matches(change, interval) && !(undo.is_some() && has_only_authors) => Role::Selected,
+            _ if self.matches(change, interval) && !(undo.is_some() && self.has_only_authors()) => {
+                Role::Selected
+            }
             _ if stamp.is_some_and(|stamp| stamp.cause() == Cause::LeaseExpired) => Role::Expiry,
             Some(UndoId { after, .. }) => Role::Undo { after },
             None => Role::Other,
@@ -80,13 +85,20 @@ pub struct Matches {
     writers: BTreeSet<[String; 3]>,
     /// The labels of the undos that an author matched, but did not select.
     pub undos: BTreeSet<String>,
+    pub has_hidden_authors: bool,
+    /// The earliest time of a selected change.
+    pub first_time_ms: i64,
 }
 
 impl Matches {
     pub fn add(&mut self, selection: &Selection, change: &Change, interval: Revisions, role: Role) {
         let unknown = Default::default();
         let stamp = change.stamp.as_ref().unwrap_or(&unknown);
+        self.has_hidden_authors |= change.author_hidden;
         if role == Role::Selected {
+            if self.writers.is_empty() || stamp.time_ms < self.first_time_ms {
+                self.first_time_ms = stamp.time_ms;
+            }
             // Any number of labels can occur, unless the selection names them.
             let label = if selection.writers.labels.is_empty() {
                 ""

@@ -1,0 +1,113 @@
+//! Finds the signs that a selection is not what the user means, or that its plan would lose keys.
+
+use pontoon_proto::pb::pontoon::client::SummarizeRequest;
+use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
+
+use super::NO_LABELS;
+use super::history::Records;
+use super::plan::{Plan, Scope};
+use super::report::Totals;
+use super::selection::Matches;
+use crate::commands::history::search::only;
+use crate::commands::history::{ADD_PREFIX, HIDDEN_AUTHORS, key_span};
+use crate::terminal::context::Context;
+use crate::terminal::error::CommandError;
+use crate::terminal::output;
+
+/// Changes that are closer than this are probably steps of one script.
+const MAX_PAUSE_MS: i64 = 10_000;
+
+/// Fails if a name is ambiguous or selects nothing.
+pub async fn check_matches(
+    context: &Context,
+    scope: &Scope,
+    matches: &Matches,
+    target: i64,
+) -> Result<(), CommandError> {
+    let writers = &scope.selection.writers;
+    for name in &writers.authors {
+        matches.reject_ambiguous(&context.client, name).await?;
+    }
+    if let Some(label) = matches.undos.first() {
+        output::error_line(format!(
+            "--author does not select undos, such as {label}. To undo one of those, use --label."
+        ));
+    }
+    if matches.has_hidden_authors && !writers.authors.is_empty() {
+        output::error_line(format!("warning: {HIDDEN_AUTHORS}"));
+    }
+    let Some(unmatched) = matches.unmatched(&scope.selection) else {
+        return Ok(());
+    };
+    let mut message =
+        format!("no change {unmatched} was found after revision {target}, so nothing was written");
+    if scope.range.range_end.is_empty() {
+        message += &format!("\n{ADD_PREFIX}");
+    }
+    if !writers.labels.is_empty() && scope.records != Records::Labels {
+        message += &format!("\n{NO_LABELS}");
+    }
+    Err(CommandError::other(message))
+}
+
+pub fn print_selection_notes(scope: &Scope, totals: &Totals) {
+    if scope.records != Records::Labels && (totals.skips_changed_keys || scope.selection.has_only_authors()) {
+        output::error_line(format!(
+            "{NO_LABELS} An earlier undo therefore looks like any other write by its author. To restore a key that \
+             is skipped for this reason, use --revisions, or omit the selection."
+        ));
+    } else if totals.skips_changed_keys {
+        output::error_line(
+            "To restore a skipped key, also select all of its later changes, including those that were undone.",
+        );
+    }
+}
+
+/// Warns if the plan deletes keys without restoring those that they replaced, and returns whether it did.
+pub async fn warn_of_lost_keys(
+    context: &Context,
+    scope: &Scope,
+    totals: &Totals,
+    plan: &Plan<'_>,
+) -> Result<bool, CommandError> {
+    let Some((first, last)) = &totals.deleted_span else {
+        return Ok(false);
+    };
+    let mut is_risky = totals.deletes_a_skipped_value();
+    if is_risky {
+        output::error_line(
+            "warning: the plan deletes a key that has the value of one that is skipped for its lease. If that key \
+             was renamed, it will have neither name.",
+        );
+    }
+    let writers = &scope.selection.writers;
+    let Some(matches) = plan.matches().filter(|_| !writers.is_everyone()) else {
+        return Ok(is_risky);
+    };
+    let range = key_span(first, last);
+    let request = SummarizeRequest {
+        key: range.key,
+        range_end: range.range_end,
+        before_revision: plan.revisions().target + 1,
+        author: only(&writers.authors),
+        label: only(&writers.labels),
+        kind: Kind::Deletes.into(),
+        limit: 1,
+        ..SummarizeRequest::default()
+    };
+    if let Some(earlier) = context.client.summarize_history(request).await?.summaries.first()
+        && let Some(stamp) = earlier
+            .stamp
+            .as_ref()
+            .filter(|stamp| writers.include(Some(stamp)))
+        && (!writers.labels.is_empty() || matches.first_time_ms - stamp.time_ms <= MAX_PAUSE_MS)
+    {
+        output::error_line(format!(
+            "warning: the same writer deleted keys here at revision {}, before the interval. This plan does not \
+             bring those back; to undo that too, use an earlier --rev.",
+            earlier.revision
+        ));
+        is_risky = true;
+    }
+    Ok(is_risky)
+}
