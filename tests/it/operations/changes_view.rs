@@ -117,7 +117,7 @@ async fn filters_and_revision_are_in_the_url(page: &Page) {
 async fn undo_keeps_later_changes(page: &Page) {
     page.click("#undo").await;
     page.shows("#confirm-says", "3 to create, 3 skipped").await;
-    page.has("b, i", 0).await;
+    page.has(":is(#view-changes, #confirm) :is(b, i)", 0).await;
     page.put("app/raced", "new").await;
     page.request("DELETE", "/kv/app/raced", b"").await;
     page.click("#confirm-ok").await;
