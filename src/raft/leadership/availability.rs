@@ -61,7 +61,8 @@ impl Machine {
             self.connected_at = now;
         }
         let leader = match self.local.leader {
-            _ if now - self.led_at >= 2 * patience => Leader::Lost,
+            // etcd also waits three election timeouts before it ends the streams that require a leader.
+            _ if now - self.led_at >= 3 * patience => Leader::Lost,
             _ if !self.has_contact(now) => Leader::Absent,
             Some(leader) if self.support(now).until > now => Leader::Established(leader),
             _ => Leader::Changing,

@@ -127,8 +127,8 @@ async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
     assert!(responses.message().await.unwrap().unwrap().created);
 
     cluster.pause(paused);
-    // The duration of the fault. Streams are closed after three seconds without a leader.
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    // The duration of the fault. Streams are closed after four seconds without contact with a leader.
+    tokio::time::sleep(Duration::from_secs(5)).await;
     cluster
         .client((paused + 1) % 3)
         .put("key", "value")
