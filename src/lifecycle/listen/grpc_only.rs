@@ -9,12 +9,20 @@
 //! * A gRPC content type, which a page can set for another origin only after a preflight.
 //! * No `Origin` header. Browsers add one to every POST, even to the page's own origin, so this also stops
 //!   DNS rebinding.
+//!
+//! The requests of an etcd member are refused too. Those are logged, because etcd's own error does not show the cause.
 
+use std::sync::LazyLock;
 use std::task::{Context, Poll};
 
 use futures::future::{Either, Ready, ready};
 use http::{Request, Response, StatusCode, Version, header};
+use pontoon_transport::tls::CommonName;
 use tower::Service;
+
+use super::warnings::Warnings;
+
+static WARNINGS: LazyLock<Warnings> = LazyLock::new(Warnings::default);
 
 /// Passes gRPC requests on to the inner service, and responds to all others with an HTTP error.
 #[derive(Clone)]
@@ -37,11 +45,25 @@ where
         let Some(status) = refusal(&request) else {
             return Either::Left(self.0.call(request));
         };
+        warn_if_from_etcd(&request);
         let mut response = Response::new(A::from(
             "this is the peer port, which accepts only gRPC from other members: use the client port\n",
         ));
         *response.status_mut() = status;
         Either::Right(ready(Ok(response)))
+    }
+}
+
+/// etcd requests `/members` before it joins, and sends its Raft messages to paths under `/raft`.
+fn warn_if_from_etcd<B>(request: &Request<B>) {
+    let path = request.uri().path();
+    if (path == "/members" || path.starts_with("/raft")) && WARNINGS.due("etcd").is_some() {
+        tracing::warn!(
+            certificate = request.extensions().get::<CommonName>().map(|name| &name.0),
+            "refused an etcd member that tried to join, because etcd and Pontoon cannot be mixed; start that member \
+             with Pontoon, or remove it with `pontoon member remove`; with kubeadm, set etcd.local.imageRepository \
+             and imageTag in its configuration"
+        );
     }
 }
 

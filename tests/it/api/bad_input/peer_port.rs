@@ -6,9 +6,9 @@ use pontoon::pb::pontoon::peer::JoinRequest;
 use prost::Message;
 use tower::ServiceExt;
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::ask;
-use crate::support::process::free_listener;
+use crate::support::process::{free_listener, wait_for};
 use crate::support::rpc::channel;
 
 const JOIN: &str = "/pontoon.peer.Peer/Join";
@@ -69,4 +69,17 @@ async fn only_grpc_without_an_origin_can_add_a_member() {
 
     assert_eq!(post_http2(peer_url, &[GRPC], &body).await, 200);
     assert_eq!(members().await, 2, "the same message is valid as gRPC");
+}
+
+#[test]
+async fn etcd_that_tries_to_join_is_logged_once() {
+    let cluster = Cluster::start(1).await;
+    let warnings = || cluster.members[0].log().matches("refused an etcd member").count();
+    for (path, expected) in [("/", 0), ("/members", 1), ("/raft/stream/message/1", 1)] {
+        ask(&cluster.members[0].listen_peer_url, "GET", path, &[], b"").await;
+        wait_for(PATIENCE, path, || async {
+            (warnings() == expected).then_some(())
+        })
+        .await;
+    }
 }
