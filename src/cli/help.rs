@@ -20,7 +20,10 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Keys",
         &["get", "put", "del", "txn", "watch", "ls", "tree", "du", "exists"],
     ),
-    ("History and undo", &["history", "diff", "revert"]),
+    (
+        "History and undo",
+        &["history", "diff", "revert", "restore-namespace"],
+    ),
     ("Coordination", &["lease", "lock", "elect"]),
     (
         "Monitoring",

@@ -11,7 +11,7 @@ use pontoon_archive::files::READ_PATIENCE;
 use pontoon_archive::names::Selector;
 use pontoon_archive::read::{Query, Request, Target};
 use pontoon_cli::commands::{
-    ArchiveQuery, ArchivedInterval, BackupPairs, IntervalQuery, KeyRange, LocalData, Point,
+    ArchiveQuery, ArchivedInterval, BackupPairs, IntervalQuery, KeyFilter, LocalData, Point,
 };
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::output;
@@ -25,8 +25,8 @@ use super::archive;
 pub struct Files;
 
 impl LocalData for Files {
-    fn backup_pairs(&self, file: &Path, range: &KeyRange) -> Result<BackupPairs, CommandError> {
-        let pairs = Backup::open(file, false).and_then(|backup| live_pairs(&backup, range));
+    fn backup_pairs(&self, file: &Path, keys: KeyFilter<'_>) -> Result<BackupPairs, CommandError> {
+        let pairs = Backup::open(file, false).and_then(|backup| live_pairs(&backup, keys));
         pairs.map_err(super::snapshot::read_error(file))
     }
 
@@ -61,19 +61,27 @@ impl LocalData for Files {
         Ok(changes)
     }
 
+    async fn archived_pairs(
+        &self,
+        query: &IntervalQuery<'_>,
+        keys: KeyFilter<'_>,
+    ) -> Result<BackupPairs, CommandError> {
+        let source = archive::open(query.location, query.options, READ_PATIENCE)?;
+        let location = archive::load(&source, query.location).await?;
+        archive::read(&source, &location, &std::env::temp_dir(), |reader| {
+            let extracted = reader.extract(&start_of(query))?;
+            let keys = |key: &[u8]| query.range.contains(key) && keys(key);
+            Ok(BackupPairs {
+                revision: extracted.revision,
+                ..live_pairs(&Backup::from_file(extracted.database, true)?, &keys)?
+            })
+        })
+    }
+
     async fn archived_interval(&self, query: &IntervalQuery<'_>) -> Result<ArchivedInterval, CommandError> {
         let source = archive::open(query.location, query.options, READ_PATIENCE)?;
         let location = archive::load(&source, query.location).await?;
-        let request = Request {
-            target: match query.start {
-                Point::Revision(revision) => Target::Revision(revision),
-                Point::Time(time) => Target::Time(time.millis),
-            },
-            cluster: archive::selector(query.options).or(Some(Selector::new(query.cluster_id, None))),
-            cluster_flag: "--cluster",
-            restore_at: None,
-            now_ms: Time::now().millis,
-        };
+        let request = start_of(query);
         archive::read(&source, &location, &std::env::temp_dir(), |reader| {
             let head = location.select(request.cluster, request.cluster_flag)?;
             let extracted = reader.extract(&request)?;
@@ -86,7 +94,9 @@ impl LocalData for Files {
             );
             let range = mvcc::KeyRange::new(&query.range.key, &query.range.range_end);
             let (last_revision, changes) = reader.changes_after(head, range, extracted.revision)?;
-            let start = live_pairs(&Backup::from_file(extracted.database, true)?, query.range)?;
+            let start = live_pairs(&Backup::from_file(extracted.database, true)?, &|key| {
+                query.range.contains(key)
+            })?;
             Ok(ArchivedInterval {
                 start: BackupPairs {
                     revision: extracted.revision,
@@ -99,14 +109,27 @@ impl LocalData for Files {
     }
 }
 
-/// A backup is in revision order, so the range is sorted in memory.
-fn live_pairs(backup: &Backup, range: &KeyRange) -> Result<BackupPairs, OpenError> {
+fn start_of(query: &IntervalQuery<'_>) -> Request<'static> {
+    Request {
+        target: match query.start {
+            Point::Revision(revision) => Target::Revision(revision),
+            Point::Time(time) => Target::Time(time.millis),
+        },
+        cluster: archive::selector(query.options).or(Some(Selector::new(query.cluster_id, None))),
+        cluster_flag: "--cluster",
+        restore_at: None,
+        now_ms: Time::now().millis,
+    }
+}
+
+/// A backup is in revision order, so the selected pairs are sorted in memory.
+fn live_pairs(backup: &Backup, keys: KeyFilter<'_>) -> Result<BackupPairs, OpenError> {
     let mut revision = backup.compacted()?.max(1);
     let mut pairs = BTreeMap::new();
     for version in backup.versions()? {
         let version = version?;
         revision = revision.max(version.revision.main);
-        if !range.contains(&version.kv.key) {
+        if !keys(&version.kv.key) {
             continue;
         }
         if version.tombstone {

@@ -12,5 +12,6 @@
 extern crate pontoon_test;
 
 pub mod commands;
+mod kubernetes;
 pub mod terminal;
 pub mod tools;

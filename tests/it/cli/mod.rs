@@ -6,6 +6,7 @@ mod commands;
 mod doctor;
 mod events;
 mod history;
+pub mod kubernetes;
 mod local_cluster;
 mod member_names;
 mod revert;

@@ -15,8 +15,8 @@ use crate::terminal::time::Time;
 
 /// Reads data that is stored outside the cluster.
 pub trait LocalData {
-    /// Returns the live key-value pairs of `range` in a backup file.
-    fn backup_pairs(&self, file: &Path, range: &KeyRange) -> Result<BackupPairs, CommandError>;
+    /// Returns the live key-value pairs with the selected keys in a backup file.
+    fn backup_pairs(&self, file: &Path, keys: KeyFilter<'_>) -> Result<BackupPairs, CommandError>;
 
     /// Returns the newest changes in an archive that match `query`, newest first.
     fn archived_changes(
@@ -24,12 +24,22 @@ pub trait LocalData {
         query: &ArchiveQuery<'_>,
     ) -> impl Future<Output = Result<Vec<Change>, CommandError>>;
 
+    /// Returns the pairs with the selected keys at the start of `query`.
+    fn archived_pairs(
+        &self,
+        query: &IntervalQuery<'_>,
+        keys: KeyFilter<'_>,
+    ) -> impl Future<Output = Result<BackupPairs, CommandError>>;
+
     /// Returns the state of a range at a point in an archive, and its changes since.
     fn archived_interval(
         &self,
         query: &IntervalQuery<'_>,
     ) -> impl Future<Output = Result<ArchivedInterval, CommandError>>;
 }
+
+/// Selects keys. The selected pairs are held in memory.
+pub type KeyFilter<'a> = &'a (dyn Fn(&[u8]) -> bool + Sync);
 
 /// A key or a range of keys, as in a `RangeRequest`.
 #[derive(Clone, Debug)]

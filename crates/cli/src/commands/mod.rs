@@ -28,7 +28,8 @@ use pontoon_client::ApiError;
 use pontoon_proto::ETCD_VERSION;
 
 pub use self::local_data::{
-    ArchiveOptions, ArchiveQuery, ArchivedInterval, BackupPairs, IntervalQuery, KeyRange, LocalData, Point,
+    ArchiveOptions, ArchiveQuery, ArchivedInterval, BackupPairs, IntervalQuery, KeyFilter, KeyRange,
+    LocalData, Point,
 };
 pub use self::maintenance::offline_defrag;
 use crate::terminal::context::{Context, Wait};
@@ -58,6 +59,7 @@ pub enum Command<External: Subcommand> {
     History(history::list::Args),
     Diff(history::diff::Args),
     Revert(history::revert::Args),
+    RestoreNamespace(history::revert::namespace::Args),
     #[command(subcommand)]
     Lease(lease::Command),
     Lock(lock::LockArgs),
@@ -154,6 +156,9 @@ impl<External: Subcommand> Command<External> {
             Self::History(args) => history::list::run(&context().await?, args, local_data).await,
             Self::Diff(args) => history::diff::run(&context().await?, args).await,
             Self::Revert(args) => history::revert::run(&context().await?, global, args, local_data).await,
+            Self::RestoreNamespace(args) => {
+                history::revert::namespace::run(&context().await?, args, local_data).await
+            }
             Self::Lease(command) if command.waits_in_etcdctl() => {
                 lease::run(&patient().await?, command).await.map(success)
             }

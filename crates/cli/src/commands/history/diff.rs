@@ -78,12 +78,21 @@ fn value(pair: &Option<KeyValue>) -> Option<&[u8]> {
     pair.as_ref().map(|pair| &pair.value[..])
 }
 
-/// Returns a unified diff, or a summary line if either value is binary.
+/// Returns a unified diff, or a summary line if either value is binary or a Kubernetes Secret.
 fn describe(difference: &Difference, style: Style) -> String {
     let Difference { key, then, now } = difference;
+    let objects = difference.objects();
     let key = key_label(key, style);
-    let text = |pair| as_text(value(pair).unwrap_or_default());
+    let is_secret = objects
+        .iter()
+        .flatten()
+        .flatten()
+        .any(|object| object.is("Secret"));
+    let text = |pair| as_text(value(pair).unwrap_or_default()).filter(|_| !is_secret && objects.is_ok());
     let (Some(old), Some(new)) = (text(then), text(now)) else {
+        if let Some(change) = describe_objects(difference) {
+            return format!("{change}: {key}\n");
+        }
         let size = |pair| value(pair).map_or("absent".to_string(), |value| format!("{} bytes", value.len()));
         return format!("Binary value {key} differs: {} -> {}\n", size(then), size(now));
     };
@@ -99,4 +108,18 @@ fn describe(difference: &Difference, style: Style) -> String {
         .missing_newline_hint(newline_changed)
         .to_string();
     format!("--- {}\n+++ {}\n{hunks}", label(then), label(now))
+}
+
+/// Such as "Deployment shop/web was deleted".
+fn describe_objects(difference: &Difference) -> Option<String> {
+    let (object, change) = match difference.objects() {
+        Err(reason) => return Some(format!("A Kubernetes object that is {reason} differs")),
+        Ok([None, None]) => return None,
+        Ok([None, Some(now)]) => (now, "was created"),
+        Ok([Some(then), None]) => (then, "was deleted"),
+        Ok([Some(then), Some(now)]) if then.uid != now.uid => (now, "was created again, with another UID"),
+        Ok([Some(_), Some(now)]) if now.is_being_deleted => (now, "is being deleted"),
+        Ok([Some(_), Some(now)]) => (now, "was changed"),
+    };
+    Some(format!("{object} {change}"))
 }

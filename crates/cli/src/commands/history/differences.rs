@@ -4,6 +4,7 @@ use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 
 use super::pairs::Pairs;
+use crate::kubernetes::{Object, Unreadable};
 use crate::terminal::error::CommandError;
 
 /// A key whose existence, value or lease differs.
@@ -17,6 +18,15 @@ impl Difference {
     /// Returns `None` if the two states of the key are the same.
     pub fn between(key: Bytes, then: Option<KeyValue>, now: Option<KeyValue>) -> Option<Difference> {
         (then.as_ref().map(content) != now.as_ref().map(content)).then_some(Difference { key, then, now })
+    }
+
+    /// The Kubernetes objects in `then` and `now`.
+    pub fn objects(&self) -> Result<[Option<Object>; 2], Unreadable> {
+        let read = |pair: &Option<KeyValue>| match pair {
+            Some(pair) => Object::read(&pair.key, &pair.value),
+            None => Ok(None),
+        };
+        Ok([read(&self.then)?, read(&self.now)?])
     }
 }
 

@@ -1,18 +1,22 @@
 //! `history`: lists the versions of a key or prefix, from the cluster or from an archive.
 
+use std::collections::HashSet;
 use std::process::ExitCode;
 
 use pontoon_proto::message;
-use pontoon_proto::pb::pontoon::client::{Change, ListHistoryResponse, SummarizeResponse};
+use pontoon_proto::pb::pontoon::client::{Change, ListHistoryResponse, RevisionSummary};
 
 use super::by_label::Grouping;
 use super::filter::Filter;
+use super::namespace_deletions::{Deletion, Versions};
 use super::search::Search;
 use super::{ADD_PREFIX, HIDDEN_AUTHORS, Keys};
-use crate::commands::{ArchiveOptions, ArchiveQuery, LocalData};
+use crate::commands::{ArchiveOptions, ArchiveQuery, KeyRange, LocalData};
+use crate::kubernetes::keys;
+use crate::terminal::args::prefix_range;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
-use crate::terminal::format::{history_lines, summary_lines};
+use crate::terminal::format::{OutputFormat, history_lines, summary_lines};
 use crate::terminal::output;
 
 const EXAMPLES: &str = "\
@@ -88,11 +92,14 @@ pub async fn run(
     args.archive_options.reject()?;
     let search = Search::new(context, args.keys.range(), &args.filter).await?;
     let notes = if args.by_label {
-        let found = search.for_each_summary(usize::MAX, |summary| grouping.add_summary(summary));
+        let found = search.for_each_summary(usize::MAX, |summary| {
+            grouping.add_summary(summary);
+            true
+        });
         let compacted = found.await?.compact_revision;
         print_labels(context, &args, grouping, compacted)?
     } else if args.summary {
-        print_summaries(context, &args, search.summaries(limit).await?)?
+        print_summaries(context, &args, &search).await?
     } else {
         print_changes(context, &args, search.changes(limit).await?)?
     };
@@ -117,15 +124,33 @@ fn print_changes(
     })
 }
 
-fn print_summaries(
-    context: &Context,
-    args: &Args,
-    mut history: SummarizeResponse,
-) -> Result<Notes, CommandError> {
+/// The deletions of Kubernetes namespaces that each become one line. Formats for programs list every revision.
+async fn deletions_to_fold(context: &Context, range: &KeyRange) -> Vec<Deletion> {
+    let (key, range_end) = prefix_range(keys::namespace(keys::DEFAULT_PREFIX, "").into());
+    if context.format != OutputFormat::Simple || !range.contains(keys::DEFAULT_PREFIX.as_bytes()) {
+        return Vec::new();
+    }
+    // If this read fails, the search reports the reason.
+    let versions = Versions::read(&context.client, KeyRange { key, range_end }).await;
+    versions.unwrap_or_default().deletions()
+}
+
+async fn print_summaries(context: &Context, args: &Args, search: &Search<'_>) -> Result<Notes, CommandError> {
+    let deletions = deletions_to_fold(context, &args.keys.range()).await;
+    let deletion_of = |summary: &RevisionSummary| {
+        let keys = [&summary.first_key, &summary.last_key];
+        (deletions.iter()).find(|deletion| keys.iter().all(|key| deletion.includes(summary.revision, key)))
+    };
+    let mut listed = HashSet::new();
+    let is_new_line = |summary: &RevisionSummary| {
+        deletion_of(summary).is_none_or(|deletion| listed.insert((&deletion.name, deletion.began)))
+    };
+    let mut history = search.summaries(args.limit as usize + 1, is_new_line).await?;
     let next = history.summaries.get(args.limit as usize);
     history.next_before_revision = next.map_or(0, |next| next.revision + 1);
     history.summaries.truncate(args.limit as usize);
-    let lines = summary_lines(&history.summaries, context.style);
+    let incident = |summary: &RevisionSummary| deletion_of(summary).map(Deletion::describe);
+    let lines = summary_lines(&history.summaries, incident, context.style);
     context.print(lines.into_bytes(), &history)?;
     Ok(Notes {
         is_empty: history.summaries.is_empty(),

@@ -1,4 +1,4 @@
-//! History and undo: `history`, `diff`, `revert`, and the `--at` option of `get`.
+//! History and undo: `history`, `diff`, `revert`, `restore-namespace`, and the `--at` option of `get`.
 //!
 //! Pontoon's History service lists versions ([`list`]), selects them by author or label, and finds the revision at a
 //! time ([`resolve`]). `diff` and `revert` otherwise use ordinary reads and transactions, so with `--rev`
@@ -9,6 +9,7 @@ pub mod diff;
 mod differences;
 mod filter;
 pub mod list;
+mod namespace_deletions;
 mod pairs;
 pub mod resolve;
 pub mod revert;

@@ -70,6 +70,11 @@ impl<'a> Pairs<'a> {
         Ok(self.page.front())
     }
 
+    pub async fn next(&mut self) -> Result<Option<KeyValue>, CommandError> {
+        self.peek().await?;
+        Ok(self.page.pop_front())
+    }
+
     /// Consumes all pairs up to and including `key`, and returns the pair of that key if it exists.
     pub async fn take(&mut self, key: &[u8]) -> Result<Option<KeyValue>, CommandError> {
         while self.peek().await?.is_some_and(|next| &next.key[..] <= key) {

@@ -3,6 +3,7 @@
 //! Times are resolved to revisions first. A filtered list reads the summaries, and then the changes of the matching
 //! revisions. The member filters by one author and one label at most, so the filter is applied here too.
 
+use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
 use pontoon_proto::pb::pontoon::client::{
     Change, ListHistoryRequest, ListHistoryResponse, RevisionSummary, Stamp, SummarizeRequest,
@@ -50,20 +51,24 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Returns the summaries of the newest `limit` matching revisions.
-    pub async fn summaries(&self, limit: usize) -> Result<SummarizeResponse, CommandError> {
+    /// Returns the summaries of the newest `limit` matching revisions that `keep` accepts.
+    pub async fn summaries(
+        &self,
+        limit: usize,
+        mut keep: impl FnMut(&RevisionSummary) -> bool,
+    ) -> Result<SummarizeResponse, CommandError> {
         let mut summaries = Vec::new();
-        let found = self
-            .for_each_summary(limit, |summary| summaries.push(summary))
-            .await?;
+        let add = |summary| keep(&summary).then(|| summaries.push(summary)).is_some();
+        let found = self.for_each_summary(limit, add).await?;
         Ok(SummarizeResponse { summaries, ..found })
     }
 
-    /// Visits the newest `limit` matching revisions. Returns the header and the compacted revision.
+    /// Visits the matching revisions, newest first, until `visit` has returned true `limit` times. Returns the header
+    /// and the compacted revision.
     pub async fn for_each_summary(
         &self,
         mut limit: usize,
-        mut visit: impl FnMut(RevisionSummary),
+        mut visit: impl FnMut(RevisionSummary) -> bool,
     ) -> Result<SummarizeResponse, CommandError> {
         let writers = &self.filter.writers;
         let kind = if self.filter.deletes {
@@ -99,8 +104,7 @@ impl<'a> Search<'a> {
                 if limit == 0 || self.is_too_old(summary.revision, stamp, page.compact_revision) {
                     return Ok(found);
                 }
-                if writers.include(stamp) {
-                    visit(summary);
+                if writers.include(stamp) && visit(summary) {
                     limit -= 1;
                 }
             }
@@ -108,6 +112,7 @@ impl<'a> Search<'a> {
                 return Ok(found);
             }
             request.before_revision = page.next_before_revision;
+            request.limit = 0;
         }
     }
 
@@ -119,7 +124,7 @@ impl<'a> Search<'a> {
             self.add_changes(request, limit, &mut found).await?;
             return Ok(found);
         }
-        let revisions = self.summaries(limit).await?;
+        let revisions = self.summaries(limit, |_| true).await?;
         found.header = revisions.header;
         found.compact_revision = revisions.compact_revision;
         for summary in revisions.summaries {
@@ -188,8 +193,26 @@ fn list_request(range: KeyRange, min_revision: i64, before_revision: i64) -> Lis
     }
 }
 
+/// Visits the retained changes of a range, newest first. Returns the compacted revision, or 0.
+pub async fn for_each_change(
+    client: &Client,
+    mut request: ListHistoryRequest,
+    mut visit: impl FnMut(Change),
+) -> Result<i64, ClientError> {
+    loop {
+        let page = client.history(request.clone()).await?;
+        for change in page.changes {
+            continue_after(&mut request, &change);
+            visit(change);
+        }
+        if !page.more {
+            return Ok(page.compact_revision);
+        }
+    }
+}
+
 /// Makes `request` select the page that follows the change `last`.
-pub fn continue_after(request: &mut ListHistoryRequest, last: &Change) {
+fn continue_after(request: &mut ListHistoryRequest, last: &Change) {
     request.before_revision = last.kv.as_ref().map_or(0, |kv| kv.mod_revision);
     request.before_sub_revision = last.sub_revision;
 }

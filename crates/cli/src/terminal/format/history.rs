@@ -1,5 +1,6 @@
 //! The history of keys, and short forms of keys and values that fit on one line.
 
+use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::stamp::Cause;
 use pontoon_proto::pb::pontoon::client::{Change, ListHistoryResponse, Stamp};
 use prost::Message;
@@ -7,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::kv::{json_kv, kv_fields};
 use super::{Fields, Printable, Style, json_header, json_object_omitempty, quote, table};
+use crate::kubernetes;
 use crate::terminal::shown::{needs_escape, shown};
 use crate::terminal::time::format_time;
 
@@ -37,8 +39,12 @@ pub fn key_label(key: &[u8], style: Style) -> String {
     }
 }
 
-/// Returns the beginning of a value, with its size if that is not all of it.
-pub fn value_preview(value: &[u8], style: Style) -> String {
+/// Returns the beginning of a value, with its size if that is not all of it, or the name of a Kubernetes object.
+pub fn value_preview(pair: &KeyValue, style: Style) -> String {
+    let value = &pair.value;
+    if let Some(object) = kubernetes::describe(&pair.key, value) {
+        return object;
+    }
     let end = match as_text(value) {
         _ if style.hex => value.len().min(PREVIEW_CHARS / 4),
         Some(text) => text
@@ -133,12 +139,8 @@ fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
         (true, Cause::Request) => "delete".to_string(),
         (true, Cause::LeaseRevoked) => "delete (lease revoked)".to_string(),
         (true, Cause::LeaseExpired) => "delete (lease expired)".to_string(),
-        (false, _) if kv.lease == 0 => format!("put {}", value_preview(&kv.value, style)),
-        (false, _) => format!(
-            "put {} (lease {:016x})",
-            value_preview(&kv.value, style),
-            kv.lease
-        ),
+        (false, _) if kv.lease == 0 => format!("put {}", value_preview(&kv, style)),
+        (false, _) => format!("put {} (lease {:016x})", value_preview(&kv, style), kv.lease),
     };
     [
         kv.mod_revision.to_string(),
@@ -223,8 +225,6 @@ impl Printable for ListHistoryResponse {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::pb::mvccpb::KeyValue;
-
     use super::*;
 
     #[test]

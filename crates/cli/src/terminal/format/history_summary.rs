@@ -12,14 +12,23 @@ use super::{Printable, Style, json_header, json_object_omitempty};
 
 const HEAD: [&str; 6] = ["REVISION", "TIME", "USER", "CLIENT", "LABEL", "CHANGE"];
 
-/// The `simple` format: aligned columns under a heading, or nothing if there are no revisions.
-pub fn summary_lines(summaries: &[RevisionSummary], style: Style) -> String {
+/// The `simple` format: aligned columns under a heading, or nothing if there are no revisions. `incident` may
+/// replace the description of a row.
+pub fn summary_lines(
+    summaries: &[RevisionSummary],
+    incident: impl Fn(&RevisionSummary) -> Option<String>,
+    style: Style,
+) -> String {
     let mut rows = vec![HEAD.map(str::to_string).to_vec()];
-    rows.extend(summaries.iter().map(|summary| row(summary, style)));
+    rows.extend(
+        summaries
+            .iter()
+            .map(|summary| row(summary, incident(summary), style)),
+    );
     aligned(rows)
 }
 
-fn row(summary: &RevisionSummary, style: Style) -> Vec<String> {
+fn row(summary: &RevisionSummary, incident: Option<String>, style: Style) -> Vec<String> {
     let stamp = summary.stamp.clone().unwrap_or_default();
     let [time, user, client, label] = stamp_cells(&stamp, summary.author_hidden);
     let cause = match stamp.cause() {
@@ -33,7 +42,7 @@ fn row(summary: &RevisionSummary, style: Style) -> Vec<String> {
         user,
         client,
         label,
-        describe(summary, style) + cause,
+        incident.unwrap_or_else(|| describe(summary, style) + cause),
     ]
 }
 
@@ -81,7 +90,7 @@ impl Printable for SummarizeResponse {
         let rows = self
             .summaries
             .iter()
-            .map(|summary| row(summary, Style::default()));
+            .map(|summary| row(summary, None, Style::default()));
         Some(stamp_table(&HEAD, rows))
     }
 

@@ -122,21 +122,29 @@ impl PutsFirst<'_> {
     }
 }
 
-/// Applies a plan of `total` writes, and keeps `applied` up to date. Skips each key that has
+/// A plan that is applied in several transactions.
+pub struct Batches<'a> {
+    pub plan: Plan<'a>,
+    pub writes: usize,
+    /// Whether each write needs its own revision.
+    pub one_by_one: bool,
+}
+
+/// Applies a plan, and keeps `applied` up to date. Skips each key that has
 /// changed since the plan, and passes it to `on_skip`.
 pub async fn in_batches(
     writer: &mut Writer<'_>,
-    plan: Plan<'_>,
-    total: usize,
+    batches: Batches<'_>,
     applied: &mut Applied,
     mut on_skip: impl FnMut(&[u8]) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
+    let total = batches.writes;
     let mut remaining = PutsFirst {
-        plan,
+        plan: batches.plan,
         deletes: VecDeque::new(),
     };
     let mut pending = Batch::default();
-    let mut max_writes = DEFAULT_OPERATIONS;
+    let mut max_writes = if batches.one_by_one { 1 } else { DEFAULT_OPERATIONS };
     let mut max_bytes = DEFAULT_REQUEST_BYTES;
     let mut last_report = Instant::now();
     loop {

@@ -10,8 +10,10 @@ use super::report::Totals;
 use super::selection::Matches;
 use crate::commands::history::search::only;
 use crate::commands::history::{ADD_PREFIX, HIDDEN_AUTHORS, key_span};
+use crate::kubernetes::Unreadable;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
+use crate::terminal::format::quote;
 use crate::terminal::output;
 
 /// Changes that are closer than this are probably steps of one script.
@@ -61,6 +63,37 @@ pub fn print_selection_notes(scope: &Scope, totals: &Totals) {
             "To restore a skipped key, also select all of its later changes, including those that were undone.",
         );
     }
+}
+
+/// Fails if the plan would write a Kubernetes object that cannot be read. Otherwise returns whether the plan has
+/// several writes that each need their own revision.
+pub fn check_kubernetes(totals: &Totals) -> Result<bool, CommandError> {
+    if let Some((key, reason)) = &totals.unreadable {
+        return Err(unreadable_error(key, *reason));
+    }
+    if totals.skips_objects {
+        output::error_line(
+            "Kubernetes cannot take back a deletionTimestamp or change a UID. To restore such an object, let kubectl \
+             delete the current one, and select a revision before the deletion began. For a namespace, use pontoon \
+             restore-namespace.",
+        );
+    }
+    let has_several = totals.writes_objects && totals.writes() > 1;
+    if has_several {
+        output::error_line(
+            "Each Kubernetes object needs its own revision, so this revert is not atomic. Stop the controller manager \
+             first, or it will react to the partly reverted state.",
+        );
+    }
+    Ok(has_several)
+}
+
+pub fn unreadable_error(key: &[u8], reason: Unreadable) -> CommandError {
+    CommandError::other(format!(
+        "the Kubernetes object at {} is {reason}, so its UID and deletion time cannot be checked, and nothing was \
+         written; restore the whole store, or create the object again with kubectl",
+        quote(key)
+    ))
 }
 
 /// Warns if the plan deletes keys without restoring those that they replaced, and returns whether it did.

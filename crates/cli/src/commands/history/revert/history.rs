@@ -10,7 +10,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::{Change, ListHistoryRequest};
 
 use crate::commands::history::pairs::Pairs;
-use crate::commands::history::search::continue_after;
+use crate::commands::history::search::for_each_change;
 use crate::commands::history::{is_unimplemented, key_span, service_error};
 use crate::commands::{ArchivedInterval, BackupPairs, KeyRange};
 use crate::terminal::error::CommandError;
@@ -58,7 +58,9 @@ impl History<'_> {
         let archived = match self {
             History::Cluster(client) => {
                 let visit = |change: Change| visit(&change);
-                return for_each(client, request, visit).await.map_err(service_error);
+                return for_each_change(client, request, visit)
+                    .await
+                    .map_err(service_error);
             }
             History::Archived(archived) => archived,
         };
@@ -127,7 +129,7 @@ impl Archived {
             ..list_request(range, start.revision + 1..now + 1)
         };
         let mut newer = Vec::new();
-        let compacted = for_each(client, request, |change| newer.push(change)).await;
+        let compacted = for_each_change(client, request, |change| newer.push(change)).await;
         let compacted = compacted.map_err(service_error)?;
         if compacted > last_revision {
             return Err(CommandError::other(format!(
@@ -178,24 +180,6 @@ fn is_copy(one: &Change, other: &Change) -> bool {
     one.kv == other.kv && stamp(one) == stamp(other)
 }
 
-/// Visits the retained changes of a range, newest first. Returns the compacted revision, or 0.
-async fn for_each(
-    client: &Client,
-    mut request: ListHistoryRequest,
-    mut visit: impl FnMut(Change),
-) -> Result<i64, ClientError> {
-    loop {
-        let page = client.history(request.clone()).await?;
-        for change in page.changes {
-            continue_after(&mut request, &change);
-            visit(change);
-        }
-        if !page.more {
-            return Ok(page.compact_revision);
-        }
-    }
-}
-
 /// Returns those of `keys` that changed within `revisions`.
 ///
 /// A key that was created and deleted again looks unchanged to a read and to a guard. Only the history shows
@@ -211,7 +195,7 @@ pub async fn changed_among(
     };
     let range = key_span(first, last);
     let collect = |change: Change| changed.extend(keys.take(key_of(&change)));
-    match for_each(client, list_request(&range, revisions), collect).await {
+    match for_each_change(client, list_request(&range, revisions), collect).await {
         Err(error) if !is_unimplemented(&error) => Err(error),
         _ => Ok(changed),
     }

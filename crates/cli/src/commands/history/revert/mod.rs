@@ -12,6 +12,7 @@ mod apply;
 mod cautions;
 mod command_line;
 mod history;
+pub mod namespace;
 mod plan;
 mod policy;
 mod report;
@@ -28,7 +29,7 @@ use std::process::ExitCode;
 
 use pontoon_proto::message;
 
-use self::apply::{Batch, DEFAULT_REQUEST_BYTES};
+use self::apply::{Batch, Batches, DEFAULT_REQUEST_BYTES};
 use self::command_line::CommandLines;
 use self::history::{Archived, Records};
 use self::plan::{Current, Plan, Scope, ShortLease, Target};
@@ -54,7 +55,8 @@ const NO_LABELS: &str = "The cluster does not record labels below feature level 
 const HELP: &str = "\
 Prints a plan, and applies it with --yes. The plan is one transaction, which fails if one of its keys \
 changes in the meantime. Keys that had a lease then, or have one now, are skipped by default. Of a \
-large plan, only the first keys of each kind are listed; -w json lists all.
+large plan, only the first keys of each kind are listed; -w json lists all. Kubernetes objects are \
+written one per revision, and skipped if their UID has changed or their deletion has begun.
 
 With --author, --label or --revisions, only the matching changes are undone, and all other writes are kept.
 
@@ -211,6 +213,8 @@ pub async fn run(
         }
         printed => printed?,
     };
+    // A watch that is resumed after one object would miss the others of its revision.
+    let one_by_one = cautions::check_kubernetes(&totals)?;
     print_lease_advice(&totals, plan.short_lease.as_ref());
     let has_selection = !scope.selection.is_everything();
     if has_selection {
@@ -248,10 +252,14 @@ pub async fn run(
         commands.resume_as(id);
     }
     if !applies {
-        print_next_step(context, &commands, whole_plan.as_ref(), args.in_batches).await?;
+        if one_by_one {
+            print_apply_command(&commands, true);
+        } else {
+            print_next_step(context, &commands, whole_plan.as_ref(), args.in_batches).await?;
+        }
         return Ok(nothing_restored);
     }
-    let work = if args.in_batches {
+    let work = if args.in_batches || one_by_one {
         let current = Current {
             revision: revisions.now,
             cluster_id: Some(plan.cluster_id()),
@@ -262,7 +270,11 @@ pub async fn run(
                 "--from: the file was replaced after the plan was printed; run the command again",
             ));
         }
-        Work::InBatches(Box::new(plan), totals.writes())
+        Work::InBatches(Box::new(Batches {
+            plan,
+            writes: totals.writes(),
+            one_by_one,
+        }))
     } else {
         Work::AtOnce(whole_plan)
     };
@@ -363,9 +375,13 @@ async fn print_next_step(
              atomic.",
         );
     }
+    print_apply_command(commands, in_batches || needs_batches);
+    Ok(())
+}
+
+fn print_apply_command(commands: &CommandLines, in_batches: bool) {
     output::error_line(format!(
         "Nothing was written. To apply this plan: {}",
-        commands.apply(in_batches || needs_batches)
+        commands.apply(in_batches)
     ));
-    Ok(())
 }

@@ -127,7 +127,9 @@ impl<'a> Plan<'a> {
         let range = &scope.range;
         let then = match &scope.target {
             Target::Revision(revision) => Pairs::at(client, range, *revision).await,
-            Target::Backup(file) => Ok(Pairs::of_backup(local_data.backup_pairs(file, range)?)),
+            Target::Backup(file) => Ok(Pairs::of_backup(
+                local_data.backup_pairs(file, &|key| range.contains(key))?,
+            )),
             Target::Archive(archived) => Ok(Pairs::of_backup(archived.pairs())),
         };
         let now = current.pairs(client, range).await?;

@@ -5,6 +5,9 @@
 //! held one, so that needs an option. A restored key gets its former lease, and still expires with its owner.
 //! `--regrant-leases` never restores a lock, because a lease without an owner would block every waiter.
 //! No option deletes a lock that was acquired after the target, because its holder would keep working.
+//!
+//! A Kubernetes object keeps its UID for life, and its deletion is final once it has begun. Controllers rely on both:
+//! they would never clean up after an object that is replaced in place, and would delete a marked one again.
 
 use bytes::Bytes;
 use pontoon_proto::lock_queue::lease_key;
@@ -36,6 +39,12 @@ pub enum Reason {
     Lock,
     /// The key has become such a place.
     HeldLock,
+    /// The Kubernetes object to restore has a `deletionTimestamp`.
+    WasBeingDeleted,
+    /// The current Kubernetes object has one.
+    IsBeingDeleted,
+    /// Another Kubernetes object has taken the name.
+    OtherUid,
 }
 
 /// How a revert treats keys that had or have a lease.
@@ -62,7 +71,7 @@ pub fn decide(difference: &Difference, facts: Facts, leases: Leases) -> Action {
     let lease_then = difference.then.as_ref().map_or(0, |pair| pair.lease);
     let lease_now = difference.now.as_ref().map_or(0, |pair| pair.lease);
     let regrants = matches!(leases, Leases::Regrant(_));
-    if let Some(reason) = facts.conflict {
+    if let Some(reason) = facts.conflict.or_else(|| kubernetes_conflict(difference)) {
         Action::Skip(reason)
     } else if lease_now != 0 && lease_now != lease_then && !facts.is_selected {
         Action::Skip(Reason::NewLease)
@@ -82,6 +91,16 @@ pub fn decide(difference: &Difference, facts: Facts, leases: Leases) -> Action {
             (_, None) => Action::Create,
             _ => Action::Update,
         }
+    }
+}
+
+/// An unreadable object fails the whole plan, if the plan would write it.
+fn kubernetes_conflict(difference: &Difference) -> Option<Reason> {
+    match difference.objects().ok()? {
+        [Some(then), _] if then.is_being_deleted => Some(Reason::WasBeingDeleted),
+        [Some(then), Some(now)] if then.uid != now.uid => Some(Reason::OtherUid),
+        [Some(_), Some(now)] if now.is_being_deleted => Some(Reason::IsBeingDeleted),
+        _ => None,
     }
 }
 

@@ -16,6 +16,7 @@ use super::selection::Selection;
 use super::undo_id::UndoId;
 use crate::commands::history::differences::Difference;
 use crate::commands::history::{Record, count_keys};
+use crate::kubernetes::Unreadable;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::{OutputFormat, json_kv, key_label, value_preview};
@@ -38,6 +39,12 @@ pub struct Totals {
     pub skips_ended_leases: bool,
     /// Whether a skipped key has a later change.
     pub skips_changed_keys: bool,
+    /// Whether a key is skipped because of Kubernetes' rules.
+    pub skips_objects: bool,
+    /// Whether the plan writes a Kubernetes object.
+    pub writes_objects: bool,
+    /// The first key to write whose Kubernetes object cannot be read.
+    pub unreadable: Option<(Bytes, Unreadable)>,
     /// The number of keys in which the plan discards each writer's changes.
     discarded: BTreeMap<String, usize>,
     /// The first and the last key to delete.
@@ -76,6 +83,17 @@ impl Totals {
             action,
             Action::Skip(Reason::Changed | Reason::Overwritten | Reason::MayBeUndo)
         );
+        if let Action::Skip(reason) = action {
+            self.skips_objects |= matches!(
+                reason,
+                Reason::WasBeingDeleted | Reason::IsBeingDeleted | Reason::OtherUid
+            );
+        } else {
+            match step.difference.objects() {
+                Ok(objects) => self.writes_objects |= objects.iter().any(Option::is_some),
+                Err(reason) => self.unreadable = self.unreadable.take().or(Some((key.clone(), reason))),
+            }
+        }
         self.skips_live_leases |= matches!(action, Action::Skip(Reason::HadLease | Reason::HasLease));
         self.skips_ended_leases |= action == Action::Skip(Reason::LeaseEnded);
         let count = match action {
@@ -116,9 +134,7 @@ pub fn add_step(
     }
     let Difference { key, then, now } = &step.difference;
     let preview = |pair: &Option<KeyValue>| {
-        let preview = pair
-            .as_ref()
-            .map(|pair| value_preview(&pair.value, context.style));
+        let preview = pair.as_ref().map(|pair| value_preview(pair, context.style));
         preview.unwrap_or_default()
     };
     let (action, detail) = match step.action {
@@ -131,6 +147,9 @@ pub fn add_step(
         Action::Skip(Reason::HadLease) => ("skip", "had a lease".to_string()),
         Action::Skip(Reason::LeaseEnded) => ("skip", "its lease has ended".to_string()),
         Action::Skip(Reason::HeldLock) => ("skip", "is a lock".to_string()),
+        Action::Skip(Reason::WasBeingDeleted) => ("skip", "had a deletionTimestamp".to_string()),
+        Action::Skip(Reason::IsBeingDeleted) => ("skip", "has a deletionTimestamp".to_string()),
+        Action::Skip(Reason::OtherUid) => ("skip", "has another UID now".to_string()),
         Action::Skip(Reason::Lock) => ("skip", "was a lock".to_string()),
         Action::Skip(Reason::Changed) => ("skip", format!("changed after revision {}", revisions.keep_after)),
     };

@@ -3,10 +3,10 @@
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
 
-use super::apply::{self, Applied, Batch};
+use super::apply::{self, Applied, Batch, Batches};
 use super::command_line::CommandLines;
 use super::history::Records;
-use super::plan::{Plan, Revisions, Scope, Target};
+use super::plan::{Revisions, Scope, Target};
 use super::undo_id::UndoId;
 use super::writer::{Failure, Limit, Writer};
 use super::{NO_LABELS, print_error, report};
@@ -18,8 +18,7 @@ use crate::terminal::output;
 pub enum Work<'a> {
     /// The writes, unless they were too large to keep.
     AtOnce(Option<Batch>),
-    /// The plan, and the number of its writes.
-    InBatches(Box<Plan<'a>>, usize),
+    InBatches(Box<Batches<'a>>),
 }
 
 pub struct Run<'a> {
@@ -38,7 +37,7 @@ impl Run<'_> {
         let mut applied = Applied::default();
         let result = match work {
             Work::AtOnce(batch) => self.at_once(&mut writer, batch, &mut applied).await,
-            Work::InBatches(plan, writes) => self.in_batches(&mut writer, *plan, writes, &mut applied).await,
+            Work::InBatches(batches) => self.in_batches(&mut writer, *batches, &mut applied).await,
         };
         // Also after a failure, because earlier batches may have been written.
         if let Some(expiry) = writer.expiry {
@@ -101,8 +100,7 @@ impl Run<'_> {
     async fn in_batches(
         &self,
         writer: &mut Writer<'_>,
-        plan: Plan<'_>,
-        writes: usize,
+        batches: Batches<'_>,
         applied: &mut Applied,
     ) -> Result<(), CommandError> {
         let resume = self.commands.apply(true);
@@ -127,7 +125,8 @@ impl Run<'_> {
             let printed = report::print_conflict(self.context, key);
             printed.map_err(|error| print_error(error, "cannot print a skipped key"))
         };
-        let result = apply::in_batches(writer, plan, writes, applied, on_skip).await;
+        let writes = batches.writes;
+        let result = apply::in_batches(writer, batches, applied, on_skip).await;
         result.map_err(|mut error| {
             let total = count_keys(writes);
             error.message += &format!(

@@ -1,0 +1,245 @@
+//! Reads just enough of a Kubernetes API server's data to name an object and to restore it safely.
+//!
+//! The API server stores built-in objects as protobuf in an envelope, and custom resources as JSON. [`fields`] reads
+//! both without a schema, and [`keys`] has the layout of the keys. Nothing here modifies a value, and members never
+//! interpret one. The web page names objects in the same way, in `kubernetes.js`.
+
+mod fields;
+pub mod keys;
+
+use std::fmt;
+
+use self::fields::{Field, Node};
+use crate::terminal::shown::shown;
+
+const PROTOBUF: &[u8] = b"k8s\0";
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+/// CBOR's self-describing tag, which other applications use too.
+const CBOR: &[u8] = b"\xd9\xd9\xf7";
+
+const METADATA: Field = (1, "metadata");
+const SPEC: Field = (2, "spec");
+const ROLE: Field = (3, "roleRef");
+
+/// The fields that name a cluster-wide object: the kind that has the field, its path, and the kind that it names.
+const REFERENCES: [(&str, [Field; 2], &str); 6] = [
+    (
+        "PersistentVolumeClaim",
+        [SPEC, (3, "volumeName")],
+        "PersistentVolume",
+    ),
+    (
+        "PersistentVolumeClaim",
+        [SPEC, (5, "storageClassName")],
+        "StorageClass",
+    ),
+    ("Pod", [SPEC, (10, "nodeName")], "Node"),
+    ("Pod", [SPEC, (24, "priorityClassName")], "PriorityClass"),
+    ("Pod", [SPEC, (29, "runtimeClassName")], "RuntimeClass"),
+    ("Ingress", [SPEC, (4, "ingressClassName")], "IngressClass"),
+];
+
+/// A stored Kubernetes object.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Object {
+    api_version: String,
+    kind: String,
+    /// Empty for a cluster-wide object.
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+    /// Whether it has a `deletionTimestamp`.
+    pub is_being_deleted: bool,
+    /// The UIDs of its owners.
+    pub owners: Vec<String>,
+    /// The kinds and names of the cluster-wide objects that it needs.
+    references: Vec<(&'static str, String)>,
+    /// The cluster IPs and node ports of a Service, such as "node port 30080".
+    pub addresses: Vec<String>,
+    /// When a held Lease was last renewed, in seconds since the Unix epoch, and its duration in seconds.
+    pub renewal: Option<(i64, i64)>,
+}
+
+/// Why a value of an API server cannot be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unreadable {
+    Encrypted,
+    UnknownFormat,
+}
+
+impl fmt::Display for Unreadable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Unreadable::Encrypted => "encrypted",
+            Unreadable::UnknownFormat => "in an unknown format",
+        })
+    }
+}
+
+impl Object {
+    /// Returns `Ok(None)` if the pair is not an API server's. A manifest that an application stores is not, unless
+    /// it has a UID and the key that an API server would give it.
+    pub fn read(key: &[u8], value: &[u8]) -> Result<Option<Object>, Unreadable> {
+        if value.starts_with(ENCRYPTED) {
+            return Err(Unreadable::Encrypted);
+        }
+        if value.starts_with(CBOR) && key.starts_with(keys::DEFAULT_PREFIX.as_bytes()) {
+            return Err(Unreadable::UnknownFormat);
+        }
+        if let Some(envelope) = value.strip_prefix(PROTOBUF) {
+            let envelope = Node::Bytes(envelope);
+            let parts = envelope
+                .first(&[(1, "typeMeta")])
+                .zip(envelope.first(&[(2, "raw")]));
+            let object = parts.and_then(|(kind, body)| Object::parse(kind, body));
+            return object.map(Some).ok_or(Unreadable::UnknownFormat);
+        }
+        let text = std::str::from_utf8(value).ok();
+        let text = text.filter(|text| text.starts_with('{') && text.contains("\"apiVersion\""));
+        let json = text.and_then(|text| serde_json::from_str(text).ok());
+        let object = json.and_then(|json| Object::parse(Node::Json(&json), Node::Json(&json)));
+        Ok(object.filter(|object| {
+            !object.uid.is_empty() && key.ends_with(format!("/{}", object.full_name()).as_bytes())
+        }))
+    }
+
+    fn parse(type_meta: Node<'_>, body: Node<'_>) -> Option<Object> {
+        let metadata = body.first(&[METADATA]).filter(|node| node.is_message())?;
+        let owners = metadata.all(&[(13, "ownerReferences"), (4, "uid")]);
+        let mut object = Object {
+            api_version: type_meta.text(&[(1, "apiVersion")])?,
+            kind: type_meta.text(&[(2, "kind")])?,
+            name: metadata.text(&[(1, "name")]).unwrap_or_default(),
+            namespace: metadata.text(&[(3, "namespace")]).unwrap_or_default(),
+            uid: metadata.text(&[(5, "uid")]).unwrap_or_default(),
+            is_being_deleted: metadata.first(&[(9, "deletionTimestamp")]).is_some(),
+            owners: owners.iter().filter_map(|uid| uid.text(&[])).collect(),
+            ..Object::default()
+        };
+        for (kind, path, target) in REFERENCES {
+            if object.is(kind) {
+                object
+                    .references
+                    .extend(body.text(&path).map(|name| (target, name)));
+            }
+        }
+        if object.is("RoleBinding") && body.text(&[ROLE, (2, "kind")]).as_deref() == Some("ClusterRole") {
+            let name = body.text(&[ROLE, (3, "name")]);
+            object.references.extend(name.map(|name| ("ClusterRole", name)));
+        } else if object.is("Service") {
+            object.addresses = addresses(body);
+        } else if object.is("Lease") && body.text(&[SPEC, (1, "holderIdentity")]).is_some() {
+            let renewed = body.first(&[SPEC, (4, "renewTime")]).and_then(Node::seconds);
+            let duration = body.first(&[SPEC, (2, "leaseDurationSeconds")]);
+            object.renewal = renewed.zip(duration.and_then(Node::number));
+        }
+        Some(object)
+    }
+
+    /// Whether this is a built-in object of that kind. A custom resource may have the same kind.
+    pub fn is(&self, kind: &str) -> bool {
+        self.kind == kind && (self.api_version == "v1" || self.api_version.contains(".k8s.io/"))
+    }
+
+    /// Whether this object, stored at `key`, needs the cluster-wide object `other`.
+    pub fn needs(&self, key: &[u8], other: &Object) -> bool {
+        let is_named = |(kind, name): &(&str, String)| other.name == *name && other.is(kind);
+        self.owners.contains(&other.uid)
+            || self.references.iter().any(is_named)
+            || (other.is("CustomResourceDefinition") && keys::is_defined_by(key, &other.name))
+    }
+
+    fn full_name(&self) -> String {
+        match self.namespace.as_str() {
+            "" => self.name.clone(),
+            namespace => format!("{namespace}/{}", self.name),
+        }
+    }
+}
+
+/// Such as "Deployment shop/web".
+impl fmt::Display for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(shown(&format!("{} {}", self.kind, self.full_name())).trim_end())
+    }
+}
+
+fn addresses(service: Node<'_>) -> Vec<String> {
+    let ips = service.all(&[SPEC, (18, "clusterIPs")]);
+    let ips = ips.iter().filter_map(|ip| ip.text(&[])).filter(|ip| ip != "None");
+    let mut ports = service.all(&[SPEC, (1, "ports"), (5, "nodePort")]);
+    ports.extend(service.first(&[SPEC, (12, "healthCheckNodePort")]));
+    let ports = ports
+        .into_iter()
+        .filter_map(Node::number)
+        .filter(|port| *port != 0);
+    ips.map(|ip| format!("cluster IP {}", shown(&ip)))
+        .chain(ports.map(|port| format!("node port {port}")))
+        .collect()
+}
+
+/// Names the object in a value, without any of its data. Returns `None` if the pair is not an API server's.
+pub fn describe(key: &[u8], value: &[u8]) -> Option<String> {
+    match Object::read(key, value).transpose()? {
+        Ok(object) if object.is_being_deleted => Some(format!("{object} (being deleted)")),
+        Ok(object) => Some(object.to_string()),
+        Err(reason) => Some(format!("(Kubernetes object, {reason}, {} bytes)", value.len())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn field(number: u8, content: &[u8]) -> Vec<u8> {
+        [&[number << 3 | 2, content.len() as u8], content].concat()
+    }
+
+    fn claim() -> Vec<u8> {
+        let metadata = [
+            field(1, b"data"),
+            field(3, b"shop"),
+            field(5, b"u1"),
+            field(9, &[8, 1]),
+            field(13, &field(4, b"u0")),
+        ];
+        let body = [field(1, &metadata.concat()), field(2, &field(3, b"disk"))].concat();
+        let kind = [field(1, b"v1"), field(2, b"PersistentVolumeClaim")].concat();
+        [PROTOBUF, &field(1, &kind), &field(2, &body)].concat()
+    }
+
+    #[test]
+    fn protobuf_and_json_give_the_same_object() {
+        let json = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {"volumeName": "disk"},
+            "metadata": {"name": "data", "namespace": "shop", "uid": "u1",
+                "deletionTimestamp": "2026-01-01T00:00:00Z", "ownerReferences": [{"uid": "u0"}]}});
+        let key = b"/registry/persistentvolumeclaims/shop/data";
+        let object = Object::read(key, &claim()).unwrap().unwrap();
+        assert_eq!(object.owners, ["u0"]);
+        assert_eq!(object.references, [("PersistentVolume", "disk".to_string())]);
+        assert_eq!(Object::read(key, json.to_string().as_bytes()), Ok(Some(object)));
+        assert_eq!(
+            Object::read(b"manifests/data", json.to_string().as_bytes()),
+            Ok(None)
+        );
+        assert_eq!(
+            describe(key, &claim()).unwrap(),
+            "PersistentVolumeClaim shop/data (being deleted)"
+        );
+    }
+
+    #[test]
+    fn truncated_or_damaged_envelope_is_never_an_ordinary_value() {
+        let whole = claim();
+        for at in PROTOBUF.len()..whole.len() {
+            assert_eq!(Object::read(b"k", &whole[..at]), Err(Unreadable::UnknownFormat));
+            for byte in [0, 0x7f, 0xff] {
+                let mut damaged = whole.clone();
+                damaged[at] = byte;
+                assert_ne!(Object::read(b"k", &damaged), Ok(None));
+            }
+        }
+    }
+}

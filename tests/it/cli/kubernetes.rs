@@ -1,0 +1,225 @@
+//! History and undo on the keys of a Kubernetes API server. `just test-kubeadm` repeats this with a real one.
+
+use serde_json::{Value, json};
+
+use super::history::{Cli, assert_has};
+use crate::archive::Archive;
+use crate::support::cluster::Cluster;
+use crate::support::rpc::Client;
+
+const NAMESPACE: &str = "/registry/namespaces/shop";
+const SECRET: &str = "/registry/secrets/shop/db";
+const VOLUME: &str = "/registry/persistentvolumes/disk";
+pub const PASSWORD: &str = "aHVudGVyMg==";
+
+/// An object whose name and namespace come from its key. `extra` has its other fields, also those of `metadata`.
+fn object(kind: &str, key: &str, uid: &str, mut extra: Value) -> (String, String) {
+    let parts = Vec::from_iter(key.rsplit('/'));
+    extra["apiVersion"] = json!("v1");
+    extra["kind"] = json!(kind);
+    extra["metadata"]["name"] = json!(parts[0]);
+    extra["metadata"]["uid"] = json!(uid);
+    if parts.len() > 4 {
+        extra["metadata"]["namespace"] = json!(parts[1]);
+    }
+    (key.to_string(), extra.to_string())
+}
+
+fn marked() -> Value {
+    json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}})
+}
+
+fn service(namespace: &str) -> (String, String) {
+    let key = format!("/registry/services/specs/{namespace}/web");
+    object(
+        "Service",
+        &key,
+        namespace,
+        json!({"spec": {"clusterIPs": ["10.96.0.9"]}}),
+    )
+}
+
+/// The objects of the namespace `shop`, with the Namespace first.
+fn shop() -> Vec<(String, String)> {
+    let owned_by = |uid| json!({"metadata": {"ownerReferences": [{"uid": uid}]}});
+    let claim = json!({"spec": {"volumeName": "disk"}});
+    vec![
+        object("Namespace", NAMESPACE, "n", json!({})),
+        object("Secret", SECRET, "s", json!({"data": {"password": PASSWORD}})),
+        object("Pod", "/registry/pods/shop/web-1", "p", owned_by("r")),
+        object("ReplicaSet", "/registry/replicasets/shop/web", "r", json!({})),
+        object(
+            "PersistentVolumeClaim",
+            "/registry/persistentvolumeclaims/shop/data",
+            "c",
+            claim,
+        ),
+        object("Event", "/registry/events/shop/started", "e", json!({})),
+        service("shop"),
+    ]
+}
+
+async fn put(client: &mut Client, (key, value): (String, String)) {
+    client.put(&key, &value).await.unwrap();
+}
+
+/// Creates `shop` and its volume in revisions 2 to 9. Deletes them in revisions 10 to 19, in which revision 11 is a
+/// write to another namespace.
+pub async fn delete_namespace(cluster: &Cluster) {
+    let (cli, mut client) = (Cli::of(cluster), cluster.client(0));
+    put(&mut client, object("PersistentVolume", VOLUME, "v", json!({}))).await;
+    for pair in shop() {
+        put(&mut client, pair).await;
+    }
+    put(&mut client, object("Namespace", NAMESPACE, "n", marked())).await;
+    put(
+        &mut client,
+        object("Secret", "/registry/secrets/other/shop", "o", json!({})),
+    )
+    .await;
+    for (key, _) in shop().iter().rev() {
+        cli.ok(&format!("del {key}"));
+    }
+    cli.ok(&format!("del {VOLUME}"));
+}
+
+/// The keys that were written after a revision, oldest first. Fails if two share a revision.
+fn written_after(cli: &Cli, revision: i64) -> Vec<String> {
+    let history = cli.ok("history /registry/ --prefix").out;
+    let rows = history.lines().skip(1).map(|row| {
+        let key = row
+            .split(' ')
+            .find(|word| word.starts_with("/registry/"))
+            .unwrap();
+        (
+            row.split(' ').next().unwrap().parse::<i64>().unwrap(),
+            key.to_string(),
+        )
+    });
+    let mut rows = Vec::from_iter(rows.filter(|row| row.0 > revision));
+    rows.reverse();
+    assert!(rows.is_sorted_by(|one, next| one.0 < next.0), "{history}");
+    rows.into_iter().map(|row| row.1).collect()
+}
+
+#[test]
+async fn history_and_diff_name_objects_and_hide_secrets() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    delete_namespace(&cluster).await;
+    for (line, expected) in [
+        (
+            "history /registry/ --prefix",
+            "put Namespace shop (being deleted)",
+        ),
+        ("diff /registry/ --prefix --rev 9", "Secret shop/db was deleted"),
+        ("revert /registry/ --prefix --rev 9", "Secret shop/db"),
+    ] {
+        let printed = cli.ok(line).out;
+        assert_has(&printed, expected);
+        assert!(!printed.contains(PASSWORD), "{printed}");
+    }
+    let summary = cli.ok("history /registry/ --prefix --summary --limit 4").out;
+    let revisions = Vec::from_iter(summary.lines().filter_map(|row| row.split(' ').next()));
+    assert_eq!(revisions, ["REVISION", "19", "18", "11", "9"]);
+    assert_has(&summary, "namespace shop deleted, from revision 10");
+}
+
+#[test]
+async fn revert_follows_the_rules_of_kubernetes() {
+    let cluster = Cluster::start(1).await;
+    let (cli, mut client) = (Cli::of(&cluster), cluster.client(0));
+    delete_namespace(&cluster).await;
+    put(&mut client, object("Secret", SECRET, "new", json!({}))).await;
+    let printed = cli.ok("revert /registry/ --prefix --rev 11 --yes").out;
+    assert_has(&printed, &format!("skip    {NAMESPACE}  had a deletionTimestamp"));
+    assert_has(&printed, &format!("skip    {SECRET}  has another UID now"));
+    assert_eq!(written_after(&cli, 20).len(), 6);
+
+    cli.ok(&format!("put {SECRET} k8s:enc:aescbc:v1:key1:data"));
+    assert_has(
+        &cli.fails("revert /registry/ --prefix --rev 9 --yes"),
+        "is encrypted",
+    );
+    assert_eq!(written_after(&cli, 27), [""; 0]);
+}
+
+#[test]
+async fn namespace_is_restored_from_history_or_from_the_archive() {
+    for is_compacted in [false, true] {
+        let cluster = Cluster::start(1).await;
+        let cli = Cli::of(&cluster);
+        let archive = Archive::of(&cluster);
+        let _archiver = archive.start(&[]);
+        delete_namespace(&cluster).await;
+        if is_compacted {
+            archive.await_revision(19).await;
+            cli.ok("compact 19");
+            assert_has(&cli.fails("restore-namespace shop --yes"), "add --archive");
+        }
+        let command = format!("restore-namespace shop --archive {}", archive.location);
+        let plan = cli.ok(&command);
+        assert!(plan.err.starts_with("kube-controller-manager must be stopped"));
+        assert_has(
+            &plan.out,
+            "gone     PersistentVolume disk  (needed by PersistentVolumeClaim shop/data)",
+        );
+        assert_eq!(written_after(&cli, 19), [""; 0]);
+
+        cli.ok(&format!("{command} --yes"));
+        let order = [0, 4, 3, 1, 6, 2].map(|at| shop().remove(at));
+        assert_eq!(written_after(&cli, 19), order.clone().map(|pair| pair.0));
+        for (key, value) in order {
+            assert_eq!(cli.ok(&format!("get {key} --print-value-only")).out.trim(), value);
+        }
+
+        cli.ok(&format!("del {SECRET}"));
+        assert_has(&cli.fails(&format!("{command} --yes")), "add --resume");
+        cli.ok(&format!("{command} --resume --yes"));
+        assert_eq!(written_after(&cli, 26), [SECRET]);
+    }
+}
+
+#[test]
+async fn unsafe_restore_writes_nothing() {
+    let cluster = Cluster::start(1).await;
+    let (cli, mut client) = (Cli::of(&cluster), cluster.client(0));
+    delete_namespace(&cluster).await;
+    put(&mut client, service("other")).await;
+    assert_has(
+        &cli.ok("restore-namespace shop").out,
+        "skip     Service shop/web  (Service other/web now has its cluster IP 10.96.0.9)",
+    );
+    assert_has(&cli.fails("restore-namespace shpo --yes"), "no deletion");
+    assert_has(
+        &cli.fails("restore-namespace shop --rev 10 --yes"),
+        "already had a deletionTimestamp",
+    );
+
+    let renewal = json!({"spec": {
+        "holderIdentity": "cp1", "leaseDurationSeconds": 600, "renewTime": jiff::Timestamp::now().to_string(),
+    }});
+    let lease = object(
+        "Lease",
+        "/registry/leases/kube-system/kube-controller-manager",
+        "l",
+        renewal,
+    );
+    put(&mut client, lease.clone()).await;
+    let mut command = cli.command("restore-namespace shop --yes");
+    let restoring = tokio::task::spawn_blocking(move || command.output().unwrap());
+    while !restoring.is_finished() {
+        put(&mut client, lease.clone()).await;
+    }
+    let stderr = String::from_utf8(restoring.await.unwrap().stderr).unwrap();
+    assert_has(&stderr, "a controller manager is running");
+    cli.ok(&format!("del {}", lease.0));
+
+    put(&mut client, object("Namespace", NAMESPACE, "new", json!({}))).await;
+    assert_has(&cli.fails("restore-namespace shop --yes"), "with --rev 9");
+    cli.ok(&format!("put {SECRET} k8s:enc:aescbc:v1:key1:data"));
+    cli.ok(&format!("del {NAMESPACE}"));
+    cli.ok(&format!("del {SECRET}"));
+    assert_has(&cli.fails("restore-namespace shop --yes"), "is encrypted");
+    assert_eq!(cli.ok(&format!("get {NAMESPACE}")).out, "");
+}
