@@ -65,6 +65,7 @@ files! {
     "/ui/key-tree.js", "key-tree.js", SCRIPT;
     "/ui/key-watch.js", "key-watch.js", SCRIPT;
     "/ui/keys.js", "keys.js", SCRIPT;
+    "/ui/kubernetes.js", "kubernetes.js", SCRIPT;
     "/ui/log.js", "log.js", SCRIPT;
     "/ui/login.js", "login.js", SCRIPT;
     "/ui/members.js", "members.js", SCRIPT;
@@ -162,7 +163,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_loads_nothing_from_other_sites() {
         let size: usize = FILES.iter().map(|(_, _, text)| text.len()).sum();
-        assert!(size < 325_000, "{size} bytes");
+        assert!(size < 330_000, "{size} bytes");
         for (path, _, text) in FILES.iter().filter(|(path, _, _)| *path != "/ui/icon.svg") {
             let text = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://"), "{path}");

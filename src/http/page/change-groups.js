@@ -3,6 +3,7 @@
 // The changes of one author with one label are a group. Without a label, the grouping is a guess:
 // the revisions of a group have the same author and kind, and either the same top-level folder or the same
 // name below it, as in tenant1/conf and tenant2/conf. A pause ends a group. Other authors' writes do not.
+// The deletion of a Kubernetes namespace is always one group.
 //
 // An undo selects all of the author's changes under the group's prefix. So a group never grows in a way that
 // would make it cover a change by that author which belongs to another row.
@@ -107,8 +108,11 @@ export class Grouping {
   groups = [];
   /** For each author and label, the groups that can still grow, most recently extended first. */
   open = new Map();
+  /** The group of each deleted Kubernetes namespace. */
+  deletions = new Map();
 
   addOlder(summary) {
+    if (summary.deletion) return this.addToDeletion(summary);
     const open = this.openGroups(summary).filter((group) => group.reaches(summary.time));
     if (summary.label) return this.addLabeled(summary, open[0]);
     const admitting = open.filter((group) => group.admits(summary));
@@ -124,6 +128,17 @@ export class Grouping {
     // Without an author, only a single revision can be selected.
     if (summary.author || summary.isHidden)
       this.open.set(writerOf(summary), [group, ...others].slice(0, MAX_OPEN_GROUPS));
+  }
+
+  addToDeletion(summary) {
+    const { deletion } = summary;
+    const id = `${deletion.began} ${deletion.name}`;
+    if (this.deletions.has(id)) this.deletions.get(id).addOlder(summary);
+    else {
+      this.groups.push(Object.assign(new Group(summary), { deletion }));
+      this.deletions.set(id, this.groups.at(-1));
+    }
+    this.omit(summary);
   }
 
   addLabeled(summary, group) {

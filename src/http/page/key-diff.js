@@ -2,6 +2,7 @@
 
 import { el, formatBytes, formatNumber } from "./dom.js";
 import { toText } from "./key-bytes.js";
+import { titleInsteadOf } from "./kubernetes.js";
 
 /** The size of the table for the longest common subsequence. Larger changes are shown as one replacement. */
 const MAX_CELLS = 1_000_000;
@@ -104,9 +105,11 @@ function binaryNote(from, to) {
 }
 
 /** The elements that show the change from one value to another. A value is null if the key did not exist. */
-export function renderDiff(from, to) {
+export function renderDiff(from, to, key) {
   if (from === to)
     return [note(from === null ? "The key was deleted, so it has no value." : "The values are identical.")];
+  const titles = [from, to].map((value) => titleInsteadOf(value, key)).filter(Boolean);
+  if (titles.length > 0) return [note([...new Set(titles)].join(" → "))];
   const texts = [from, to].map((value) => toText(value ?? ""));
   if (texts.includes(null)) return [binaryNote(from, to)];
   const { rows, isExact } = diffLines(

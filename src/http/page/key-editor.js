@@ -11,13 +11,16 @@ import { fromText, hexDump, keyName, toArray, toText } from "./key-bytes.js";
 import { renderDiff } from "./key-diff.js";
 import { KeyHistory } from "./key-history.js";
 import { confirmRestore } from "./key-restore.js";
+import { titleInsteadOf } from "./kubernetes.js";
 
 const MAX_EDITABLE_BYTES = 128 << 10;
 /** How much is shown of a value that cannot be edited. */
 const PREVIEW_LENGTH = 4096;
 
 /** The text for the value field and, if saving that text would damage the value, the reason. */
-function display(value) {
+function display(key, value) {
+  const title = titleInsteadOf(value, key);
+  if (title) return { text: title, readOnly: "use kubectl to read or edit it" };
   const text = toText(value);
   const partial = value.length > PREVIEW_LENGTH ? "; only the start is shown" : "";
   if (text === null) return { text: hexDump(value.slice(0, PREVIEW_LENGTH)), readOnly: `binary${partial}` };
@@ -168,7 +171,7 @@ export class KeyEditor {
   fill(current) {
     this.current = current;
     this.hasDraft = false;
-    const { text, readOnly } = display(current.value ?? "");
+    const { text, readOnly } = display(current.key, current.value ?? "");
     $("key").value = keyName(current.key);
     $("value").value = text;
     setReadOnly(readOnly !== null);
@@ -203,7 +206,7 @@ export class KeyEditor {
       const question = {
         title: `Overwrite ${keyName(seen.key)}?`,
         text: `${cause}, so nothing was written. Your value would make this change:`,
-        details: renderDiff(seen.value, value),
+        details: renderDiff(seen.value, value, seen.key),
         action: "Overwrite",
         isHarmful: true,
       };
@@ -217,7 +220,7 @@ export class KeyEditor {
     const question = {
       title: `Delete ${keyName(seen.key)}?`,
       text: `Its value stays in the history until the next compaction.${draft}`,
-      details: renderDiff(seen.value, null),
+      details: renderDiff(seen.value, null, seen.key),
       action: "Delete",
       isHarmful: true,
     };

@@ -4,13 +4,14 @@ import { $, el, formatBytes, setText, sync } from "./dom.js";
 import { toText } from "./key-bytes.js";
 import { ChangeList } from "./key-changes.js";
 import { renderDiff } from "./key-diff.js";
+import { readObject } from "./kubernetes.js";
 import { href } from "./route.js";
 
 const PREVIEW_CHARS = 80;
 
-function preview({ kind, value, lease }) {
+function preview({ key, kind, value, lease }) {
   if (value === null) return [el("span", { class: "deleted" }, kind)];
-  const text = toText(value);
+  const text = readObject(value, key)?.title ?? toText(value);
   const remarks = [
     lease && "leased",
     text === null && `binary, ${formatBytes(value.length)}`,
@@ -96,7 +97,8 @@ export class KeyHistory {
           : `Value at revision ${to.revision}`,
     );
     // Replacing the diff would reset its scroll position, at every refresh of a watch.
-    if (!isDiffCurrent) $("diff").replaceChildren(...(to ? renderDiff(from?.value ?? null, to.value) : []));
+    if (!isDiffCurrent)
+      $("diff").replaceChildren(...(to ? renderDiff(from?.value ?? null, to.value, to.key) : []));
   }
 
   row(change) {

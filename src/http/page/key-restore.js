@@ -3,6 +3,7 @@
 import { confirm } from "./confirm.js";
 import { keyName } from "./key-bytes.js";
 import { renderDiff } from "./key-diff.js";
+import { objectConflict } from "./kubernetes.js";
 
 /** The reason why a version must not be restored, if there is one. */
 function refusal(current, version) {
@@ -11,7 +12,8 @@ function refusal(current, version) {
   if (current.kv?.lease)
     return "The key is now attached to a lease. Overwriting it could break a lock or session in use.";
   if (current.value === version.value) return "The key already has this value.";
-  return null;
+  const conflict = objectConflict(current.key, version.value, current.value);
+  return conflict && `The Kubernetes object ${conflict}.`;
 }
 
 /** Shows what restoring `version` would change in `current`. Resolves to whether the user confirmed. */
@@ -26,7 +28,7 @@ export function confirmRestore(current, version) {
   return confirm({
     title: `Restore ${name} to revision ${version.revision}?`,
     text: effect,
-    details: renderDiff(current.value, version.value),
+    details: renderDiff(current.value, version.value, current.key),
     action: "Restore",
   });
 }

@@ -20,7 +20,8 @@ const REFRESH_MS = 30_000;
 const MAX_CHECKED_REVISIONS = 10_000;
 const SMALL_GROUP_KEYS = 5000;
 
-/** Sorts groups by size. One that spans the whole period is routine, so only its largest revision counts. */
+/** Sorts groups by size, after deleted namespaces. One that spans the whole period is routine, so only its largest
+ * revision counts. */
 function rank({ summaries, since }, now) {
   const grouping = new Grouping();
   for (const summary of summaries) {
@@ -30,7 +31,10 @@ function rank({ summaries, since }, now) {
   const isRoutine = ({ oldest, newest }) =>
     oldest.time < since + MAX_PAUSE_MS && newest.time > now - MAX_PAUSE_MS;
   const size = (group) => (isRoutine(group) ? group.peak : group.keys);
-  return grouping.groups.sort((a, b) => size(b) - size(a)).slice(0, MAX_ROWS);
+  const isDeletion = (group) => Number(Boolean(group.deletion));
+  return grouping.groups
+    .sort((a, b) => isDeletion(b) - isDeletion(a) || size(b) - size(a))
+    .slice(0, MAX_ROWS);
 }
 
 function describePeriod({ summaries, since, deletesSince, isComplete, compacted }) {
@@ -42,8 +46,8 @@ function describePeriod({ summaries, since, deletesSince, isComplete, compacted 
 
 /** Whether the `later` summaries may have undone a group. Checking a large group takes many requests, so its
  * last key must have changed, as it has after a complete undo. */
-function isWorthChecking({ oldest, newest, keys, firstKey, lastKey }, later) {
-  if (oldest !== newest && !newest.author && !newest.label) return false;
+function isWorthChecking({ oldest, newest, keys, firstKey, lastKey, deletion }, later) {
+  if (deletion || (oldest !== newest && !newest.author && !newest.label)) return false;
   if (newest.revision - oldest.revision > MAX_CHECKED_REVISIONS) return false;
   const from = keys <= SMALL_GROUP_KEYS ? firstKey : lastKey;
   return later.some((summary) => summary.firstKey <= lastKey && summary.lastKey >= from);
@@ -105,7 +109,7 @@ export class RecentChanges {
   /** Of the time before `since`, only the deletes have been read, but a row must count all that it undoes. */
   async complete(group, { since }) {
     const { oldest, newest, prefix } = group;
-    if (oldest === newest || oldest.time > since || !newest.author) return group;
+    if (oldest === newest || oldest.time > since || !newest.author || group.deletion) return group;
     const request = { ...revisionsBetween(oldest.revision, newest.revision), author: newest.author };
     const includes = (summary) => selects(writersOf(newest), summary);
     return (await readGroup(this.gateway, prefix, request, includes)).group ?? group;

@@ -1,4 +1,4 @@
-// The `pontoon revert` command for a plan, ready to paste into a shell.
+// The commands that undo a change, ready to paste into a shell.
 
 import { el, setText } from "./dom.js";
 import { fromText } from "./key-bytes.js";
@@ -14,6 +14,11 @@ function shellQuote(bytes) {
   return `"$(printf '${bytes.replace(/[^\w/.]/g, escape)}')"`;
 }
 
+const connectionOptions = ({ feed, user }) => [
+  `--endpoints=${shellQuote(feed.base)}`,
+  ...(user ? [`--user=${shellQuote(fromText(user))}`] : []),
+];
+
 function revertCommand(gateway, { writers, prefix, target, keepAfter }, flags) {
   const option = (name) => (value) => `--${name}=${shellQuote(fromText(value))}`;
   const options = [
@@ -22,23 +27,34 @@ function revertCommand(gateway, { writers, prefix, target, keepAfter }, flags) {
     ...writers.labels.map(option("label")),
     ...(writers.revisions ? [`--revisions=${writers.revisions.text}`] : []),
     ...flags,
-    `--endpoints=${shellQuote(gateway.feed.base)}`,
+    ...connectionOptions(gateway),
     `--cluster-id=${gateway.feed.cluster}`,
   ];
-  if (gateway.user) options.push(`--user=${shellQuote(fromText(gateway.user))}`);
   const words = prefix.startsWith("-")
     ? [...options, "--", shellQuote(prefix)]
     : [shellQuote(prefix), ...options];
   return `pontoon revert ${words.join(" ")}`;
 }
 
-/** The elements that show the command, with a button that copies it. */
+const note = (text) => el("p", { class: "quiet" }, text);
+
 export function renderCommand(gateway, plan, flags) {
-  const note = (text) => el("p", { class: "quiet" }, text);
   // A shell would cut the prefix off at that byte, and so select more keys.
   if (plan.prefix.includes("\0"))
     return [note("A command cannot name this prefix, as it has a zero byte. Restore a shorter prefix.")];
-  const words = revertCommand(gateway, plan, flags).split(/(?<= )/);
+  return render(revertCommand(gateway, plan, flags));
+}
+
+export function renderNamespaceCommand(gateway, name, revision) {
+  if (!/^[a-z0-9][a-z0-9-]*$/.test(name)) return [note("This is not the name of a namespace.")];
+  return render(
+    `pontoon restore-namespace ${name} --rev ${revision} ${connectionOptions(gateway).join(" ")}`,
+  );
+}
+
+/** The elements that show a command, with a button that copies it. */
+function render(command) {
+  const words = command.split(/(?<= )/);
   const code = el("code", {}, ...words.map((word) => el("span", {}, word)));
   const copy = ({ target }) => {
     getSelection().selectAllChildren(code);

@@ -2,6 +2,7 @@
 // The browser downloads only the keys that changed, however large the prefix is.
 
 import { compareKeys, readKeys, valueBytes } from "./key-reads.js";
+import { objectConflict } from "./kubernetes.js";
 import { changedSince, mayBeUndo, recordsLabels, resolveKey, selectedKeys } from "./selection.js";
 import { describeWriter, hasOnlyAuthors, isEveryone } from "./writers.js";
 
@@ -87,6 +88,8 @@ const isLock = (key, state) => state?.lease && key.endsWith(`/${BigInt(state.lea
 function reasonToSkip({ key, older, newer, isOverwritten, isDoubtful, later }, plan, withLeases) {
   if (isOverwritten) return `changed since by ${describeWriter(later)}`;
   if (isDoubtful) return "may have been restored by an earlier undo";
+  const conflict = objectConflict(key, older?.value, newer?.value);
+  if (conflict) return conflict;
   if (isLock(key, newer)) return "is a lock";
   if (isLock(key, older)) return "was a lock";
   // A new lease may be another client's, unless the selected author attached it.

@@ -2,6 +2,7 @@
 
 import { el, formatBytes, formatCount, formatNumber } from "./dom.js";
 import { commonPrefix, keyName, toText } from "./key-bytes.js";
+import { readObject } from "./kubernetes.js";
 
 /** The limit is for each action, so that many creates cannot hide a few deletes. */
 const MAX_LISTED_STEPS = 1000;
@@ -11,7 +12,9 @@ const PREVIEW_CHARS = 60;
 const ACTIONS = { skip: "skipped", delete: "to delete", update: "to update", create: "to create" };
 
 /** Shows one or two values. Two are shown from shortly before their first difference. */
-function preview(pairs) {
+function preview(key, pairs) {
+  const objects = pairs.map(({ value }) => readObject(value, key)).filter(Boolean);
+  if (objects.length > 0) return objects.at(-1).title;
   const texts = pairs.map(({ value }) => toText(value) ?? `(binary, ${formatBytes(value.length)})`);
   const start = Math.max(0, commonPrefix(texts[0], texts[1] ?? "").length - PREVIEW_CHARS / 2);
   const end = start + PREVIEW_CHARS;
@@ -40,7 +43,7 @@ export const describeSteps = (steps) =>
     .reverse()
     .join(", ");
 
-/** Such as "This discards changes by ann (3 keys), another user (1 key)." The list of steps may be cut off. */
+/** Such as "This discards changes by ann (3 keys), another user (1 key)." The list of steps may be truncated. */
 export function describeDiscarded(writes) {
   const counts = new Map();
   for (const { discarded = [] } of writes)
@@ -53,7 +56,7 @@ export function describeDiscarded(writes) {
 export function renderSteps(label, steps) {
   const stepRow = ({ action, key, reason, older, newer, discarded }) => {
     const by = discarded ? ` (changed by ${[...discarded].join(", ")})` : "";
-    return row(action, keyName(key), reason ?? preview([newer, older].filter(Boolean)) + by);
+    return row(action, keyName(key), reason ?? preview(key, [newer, older].filter(Boolean)) + by);
   };
   const rows = byAction(steps).flatMap((same) => [
     ...same.slice(0, MAX_LISTED_STEPS).map(stepRow),

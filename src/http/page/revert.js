@@ -4,6 +4,7 @@ import { cancelConfirmation, confirm, updateConfirmation } from "./confirm.js";
 import { $, el, formatCount, formatMoment, formatNumber, setText } from "./dom.js";
 import { errorText } from "./feed.js";
 import { exceedsLimit } from "./key-reads.js";
+import { readObject } from "./kubernetes.js";
 import { renderCommand } from "./revert-command.js";
 import { decide } from "./revert-plan.js";
 import { describeDiscarded, describeSteps, renderSteps } from "./revert-steps.js";
@@ -25,11 +26,18 @@ const NO_LABELS =
 const RENAMED =
   "The plan deletes a key that has the value of one that is skipped for its lease. If that key was renamed, it " +
   "will have neither name.";
+const TOO_MANY = "There are too many changes to plan in the browser.";
+const OBJECTS = "Each Kubernetes object needs its own revision, which the page does not support.";
 /** After these errors, the transaction was certainly not applied. */
 const REFUSALS = /permission denied|not logged in|space exceeded|another cluster|too large|is compacted/;
 
 const isWrite = (step) => step.action !== "skip";
 const warnBeforeLeaving = (event) => event.preventDefault();
+
+function needsRevisionPerKey(plan) {
+  const writes = decide(plan, true).filter(isWrite);
+  return writes.length > 1 && writes.some(({ key, older, newer }) => readObject((older ?? newer).value, key));
+}
 
 function deletesSkippedValue(steps) {
   const skipped = new Set(
@@ -48,10 +56,9 @@ export class Revert {
   /** Resolves to {text, level, skipped, revisions, id}, or to null if the user did not request a write. */
   async offer() {
     const { gateway, title, plan } = this;
-    if (!plan.differences) {
-      const text =
-        "There are too many changes to plan in the browser. This command prints the plan, and then the " +
-        "command that applies it:";
+    const obstacle = plan.differences ? needsRevisionPerKey(plan) && OBJECTS : TOO_MANY;
+    if (obstacle) {
+      const text = `${obstacle} This command prints the plan, and then the command that applies it:`;
       await confirm({ title, text, details: this.command() });
       return null;
     }

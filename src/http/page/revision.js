@@ -7,7 +7,9 @@ import { keyName, prefixRange, toText } from "./key-bytes.js";
 import { ChangeList } from "./key-changes.js";
 import { renderDiff } from "./key-diff.js";
 import { compareKeys } from "./key-reads.js";
+import { REGISTRY, namespaceOf } from "./kubernetes.js";
 import { Revert } from "./revert.js";
+import { renderNamespaceCommand } from "./revert-command.js";
 import { planRevert } from "./revert-plan.js";
 import { renderSteps } from "./revert-steps.js";
 import { href } from "./route.js";
@@ -28,6 +30,10 @@ const COMPACTED =
   "The earlier values are compacted. If the cluster has an archive, pontoon revert --archive undoes these " +
   "changes, with the same --author or --label.";
 
+const STOP_CONTROLLERS =
+  "This command prints a plan that restores the namespace. Before you apply it, stop the controller manager " +
+  "on every control plane node.";
+
 /** The value of `rev` in a URL that selects everything that the filter matches. */
 export const ALL_MATCHES = "all";
 
@@ -46,7 +52,7 @@ function keyDiff({ key, older, newer }) {
     "li",
     {},
     el("p", {}, name, " ", el("span", { class: "quiet" }, kind)),
-    ...renderDiff(older?.value ?? null, newer?.value ?? null),
+    ...renderDiff(older?.value ?? null, newer?.value ?? null, key),
   );
 }
 
@@ -62,14 +68,15 @@ export class RevisionPanel {
 
   /** Shows the changes of revision `rev` under the prefix `filter`, or nothing if `rev` is empty. A group
    * also has its first revision (`from`), its own prefix (`under`), and what selects it: an author (`by`), a
-   * label (`with`) or a list of `revisions`. */
-  async show({ rev: revision, from, by = "", with: label, revisions, under }, filter) {
+   * label (`with`) or a list of `revisions`. The deletion of a Kubernetes `namespace` has only its name. */
+  async show({ rev: revision, from, by = "", with: label, revisions, under, namespace }, filter) {
     const shown = this.open(revision && `Revision ${revision}`);
     if (!revision) return;
     const first = from || revision;
     if (![first, revision].every((text) => /^0*[1-9]\d*$/.test(text)))
       return say("A revision must be a number above 0.", "bad");
     try {
+      if (namespace) return await this.showDeletion(shown, namespace, first, revision);
       const writers = writersOf({ author: toText(by) ?? by, label });
       if (revisions) writers.revisions = parseRevisions(revisions);
       // Hidden authors cannot be selected, so an undo of their group could discard anyone's writes.
@@ -86,6 +93,22 @@ export class RevisionPanel {
     } catch (error) {
       if (shown === this.shown) say(historyError(error), "bad");
     }
+  }
+
+  async showDeletion(shown, name, first, last) {
+    const includes = ({ key, firstKey }) => namespaceOf(key ?? firstKey) === name;
+    const { group, compacted } = await readGroup(
+      this.gateway,
+      REGISTRY,
+      revisionsBetween(first, last),
+      includes,
+    );
+    if (shown !== this.shown) return;
+    if (group) this.drawHeading(Object.assign(group, { deletion: group.newest.deletion }), "");
+    const isCompacted = BigInt(first) <= compacted;
+    say(`${STOP_CONTROLLERS} ${isCompacted ? "The history is compacted, so add --archive LOCATION." : ""}`);
+    $("revert-result").append(...renderNamespaceCommand(this.gateway, name, BigInt(first) - 1n));
+    if (group && !isCompacted) await this.draw(shown, { group, selection: selectGroup(group), includes });
   }
 
   /** Shows all changes that a filter matches. `request` is a promise of the request for their summaries. */
@@ -138,7 +161,7 @@ export class RevisionPanel {
     $("undo").hidden = !canUndo;
     setText($("undo"), group.revisions > 1 ? "Undo these changes…" : "Undo this change…");
     setText($("restore-prefix"), `Restore ${describePrefix(shown.prefix)}, for all authors…`);
-    $("revision-acts").hidden = false;
+    $("revision-acts").hidden = Boolean(group.deletion);
     await this.loadDiffs(shown);
   }
 

@@ -4,6 +4,7 @@ import { Group } from "./change-groups.js";
 import { el, formatCount, formatDuration, formatMoment, formatNumber } from "./dom.js";
 import { errorText } from "./feed.js";
 import { fromText, keyName, prefixRange } from "./key-bytes.js";
+import { REGISTRY, deletionOf, readDeletions } from "./kubernetes.js";
 import { href } from "./route.js";
 import { parseUndoId } from "./undo-rule.js";
 import { authorOf } from "./writers.js";
@@ -38,11 +39,12 @@ const parseSummary = (summary, compacted) => ({
 export async function readSummaries(gateway, prefix, request) {
   const response = await gateway.call("/v3/history/summarize", { ...prefixRange(prefix), ...request });
   const compacted = BigInt(response.compact_revision ?? 0);
-  return {
-    summaries: (response.summaries ?? []).map((summary) => parseSummary(summary, compacted)),
-    next: response.next_before_revision,
-    compacted,
-  };
+  const summaries = (response.summaries ?? []).map((summary) => parseSummary(summary, compacted));
+  if (REGISTRY.startsWith(prefix) && summaries.some(({ firstKey }) => firstKey.startsWith(REGISTRY))) {
+    const deletions = await readDeletions(gateway);
+    for (const summary of summaries) summary.deletion = deletionOf(deletions, summary);
+  }
+  return { summaries, next: response.next_before_revision, compacted };
 }
 
 export const revisionsBetween = (first, last) => ({
@@ -72,7 +74,9 @@ export function historyError(error) {
 }
 
 /** Such as "300 keys deleted under services/". */
-export function describeChange({ puts, deletes, keys, firstKey, lastKey, folder, newest }) {
+export function describeChange({ puts, deletes, keys, firstKey, lastKey, folder, newest, deletion }) {
+  if (deletion)
+    return `Namespace ${shortName(deletion.name)} ${deletion.ended ? "deleted" : "is being deleted"}`;
   const cause = CAUSES[newest.stamp.cause] ?? "";
   const verb = puts ? "written" : "deleted";
   const changes = puts + deletes;
@@ -118,9 +122,13 @@ export function groupLink(group, filters, remark) {
     first: oldest.revision,
     last: newest.revision,
   };
+  const { name: namespace, began } = group.deletion ?? {};
+  const url = namespace
+    ? href("changes", { ...filters, rev: newest.revision, from: began, namespace })
+    : selectionHref(filters, selection);
   return el(
     "a",
-    { href: selectionHref(filters, selection), class: group.deletes ? "deletes" : "puts" },
+    { href: url, class: group.deletes ? "deletes" : "puts" },
     el("span", { class: "what" }, describeChange(group)),
     " ",
     el("span", { class: "quiet" }, describeAuthor(group), remark && `; ${remark}`),

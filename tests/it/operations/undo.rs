@@ -10,6 +10,7 @@ use pontoon::pb::etcdserverpb::{PutRequest, TxnRequest};
 use serde_json::{Value, json};
 
 use super::page_driver::Page;
+use crate::cli::kubernetes::{PASSWORD, delete_namespace};
 use crate::support::author::Author;
 use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, machine};
@@ -470,5 +471,58 @@ async fn undo_in_the_page_matches_the_model() {
     .await;
     println!("{coverage:?}");
     assert!(coverage.undos >= seeds.end - first, "{coverage:?}");
+    page.assert_no_script_errors().await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn deleted_namespace_is_one_row_with_a_command() {
+    let _machine = machine().await;
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    delete_namespace(&cluster).await;
+    let page = Page::start(&cluster, &[]).await;
+    let hides_secret = async || {
+        let shown = "return document.body.textContent + document.querySelector('#value').value";
+        assert!(!page.browser.run(shown).await.to_string().contains(PASSWORD));
+    };
+    page.visit("").await;
+    page.log_in().await;
+    page.shows("#recent li:first-child", "Namespace shop deleted")
+        .await;
+    page.visit("changes?kind=deletes").await;
+    // The other row is the volume.
+    page.has("#changes li", 2).await;
+    page.click("#changes li:last-child a").await;
+    page.shows("#revert-result code", "pontoon restore-namespace shop --rev 9 ")
+        .await;
+    page.shows("#diffs", "Secret shop/db").await;
+    hides_secret().await;
+    page.pictures("namespace").await;
+
+    page.visit("changes?rev=18").await;
+    page.click("#undo").await;
+    page.shows(".plan", "had a deletionTimestamp").await;
+    page.visit("changes?rev=12").await;
+    page.reload().await;
+    page.click("#restore-prefix").await;
+    page.shows(".plan", "Service shop/web").await;
+    page.visit("changes?rev=12&prefix=/registry/").await;
+    page.reload().await;
+    page.click("#restore-prefix").await;
+    page.shows("#confirm-says", "Each Kubernetes object needs its own revision")
+        .await;
+
+    // A ConfigMap as protobuf.
+    page.put(
+        "map",
+        b"k8s\0\n\x0f\n\x02v1\x12\tConfigMap\x12\x0a\n\x08\n\x01a\x1a\x01b8\x01",
+    )
+    .await;
+    page.visit("keys?key=map").await;
+    page.reload().await;
+    page.shows("#value", "ConfigMap b/a").await;
+    page.visit("keys?key=/registry/secrets/shop/db").await;
+    page.shows("#versions", "Secret shop/db").await;
+    hides_secret().await;
     page.assert_no_script_errors().await;
 }
