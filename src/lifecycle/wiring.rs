@@ -246,16 +246,24 @@ pub fn member_record(config: &Config, id: u64) -> SetMember {
     }
 }
 
-/// If no initial cluster is configured, a restored member uses the one it was restored for. etcd's
-/// documentation starts such members with only a name and URLs.
+/// As in etcd, a restored member starts the cluster that it was restored for, whatever its settings are. Those may
+/// be the defaults, or date from when the member first joined, as in kubeadm's manifests.
 pub fn take_restored_cluster(config: &mut Config, data_dir: &DataDir) -> anyhow::Result<()> {
     let Some(origin) = data_dir.restore_origin() else {
         return Ok(());
     };
-    if config.is_default_cluster && !origin.initial_cluster.is_empty() {
+    let is_first_start = data_dir.cluster_id()? == 0;
+    if !origin.initial_cluster.is_empty() && (is_first_start || config.is_default_cluster) {
+        if is_first_start {
+            tracing::info!(
+                initial_cluster = origin.initial_cluster,
+                "took the initial cluster from the restore, instead of the settings"
+            );
+        }
         config.initial_cluster = config::parse_initial_cluster_text(&origin.initial_cluster);
+        config.initial_cluster_existing &= !is_first_start;
     }
-    if config.is_default_token && !origin.token.is_empty() {
+    if !origin.token.is_empty() && (is_first_start || config.is_default_token) {
         config.initial_cluster_token = origin.token;
     }
     Ok(())

@@ -225,7 +225,13 @@ async fn etcd_disaster_recovery_procedure_works() {
             "etcd-cluster-1",
         ];
         machine.stdout(&[&restore[..], &cluster, &["--initial-advertise-peer-urls", &own]].concat());
-        let mut command = machine.etcd(member, &["--name", &name, "--data-dir", &name]);
+        // kubeadm's manifests keep the flags with which each member joined.
+        let joined = format!("--initial-cluster={}", all[..=member].join(","));
+        let stale: [&[&str]; 3] = [&[&joined], &[&joined, "--initial-cluster-state=existing"], &[]];
+        let mut command = machine.etcd(
+            member,
+            &[&["--name", &name, "--data-dir", &name], stale[member]].concat(),
+        );
         machine.start(&mut command);
     }
     for member in 0..3 {

@@ -180,17 +180,18 @@ async fn damaged_files_and_used_directories_are_rejected() {
     let used = cluster.members[0].data_dir();
     let stderr = fails(&["snapshot", "restore", text(&file), "--data-dir", text(&used)]);
     assert!(stderr.contains("is not empty"), "{stderr}");
-    // A directory that was restored for another cluster, or only partly restored, fails startup.
+    // A restored directory with `--join`, or that is only partly restored, fails startup.
     cluster.kill(0);
     cluster.wipe(0);
-    restore(&cluster, [0], &file, &["--initial-cluster-token", "another"]);
+    restore(&cluster, [0], &file, &[]);
     let startup_error = |cluster: &Cluster| {
-        let output = cluster.command(0).output().unwrap();
+        let join = format!("--join={}", cluster.members[0].listen_peer_url);
+        let output = cluster.command(0).arg(join).output().unwrap();
         assert!(!output.status.success());
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     let stderr = startup_error(&cluster);
-    assert!(stderr.contains("was restored with"), "{stderr}");
+    assert!(stderr.contains("was restored for a new cluster"), "{stderr}");
     std::fs::write(used.join("member/pontoon/restoring"), "").unwrap();
     let stderr = startup_error(&cluster);
     assert!(stderr.contains("a restore was interrupted"), "{stderr}");
