@@ -11,13 +11,12 @@ use pontoon_archive::files::READ_PATIENCE;
 use pontoon_archive::names::Selector;
 use pontoon_archive::read::{Query, Request, Target};
 use pontoon_cli::commands::{
-    ArchiveQuery, ArchivedInterval, BackupPairs, IntervalQuery, KeyFilter, LocalData, Point,
+    ArchiveQuery, ArchivedChanges, ArchivedInterval, BackupPairs, IntervalQuery, KeyFilter, LocalData, Point,
 };
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::output;
 use pontoon_cli::terminal::time::{Time, format_time};
 use pontoon_proto::pb::mvccpb::KeyValue;
-use pontoon_proto::pb::pontoon::client::Change;
 use pontoon_store::mvcc;
 
 use super::archive;
@@ -30,7 +29,7 @@ impl LocalData for Files {
         pairs.map_err(super::snapshot::read_error(file))
     }
 
-    async fn archived_changes(&self, query: &ArchiveQuery<'_>) -> Result<Vec<Change>, CommandError> {
+    async fn archived_changes(&self, query: &ArchiveQuery<'_>) -> Result<ArchivedChanges, CommandError> {
         let source = archive::open(query.location, query.options, READ_PATIENCE)?;
         let location = archive::load(&source, query.location).await?;
         let head = location
@@ -51,14 +50,17 @@ impl LocalData for Files {
             "the archive of cluster {} is complete up to {complete}",
             head.id
         ));
+        let mut gaps = Vec::new();
         for ancestor in location.lineage(head) {
             for (first, last) in location.gaps(&Coverage::of(ancestor.timeline)) {
                 output::error_line(format!(
                     "warning: the archive has a gap; changes in revisions {first} to {last} may be missing"
                 ));
+                gaps.push((first, last));
             }
         }
-        Ok(changes)
+        gaps.push((Coverage::of(head).newest_revision() + 1, i64::MAX));
+        Ok(ArchivedChanges { changes, gaps })
     }
 
     async fn archived_pairs(

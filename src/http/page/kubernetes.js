@@ -35,8 +35,10 @@ function parse(value) {
 
 /** The object in a value, or null if it is not an API server's. */
 export function readObject(value, key) {
-  if (value?.startsWith("k8s:enc:")) return UNREADABLE;
-  if (value?.startsWith("\xd9\xd9\xf7") && key.startsWith(REGISTRY)) return UNREADABLE;
+  if (/^k8s:enc:[^:]*:v\d:/.test(value)) return UNREADABLE;
+  const isCborOrYaml = () =>
+    value.startsWith("\xd9\xd9\xf7") || (value.includes("apiVersion: ") && value.includes("\n  uid: "));
+  if (value && key.startsWith(REGISTRY) && isCborOrYaml()) return UNREADABLE;
   const isBinary = value?.startsWith("k8s\0");
   if (!isBinary && !(value?.startsWith("{") && value.includes('"apiVersion"'))) return null;
   try {
@@ -64,7 +66,8 @@ export function objectConflict(key, older, newer) {
   if (then?.isUnreadable || now?.isUnreadable) return "is encrypted or in an unknown format";
   if (then?.isBeingDeleted) return "had a deletionTimestamp";
   if (then && now && then.uid !== now.uid) return "has another UID now";
-  return then && now?.isBeingDeleted ? "has a deletionTimestamp" : null;
+  if (!then && now?.kind === "Namespace") return "is a namespace, which only kubectl deletes safely";
+  return now?.isBeingDeleted ? "has a deletionTimestamp" : null;
 }
 
 /** The namespace that a key is in, or whose Namespace object it holds. */

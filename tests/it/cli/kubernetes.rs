@@ -131,17 +131,34 @@ async fn revert_follows_the_rules_of_kubernetes() {
     let (cli, mut client) = (Cli::of(&cluster), cluster.client(0));
     delete_namespace(&cluster).await;
     put(&mut client, object("Secret", SECRET, "new", json!({}))).await;
-    let printed = cli.ok("revert /registry/ --prefix --rev 11 --yes").out;
-    assert_has(&printed, &format!("skip    {NAMESPACE}  had a deletionTimestamp"));
+    let marked_state = "revert /registry/ --prefix --rev 11 --yes";
+    assert_has(
+        &cli.fails(marked_state),
+        "first run pontoon restore-namespace shop",
+    );
+    assert_has(
+        &cli.ok(&format!("revert {NAMESPACE} --rev 11 --yes")).out,
+        "had a deletionTimestamp",
+    );
+    let printed = cli.ok("revert /registry/ --prefix --rev 9 --yes").out;
     assert_has(&printed, &format!("skip    {SECRET}  has another UID now"));
-    assert_eq!(written_after(&cli, 20).len(), 6);
+    assert_eq!(written_after(&cli, 20).len(), 8);
 
+    put(&mut client, object("PersistentVolume", VOLUME, "v", marked())).await;
+    assert_has(
+        &cli.ok(&format!("revert {VOLUME} --rev 1 --yes")).out,
+        "has a deletionTimestamp",
+    );
+    assert_has(
+        &cli.ok(&format!("revert {NAMESPACE} --rev 1 --yes")).out,
+        "is a namespace",
+    );
     cli.ok(&format!("put {SECRET} k8s:enc:aescbc:v1:key1:data"));
     assert_has(
         &cli.fails("revert /registry/ --prefix --rev 9 --yes"),
         "is encrypted",
     );
-    assert_eq!(written_after(&cli, 27), [""; 0]);
+    assert_eq!(written_after(&cli, 28), [VOLUME, SECRET]);
 }
 
 #[test]
@@ -197,7 +214,7 @@ async fn unsafe_restore_writes_nothing() {
     );
 
     let renewal = json!({"spec": {
-        "holderIdentity": "cp1", "leaseDurationSeconds": 600, "renewTime": jiff::Timestamp::now().to_string(),
+        "holderIdentity": "cp1", "leaseDurationSeconds": 600,
     }});
     let lease = object(
         "Lease",
@@ -222,4 +239,46 @@ async fn unsafe_restore_writes_nothing() {
     cli.ok(&format!("del {SECRET}"));
     assert_has(&cli.fails("restore-namespace shop --yes"), "is encrypted");
     assert_eq!(cli.ok(&format!("get {NAMESPACE}")).out, "");
+}
+
+#[test]
+async fn restore_reports_what_its_revision_lacks() {
+    let cluster = Cluster::start(1).await;
+    let (cli, mut client) = (Cli::of(&cluster), cluster.client(0));
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&[]);
+    delete_namespace(&cluster).await;
+    cli.ok("restore-namespace shop --yes");
+    let bound_to = |uid| {
+        object(
+            "PersistentVolume",
+            VOLUME,
+            "v",
+            json!({"spec": {"claimRef": {"uid": uid}}}),
+        )
+    };
+    put(&mut client, bound_to("c")).await;
+    // Revision 27 deletes the pod's owner, just before the namespace.
+    cli.ok("del /registry/replicasets/shop/web");
+    put(&mut client, object("Namespace", NAMESPACE, "n", marked())).await;
+    put(&mut client, bound_to("another")).await;
+    archive.await_revision(29).await;
+    let command = format!("restore-namespace shop --archive {}", archive.location);
+    for compacted in [1, 29] {
+        cli.ok(&format!("compact {compacted}"));
+        let plan = cli.ok(&command);
+        assert_has(&plan.err, "to restore those too, use --rev ");
+        assert_has(&plan.err, "add --rev 9");
+        assert_has(&plan.out, "owner of Pod shop/web-1");
+        assert_has(&plan.out, "but bound to another claim");
+    }
+
+    drop(archiver);
+    cli.ok(&format!("del {NAMESPACE}"));
+    cli.ok("put other write");
+    cli.ok("compact 31");
+    assert_has(
+        &cli.fails(&command),
+        "add --rev 27 for the last one that is known",
+    );
 }

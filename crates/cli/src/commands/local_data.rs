@@ -18,11 +18,11 @@ pub trait LocalData {
     /// Returns the live key-value pairs with the selected keys in a backup file.
     fn backup_pairs(&self, file: &Path, keys: KeyFilter<'_>) -> Result<BackupPairs, CommandError>;
 
-    /// Returns the newest changes in an archive that match `query`, newest first.
+    /// Returns the newest changes in an archive that match `query`.
     fn archived_changes(
         &self,
         query: &ArchiveQuery<'_>,
-    ) -> impl Future<Output = Result<Vec<Change>, CommandError>>;
+    ) -> impl Future<Output = Result<ArchivedChanges, CommandError>>;
 
     /// Returns the pairs with the selected keys at the start of `query`.
     fn archived_pairs(
@@ -81,6 +81,13 @@ pub struct ArchiveQuery<'a> {
     pub min_time_ms: Option<i64>,
     /// Other changes do not count towards the limit.
     pub is_selected: &'a (dyn Fn(&Change) -> bool + Sync),
+}
+
+pub struct ArchivedChanges {
+    /// Newest first.
+    pub changes: Vec<Change>,
+    /// The first and last revisions that the archive lacks. The last gap has no end.
+    pub gaps: Vec<(i64, i64)>,
 }
 
 /// Selects the history of a range in an archive, from one point on.

@@ -28,8 +28,8 @@ use pontoon_client::ApiError;
 use pontoon_proto::ETCD_VERSION;
 
 pub use self::local_data::{
-    ArchiveOptions, ArchiveQuery, ArchivedInterval, BackupPairs, IntervalQuery, KeyFilter, KeyRange,
-    LocalData, Point,
+    ArchiveOptions, ArchiveQuery, ArchivedChanges, ArchivedInterval, BackupPairs, IntervalQuery, KeyFilter,
+    KeyRange, LocalData, Point,
 };
 pub use self::maintenance::offline_defrag;
 use crate::terminal::context::{Context, Wait};

@@ -56,14 +56,6 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// A time, in seconds since the Unix epoch.
-    pub fn seconds(self) -> Option<i64> {
-        match self {
-            Node::Json(json) => Some(json.as_str()?.parse::<jiff::Timestamp>().ok()?.as_second()),
-            _ => self.first(&[(1, "seconds")])?.number(),
-        }
-    }
-
     pub fn is_message(self) -> bool {
         match self {
             Node::Bytes(message) => decode(message).is_some(),

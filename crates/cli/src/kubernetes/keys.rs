@@ -41,6 +41,10 @@ impl<'a> Place<'a> {
         (self.group, self.resource) == ("", "events")
     }
 
+    pub fn is_pod(&self) -> bool {
+        (self.group, self.resource) == ("", "pods")
+    }
+
     pub fn is_service(&self) -> bool {
         (self.group, self.resource) == ("services", "specs")
     }

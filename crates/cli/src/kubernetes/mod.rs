@@ -50,14 +50,37 @@ pub struct Object {
     pub uid: String,
     /// Whether it has a `deletionTimestamp`.
     pub is_being_deleted: bool,
-    /// The UIDs of its owners.
-    pub owners: Vec<String>,
+    pub owners: Vec<Owner>,
     /// The kinds and names of the cluster-wide objects that it needs.
     references: Vec<(&'static str, String)>,
-    /// The cluster IPs and node ports of a Service, such as "node port 30080".
-    pub addresses: Vec<String>,
-    /// When a held Lease was last renewed, in seconds since the Unix epoch, and its duration in seconds.
-    pub renewal: Option<(i64, i64)>,
+    pub addresses: Vec<Address>,
+    /// The duration in seconds of a Lease that is held.
+    pub lease_seconds: Option<i64>,
+    /// The UID of the claim that a PersistentVolume is bound to.
+    claim: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Owner {
+    pub uid: String,
+    /// Its kind and name.
+    pub title: String,
+}
+
+/// An address that the API server has allocated to a Service.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Address {
+    ClusterIp(String),
+    NodePort(i64),
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Address::ClusterIp(ip) => write!(f, "cluster IP {}", shown(ip)),
+            Address::NodePort(port) => write!(f, "node port {port}"),
+        }
+    }
 }
 
 /// Why a value of an API server cannot be read.
@@ -80,10 +103,17 @@ impl Object {
     /// Returns `Ok(None)` if the pair is not an API server's. A manifest that an application stores is not, unless
     /// it has a UID and the key that an API server would give it.
     pub fn read(key: &[u8], value: &[u8]) -> Result<Option<Object>, Unreadable> {
-        if value.starts_with(ENCRYPTED) {
+        // Such as `k8s:enc:aescbc:v1:`.
+        let encryption = value.strip_prefix(ENCRYPTED);
+        let version = encryption.and_then(|rest| rest.split(|byte| *byte == b':').nth(1));
+        if matches!(version, Some([b'v', b'0'..=b'9'])) {
             return Err(Unreadable::Encrypted);
         }
-        if value.starts_with(CBOR) && key.starts_with(keys::DEFAULT_PREFIX.as_bytes()) {
+        let text = std::str::from_utf8(value).ok();
+        let is_yaml = |text: &str| text.contains("apiVersion: ") && text.contains("\n  uid: ");
+        if key.starts_with(keys::DEFAULT_PREFIX.as_bytes())
+            && (value.starts_with(CBOR) || text.is_some_and(is_yaml))
+        {
             return Err(Unreadable::UnknownFormat);
         }
         if let Some(envelope) = value.strip_prefix(PROTOBUF) {
@@ -94,7 +124,6 @@ impl Object {
             let object = parts.and_then(|(kind, body)| Object::parse(kind, body));
             return object.map(Some).ok_or(Unreadable::UnknownFormat);
         }
-        let text = std::str::from_utf8(value).ok();
         let text = text.filter(|text| text.starts_with('{') && text.contains("\"apiVersion\""));
         let json = text.and_then(|text| serde_json::from_str(text).ok());
         let object = json.and_then(|json| Object::parse(Node::Json(&json), Node::Json(&json)));
@@ -105,7 +134,14 @@ impl Object {
 
     fn parse(type_meta: Node<'_>, body: Node<'_>) -> Option<Object> {
         let metadata = body.first(&[METADATA]).filter(|node| node.is_message())?;
-        let owners = metadata.all(&[(13, "ownerReferences"), (4, "uid")]);
+        let owner = |reference: Node<'_>| {
+            let [kind, name] =
+                [(1, "kind"), (3, "name")].map(|field| reference.text(&[field]).unwrap_or_default());
+            Some(Owner {
+                uid: reference.text(&[(4, "uid")])?,
+                title: shown(&format!("{kind} {name}")),
+            })
+        };
         let mut object = Object {
             api_version: type_meta.text(&[(1, "apiVersion")])?,
             kind: type_meta.text(&[(2, "kind")])?,
@@ -113,7 +149,11 @@ impl Object {
             namespace: metadata.text(&[(3, "namespace")]).unwrap_or_default(),
             uid: metadata.text(&[(5, "uid")]).unwrap_or_default(),
             is_being_deleted: metadata.first(&[(9, "deletionTimestamp")]).is_some(),
-            owners: owners.iter().filter_map(|uid| uid.text(&[])).collect(),
+            owners: metadata
+                .all(&[(13, "ownerReferences")])
+                .into_iter()
+                .filter_map(owner)
+                .collect(),
             ..Object::default()
         };
         for (kind, path, target) in REFERENCES {
@@ -129,9 +169,10 @@ impl Object {
         } else if object.is("Service") {
             object.addresses = addresses(body);
         } else if object.is("Lease") && body.text(&[SPEC, (1, "holderIdentity")]).is_some() {
-            let renewed = body.first(&[SPEC, (4, "renewTime")]).and_then(Node::seconds);
             let duration = body.first(&[SPEC, (2, "leaseDurationSeconds")]);
-            object.renewal = renewed.zip(duration.and_then(Node::number));
+            object.lease_seconds = duration.and_then(Node::number);
+        } else if object.is("PersistentVolume") {
+            object.claim = body.text(&[SPEC, (4, "claimRef"), (4, "uid")]);
         }
         Some(object)
     }
@@ -141,11 +182,11 @@ impl Object {
         self.kind == kind && (self.api_version == "v1" || self.api_version.contains(".k8s.io/"))
     }
 
-    /// Whether this object, stored at `key`, needs the cluster-wide object `other`.
+    /// Whether this object, stored at `key`, refers by name to the cluster-wide object `other`, and may use it.
     pub fn needs(&self, key: &[u8], other: &Object) -> bool {
         let is_named = |(kind, name): &(&str, String)| other.name == *name && other.is(kind);
-        self.owners.contains(&other.uid)
-            || self.references.iter().any(is_named)
+        let is_available = other.claim.as_ref().is_none_or(|claim| *claim == self.uid);
+        (self.references.iter().any(is_named) && is_available)
             || (other.is("CustomResourceDefinition") && keys::is_defined_by(key, &other.name))
     }
 
@@ -164,7 +205,7 @@ impl fmt::Display for Object {
     }
 }
 
-fn addresses(service: Node<'_>) -> Vec<String> {
+fn addresses(service: Node<'_>) -> Vec<Address> {
     let ips = service.all(&[SPEC, (18, "clusterIPs")]);
     let ips = ips.iter().filter_map(|ip| ip.text(&[])).filter(|ip| ip != "None");
     let mut ports = service.all(&[SPEC, (1, "ports"), (5, "nodePort")]);
@@ -173,8 +214,8 @@ fn addresses(service: Node<'_>) -> Vec<String> {
         .into_iter()
         .filter_map(Node::number)
         .filter(|port| *port != 0);
-    ips.map(|ip| format!("cluster IP {}", shown(&ip)))
-        .chain(ports.map(|port| format!("node port {port}")))
+    ips.map(Address::ClusterIp)
+        .chain(ports.map(Address::NodePort))
         .collect()
 }
 
@@ -217,7 +258,7 @@ mod tests {
                 "deletionTimestamp": "2026-01-01T00:00:00Z", "ownerReferences": [{"uid": "u0"}]}});
         let key = b"/registry/persistentvolumeclaims/shop/data";
         let object = Object::read(key, &claim()).unwrap().unwrap();
-        assert_eq!(object.owners, ["u0"]);
+        assert_eq!(object.owners[0].uid, "u0");
         assert_eq!(object.references, [("PersistentVolume", "disk".to_string())]);
         assert_eq!(Object::read(key, json.to_string().as_bytes()), Ok(Some(object)));
         assert_eq!(
@@ -228,6 +269,21 @@ mod tests {
             describe(key, &claim()).unwrap(),
             "PersistentVolumeClaim shop/data (being deleted)"
         );
+    }
+
+    #[test]
+    fn only_an_api_servers_values_are_unreadable() {
+        let yaml = b"apiVersion: v1\nkind: Secret\nmetadata:\n  uid: u1\n";
+        assert_eq!(
+            Object::read(b"/registry/secrets/a/b", yaml),
+            Err(Unreadable::UnknownFormat)
+        );
+        assert_eq!(Object::read(b"manifests/a/b", yaml), Ok(None));
+        assert_eq!(
+            Object::read(b"k", b"k8s:enc:kms:v2:name:"),
+            Err(Unreadable::Encrypted)
+        );
+        assert_eq!(Object::read(b"k", b"k8s:enc: is the prefix"), Ok(None));
     }
 
     #[test]

@@ -75,7 +75,7 @@ pub async fn run(
                 args.filter.selects_archived(change) && (!args.by_label || has_label(change))
             },
         };
-        let changes = local_data.archived_changes(&query).await?;
+        let changes = local_data.archived_changes(&query).await?.changes;
         let notes = if args.by_label {
             changes.into_iter().for_each(|change| grouping.add_change(change));
             print_labels(context, &args, grouping, 0)?

@@ -18,6 +18,8 @@ pub struct Deletion {
     pub name: String,
     /// The first revision of the deletion, or the first that is known.
     pub began: i64,
+    /// The time of that revision, or 0 if it is not recorded.
+    pub time_ms: i64,
     /// The revision that removed the Namespace object.
     ended: Option<i64>,
 }
@@ -45,10 +47,10 @@ impl Deletion {
     }
 }
 
-/// The versions of some Namespace objects, by revision and key. A delete has no object.
+/// The versions of some Namespace objects, by revision and key, with their times. A delete has no object.
 #[derive(Default)]
 pub struct Versions {
-    objects: BTreeMap<(i64, Vec<u8>), Option<Object>>,
+    objects: BTreeMap<(i64, Vec<u8>), (Option<Object>, i64)>,
     pub unreadable: Option<Unreadable>,
     pub compacted: i64,
 }
@@ -71,8 +73,10 @@ impl Versions {
         match Object::read(&pair.key, &pair.value) {
             Ok(object) => {
                 let object = object.filter(|object| object.is("Namespace"));
-                self.objects
-                    .insert((pair.mod_revision, pair.key.to_vec()), object);
+                self.objects.insert(
+                    (pair.mod_revision, pair.key.to_vec()),
+                    (object, change.stamp.unwrap_or_default().time_ms),
+                );
             }
             Err(reason) => self.unreadable = Some(reason),
         }
@@ -82,7 +86,7 @@ impl Versions {
     pub fn deletions(&self) -> Vec<Deletion> {
         let mut deletions = Vec::<Deletion>::new();
         let mut previous = HashMap::new();
-        for ((revision, key), object) in &self.objects {
+        for ((revision, key), (object, time_ms)) in &self.objects {
             let before = previous.insert(key, object.as_ref()).flatten();
             let is_live = |object: Option<&Object>| object.is_some_and(|object| !object.is_being_deleted);
             let is_marked = |object: Option<&Object>| object.is_some_and(|object| object.is_being_deleted);
@@ -95,6 +99,7 @@ impl Versions {
                 deletions.push(Deletion {
                     name: name.clone(),
                     began: *revision,
+                    time_ms: *time_ms,
                     ended: None,
                 });
             }

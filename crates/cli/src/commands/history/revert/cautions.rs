@@ -8,13 +8,15 @@ use super::history::Records;
 use super::plan::{Plan, Scope};
 use super::report::Totals;
 use super::selection::Matches;
+use crate::commands::history::pairs::Pairs;
 use crate::commands::history::search::only;
 use crate::commands::history::{ADD_PREFIX, HIDDEN_AUTHORS, key_span};
-use crate::kubernetes::Unreadable;
+use crate::kubernetes::{Object, Unreadable, keys};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::quote;
 use crate::terminal::output;
+use crate::terminal::shown::shown;
 
 /// Changes that are closer than this are probably steps of one script.
 const MAX_PAUSE_MS: i64 = 10_000;
@@ -65,11 +67,34 @@ pub fn print_selection_notes(scope: &Scope, totals: &Totals) {
     }
 }
 
-/// Fails if the plan would write a Kubernetes object that cannot be read. Otherwise returns whether the plan has
-/// several writes that each need their own revision.
-pub fn check_kubernetes(totals: &Totals) -> Result<bool, CommandError> {
+/// Fails if the plan would write a Kubernetes object that cannot be read, or that would have no namespace. Otherwise
+/// returns whether the plan has several writes that each need their own revision.
+pub async fn check_kubernetes(context: &Context, totals: &Totals) -> Result<bool, CommandError> {
     if let Some((key, reason)) = &totals.unreadable {
         return Err(unreadable_error(key, *reason));
+    }
+    for name in totals.needed_namespaces.difference(&totals.created_namespaces) {
+        let key = keys::namespace(keys::DEFAULT_PREFIX, name).into();
+        // A user may lack the permission to read it.
+        let Ok(mut pairs) = Pairs::at(&context.client, &key_span(&key, &key), 0).await else {
+            continue;
+        };
+        let object = pairs
+            .next()
+            .await?
+            .map(|pair| Object::read(&pair.key, &pair.value));
+        if object.is_none_or(|object| {
+            object
+                .ok()
+                .flatten()
+                .is_some_and(|object| object.is_being_deleted)
+        }) {
+            let name = shown(name);
+            return Err(CommandError::other(format!(
+                "the plan creates objects in namespace {name}, which is gone or being deleted, so nothing was \
+                 written; first run pontoon restore-namespace {name}, or create the namespace with kubectl"
+            )));
+        }
     }
     if totals.skips_objects {
         output::error_line(

@@ -214,7 +214,7 @@ pub async fn run(
         printed => printed?,
     };
     // A watch that is resumed after one object would miss the others of its revision.
-    let one_by_one = cautions::check_kubernetes(&totals)?;
+    let one_by_one = cautions::check_kubernetes(context, &totals).await?;
     print_lease_advice(&totals, plan.short_lease.as_ref());
     let has_selection = !scope.selection.is_everything();
     if has_selection {

@@ -45,6 +45,8 @@ pub enum Reason {
     IsBeingDeleted,
     /// Another Kubernetes object has taken the name.
     OtherUid,
+    /// Deleting only the Namespace object would leave its contents behind.
+    IsNamespace,
 }
 
 /// How a revert treats keys that had or have a lease.
@@ -99,7 +101,8 @@ fn kubernetes_conflict(difference: &Difference) -> Option<Reason> {
     match difference.objects().ok()? {
         [Some(then), _] if then.is_being_deleted => Some(Reason::WasBeingDeleted),
         [Some(then), Some(now)] if then.uid != now.uid => Some(Reason::OtherUid),
-        [Some(_), Some(now)] if now.is_being_deleted => Some(Reason::IsBeingDeleted),
+        [_, Some(now)] if now.is_being_deleted => Some(Reason::IsBeingDeleted),
+        [None, Some(now)] if now.is("Namespace") => Some(Reason::IsNamespace),
         _ => None,
     }
 }

@@ -1,6 +1,6 @@
 //! Prints a revert's plan and its result on stdout.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
 use base64::Engine;
@@ -16,7 +16,8 @@ use super::selection::Selection;
 use super::undo_id::UndoId;
 use crate::commands::history::differences::Difference;
 use crate::commands::history::{Record, count_keys};
-use crate::kubernetes::Unreadable;
+use crate::kubernetes::keys::{DEFAULT_PREFIX, Place};
+use crate::kubernetes::{Object, Unreadable};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::{OutputFormat, json_kv, key_label, value_preview};
@@ -43,6 +44,9 @@ pub struct Totals {
     pub skips_objects: bool,
     /// Whether the plan writes a Kubernetes object.
     pub writes_objects: bool,
+    /// The Kubernetes namespaces that the plan creates, and those in which it creates objects.
+    pub created_namespaces: BTreeSet<String>,
+    pub needed_namespaces: BTreeSet<String>,
     /// The first key to write whose Kubernetes object cannot be read.
     pub unreadable: Option<(Bytes, Unreadable)>,
     /// The number of keys in which the plan discards each writer's changes.
@@ -90,7 +94,7 @@ impl Totals {
             );
         } else {
             match step.difference.objects() {
-                Ok(objects) => self.writes_objects |= objects.iter().any(Option::is_some),
+                Ok(objects) => self.add_objects(key, objects),
                 Err(reason) => self.unreadable = self.unreadable.take().or(Some((key.clone(), reason))),
             }
         }
@@ -104,6 +108,19 @@ impl Totals {
         };
         *count += 1;
         *count
+    }
+
+    fn add_objects(&mut self, key: &[u8], objects: [Option<Object>; 2]) {
+        self.writes_objects |= objects.iter().any(Option::is_some);
+        if let [Some(created), None] = objects
+            && let Some(place) = Place::of(DEFAULT_PREFIX, key)
+        {
+            if created.is("Namespace") {
+                self.created_namespaces.insert(created.name);
+            } else if place.namespace == Some(&created.namespace) {
+                self.needed_namespaces.insert(created.namespace);
+            }
+        }
     }
 
     pub fn deletes_a_skipped_value(&self) -> bool {
@@ -149,6 +166,10 @@ pub fn add_step(
         Action::Skip(Reason::HeldLock) => ("skip", "is a lock".to_string()),
         Action::Skip(Reason::WasBeingDeleted) => ("skip", "had a deletionTimestamp".to_string()),
         Action::Skip(Reason::IsBeingDeleted) => ("skip", "has a deletionTimestamp".to_string()),
+        Action::Skip(Reason::IsNamespace) => (
+            "skip",
+            "is a namespace, which only kubectl deletes safely".to_string(),
+        ),
         Action::Skip(Reason::OtherUid) => ("skip", "has another UID now".to_string()),
         Action::Skip(Reason::Lock) => ("skip", "was a lock".to_string()),
         Action::Skip(Reason::Changed) => ("skip", format!("changed after revision {}", revisions.keep_after)),

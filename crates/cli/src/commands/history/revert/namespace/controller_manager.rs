@@ -2,7 +2,8 @@
 //!
 //! A running one would create its own ServiceAccount, ReplicaSets and pods as soon as their owners are back. They
 //! would take the names of the objects that are restored next. The active controller manager renews a Lease, and a
-//! standby takes that over soon after it expires. Without leader election, there is nothing to check.
+//! standby takes that over soon after it expires. Its recorded time is ignored, because that is from another
+//! machine's clock. Without leader election, there is nothing to check.
 
 use std::time::Duration;
 
@@ -15,7 +16,6 @@ use crate::commands::history::pairs::Pairs;
 use crate::kubernetes::{Object, keys};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
-use crate::terminal::time::Time;
 
 pub const MUST_BE_STOPPED: &str = "kube-controller-manager must be stopped on every control plane node while a \
                                    namespace is restored. The API servers can keep running.";
@@ -26,23 +26,16 @@ pub async fn check_stopped(client: &Client, prefix: &str) -> Result<(), CommandE
     let key = Bytes::from(keys::controller_manager(prefix));
     let read = async || Pairs::at(client, &key_span(&key, &key), 0).await?.next().await;
     let Some(lease) = read().await? else { return Ok(()) };
-    let Ok(Some(Object {
-        renewal: Some((renewed, duration)),
-        ..
-    })) = Object::read(&lease.key, &lease.value)
-    else {
-        return Ok(());
-    };
+    let object = Object::read(&lease.key, &lease.value).ok().flatten();
+    let duration = object.and_then(|object| u32::try_from(object.lease_seconds?).ok());
     // By default, a Lease lasts 15 s, and a standby tries to take it at least every 4.4 s.
-    let silence = duration.saturating_add(duration / 2);
-    let elapsed = (Time::now().millis / 1000).saturating_sub(renewed).max(0);
-    let Ok(seconds @ 1..) = u32::try_from(silence.saturating_sub(elapsed)) else {
+    let Some(seconds) = duration.map(|duration| u64::from(duration) * 3 / 2) else {
         return Ok(());
     };
     output::error_line(format!(
         "Waiting {seconds} s to confirm that no controller manager renews its Lease."
     ));
-    let deadline = Instant::now() + Duration::from_secs(seconds.into());
+    let deadline = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
         if read()

@@ -1,35 +1,31 @@
 //! `restore-namespace`: restores a Kubernetes namespace as it was before its deletion began.
 //!
-//! It finds that revision in the history of the Namespace object, reads the state then and now, and writes the
-//! [`plan`] with one object per revision. It never modifies an existing object, so an interrupted run is finished by
-//! planning again. The controller manager must be stopped ([`controller_manager`]).
+//! It finds that revision in the history of the Namespace object, reads the state then and now ([`source`]), and
+//! writes the [`plan`] with one object per revision. It never modifies an existing object, so an interrupted run is
+//! finished by planning again. The controller manager must be stopped ([`controller_manager`]).
 
 mod controller_manager;
 mod plan;
+mod source;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use pontoon_client::Client;
-use pontoon_proto::input::ClusterSelector;
 use serde_json::json;
 
-use self::plan::{Action, Namespace, Plan, Refusal, State, Step};
-use super::cautions::unreadable_error;
+use self::plan::{Action, Namespace, Plan, Refusal, Step};
+use self::source::{Source, Target};
 use super::policy::Leases;
 use super::undo_id::UndoId;
 use super::writer::{Failure, Write, Writer};
-use crate::commands::history::namespace_deletions::Versions;
-use crate::commands::history::pairs::Pairs;
-use crate::commands::history::{Record, key_span, service_error};
-use crate::commands::{ArchiveOptions, ArchiveQuery, IntervalQuery, KeyRange, LocalData, Point};
-use crate::terminal::args::prefix_range;
+use crate::commands::history::Record;
+use crate::commands::{ArchiveOptions, LocalData};
+use crate::kubernetes::Address;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
-use crate::terminal::format::key_label;
 use crate::terminal::output;
 
 const HELP: &str = "\
@@ -92,29 +88,27 @@ pub async fn run(
     let client = &context.client;
     let namespace = Namespace::new(&args.etcd_prefix, &args.name);
     output::error_line(controller_manager::MUST_BE_STOPPED);
-    let (key, range_end) = prefix_range(namespace.prefix.clone().into());
-    let source = Source {
-        client,
-        local_data,
-        args: &args,
-        namespace: &namespace,
-        range: KeyRange { key, range_end },
-    };
+    let source = Source::new(client, local_data, &args, &namespace).await?;
     // This comes first, because a compaction can pass the revision at any time.
-    let then = source.state_to_restore().await?;
+    let Target {
+        state: then,
+        warnings,
+    } = source.target().await?;
     if args.yes {
         controller_manager::check_stopped(client, &namespace.prefix).await?;
     }
-    let now = source.read(Pairs::at(client, &source.range, 0).await?).await?;
+    let now = source.current().await?;
     let plan = Plan::new(&namespace, &then, &now, args.resume);
     let plan = plan.map_err(|refusal| refusal_error(refusal, &args, then.revision))?;
     let printed = print_plan(context, &plan, &args.name, then.revision);
     printed.map_err(|error| super::print_error(error, "cannot print the plan, so nothing was written"))?;
+    for warning in warnings {
+        output::error_line(format!("warning: {warning}"));
+    }
 
-    let same_plan = match args.from {
-        Some(_) => String::new(),
-        None if args.rev.is_some() => String::new(),
-        None => format!("--rev {} ", then.revision),
+    let same_plan = match (&args.from, args.rev) {
+        (None, None) => format!("--rev {} ", then.revision),
+        _ => String::new(),
     };
     if plan.writes().next().is_none() {
         output::error_line("Nothing to restore.");
@@ -133,108 +127,15 @@ pub async fn run(
             line,
             &Record(json!({"applied": {"objects": objects, "revision": revision}})),
         )?;
-        output::error_line("You can start the controller manager again.");
+        if plan.gone.is_empty() {
+            output::error_line("You can start the controller manager again.");
+        }
     } else {
         output::error_line(format!(
             "Nothing was written. To apply this plan, add {same_plan}--yes."
         ));
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Reads the states of the namespace from the cluster, an archive or a backup.
-struct Source<'a, L> {
-    client: &'a Client,
-    local_data: &'a L,
-    args: &'a Args,
-    namespace: &'a Namespace,
-    /// All keys of the API server.
-    range: KeyRange,
-}
-
-impl<L: LocalData> Source<'_, L> {
-    async fn state_to_restore(&self) -> Result<State, CommandError> {
-        let is_relevant = |key: &[u8]| self.namespace.is_relevant(key);
-        if let Some(file) = &self.args.from {
-            let pairs = self.local_data.backup_pairs(file, &is_relevant)?;
-            return self.read(Pairs::of_backup(pairs)).await;
-        }
-        let key = Bytes::from(self.namespace.key.clone());
-        let own_range = key_span(&key, &key);
-        let cluster_id = Pairs::at(self.client, &own_range, 0).await?.cluster_id();
-        let cluster_id = cluster_id.unwrap_or_default();
-        let mut options = self.args.archive_options.clone();
-        options.cluster.get_or_insert(ClusterSelector {
-            id: cluster_id,
-            timeline: None,
-        });
-        let mut versions = Versions::read(self.client, own_range.clone())
-            .await
-            .map_err(service_error)?;
-        let compacted = versions.compacted;
-        let is_retained = |revision: Option<i64>| revision.is_some_and(|revision| revision >= compacted);
-        let before_deletion = |versions: &Versions| versions.deletions().last().map(|last| last.began - 1);
-        // The archive may not have the newest revisions yet.
-        let archive = self.args.archive.as_ref();
-        let archive = archive.filter(|_| !is_retained(self.args.rev.or(before_deletion(&versions))));
-        if let (Some(location), None) = (archive, self.args.rev) {
-            let query = ArchiveQuery {
-                location,
-                options: &options,
-                range: &own_range,
-                limit: usize::MAX,
-                min_time_ms: None,
-                is_selected: &|_| true,
-            };
-            for change in self.local_data.archived_changes(&query).await? {
-                versions.add(change);
-            }
-        }
-        let revision = self.args.rev.or(before_deletion(&versions));
-        if archive.is_none() && !is_retained(revision) && compacted > 1 && versions.unreadable.is_none() {
-            return Err(CommandError::other(format!(
-                "the history up to revision {compacted} is compacted, so the cluster cannot restore namespace {}; add \
-                 --archive LOCATION, or --from with a backup",
-                self.args.name
-            )));
-        }
-        let revision = revision.ok_or_else(|| match versions.unreadable {
-            Some(reason) => unreadable_error(&key, reason),
-            None => CommandError::other(format!(
-                "no deletion of namespace {} was found at the key {}",
-                self.args.name, self.namespace.key
-            )),
-        })?;
-        if let ([.., earlier, _], None) = (&versions.deletions()[..], self.args.rev) {
-            output::error_line(format!(
-                "This namespace was deleted more than once. For the deletion before the latest, add --rev {}.",
-                earlier.began - 1
-            ));
-        }
-        let Some(location) = archive else {
-            return self
-                .read(Pairs::at(self.client, &self.range, revision).await?)
-                .await;
-        };
-        let query = IntervalQuery {
-            location,
-            options: &options,
-            range: &self.range,
-            start: Point::Revision(revision),
-            cluster_id,
-        };
-        let pairs = self.local_data.archived_pairs(&query, &is_relevant).await?;
-        self.read(Pairs::of_backup(pairs)).await
-    }
-
-    async fn read(&self, mut pairs: Pairs<'_>) -> Result<State, CommandError> {
-        let mut state = State::new(pairs.revision());
-        while let Some(pair) = pairs.next().await? {
-            let added = state.add(self.namespace, &pair);
-            added.map_err(|reason| unreadable_error(&pair.key, reason))?;
-        }
-        Ok(state)
-    }
 }
 
 fn refusal_error(refusal: Refusal, args: &Args, revision: i64) -> CommandError {
@@ -268,7 +169,7 @@ fn print_plan(context: &Context, plan: &Plan<'_>, name: &str, revision: i64) -> 
             json!({"action": action, "key": STANDARD.encode(step.key), "object": object, "reason": reason});
         context.print_line(format!("{action:<7}  {object}{detail}"), &Record(record))
     };
-    let (mut keep, mut skip, mut gone) = (0, 0, Vec::new());
+    let (mut keep, mut skip) = (0, 0);
     for step in &plan.steps {
         match &step.action {
             Action::Create => print("create", step, None)?,
@@ -278,11 +179,11 @@ fn print_plan(context: &Context, plan: &Plan<'_>, name: &str, revision: i64) -> 
                 skip += 1;
                 print("skip", step, Some(reason))?;
             }
-            Action::Gone(reason) => {
-                gone.push(key_label(step.key, context.style));
-                print("gone", step, Some(reason))?;
-            }
         }
+    }
+    for (object, reason) in &plan.gone {
+        let record = json!({"action": "gone", "object": object, "reason": reason});
+        context.print_line(format!("gone     {object}  ({reason})"), &Record(record))?;
     }
     let restore = plan.writes().count();
     let line = format!(
@@ -291,12 +192,19 @@ fn print_plan(context: &Context, plan: &Plan<'_>, name: &str, revision: i64) -> 
     );
     let totals = json!({"target_revision": revision, "restore": restore, "keep": keep, "skip": skip});
     context.print_line(line, &Record(json!({"plan": totals})))?;
-    if let Some(key) = gone.first() {
-        output::error_line(format!(
-            "warning: the cluster-wide objects that are gone will not be restored. Create them again before you \
-             start the controller manager, or revert their keys, such as {key}. A revert does not bring back the \
-             data of a deleted volume."
-        ));
+    if !plan.gone.is_empty() {
+        output::error_line(
+            "warning: this command does not restore the objects that are gone. Bring them back before you start the \
+             controller manager. An owner must keep its UID, so use pontoon revert on its key. A revert does not \
+             bring back the data of a deleted volume.",
+        );
+    }
+    let mut addresses = plan.writes().flat_map(|step| &step.stored.object.addresses);
+    if addresses.any(|address| matches!(address, Address::NodePort(_))) {
+        output::error_line(
+            "The API servers reserve restored node ports only within three minutes. Until then, create no Service \
+             that needs one.",
+        );
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 
 use crate::kubernetes::keys::{self, Place};
-use crate::kubernetes::{Object, Unreadable};
+use crate::kubernetes::{Address, Object, Unreadable};
 
 /// The location of a namespace in the store.
 pub struct Namespace {
@@ -41,6 +41,12 @@ impl Namespace {
     fn contains(&self, key: &[u8]) -> bool {
         let is_inside = |place: Place<'_>| place.namespace == Some(&self.name) && !place.is_event();
         key == self.key.as_bytes() || Place::of(&self.prefix, key).is_some_and(is_inside)
+    }
+
+    /// Whether a delete of this key is worth a warning. Pods come and go all the time.
+    pub fn has_lasting(&self, key: &[u8]) -> bool {
+        let is_lasting = |place: Place<'_>| place.namespace.is_some() && !place.is_pod();
+        self.contains(key) && Place::of(&self.prefix, key).is_some_and(is_lasting)
     }
 
     /// Whether a plan can depend on this key.
@@ -119,8 +125,6 @@ pub enum Action {
     Replace(i64),
     Keep,
     Skip(String),
-    /// A cluster-wide object that is only reported.
-    Gone(String),
 }
 
 pub struct Step<'a> {
@@ -132,6 +136,8 @@ pub struct Step<'a> {
 pub struct Plan<'a> {
     /// In the order of the writes.
     pub steps: Vec<Step<'a>>,
+    /// The objects that the restored ones need, and that are gone, going or taken. Each has the reason.
+    pub gone: BTreeMap<String, String>,
 }
 
 impl<'a> Plan<'a> {
@@ -158,7 +164,7 @@ impl<'a> Plan<'a> {
         for (key, stored) in owners_first(then) {
             let object = &stored.object;
             let has_no_owner =
-                !object.owners.is_empty() && object.owners.iter().all(|uid| skipped.contains(uid));
+                !object.owners.is_empty() && object.owners.iter().all(|owner| skipped.contains(&owner.uid));
             let action = match decide(object, now.inside.get(key), &addresses) {
                 Action::Create | Action::Replace(_) if has_no_owner => {
                     Action::Skip("its owner is skipped".into())
@@ -170,12 +176,8 @@ impl<'a> Plan<'a> {
             }
             steps.push(Step { key, stored, action });
         }
-        let gone = Vec::from_iter(then.outside.iter().filter_map(|(key, stored)| {
-            let action = report_if_gone(&stored.object, now.outside.get(key), &steps)?;
-            Some(Step { key, stored, action })
-        }));
-        steps.extend(gone);
-        Ok(Plan { steps })
+        let gone = find_gone(&steps, then, now);
+        Ok(Plan { steps, gone })
     }
 
     pub fn writes(&self) -> impl Iterator<Item = &Step<'a>> {
@@ -184,7 +186,7 @@ impl<'a> Plan<'a> {
 }
 
 /// `addresses` maps the addresses that are in use to their Services.
-fn decide(object: &Object, now: Option<&Stored>, addresses: &HashMap<&String, &Object>) -> Action {
+fn decide(object: &Object, now: Option<&Stored>, addresses: &HashMap<&Address, &Object>) -> Action {
     let mut holders = object
         .addresses
         .iter()
@@ -199,18 +201,51 @@ fn decide(object: &Object, now: Option<&Stored>, addresses: &HashMap<&String, &O
     }
 }
 
-/// Returns an action if a restored object needs `former`, which is now gone or going.
-fn report_if_gone(former: &Object, now: Option<&Stored>, steps: &[Step<'_>]) -> Option<Action> {
-    let now = now.map(|now| &now.object).filter(|now| !now.is_being_deleted);
-    if now.is_some_and(|now| now.uid == former.uid) {
-        return None;
+fn find_gone(steps: &[Step<'_>], then: &State, now: &State) -> BTreeMap<String, String> {
+    let restored = Vec::from_iter(
+        steps
+            .iter()
+            .filter(|step| !matches!(step.action, Action::Skip(_))),
+    );
+    let is_live = |stored: &&Stored| !stored.object.is_being_deleted;
+    let current = now.inside.values().chain(now.outside.values()).filter(is_live);
+    let planned = steps.iter().map(|step| step.stored);
+    let known = HashSet::<&String>::from_iter(current.chain(planned).map(|stored| &stored.object.uid));
+    let mut gone = BTreeMap::new();
+    for Step { stored, .. } in &restored {
+        // An owner may have been deleted before the namespace, so that neither state has it.
+        for owner in stored
+            .object
+            .owners
+            .iter()
+            .filter(|owner| !known.contains(&owner.uid))
+        {
+            let reason = format!(
+                "owner of {}, which Kubernetes will delete without it",
+                stored.object
+            );
+            gone.entry(owner.title.clone()).or_insert(reason);
+        }
     }
-    // Another object with the same name satisfies every reference except that to an owner.
-    let dependent = steps.iter().find(|Step { key, stored, action }| {
-        let needs = |other| stored.object.needs(key, other);
-        !matches!(action, Action::Skip(_)) && needs(former) && !now.is_some_and(needs)
-    })?;
-    Some(Action::Gone(format!("needed by {}", dependent.stored.object)))
+    for (key, Stored { object: former, .. }) in &then.outside {
+        let current = now.outside.get(key).filter(is_live).map(|stored| &stored.object);
+        let has_lost = |step: &&&Step<'_>| {
+            let needs = |other| step.stored.object.needs(step.key, other);
+            needs(former) && !current.is_some_and(needs)
+        };
+        if current != Some(former)
+            && let Some(step) = restored.iter().find(has_lost)
+        {
+            let state = if current.is_some() {
+                ", but bound to another claim"
+            } else {
+                ""
+            };
+            let reason = format!("needed by {}{state}", step.stored.object);
+            gone.entry(former.to_string()).or_insert(reason);
+        }
+    }
+    gone
 }
 
 /// The objects in the namespace, each after its owners. The Namespace is first. Pods are as late as possible, so that
@@ -221,7 +256,7 @@ fn owners_first(state: &State) -> Vec<(&Bytes, &Stored)> {
     let mut ordered = Vec::new();
     while !remaining.is_empty() {
         let pending = HashSet::<&String>::from_iter(remaining.iter().map(|(_, stored)| &stored.object.uid));
-        let has_owners = |object: &Object| !object.owners.iter().any(|uid| pending.contains(uid));
+        let has_owners = |object: &Object| !object.owners.iter().any(|owner| pending.contains(&owner.uid));
         // 0 is the most urgent. Only objects in a cycle of owners stay at 2.
         let rank = |stored: &Stored| match &stored.object {
             object if !has_owners(object) => 2,
@@ -254,7 +289,7 @@ mod tests {
             let value = json!({"apiVersion": "v1", "kind": kind, "metadata": {
                 "name": name, "namespace": namespace, "uid": words[1],
                 "deletionTimestamp": words[0].ends_with('!').then_some("now"),
-                "ownerReferences": Vec::from_iter(words[2..].iter().map(|uid| json!({"uid": uid}))),
+                "ownerReferences": Vec::from_iter(words[2..].iter().map(|uid| json!({"uid": uid, "kind": "Gone", "name": uid}))),
             }});
             let key = format!("/registry/{}s/{namespace}/{name}", kind.to_lowercase());
             let pair = KeyValue {
@@ -277,7 +312,7 @@ mod tests {
                 step.stored.object.uid
             )
         };
-        Ok(Vec::from_iter(plan.steps.iter().map(step)).join(", "))
+        Ok(Vec::from_iter(plan.steps.iter().map(step).chain(plan.gone.keys().cloned())).join(", "))
     }
 
     #[test]
@@ -311,7 +346,7 @@ mod tests {
             ("Node w", "Node w", "Crea p"),
             ("Node w", "Node! w", "Crea p, Gone w"),
             ("Node w", "Node w2", "Crea p, Gone w"),
-            ("Node x", "Event e", "Crea p"),
+            ("Node x", "Event e", "Crea p, Gone w"),
         ] {
             let steps = plan(
                 &["Namespace n", "Event e", "Pod p w", then],
