@@ -42,11 +42,11 @@ lint-docs:
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:
     shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-image-swap,check-readme-compose,run-suite,setup,test-programs}.sh \
-        tests/kubernetes/forward-api-server
+        tests/kubernetes/{forward-api-server,kubeadm/shim/systemctl}
     actionlint
     ruff check bench/{count,large} bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
     cd bench && mypy --strict --follow-imports=skip --scripts-are-modules count large {{ typed_bench_scripts }} ../scripts/package.py
-    mypy --strict tests/kubernetes/*.py
+    mypy --strict tests/kubernetes/*.py tests/kubernetes/kubeadm
     diff tests/clients/go/main.go <(gofmt tests/clients/go/main.go)
     cargo deny --locked check bans licenses sources
     python3 -m unittest discover bench
@@ -104,6 +104,10 @@ test-dockerfile: build image
 test-kubernetes seed="1" filter="": previous-release build
     tests/kubernetes/sandbox.py tests/kubernetes/cluster.py target/debug/pontoon \
         tests/kubernetes/run.py --filter='{{ filter }}' --seed={{ seed }}
+
+# Run the Kubernetes guide on three kubeadm machines; a release step (needs root and cgroup v1)
+test-kubeadm binary="target/debug/pontoon": previous-release build
+    PYTHONPATH=tests/kubernetes tests/kubernetes/sandbox.py python3 -m kubeadm {{ quote(binary) }} {{ previous_binary }}
 
 # Test consensus and the server
 [group("areas")]

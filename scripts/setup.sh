@@ -104,5 +104,5 @@ command -v grpcurl >/dev/null || from_conda grpcurl grpcurl
 # The archive tests use `rclone serve s3`, which is newer than the rclone in Debian 12.
 [[ $(rclone serve s3 --help 2>/dev/null) == *--auth-key* ]] || from_conda rclone rclone
 # Helm, and the test cluster for the chart. Kubernetes 1.34 still runs on cgroup v1 and Debian 12's containerd.
-[ -x "$tools/bin/kubelet" ] || from_conda "$(echo kubernetes-{client,node,server}=1.34) kubernetes-helm=4 coredns" \
-    kubelet coredns helm kubectl kube-{apiserver,controller-manager,proxy,scheduler}
+[ -x "$tools/bin/kubeadm" ] || from_conda "$(echo kubernetes-{client,node,server}=1.34) kubernetes-helm=4 coredns" \
+    kubelet coredns helm kubeadm kubectl kube-{apiserver,controller-manager,proxy,scheduler}

@@ -100,13 +100,16 @@ def outside(command: list[str]) -> int:
         wait_for("the removal of the cgroups", lambda: all([remove_cgroup(cgroup) for cgroup in cgroups]))
 
 
-def enter_cgroups(name: str) -> None:
-    """Enters the sandbox's cgroups, and mounts the hierarchies again with these cgroups as their roots."""
-    mounted = hierarchies()
+def join_cgroups(mounted: list[Hierarchy], name: str) -> None:
+    """Enters the child cgroups with this name, and makes them the roots of a new cgroup namespace."""
     for hierarchy in mounted:
         (hierarchy.current / name / "cgroup.procs").write_text("0")
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWCGROUP) != 0:
         raise OSError(ctypes.get_errno(), "cannot create a cgroup namespace")
+
+
+def mount_cgroups(mounted: list[Hierarchy]) -> None:
+    """Mounts the hierarchies again, so that only this namespace's cgroups are visible."""
     run("mount", "-t", "tmpfs", "tmpfs", CGROUPS)
     for hierarchy in mounted:
         if hierarchy.controllers:
@@ -121,16 +124,22 @@ def enter_cgroups(name: str) -> None:
             (CGROUPS / "init/cgroup.procs").write_text("0")
 
 
-def inside(cgroup: str, command: list[str]) -> int:
-    """Prepares the namespaces, and then acts as their init process."""
-    for directory in PRIVATE_DIRECTORIES:
-        run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", directory)
+def hide_kernel_settings() -> None:
     for name, value in KERNEL_SETTINGS.items():
         file = Path("/run") / name.replace("/", ".")
         file.write_text(f"{value}\n")
         run("mount", "--bind", file, f"/proc/sys/{name}")
+
+
+def inside(cgroup: str, command: list[str]) -> int:
+    """Prepares the namespaces, and then acts as their init process."""
+    for directory in PRIVATE_DIRECTORIES:
+        run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", directory)
+    hide_kernel_settings()
     run("mount", "--bind", "/dev/null", "/dev/kmsg")
-    enter_cgroups(cgroup)
+    mounted = hierarchies()
+    join_cgroups(mounted, cgroup)
+    mount_cgroups(mounted)
     run("hostname", "localhost")
     run("ip", "link", "set", "lo", "up")
     signal.signal(signal.SIGINT, lambda number, _: sys.exit(128 + number))

@@ -1,5 +1,5 @@
 # /etc/kubernetes/manifests/etcd.yaml as kubeadm generates it, with only the image changed. Do not apply this
-# file: change the image line in your own manifest, as described in docs/operating/kubernetes.md.
+# file: name the image in your own configuration, as described in docs/operating/kubernetes.md.
 apiVersion: v1
 kind: Pod
 metadata:

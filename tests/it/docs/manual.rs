@@ -228,7 +228,7 @@ async fn readme_blocks_with_other_programs_produce_the_expected_output() {
 }
 
 /// Block kinds that need more than a shell: root and a running systemd, containers, or Kubernetes.
-const ELSEWHERE: [&str; 3] = ["systemd", "docker", "kubectl"];
+const ELSEWHERE: [&str; 4] = ["systemd", "docker", "kubectl", "kubeadm"];
 /// Timeout for one page, including the startup of its members.
 const PAGE: Duration = Duration::from_secs(180);
 /// The client, peer and metrics ports of the manual's members. Each member has its own address, starting at

@@ -1,0 +1,1 @@
+"""Runs docs/operating/kubernetes.md on three kubeadm machines. `__main__.py` lists the steps."""
