@@ -20,7 +20,7 @@ def expect_store(version: str | None, machines: list[Machine] = MACHINES) -> Non
     """Waits until each machine runs a healthy voter of this Pontoon version, or of etcd, and there is no other member."""
 
     def check(machine: Machine) -> None:
-        pid = machine.run("pgrep", "-f", "^etcd --").strip()
+        pid = machine.run("pgrep", "--newest", "-f", "^etcd --").strip()
         program = machine.run("readlink", f"/proc/{pid}/exe").strip()
         expect(program, "/usr/local/bin/" + ("pontoon" if version else "etcd"), "the program")
         if version:
@@ -28,7 +28,7 @@ def expect_store(version: str | None, machines: list[Machine] = MACHINES) -> Non
             expect(printed.split()[1], version, "the version")
         pontoon("endpoint", "health", machine=machine)
         members = json.loads(pontoon("member", "list", "-w", "json", machine=machine))["members"]
-        voters = [member.get("name") for member in members if not member.get("isLearner")]
+        voters = [member.get("name", "") for member in members if not member.get("isLearner")]
         expect((len(members), sorted(voters)), (len(machines), [one.name for one in machines]), "the members")
 
     on_each(lambda machine: wait_for(f"the store on {machine.name}", lambda: check(machine), 240), machines)

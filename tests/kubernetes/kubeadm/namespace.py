@@ -84,7 +84,7 @@ def expect_running_pods() -> None:
     expect(len(pods), 3, "the number of pods")
     for pod in pods:
         run("kubectl", "-n", "shop", "exec", pod["metadata"]["name"], "--", "sleep", "0")
-        expect(pod["status"]["containerStatuses"][0]["ready"], True, "the pod is ready")
+        expect([one["ready"] for one in pod["status"].get("containerStatuses", [])], [True], "the ready containers")
 
 
 def volume_phase() -> str:
