@@ -108,6 +108,7 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
         // etcd's recovery scripts pass the flag after a restore, which has already made a new cluster.
         Recovery::None
             if data_dir.cluster_id()? == 0
+                && data_dir.takeover().is_none()
                 && data_dir
                     .restore_origin()
                     .is_some_and(|it| !it.initial_cluster.trim_end_matches(',').contains(',')) =>
