@@ -142,10 +142,12 @@ def revision() -> int:
     return int(json.loads(pontoon("get", "none", "-w", "json"))["header"]["revision"])
 
 
-def wait_until_archived() -> None:
-    """Waits until the archive has every write so far."""
-    extract = f"pontoon archive extract $ARCHIVE --rev {revision()} /tmp/archived.db"
+def wait_until_archived() -> int:
+    """Waits until the archive has the current revision, and returns that."""
+    current = revision()
+    extract = f"pontoon archive extract $ARCHIVE --rev {current} /tmp/archived.db"
     wait_for("the archive", lambda: FIRST.run(*guide.script(extract)))
+    return current
 
 
 def restore_from_the_archive(_: Client) -> None:

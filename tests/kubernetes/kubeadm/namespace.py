@@ -6,7 +6,7 @@ from typing import Any
 
 from commands import create, expect, run, wait_for
 from kubeadm.client import Client, get
-from kubeadm.control_plane import revision, start_archiver, wait_until_archived
+from kubeadm.control_plane import start_archiver, wait_until_archived
 from kubeadm.guide import Section, pontoon
 from kubeadm.machines import FIRST, PAUSE_IMAGE, Machine
 
@@ -107,8 +107,7 @@ def restore_a_deleted_namespace(_: Client) -> None:
     expect([line for line in summary.splitlines() if "/shop/" in line], [], "the rows of single objects")
     history = pontoon("history", "/registry/secrets/shop/", "--prefix")
     expect(PASSWORD in history, False, "the history shows the password")
-    wait_until_archived()
-    pontoon("compaction", str(revision()))
+    pontoon("compaction", str(wait_until_archived()))
 
     section = Section("Restore a deleted namespace")
     plan = section.on_one()

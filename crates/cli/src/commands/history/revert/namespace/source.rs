@@ -180,7 +180,7 @@ impl<'a, L: LocalData> Source<'a, L> {
             (Some(revision), Some((first, _)), _) => format!(
                 "the archive lacks changes after revision {0}, and the cluster has compacted them, so the latest \
                  deletion of namespace {name} may be missing; add --rev {revision} for the last one that is known, or \
-                 --rev {0} for the state before that gap",
+                 --rev {0} for the state before that gap; if the archiver is only behind, wait for it",
                 first - 1
             ),
         };
