@@ -153,6 +153,8 @@ async fn concurrent_calls_and_resumed_watches_share_one_login() {
     // The token is lost.
     cluster.kill(0);
     cluster.spawn(0);
+    // A write could still go to the dead connection, and would not be retried.
+    client.get("a").await.unwrap();
     client.set("a", "").await.unwrap();
     for watch in &mut watches {
         expect("an event", watch.as_mut().unwrap().next())
