@@ -1,4 +1,4 @@
-"""Memory limits and small volumes for `overload.py`. Their processes must exit before `stack` is closed."""
+"""Memory limits and small volumes for benchmarks. Their processes must exit before `stack` is closed."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ def volume(stack: contextlib.ExitStack, path: Path, mib: int) -> Path:
     path.mkdir()
     with image.open("wb") as file:
         file.truncate(mib << 20)
-    subprocess.run(["mkfs.ext4", "-q", "-m0", image], check=True)
+    # A lazy initialization would write to the disk during the measurement.
+    subprocess.run(["mkfs.ext4", "-q", "-m0", "-Elazy_itable_init=0", image], check=True)
     subprocess.run(["mount", "-oloop", image, path], check=True)
     stack.callback(lambda: subprocess.run(["umount", "--lazy", path], check=False))
     return path / "data"
