@@ -146,10 +146,22 @@ impl Site {
             assert_eq!(
                 self.cluster.status(member).await.raft_term,
                 term,
-                "there was an election"
+                "there was an election:\n{}",
+                self.leadership_events()
             );
         }
         result
+    }
+
+    /// After a long flood, the cause of an election is far from the end of the logs.
+    fn leadership_events(&self) -> String {
+        let mut events = Vec::new();
+        for member in &self.cluster.members {
+            let log = member.log();
+            let lines = log.lines().filter(|line| line.contains("leader"));
+            events.extend(lines.map(|line| format!("{}: {line}", member.name)));
+        }
+        events.join("\n")
     }
 
     /// Runs `floods`, and asserts that the members stay within their limits and serve a [`Bystander`].
