@@ -18,7 +18,7 @@ use openraft::network::{
     Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use pontoon_proto::pb::pontoon::peer;
@@ -39,7 +39,7 @@ use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wi
 use crate::raft::leadership::Link;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::SnapshotFile;
-use crate::raft::{Node, Snapshot, Types, Vote};
+use crate::raft::{LogId, Node, Snapshot, Types, Vote};
 
 /// Initial and maximum backoff after a failed snapshot transfer, which must be restarted from the beginning.
 const SNAPSHOT_BACKOFF: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(3)];
@@ -184,6 +184,7 @@ impl NetStreamAppend<Types> for PeerConnection {
             if let Some(matched) = self.peers.voter_logs.skip(self.target, &first) {
                 return Ok(Box::pin(futures::stream::iter([Ok(Ok(Some(matched)))])) as BoxStream<'s, _>);
             }
+            let voted_with = self.peers.voter_logs.last(self.target, first.vote.leader_id);
             let has_upto = first.prev_log_id.map_or(0, |prev| prev.index);
             let input = futures::stream::iter([first]).chain(input);
             let input =
@@ -200,6 +201,7 @@ impl NetStreamAppend<Types> for PeerConnection {
             let id = self.target;
             let replies = replies.inspect_ok(move |reply| peers.record_position(id, reply.position));
             let replies = Box::pin(end_when_silent(replies, in_flight, idle));
+            let replies = replies.map_ok(move |result| with_hint(result, voted_with));
             let replies = end_when_behind(replies, has_upto, self.peers.oldest_sent(&self.node));
             Ok(Box::pin(replies) as BoxStream<'s, _>)
         })
@@ -309,9 +311,14 @@ impl NetVote<Types> for PeerConnection {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let response = self
-            .peers
-            .request_vote(self.target, &self.node, &request, false, option.hard_ttl());
+        let response = self.peers.request_vote(
+            self.target,
+            &self.node,
+            &request,
+            &self.log,
+            false,
+            option.hard_ttl(),
+        );
         response.await.map_err(|status| self.rpc_failed(status))
     }
 }
@@ -392,6 +399,15 @@ fn append_result(reply: peer::AppendReply) -> Result<AppendResult<Types>, Status
         Some(Wire::HigherVote(vote)) => Ok(Err(AppendError::HigherVote(from_wire_vote(vote)))),
         None => Err(Status::internal("append reply without a result")),
     }
+}
+
+/// Makes openraft continue its search after `last`, if the peer has rejected a later entry.
+fn with_hint(mut result: AppendResult<Types>, last: Option<LogId>) -> AppendResult<Types> {
+    if let Err(AppendError::Conflict { log_id, hint }) = &mut result {
+        let last = last.filter(|last| last.index < log_id.index);
+        *hint = last.map(|last| ConflictHint::new(vec![last]));
+    }
+    result
 }
 
 /// Decodes the required vote field of a peer message.

@@ -1,9 +1,9 @@
 //! Shortens a new leader's search for the end of each follower's log.
 //!
 //! openraft finds it by binary search, with a round trip for each step, and commits nothing meanwhile. But a
-//! voter has reported its last entry with its vote. If the leader's last entry is that one, or a later one
-//! from the same leader, the logs are equal up to it (Raft's log matching property). So the steps before it
-//! need no request.
+//! voter has reported its last entry with its vote. If the leader's log has that entry, the logs are equal up
+//! to it (Raft's log matching property). So the steps before it need no request. If the voter rejects a step
+//! after it, the entry is openraft's hint for the next step.
 //!
 //! The voter has those entries on disk, and only a later leader can remove them. They are from earlier terms,
 //! so counting them commits nothing: the leader's own first entry still goes to the voter.
@@ -11,10 +11,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::raft::AppendEntriesRequest;
 use pontoon_proto::poison::IgnorePoison;
 
 use crate::raft::entry::LeaderId;
+use crate::raft::log::log_store::LogStore;
 use crate::raft::{LogId, Types};
 
 /// The logs of the members that voted for this one in its latest election.
@@ -35,13 +36,12 @@ impl VoterLogs {
         self.0.lock().ignore_poison()
     }
 
-    /// Records the last entry of a voter that granted `request`.
-    pub fn record(&self, voter: u64, request: &VoteRequest<Types>, last: LogId) {
-        let is_prefix = |own: LogId| own.leader_id == last.leader_id && own.index >= last.index;
-        if !request.last_log_id.is_some_and(is_prefix) {
+    /// Records the last entry of a voter that granted its vote. Only a later leader can have changed `own_log`
+    /// since the request, and then nothing is replicated for this election.
+    pub fn record(&self, voter: u64, election: LeaderId, last: LogId, own_log: &LogStore) {
+        if !own_log.log_id_at(last.index).is_ok_and(|own| own == Some(last)) {
             return;
         }
-        let election = request.vote.leader_id;
         let mut voters = self.lock();
         voters.retain(|_, known| known.election >= election);
         let log = VoterLog {
@@ -50,6 +50,13 @@ impl VoterLogs {
             searched: None,
         };
         voters.insert(voter, log);
+    }
+
+    /// The last entry that the voter had when it elected `leader`.
+    pub fn last(&self, voter: u64, leader: LeaderId) -> Option<LogId> {
+        let voters = self.lock();
+        let log = voters.get(&voter)?;
+        (log.election == leader).then_some(log.last)
     }
 
     /// The last log id of `request`, if the voter is known to have it.
@@ -73,29 +80,66 @@ impl VoterLogs {
 
 #[cfg(test)]
 mod tests {
+    use openraft::EntryPayload;
+    use openraft::entry::RaftEntry;
+    use openraft::storage::{IOFlushed, RaftLogStorage};
+
     use super::*;
-    use crate::raft::Vote;
-    use crate::raft::entry::new_log_id;
+    use crate::raft::entry::{leader_id, new_log_id};
+    use crate::raft::tests::empty_log;
+    use crate::raft::{Entry, Vote};
+
+    const VOTER: u64 = 2;
+
+    /// The leader's log has 100 entries from each of the terms 3 and 4.
+    fn own(index: u64) -> LogId {
+        new_log_id(3 + index / 100, 3, index)
+    }
+
+    /// The state after the election of term 5.
+    async fn elected_by(last: LogId) -> VoterLogs {
+        let mut log = empty_log();
+        let entries = (0..200).map(|index| Entry::new(own(index), EntryPayload::Blank));
+        log.append(entries, IOFlushed::noop()).await.unwrap();
+        let logs = VoterLogs::default();
+        logs.record(VOTER, leader_id(5, 1), last, &log);
+        logs
+    }
+
+    fn skips(logs: &VoterLogs, term: u64, index: u64) -> bool {
+        let request = AppendEntriesRequest {
+            vote: Vote::new_committed(term, 1),
+            prev_log_id: Some(own(index)),
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        logs.skip(VOTER, &request).is_some()
+    }
 
     #[test]
-    fn only_advancing_steps_within_a_matching_log_are_skipped() {
-        let logs = VoterLogs::default();
-        let election = VoteRequest::new(Vote::new(5, 1), Some(new_log_id(4, 3, 110)));
-        logs.record(2, &election, new_log_id(4, 3, 100));
-        logs.record(3, &election, new_log_id(3, 2, 100));
-        let skips = |voter, term, index| {
-            let request = AppendEntriesRequest {
-                vote: Vote::new_committed(term, 1),
-                prev_log_id: Some(new_log_id(4, 3, index)),
-                entries: Vec::new(),
-                leader_commit: None,
-            };
-            logs.skip(voter, &request).is_some()
-        };
-        assert!(!skips(3, 5, 50), "the voter's log may have diverged");
-        assert!(!skips(2, 6, 50), "the voter voted in another election");
-        assert!(!skips(2, 5, 101));
-        assert!(skips(2, 5, 50) && skips(2, 5, 100));
-        assert!(!skips(2, 5, 100), "replication begins here");
+    async fn advancing_steps_are_skipped_even_if_the_voter_missed_a_term() {
+        for last in [60, 99, 100, 199] {
+            let logs = elected_by(own(last)).await;
+            assert!(!skips(&logs, 5, last + 1));
+            assert!(skips(&logs, 5, 50) && skips(&logs, 5, last));
+            assert!(!skips(&logs, 5, last), "replication begins here");
+            assert_eq!(logs.last(VOTER, leader_id(5, 1)), Some(own(last)));
+        }
+    }
+
+    #[test]
+    async fn diverged_log_is_searched() {
+        for last in [new_log_id(3, 3, 100), new_log_id(2, 3, 60), new_log_id(3, 3, 300)] {
+            let logs = elected_by(last).await;
+            assert!(!skips(&logs, 5, 50));
+            assert_eq!(logs.last(VOTER, leader_id(5, 1)), None);
+        }
+    }
+
+    #[test]
+    async fn vote_in_another_election_is_ignored() {
+        let logs = elected_by(own(60)).await;
+        assert!(!skips(&logs, 6, 50));
+        assert_eq!(logs.last(VOTER, leader_id(6, 1)), None);
     }
 }

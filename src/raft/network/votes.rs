@@ -16,6 +16,7 @@ use super::{ChannelKind, Peers, wire_vote, with_timeout};
 use crate::journal::event::{VoteOutcome, VoteRefusal};
 use crate::journal::{Event, Id};
 use crate::raft::entry::{from_wire_log_id, to_wire_log_id, to_wire_vote};
+use crate::raft::log::log_store::LogStore;
 use crate::raft::{Node, Types};
 
 impl Peers {
@@ -25,6 +26,7 @@ impl Peers {
         id: u64,
         node: &Node,
         request: &VoteRequest<Types>,
+        own_log: &LogStore,
         pre: bool,
         limit: Duration,
     ) -> Result<VoteResponse<Types>, Status> {
@@ -44,7 +46,7 @@ impl Peers {
             self.record_position(id, reply.position);
             let last = reply.last.map(from_wire_log_id);
             if let Some(last) = last.filter(|_| reply.last_is_durable) {
-                self.voter_logs.record(id, request, last);
+                self.voter_logs.record(id, request.vote.leader_id, last, own_log);
             }
             Ok(VoteResponse::new(wire_vote(reply.vote)?, last, reply.granted))
         };

@@ -62,7 +62,9 @@ impl Replica {
         let vote = Vote::new(own.vote.leader_id.term + 1, self.identity().member_id());
         let request = VoteRequest::new(vote, own.last_log_id);
         let (node, limit) = (self.view().node(voter)?, self.timing().patience());
-        let response = self.peers().request_vote(voter, &node, &request, true, limit);
+        let response = self
+            .peers()
+            .request_vote(voter, &node, &request, self.log(), true, limit);
         response.await.ok()
     }
 
