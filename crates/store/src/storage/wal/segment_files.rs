@@ -12,9 +12,9 @@ use bytes::Bytes;
 use crate::storage::fs::{File, Fs};
 use crate::threads::Thread;
 
-/// Size of each write of zeros. Linux stores the data of one write as one page cache folio, and every later
-/// small write iterates over all blocks of its folio.
-const ZERO_BYTES: usize = 16 << 10;
+/// Size of each write of zeros. Linux stores the data of one write as one page cache folio. Every later
+/// append iterates over all blocks of its folio, and counts as a disk write of the whole folio.
+const ZERO_BYTES: usize = 4 << 10;
 /// The file is synced each time this many bytes have been written.
 const SYNC_INTERVAL_BYTES: u64 = 512 << 10;
 
