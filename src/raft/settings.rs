@@ -58,6 +58,9 @@ impl Timing {
         openraft::Config {
             cluster_name: "pontoon".to_string(),
             heartbeat_interval: self.heartbeat.as_millis() as u64,
+            // An acknowledged append replaces a heartbeat. The gap between two requests stays below two
+            // intervals, which `leadership` relies on.
+            heartbeat_min_interval: Some(self.heartbeat.as_millis() as u64 / 2),
             enable_elect: false,
             election_timeout_min: request_timeout,
             election_timeout_max: request_timeout + 1,
