@@ -119,6 +119,11 @@ impl Peers {
         }
     }
 
+    /// The runtime that drives the connections.
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
     /// Drives the connections on `runtime` instead of the current runtime.
     pub fn on_runtime(mut self, runtime: Handle) -> Self {
         self.runtime = runtime;

@@ -156,7 +156,11 @@ impl LeaderStream {
             stream: id,
             in_flight: batches,
         };
-        tokio::spawn(reader.run(node, to_send, slots.clone()));
+        // A response arrives on the consensus thread, and its commit index is needed there.
+        replica
+            .peers()
+            .runtime()
+            .spawn(reader.run(node, to_send, slots.clone()));
         LeaderStream {
             id,
             leader,
