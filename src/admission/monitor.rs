@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::eviction::{SAMPLE_INTERVAL, STARVATION, Stalls};
 use super::{Account, Admission, Budget, Resource};
+use crate::tasks::tick;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The interval while demands wait, because freed memory takes a moment to leave the process.
@@ -49,7 +50,11 @@ impl Admission {
                     accounts[&id].evict("other connections need its memory");
                 }
             }
-            tokio::time::sleep(if is_short { SHORTAGE_INTERVAL } else { INTERVAL }).await;
+            if is_short {
+                tokio::time::sleep(SHORTAGE_INTERVAL).await;
+            } else {
+                tick::wait(INTERVAL).await;
+            }
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::server::maintenance::corruption::{Check, Checker, DIGEST_INTERVAL};
 use crate::server::maintenance::{compactor, feature_level, orphaned_alarms};
 use crate::server::resources::memory;
 use crate::server::{Server, activity};
+use crate::tasks::tick;
 
 /// Delay between attempts to publish this member's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
@@ -120,6 +121,7 @@ async fn count_leader_changes(server: Server) {
         }
         last = current.or(last);
         // The timeout bounds the delay if the leader changes between these two statements.
-        let _ = tokio::time::timeout(LEADER_CHECK, server.replica().wait_leader_change()).await;
+        let _ =
+            tokio::time::timeout_at(tick::next(LEADER_CHECK), server.replica().wait_leader_change()).await;
     }
 }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::Timing;
 use super::leadership::{Action, Event, Leader, Link, Local, Machine, State};
+use crate::tasks::tick;
 
 /// This member's view of its leader, of its own health and of the others'.
 pub struct Health {
@@ -62,7 +63,7 @@ impl Health {
             (before.leader, before.unavailable) != (state.leader, state.unavailable)
         });
         self.polled.send_replace(());
-        (actions, machine.next_poll())
+        (actions, machine.next_poll().min(tick::next(machine.tick())))
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {

@@ -1,4 +1,5 @@
-//! Batching of queued items, for the tasks that serve them.
+//! Batching of queued items and of timers, for the tasks that wait for them.
 
 pub mod batch;
 pub mod rounds;
+pub mod tick;

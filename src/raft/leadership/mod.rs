@@ -311,7 +311,8 @@ impl Machine {
         self.local.leader.is_some_and(|leader| leader.node_id == self.me)
     }
 
-    fn tick(&self) -> Duration {
+    /// The longest time between two polls.
+    pub fn tick(&self) -> Duration {
         (self.timing.heartbeat / 2).min(MAX_TICK)
     }
 

@@ -23,6 +23,7 @@ use crate::raft::network::Peers;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::snapshot::policy::{Observation, SnapshotPolicy};
 use crate::raft::{Raft, Types};
+use crate::tasks::tick;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -51,7 +52,7 @@ impl Housekeeping {
     ) -> Result<(), Fatal<Types>> {
         let mut policy = SnapshotPolicy::new(snapshot_count, self.budget);
         loop {
-            let request = tokio::time::timeout(POLL_INTERVAL, self.reclaim.notified());
+            let request = tokio::time::timeout_at(tick::next(POLL_INTERVAL), self.reclaim.notified());
             let is_disk_low = request.await.is_ok() || self.headroom.disk_space() != DiskSpace::Enough;
             let metrics = self.raft.metrics().borrow_watched().clone();
             metrics.running_state?;

@@ -11,19 +11,19 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{StreamExt, stream};
 use pontoon_proto::pb::pontoon::peer::{ProbeReply, ProbeRequest};
 use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
-use tokio_stream::wrappers::IntervalStream;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::{Code, Status};
 
 use super::Replica;
 use crate::raft::Node;
 use crate::raft::leadership::{Event, LinkEvent};
 use crate::raft::network::ChannelKind;
+use crate::tasks::tick;
 
 /// Probes `peer` until the task is aborted.
 pub(super) async fn run(replica: Replica, peer: u64) {
@@ -72,10 +72,9 @@ pub(super) async fn run(replica: Replica, peer: u64) {
 /// Sends probes and records the replies. Returns why the stream ended.
 async fn stream_probes(replica: &Replica, peer: u64, node: &Node, replied: &watch::Sender<bool>) -> Status {
     let opened = Instant::now();
-    let mut ticks = interval(replica.timing().heartbeat);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let ticks = stream::iter([()]).chain(stream::repeat(replica.timing().heartbeat).then(tick::wait));
     let sender = replica.clone();
-    let probe = move |_| ProbeRequest {
+    let probe = move |()| ProbeRequest {
         target: Some(sender.peers().target(peer)),
         sender: sender.identity().member_id(),
         report: Some(sender.health().report()),
@@ -83,7 +82,7 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node, replied: &watc
     };
     // The connection owns the probes, and would go on sending them after this future is dropped.
     let (_running, dropped) = oneshot::channel::<()>();
-    let probes = IntervalStream::new(ticks).map(probe).take_until(dropped);
+    let probes = ticks.map(probe).take_until(dropped);
     let exchange = async {
         let mut client = replica.peers().client(peer, node, ChannelKind::Control)?;
         let mut replies = client.probe(probes).await?.into_inner();
@@ -169,7 +168,7 @@ async fn keep_connected(
         replica
             .health()
             .handle(Event::Link(peer, LinkEvent::Connected { error, can_forward }));
-        sleep(replica.timing().link_timeout()).await;
+        tick::wait(replica.timing().link_timeout()).await;
     }
 }
 

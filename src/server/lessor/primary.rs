@@ -35,7 +35,7 @@ use pontoon_proto::pb::pontoon::command::{LeaseCheckpoint, LeaseExpire, LeaseRem
 use pontoon_proto::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest};
 use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::Notify;
-use tokio::time::{Instant, MissedTickBehavior, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::clock::{Clock, Settings};
 use super::expiry_batch;
@@ -45,9 +45,11 @@ use super::unapplied::{LastEntries, Unapplied};
 use crate::raft::Vote;
 use crate::raft::apply::state_machine::LeaseSink;
 use crate::raft::entry::from_wire_vote;
+use crate::raft::leadership::Leader;
 use crate::raft::peer_service::LeaseClock;
 use crate::raft::replica::Replica;
 use crate::server::proposals::encode_system_command;
+use crate::tasks::tick;
 
 /// How often the clock is checked.
 const TICK: Duration = Duration::from_millis(100);
@@ -291,27 +293,38 @@ impl PrimaryLessor {
             {
                 time.record_service(served_at);
             }
-            tokio::time::sleep(TICK).await;
+            self.next_tick().await;
         }
     }
 
     async fn expire_due_leases(&self) {
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
-            if !self.replica.is_leader() {
-                *self.shared.lock() = None;
-                continue;
-            }
-            if self.is_due() {
+            self.next_tick().await;
+            while self.replica.is_leader() && self.is_due() {
                 match self.expire_leases().await {
-                    Ok(expiry_batch::MAX_LEASES) => ticks.reset_immediately(),
-                    Ok(_) => {}
-                    Err(Refused(why)) => tracing::debug!(%why, "deferred lease expiry"),
+                    Ok(expiry_batch::MAX_LEASES) => {}
+                    Ok(_) => break,
+                    Err(Refused(why)) => {
+                        tracing::debug!(%why, "deferred lease expiry");
+                        break;
+                    }
                 }
             }
         }
+    }
+
+    /// A follower discards its clock, and sleeps until it becomes the leader.
+    async fn next_tick(&self) {
+        if !self.replica.is_leader() {
+            *self.shared.lock() = None;
+            let me = self.replica.identity().member_id();
+            let is_me = move |leader| matches!(leader, Leader::Established(leader) if leader.node_id == me);
+            self.replica
+                .health()
+                .wait_for(move |state| is_me(state.leader))
+                .await;
+        }
+        tick::wait(TICK).await;
     }
 
     /// Whether a lease is due, or this term has no clock yet.

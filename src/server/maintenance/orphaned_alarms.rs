@@ -11,13 +11,14 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 
 use crate::journal::Event;
 use crate::server::Server;
+use crate::tasks::tick;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Acts while this member is the leader. Runs until it is aborted.
 pub async fn clear(server: Server) {
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tick::wait(CHECK_INTERVAL).await;
         if !server.replica().is_leader() {
             continue;
         }

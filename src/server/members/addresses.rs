@@ -17,6 +17,7 @@ use super::RESPONSE_TIMEOUT;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
+use crate::tasks::tick;
 
 /// How often a partitioned member queries all known addresses.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
@@ -102,7 +103,7 @@ async fn rediscover_peers(replica: &Replica, own_addresses: &AdvertisedPeers) ->
                 Some(Finding::OtherCluster(_)) | None => {}
             }
         }
-        tokio::time::sleep(DISCOVERY_INTERVAL).await;
+        tick::wait(DISCOVERY_INTERVAL).await;
     }
 }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::raft::Role;
 use crate::raft::membership::{Change, MembershipStatus};
+use crate::raft::{Node, Role};
 
 /// The current catch-up round of each new member.
 #[derive(Default)]
@@ -35,12 +35,7 @@ impl CatchUpTracker {
             return Some(Change::LeaveJoint);
         }
         self.0.retain(|id, _| status.nodes.contains_key(id));
-        for (id, node) in &status.nodes {
-            if status.voters.contains(id)
-                || matches!(node.role, Role::Initial | Role::Learner | Role::ReadReplica)
-            {
-                continue;
-            }
+        for (id, node) in future_voters(status) {
             let last_contact = status.since_last_contact.get(id).filter(|ago| **ago < limit);
             let (Some(matched), Some(_)) = (status.matched.get(id), last_contact) else {
                 continue;
@@ -59,6 +54,17 @@ impl CatchUpTracker {
         }
         None
     }
+}
+
+/// Whether the leader has yet to leave a joint configuration, or to promote a member.
+pub(super) fn is_incomplete(status: &MembershipStatus) -> bool {
+    status.is_joint || future_voters(status).next().is_some()
+}
+
+fn future_voters(status: &MembershipStatus) -> impl Iterator<Item = (&u64, &Node)> {
+    status.nodes.iter().filter(|(id, node)| {
+        !status.voters.contains(id) && !matches!(node.role, Role::Initial | Role::Learner | Role::ReadReplica)
+    })
 }
 
 /// One round of catching up: the member must reach index `upto` within an election timeout.
@@ -89,7 +95,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::raft::Node;
 
     #[test]
     fn unreachable_new_member_is_not_promoted() {

@@ -38,6 +38,7 @@ use tokio::time::Instant;
 use self::bulk_throttle::{BulkThrottle, timed};
 use crate::admission::{Account, Admission, Resource};
 use crate::metrics::Metrics;
+use crate::tasks::tick;
 
 /// Reading, converting and sending a larger response counts as bulk work.
 pub const BULK_RESPONSE_BYTES: usize = 16 << 20;
@@ -123,7 +124,7 @@ impl ConsensusRuntime {
     pub fn measure_delays(&self, metrics: Arc<Metrics>) {
         self.handle().spawn(async move {
             loop {
-                let due = Instant::now() + MEASURE_INTERVAL;
+                let due = tick::next(MEASURE_INTERVAL);
                 tokio::time::sleep_until(due).await;
                 metrics.consensus_delays.observe(due.elapsed());
             }

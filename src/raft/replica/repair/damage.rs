@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use super::OnlineRepair;
+use crate::tasks::tick;
 
-const DAMAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const DAMAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A problem that a restart can repair.
 #[derive(Debug, Clone)]
@@ -75,7 +74,7 @@ impl OnlineRepair {
             if let Some(damage) = self.damage() {
                 return damage;
             }
-            sleep(DAMAGE_POLL_INTERVAL).await;
+            tick::wait(DAMAGE_POLL_INTERVAL).await;
         }
     }
 }

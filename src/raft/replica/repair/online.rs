@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep};
 
 use super::RepairSource;
 use super::copies::{MAX_SPANS, fetch_versions};
+use super::damage::DAMAGE_POLL_INTERVAL;
 use super::damaged_state::would_restore_any;
 use super::decision::online::{
     RebuildStep, Remainder, Replacement, SnapshotStep, decide_rebuild, decide_snapshot,
@@ -38,6 +39,7 @@ use crate::raft::replica::agreement::Agreement;
 use crate::raft::replica::backup;
 use crate::raft::replica::view::RaftView;
 use crate::raft::snapshot::SnapshotStore;
+use crate::tasks::tick;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay between searches for versions that no member has provided.
@@ -82,7 +84,7 @@ impl OnlineRepair {
                 store.require_restart(error.to_string());
             }
             drop(store);
-            sleep(POLL_INTERVAL).await;
+            tick::wait(DAMAGE_POLL_INTERVAL).await;
         }
     }
 

@@ -12,9 +12,9 @@ use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::change_members_reply::Result as Outcome;
 use pontoon_proto::pb::pontoon::peer::change_members_request::Change as RequestedChange;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::catch_up::CatchUpTracker;
+use super::catch_up::{CatchUpTracker, is_incomplete};
 use super::checks::{MemberEntry, MemberTable};
 use super::{RETRY, Rules, failed_outcome};
 use crate::raft::identity::random_id;
@@ -24,9 +24,12 @@ use crate::raft::replica::{ProposeError, Replica};
 use crate::raft::{Node, Role};
 use crate::server::proposals::encode_system_command;
 use crate::server::read_barrier::ReadBarrier;
+use crate::tasks::tick;
 
 /// How often the leader checks whether a new member has caught up.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a member checks whether it has become the leader of a cluster with an incomplete change.
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a request fails.
 enum Refusal {
@@ -87,17 +90,31 @@ impl MembershipManager {
     /// Handles the requests in `queue`, which succeed only while this member is the leader. Returns when the
     /// last sender is dropped.
     pub async fn run(mut self, mut queue: mpsc::Receiver<MembershipRequest>) {
-        let mut tick = tokio::time::interval(RECONCILE_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut due = Instant::now();
         loop {
             tokio::select! {
                 request = queue.recv() => match request {
-                    Some(request) => self.handle_request(request).await,
+                    Some(request) => {
+                        self.handle_request(request).await;
+                        due = due.min(self.next_reconcile());
+                    }
                     None => return,
                 },
-                _ = tick.tick() => self.reconcile().await,
+                () = sleep_until(due) => {
+                    self.reconcile().await;
+                    due = self.next_reconcile();
+                }
             }
         }
+    }
+
+    fn next_reconcile(&self) -> Instant {
+        let is_changing = self.replica.is_leader() && is_incomplete(&self.replica.membership_status());
+        tick::next(if is_changing {
+            RECONCILE_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        })
     }
 
     async fn handle_request(&self, request: MembershipRequest) {

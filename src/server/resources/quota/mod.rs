@@ -53,6 +53,7 @@ use crate::raft::proposals::space::{Growth, Room, Space};
 use crate::raft::replica::{DiskSpace, Replica};
 use crate::server::proposals::Proposer;
 use crate::server::read_barrier::ReadBarrier;
+use crate::tasks::tick;
 
 /// How often sizes are measured. A disk that writes 1 GB/s fills the default reserve in this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
@@ -198,7 +199,7 @@ impl QuotaGuard {
     pub async fn measure(self) {
         let inner = &*self.inner;
         loop {
-            if tokio::time::timeout(REFRESH_INTERVAL, inner.replica.space().wait_short())
+            if tokio::time::timeout_at(tick::next(REFRESH_INTERVAL), inner.replica.space().wait_short())
                 .await
                 .is_ok()
             {
@@ -234,7 +235,7 @@ impl QuotaGuard {
         );
         let mut recovery = Recovery::new(replica.clone(), limits);
         loop {
-            tokio::time::sleep(REFRESH_INTERVAL).await;
+            tick::wait(REFRESH_INTERVAL).await;
             if replica.headroom().disk_space() != DiskSpace::Enough
                 && replica.housekeeping().is_snapshot_waiting_for_entry()
             {
