@@ -4,6 +4,7 @@
 
 use futures::{Stream, TryStreamExt};
 use pontoon_proto::pb::etcdserverpb::RangeStreamResponse;
+use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_store::state::{RangeChunks, ReadSize};
 use prost::Message;
 use tonic::Status;
@@ -65,7 +66,9 @@ impl ChunkReader {
         // Only the last chunk has a header.
         chunk.header = chunk.header.map(|given| header(&self.server, given.revision));
         let len = chunk.encoded_len();
-        memory.shrink_to(len as u64);
+        // Small keys take several times their encoded size as structs.
+        let structs = chunk.kvs.capacity() * size_of::<KeyValue>();
+        memory.shrink_to((len + structs) as u64);
         self.bytes += len;
         let range_response = Some(chunk);
         Ok(Some(((RangeStreamResponse { range_response }, memory), self)))

@@ -3,6 +3,7 @@
 //!
 //! `PONTOON_OVERLOAD_BINARY` selects another binary for the members, such as an optimized one.
 
+mod accounting;
 mod bystander;
 mod call;
 mod careless;
