@@ -17,8 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use pontoon_proto::pb::mvccpb::Event;
 use pontoon_proto::poison::IgnorePoison;
-use pontoon_store::mvcc::Revision;
-use pontoon_store::state::{Changes, View};
+use pontoon_store::state::{Changes, Revision, View};
 use tokio::sync::Notify;
 
 /// The approximate size limit of the queued events, in bytes. Keys and values are shared with the store, so
