@@ -3,7 +3,8 @@
 //! The pool may grow by whatever the process has left below 76% of its limit. Memory that is *promised*, which
 //! means granted but not allocated yet, counts as used. An estimate that is too high therefore harms no client.
 //!
-//! The allocator does not return all freed memory to the kernel, so the pool has a minimum size.
+//! The allocator does not return all freed memory to the kernel, so the pool has a minimum size. Grants
+//! within the minimum rely on estimates alone, so it shrinks once the process has exhausted its memory.
 
 use super::fair_queue::{Grant, Limits, UNLIMITED};
 
@@ -16,6 +17,7 @@ const EXHAUSTED_PERCENT: u64 = 82;
 const RESERVE_PERCENT: u64 = 6;
 const SLACK_PERCENT: u64 = 1;
 const MIN_POOL_PERCENT: u64 = 12;
+const MIN_EXHAUSTED_POOL_PERCENT: u64 = 4;
 /// The caches shrink while the pool has less than this free.
 const CACHE_HEADROOM_PERCENT: u64 = WAIT_PERCENT - SAFE_PERCENT;
 
@@ -54,16 +56,17 @@ impl Budget {
         let target = self
             .percent(WAIT_PERCENT)
             .min(self.limit.saturating_sub(self.entry));
-        let minimum = self.planned.min(self.percent(MIN_POOL_PERCENT));
         let is_exhausted = resident > self.percent(SAFE_PERCENT) && used > self.percent(EXHAUSTED_PERCENT);
+        let (minimum, slack) = if is_exhausted {
+            (MIN_EXHAUSTED_POOL_PERCENT, self.percent(SLACK_PERCENT))
+        } else {
+            (MIN_POOL_PERCENT, UNLIMITED)
+        };
+        let minimum = self.planned.min(self.percent(minimum));
         Limits {
             shared: (granted.shared + target).saturating_sub(used).max(minimum),
             reserve: self.percent(RESERVE_PERCENT),
-            slack: if is_exhausted {
-                self.percent(SLACK_PERCENT)
-            } else {
-                UNLIMITED
-            },
+            slack,
         }
     }
 
@@ -124,7 +127,19 @@ mod tests {
     #[test]
     fn exhausted_member_keeps_a_small_pool_and_no_caches() {
         let limits = limits(950, 10, 0);
-        assert_eq!((limits.shared, limits.slack), (120, 10));
+        assert_eq!((limits.shared, limits.slack), (40, 10));
         assert_eq!(BUDGET.cache_percent(1, 110, limits), 0);
+    }
+
+    #[test]
+    fn underestimated_grants_stop_when_memory_is_exhausted() {
+        for error in 1..=4 {
+            let mut granted = 0;
+            let resident = |granted| 700 + granted * error;
+            while granted < limits(resident(granted), granted, 0).shared {
+                granted += 1;
+            }
+            assert!(resident(granted) < 900, "{error} times the estimate");
+        }
     }
 }
