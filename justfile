@@ -10,7 +10,7 @@ previous_release := "6b56e55"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
 # The Python scripts in bench/ that have type annotations.
-typed_bench_scripts := "{bar_charts,compare_*,control_plane*,failover*,hardship,isolation,kernel_counts,limits,overload*,round_trips,scaling*}.py"
+typed_bench_scripts := "{bar_charts,compare_*,control_plane*,failover*,hardship,kernel_counts,overload*,round_trips,scaling*}.py"
 
 [private]
 list:
