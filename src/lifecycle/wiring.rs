@@ -58,7 +58,6 @@ pub async fn start(
         version: env!("CARGO_PKG_VERSION").to_string(),
         left: data_dir.previous_exit(),
     });
-    environment.consensus.measure_delays(metrics.clone());
     let options = replica_options(
         config,
         data_dir,

@@ -9,9 +9,10 @@ use pontoon_proto::pb::pontoon::peer::HealthReport;
 use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use tokio_stream::wrappers::WatchStream;
 
 use super::Timing;
-use super::leadership::{Action, Event, Leader, Link, Local, Machine, State};
+use super::leadership::{Action, Event, Leader, Link, Local, Machine, Pace, State};
 use crate::tasks::tick;
 
 /// This member's view of its leader, of its own health and of the others'.
@@ -22,6 +23,8 @@ pub struct Health {
     event: Notify,
     /// Notified after each poll.
     polled: watch::Sender<()>,
+    /// Notified when probes are due.
+    probes: watch::Sender<()>,
     /// Every waiting request and stream subscribes, so only changes of `leader` and `unavailable` notify.
     state: watch::Sender<State>,
     inbound_streams: AtomicU64,
@@ -34,6 +37,7 @@ impl Health {
             machine: Mutex::new(Machine::new(me, timing, Instant::now())),
             event: Notify::new(),
             polled: watch::Sender::new(()),
+            probes: watch::Sender::new(()),
             state: watch::Sender::default(),
             inbound_streams: AtomicU64::new(0),
         }
@@ -63,7 +67,30 @@ impl Health {
             (before.leader, before.unavailable) != (state.leader, state.unavailable)
         });
         self.polled.send_replace(());
-        (actions, machine.next_poll().min(tick::next(machine.tick())))
+        let next_poll = match machine.pace {
+            // This timer expires only if the leader's probe is missing.
+            Pace::QuietFollower(_) => machine.next_poll(),
+            _ => machine.next_poll().min(tick::next(machine.tick())),
+        };
+        (actions, next_poll)
+    }
+
+    /// Waits for the first poll after `pause`, which saves the wake-up of a timer.
+    pub(super) async fn wait_for_poll_after(&self, pause: Duration) {
+        let (mut polled, end) = (self.polled.subscribe(), Instant::now() + pause);
+        while Instant::now() < end {
+            // `self` holds the sender, so this cannot fail.
+            let _ = polled.changed().await;
+        }
+    }
+
+    pub(super) fn send_probes(&self) {
+        self.probes.send_replace(());
+    }
+
+    /// Yields an item at once, and whenever probes are due. Missed items do not accumulate.
+    pub(super) fn probes_due(&self) -> WatchStream<()> {
+        WatchStream::new(self.probes.subscribe())
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {

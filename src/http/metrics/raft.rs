@@ -85,7 +85,7 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     );
     page.histogram(
         "pontoon_consensus_delay_seconds",
-        "Scheduling delay of consensus tasks, sampled 20 times a second. CPU starvation of the machine \
+        "Scheduling delay of consensus tasks, sampled 10 to 20 times a second. CPU starvation of the machine \
          increases it; client requests do not.",
         &metrics.consensus_delays,
     );

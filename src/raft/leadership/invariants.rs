@@ -38,7 +38,8 @@ impl Machine {
             }
             Action::StopProbes(peer) => !self.links.contains_key(peer),
             Action::RequestPreVote(voter) => is_electing && *voter != self.me && self.local.is_voter(*voter),
-            Action::CancelPreVotes => true,
+            Action::Probe | Action::SetHeartbeatTimer(_) | Action::CancelPreVotes => true,
+            Action::Heartbeat => self.is_leader(),
             // A vote never goes back, and a member votes for itself only by campaigning.
             Action::AdoptVote(vote) => {
                 is_electing && vote.node_id != self.me && Some(*vote) > self.local.voted_for

@@ -165,6 +165,14 @@ impl Link {
         self.is_recent(self.responded_at, now) && self.failed_dials < 2
     }
 
+    pub(super) fn was_probed_within(&self, now: Instant, limit: Duration) -> bool {
+        self.probed_at.is_some_and(|at| now < at + limit)
+    }
+
+    pub(super) fn has_responded_within(&self, now: Instant, limit: Duration) -> bool {
+        self.responded_at.is_some_and(|at| now < at + limit)
+    }
+
     /// Why connections to the peer fail although it is running.
     pub(super) fn connect_error(&self, now: Instant) -> Option<&str> {
         let error = self.probe_error.as_deref().or(self.connect_error.as_deref());

@@ -1,6 +1,6 @@
 //! Elections, leader placement and availability, as one state machine without I/O and without a clock.
 //!
-//! Members probe each other at the heartbeat interval. A probe and its reply both carry the sender's health
+//! Members probe each other several times a second. A probe and its reply both carry the sender's health
 //! report: the peers that it reaches in each direction, and how long its log, its apply loop and its commits
 //! wait. Every member draws the same conclusions from the same reports.
 //!
@@ -18,6 +18,7 @@
 //! | `support` | when this member stops supporting its leader |
 //! | `election` | the pre-vote, and the choice of the candidate |
 //! | `placement` | when leadership moves, and the backoff between moves |
+//! | `pace` | how often to poll and to probe |
 //! | `availability` | the published [`State`] |
 //! | `invariants` | the conditions that hold after every poll |
 //! | `testscripts/` | one script for each behavior in `docs/operating/failover.md` |
@@ -31,6 +32,7 @@ mod election;
 mod invariants;
 mod lag;
 mod link;
+mod pace;
 mod placement;
 #[cfg(test)]
 mod scripts;
@@ -48,6 +50,8 @@ use self::cluster::Cluster;
 use self::election::PreVote;
 use self::lag::Lags;
 pub use self::link::{Link, LinkEvent};
+use self::pace::MAX_TICK;
+pub use self::pace::Pace;
 use self::placement::Placement;
 pub use self::support::TransferStage;
 use super::entry::LeaderId;
@@ -56,8 +60,6 @@ use super::{LogId, Timing, Types};
 use crate::journal::Id;
 use crate::journal::event::{ProblemKind, TransferReason};
 
-/// The longest time between two polls.
-const MAX_TICK: Duration = Duration::from_millis(50);
 /// A poll that is later than this shows that the member is short of CPU time.
 const LATE_POLL: Duration = Duration::from_millis(25);
 
@@ -117,6 +119,12 @@ pub enum Event {
 pub enum Action {
     StartProbes(u64),
     StopProbes(u64),
+    /// Send a probe to every peer.
+    Probe,
+    /// Send a heartbeat to every follower that needs one.
+    Heartbeat,
+    /// Start or stop openraft's own timer for heartbeats.
+    SetHeartbeatTimer(bool),
     /// The peer responds again, so replication need not wait for its backoff.
     LinkUp(u64),
     /// The peer stopped responding, with this error.
@@ -143,6 +151,7 @@ pub struct Machine {
     successor: Option<(LeaderId, TransferStage)>,
     started_at: Instant,
     polled_at: Instant,
+    probed_at: Instant,
     /// When a poll last was late, and when it last was so late that the process was probably paused.
     delayed_at: Option<Instant>,
     resumed_at: Option<Instant>,
@@ -156,7 +165,8 @@ pub struct Machine {
     /// When this member last was connected to a leader, or to a majority that needs one.
     connected_at: Instant,
     problems_since: BTreeMap<(Id, ProblemKind), Instant>,
-    /// The conclusions, as of the last poll.
+    /// The pace and the conclusions, as of the last poll.
+    pub pace: Pace,
     pub state: State,
 }
 
@@ -171,6 +181,7 @@ impl Machine {
             successor: None,
             started_at: now,
             polled_at: now,
+            probed_at: now,
             delayed_at: None,
             resumed_at: None,
             lags: Lags::default(),
@@ -180,6 +191,7 @@ impl Machine {
             led_at: now,
             connected_at: now,
             problems_since: BTreeMap::new(),
+            pace: Pace::default(),
             state: State::default(),
         }
     }
@@ -206,8 +218,9 @@ impl Machine {
             }
             Event::Link(peer, event) => {
                 let is_busy = self.is_busy(now);
+                let is_tick = matches!(event, LinkEvent::Probe(..)) && self.pace == Pace::QuietFollower(peer);
                 let link = self.links.get_mut(&peer);
-                return link.is_some_and(|link| link.handle(now, event, is_busy));
+                return link.is_some_and(|link| link.handle(now, event, is_busy)) || is_tick;
             }
         }
         false
@@ -235,6 +248,7 @@ impl Machine {
         self.place_leader(now, &mut actions);
         self.update_state(now);
         self.elect(now, &mut actions);
+        self.update_pace(now, &mut actions);
         if cfg!(debug_assertions) {
             self.assert_invariants(now, &actions);
         }
@@ -309,11 +323,6 @@ impl Machine {
 
     fn is_leader(&self) -> bool {
         self.local.leader.is_some_and(|leader| leader.node_id == self.me)
-    }
-
-    /// The longest time between two polls.
-    pub fn tick(&self) -> Duration {
-        (self.timing.heartbeat / 2).min(MAX_TICK)
     }
 
     /// Whether this member's own tasks ran late recently. A late probe then does not indicate packet loss.

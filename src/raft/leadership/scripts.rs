@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `cluster [voters=3] [replicas=0] [election=1000] [heartbeat=100]` | starts a cluster that m1 leads |
 //! | `run MS` | prints what happens during this time |
+//! | `count MS` | like `run`, and prints how often each member polls and probes |
 //! | `status M` | prints a member's state |
 //! | `crash M [silently]` | its connections close; new ones are refused, or get no response |
 //! | `pause M`, `resume M` | `resume` also restarts a member that has crashed |
@@ -38,6 +39,9 @@ struct Member {
     machine: Machine,
     local: Local,
     next_poll: Option<Instant>,
+    polls: u32,
+    probes: u32,
+    has_heartbeat_timer: bool,
     is_running: bool,
     is_lossy: bool,
     /// While it is the leader, its last entry reaches no follower.
@@ -73,6 +77,7 @@ impl World {
                 (0..args.number::<u32>()).for_each(|_| self.step());
                 return outline(format!("at {} ms", self.elapsed_ms), self.output.drain(..));
             }
+            "count" => return self.count(args.number()),
             "status" => return self.status(args.number()),
             "crash" => {
                 let (id, is_silent) = (args.number(), args.flag("silently"));
@@ -124,6 +129,9 @@ impl World {
                     ..Local::default()
                 },
                 next_poll: None,
+                polls: 0,
+                probes: 0,
+                has_heartbeat_timer: true,
                 is_running: true,
                 is_lossy: false,
                 has_small_mtu: false,
@@ -153,6 +161,17 @@ impl World {
         member.is_unreachable |= args.flag("unreachable");
         member.is_receiving |= args.flag("receiving");
         member.misses_transfer |= args.flag("misses_transfer");
+    }
+
+    fn count(&mut self, millis: u32) -> String {
+        let counts = |world: &World| Vec::from_iter(world.members.values().map(|it| (it.polls, it.probes)));
+        let before = counts(self);
+        (0..millis).for_each(|_| self.step());
+        for (id, (before, after)) in (1..).zip(before.into_iter().zip(counts(self))) {
+            let (polls, probes) = (after.0 - before.0, after.1 - before.1);
+            self.print(id, &format!("polled {polls} times, and probed {probes} times"));
+        }
+        outline(format!("at {} ms", self.elapsed_ms), self.output.drain(..))
     }
 
     fn status(&self, id: u64) -> String {
@@ -263,8 +282,9 @@ impl World {
         let ids = 1..=self.members.len() as u64;
         if self.elapsed_ms.is_multiple_of(heartbeat_ms) {
             for id in ids.clone() {
-                self.send_probes(id, self.elapsed_ms / heartbeat_ms);
-                self.send_heartbeats(id);
+                if self.members[&id].has_heartbeat_timer {
+                    self.send_heartbeats(id);
+                }
             }
         }
         let now = self.now();
@@ -275,8 +295,10 @@ impl World {
         }
     }
 
-    fn send_probes(&mut self, from: u64, number: u32) {
+    fn send_probes(&mut self, from: u64) {
         let now = self.now();
+        self.member(from).probes += 1;
+        let number = self.members[&from].probes;
         for to in self.others(from) {
             if !self.can_dial(from, to) || self.members[&from].machine.link(to).is_none() {
                 continue;
@@ -329,6 +351,7 @@ impl World {
             machine,
             local,
             next_poll,
+            polls,
             has_small_mtu,
             is_receiving,
             ..
@@ -339,6 +362,7 @@ impl World {
         let before = machine.state.clone();
         machine.handle(now, Event::Observed(Box::new(local.clone())));
         let actions = machine.poll(now);
+        *polls += 1;
         *next_poll = Some(machine.next_poll());
         let state = machine.state.clone();
         match (before.leader, state.leader) {
@@ -362,6 +386,9 @@ impl World {
                     let response = self.can_dial(id, voter).then(|| self.respond(voter, id, false));
                     self.deliver(id, Event::PreVoteResponse(voter, response));
                 }
+                Action::Probe => self.send_probes(id),
+                Action::Heartbeat => self.send_heartbeats(id),
+                Action::SetHeartbeatTimer(is_on) => self.member(id).has_heartbeat_timer = is_on,
                 Action::AdoptVote(candidate) => self.vote(id, candidate, false),
                 Action::Campaign => self.campaign(id, false),
                 Action::Transfer(to, reason) => {

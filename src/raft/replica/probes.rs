@@ -11,7 +11,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
+use futures::StreamExt;
 use pontoon_proto::pb::pontoon::peer::{ProbeReply, ProbeRequest};
 use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
@@ -23,7 +23,6 @@ use super::Replica;
 use crate::raft::Node;
 use crate::raft::leadership::{Event, LinkEvent};
 use crate::raft::network::ChannelKind;
-use crate::tasks::tick;
 
 /// Probes `peer` until the task is aborted.
 pub(super) async fn run(replica: Replica, peer: u64) {
@@ -72,7 +71,6 @@ pub(super) async fn run(replica: Replica, peer: u64) {
 /// Sends probes and records the replies. Returns why the stream ended.
 async fn stream_probes(replica: &Replica, peer: u64, node: &Node, replied: &watch::Sender<bool>) -> Status {
     let opened = Instant::now();
-    let ticks = stream::iter([()]).chain(stream::repeat(replica.timing().heartbeat).then(tick::wait));
     let sender = replica.clone();
     let probe = move |()| ProbeRequest {
         target: Some(sender.peers().target(peer)),
@@ -82,7 +80,7 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node, replied: &watc
     };
     // The connection owns the probes, and would go on sending them after this future is dropped.
     let (_running, dropped) = oneshot::channel::<()>();
-    let probes = ticks.map(probe).take_until(dropped);
+    let probes = replica.health().probes_due().map(probe).take_until(dropped);
     let exchange = async {
         let mut client = replica.peers().client(peer, node, ChannelKind::Control)?;
         let mut replies = client.probe(probes).await?.into_inner();
@@ -168,7 +166,10 @@ async fn keep_connected(
         replica
             .health()
             .handle(Event::Link(peer, LinkEvent::Connected { error, can_forward }));
-        tick::wait(replica.timing().link_timeout()).await;
+        let timing = replica.timing();
+        // Polls are up to a heartbeat interval apart.
+        let pause = timing.link_timeout().saturating_sub(timing.heartbeat / 2);
+        replica.health().wait_for_poll_after(pause).await;
     }
 }
 

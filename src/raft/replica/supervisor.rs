@@ -43,6 +43,11 @@ pub(super) async fn run(replica: Replica) {
             match action {
                 Action::StartProbes(peer) => drop(probes.insert(peer, tasks.spawn(probes::run(owned, peer)))),
                 Action::StopProbes(peer) => probes.remove(&peer).iter().for_each(AbortHandle::abort),
+                Action::Probe => health.send_probes(),
+                Action::Heartbeat => {
+                    drop(tasks.spawn(async move { drop(owned.raft().trigger().heartbeat().await) }))
+                }
+                Action::SetHeartbeatTimer(is_on) => replica.raft().runtime_config().tick(is_on),
                 Action::LinkUp(peer) => {
                     journal.record(journal::Event::LinkUp { peer: Id(peer) });
                     tasks.spawn(async move { drop(owned.raft().trigger().reset_backoff([peer]).await) });
@@ -86,6 +91,8 @@ pub(super) async fn run(replica: Replica) {
             Ok(()) = data_metrics.changed(), if transitions.awaits_first_commit() => {}
             () = sleep_until(next_poll) => {}
         }
+        // A poll is late only if the consensus thread was busy or had no CPU.
+        replica.metrics().consensus_delays.observe(next_poll.elapsed());
     }
 }
 

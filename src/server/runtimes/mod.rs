@@ -17,8 +17,6 @@
 //! Of the peer requests, only Raft's own run on the consensus runtime;
 //! [`PeerService`](crate::raft::peer_service::PeerService) hands off the others. The TLS handshakes of peer
 //! connections run on two more threads, one for each direction.
-//! [`ConsensusRuntime::measure_delays`] records the scheduling delay of that runtime, which shows whether
-//! anything is blocking consensus.
 
 pub mod bulk_throttle;
 
@@ -26,7 +24,6 @@ use std::future::Future;
 use std::io;
 use std::num::NonZero;
 use std::sync::Arc;
-use std::time::Duration;
 
 use pontoon_proto::error::Error;
 use pontoon_store::state::{ReadBudget, ReadSize};
@@ -37,14 +34,9 @@ use tokio::time::Instant;
 
 use self::bulk_throttle::{BulkThrottle, timed};
 use crate::admission::{Account, Admission, Resource};
-use crate::metrics::Metrics;
-use crate::tasks::tick;
 
 /// Reading, converting and sending a larger response counts as bulk work.
 pub const BULK_RESPONSE_BYTES: usize = 16 << 20;
-
-/// The interval between measurements. A delay is underestimated by at most this much.
-const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs votes, heartbeats and replication on a dedicated thread. Dropping it cancels its tasks.
 pub struct ConsensusRuntime(OwnedRuntime);
@@ -118,17 +110,6 @@ impl ConsensusRuntime {
     /// The handle for spawning tasks on this runtime.
     pub fn handle(&self) -> &Handle {
         &self.0.handle
-    }
-
-    /// Starts recording the scheduling delay of this runtime.
-    pub fn measure_delays(&self, metrics: Arc<Metrics>) {
-        self.handle().spawn(async move {
-            loop {
-                let due = tick::next(MEASURE_INTERVAL);
-                tokio::time::sleep_until(due).await;
-                metrics.consensus_delays.observe(due.elapsed());
-            }
-        });
     }
 }
 
@@ -235,6 +216,7 @@ impl LongWork {
 mod tests {
     use std::sync::RwLock;
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::time::Duration;
 
     use futures::FutureExt;
 
@@ -271,26 +253,5 @@ mod tests {
         drop((waiting, closed));
         assert!(is_served(ReadSize::Bulk));
         assert!(begun.load(Ordering::SeqCst) <= work.bulk.handle.metrics().num_workers());
-    }
-
-    #[test]
-    async fn blocking_task_is_recorded_as_consensus_delay() {
-        let consensus = ConsensusRuntime::start().unwrap();
-        let metrics = Arc::<Metrics>::default();
-        consensus.measure_delays(metrics.clone());
-        let hold = Duration::from_millis(300);
-        consensus.handle().spawn(async move { std::thread::sleep(hold) });
-        let longest = || {
-            let counts = metrics.consensus_delays.cumulative();
-            let total = counts.last().map_or(0, |(_, count)| *count);
-            let below = counts
-                .iter()
-                .rfind(|(bound, _)| *bound < 0.2)
-                .map_or(0, |(_, count)| *count);
-            total - below
-        };
-        while longest() == 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
     }
 }
