@@ -63,6 +63,8 @@ const GRACE_DIVISOR: u32 = 50;
 #[derive(Default)]
 pub struct LeaseClockHandle {
     clock: Mutex<Option<(Clock, ServingTime)>>,
+    /// Notified when an empty clock gets a lease.
+    first_lease: Notify,
 }
 
 impl LeaseClockHandle {
@@ -71,8 +73,11 @@ impl LeaseClockHandle {
         let shared = self.clone();
         Arc::new(move |changes| {
             if let Some((clock, time)) = &mut *shared.lock() {
-                let now = time.now();
+                let (now, was_empty) = (time.now(), clock.is_empty());
                 changes.iter().for_each(|change| clock.apply(change, now));
+                if was_empty && !clock.is_empty() {
+                    shared.first_lease.notify_waiters();
+                }
             }
         })
     }
@@ -313,8 +318,19 @@ impl PrimaryLessor {
         }
     }
 
-    /// A follower discards its clock, and sleeps until it becomes the leader.
+    /// A follower discards its clock, and sleeps until it becomes the leader. A leader without leases sleeps
+    /// until one is granted.
     async fn next_tick(&self) {
+        let first_lease = self.shared.first_lease.notified();
+        if let Some(term) = self.term_without_leases() {
+            let is_same = move |leader| matches!(leader, Leader::Established(leader) if leader.term == term);
+            tokio::select! {
+                biased;
+                // The serving time has stopped meanwhile, and must resume at once.
+                () = first_lease => return,
+                () = self.replica.health().wait_for(move |state| !is_same(state.leader)) => {}
+            }
+        }
         if !self.replica.is_leader() {
             *self.shared.lock() = None;
             let me = self.replica.identity().member_id();
@@ -325,6 +341,12 @@ impl PrimaryLessor {
                 .await;
         }
         tick::wait(TICK).await;
+    }
+
+    fn term_without_leases(&self) -> Option<u64> {
+        let clock = self.shared.lock();
+        let (clock, _) = clock.as_ref()?;
+        clock.is_empty().then(|| clock.term())
     }
 
     /// Whether a lease is due, or this term has no clock yet.

@@ -236,6 +236,10 @@ impl Clock {
         self.due.first().is_some_and(|(due, _)| *due <= now)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
     /// Returns the revocations and checkpoints that are due, up to these limits; the next call returns the
     /// rest. The expired leases can no longer be renewed.
     pub fn take_due(&mut self, now: Instant, max_expired: usize, max_checkpoints: usize) -> DueLeases {
