@@ -11,7 +11,8 @@
 //! A follower that is waiting for the commit index gets it from the response to its own read index or
 //! forwarding request ([`advance_commit_index`]).
 //!
-//! Watchers on an otherwise idle follower receive events later, by up to that delay.
+//! Watchers on followers receive events later, by up to that delay. If writes are rare, no entries are likely
+//! to follow, so the commit index is sent at once. That also saves the wake-up of the timer.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use futures::{FutureExt, Stream, StreamExt};
 use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 use tokio::task::unconstrained;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::raft::{LogId, Raft, Types, Vote};
 
@@ -27,10 +28,13 @@ use crate::raft::{LogId, Raft, Types, Vote};
 /// same time.
 pub(crate) const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(2);
 
+/// Writes are rare if their appends are more than this many delays apart.
+const RARE_WRITE_DELAYS: u32 = 4;
+
 type Request = AppendEntriesRequest<Types>;
 
 /// Wraps the request stream to one follower. After a request with entries, the next request is delayed until
-/// more entries are `appended` to this member's log, or for at most `within`.
+/// more entries are `appended` to this member's log, or for at most `within`, unless writes are rare.
 pub(crate) fn delay_commit_updates<S>(
     requests: S,
     appended: watch::Receiver<u64>,
@@ -40,15 +44,20 @@ where
     S: Stream<Item = Request> + Send + Unpin,
 {
     futures::stream::unfold(
-        (requests, appended, None),
-        move |(mut requests, mut appended, sent)| async move {
+        (requests, appended, None, Instant::now()),
+        move |(mut requests, mut appended, sent, entries_sent_at)| async move {
             if let Some(sent) = sent {
                 // An error means that the log is closed, and that the stream will end.
                 let _ = timeout(within, appended.wait_for(|last| *last > sent)).await;
             }
             let request = requests.next().await?;
-            let sent = request.entries.last().map(|entry| entry.log_id.index);
-            Some((request, (requests, appended, sent)))
+            let Some(last) = request.entries.last() else {
+                return Some((request, (requests, appended, None, entries_sent_at)));
+            };
+            let now = Instant::now();
+            let is_frequent = now - entries_sent_at <= RARE_WRITE_DELAYS * within;
+            let sent = is_frequent.then_some(last.log_id.index);
+            Some((request, (requests, appended, sent, now)))
         },
     )
 }
@@ -149,7 +158,24 @@ mod tests {
         assert_eq!(sent(&mut stream), None);
     }
 
-    #[test]
+    #[test(start_paused)]
+    async fn commit_index_of_a_rare_write_is_not_delayed() {
+        let leader = Leader::new();
+        let shared = leader.clone();
+        let requests = poll_fn(move |_| shared.lock().unwrap().request());
+        let appended = watch::Sender::new(1);
+        let mut stream = Box::pin(delay_commit_updates(requests, appended.subscribe(), LONG));
+        stream.next().await.unwrap();
+        for (index, pause, update) in [(2, 5 * LONG, Some((2, 0))), (3, 3 * LONG, None)] {
+            tokio::time::advance(pause).await;
+            leader.lock().unwrap().last = index;
+            assert_eq!(sent(&mut stream), Some((index - 1, 1)));
+            leader.lock().unwrap().committed = index;
+            assert_eq!(sent(&mut stream), update);
+        }
+    }
+
+    #[test(start_paused)]
     async fn commit_index_is_sent_alone_if_no_entries_follow() {
         let leader = Leader::new();
         let shared = leader.clone();
