@@ -1,5 +1,7 @@
 //! The workloads. Like those of `pontoon bench`, they use all members in turn, over one connection to each.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -25,13 +27,14 @@ const KEYS_PER_PRELOAD: usize = 100;
 const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
 const WATCHERS: usize = 1000;
 
-pub const WORKLOADS: [Workload; 6] = [
+pub const WORKLOADS: [Workload; 7] = [
     Workload::new("put, 1", Kind::Put, 1, 1200),
     Workload::new("put, 128", Kind::Put, 128, 80),
     Workload::new("compare-and-swap, 128", Kind::CompareAndSwap, 128, 80),
     Workload::new("linearizable get, 128", Kind::Get, 128, 80),
     Workload::new("90/10 mixed, 128", Kind::Mixed, 128, 80),
     Workload::new("watch event, 1,000 watchers", Kind::WatchedPut, 1, 30),
+    Workload::new("idle second", Kind::Idle, 1, 10),
 ];
 
 #[derive(Clone, Copy)]
@@ -50,6 +53,7 @@ enum Kind {
     Get,
     Mixed,
     WatchedPut,
+    Idle,
 }
 
 impl Workload {
@@ -121,6 +125,7 @@ impl Clients {
                 Kind::WatchedPut => drop(kv.put(put(0)).await?),
                 Kind::Mixed if rng.random_ratio(1, 10) => drop(kv.put(put(number)).await?),
                 Kind::Mixed | Kind::Get => ensure!(kv.range(get(number)).await?.get_ref().count == 1),
+                Kind::Idle => tokio::time::sleep(Duration::from_secs(1)).await,
                 Kind::CompareAndSwap => ensure!(kv.txn(swap(number)).await?.get_ref().succeeded),
             }
         }
@@ -146,7 +151,7 @@ impl Clients {
 
 /// Lets the persist threads catch up, so that a workload is charged for exactly its own writes.
 async fn wait_for_persistence() {
-    tokio::time::sleep(std::time::Duration::from_millis(210)).await;
+    tokio::time::sleep(Duration::from_millis(210)).await;
 }
 
 async fn receive_events(mut responses: Streaming<WatchResponse>, mut expected: usize) -> Result<()> {
