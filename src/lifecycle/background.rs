@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{MemberRecord, SetMember};
+use pontoon_store::threads;
 use tokio::task::JoinHandle;
 
 use super::bootstrap::BootstrapConfig;
@@ -21,6 +22,8 @@ use crate::tasks::tick;
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
 /// Maximum delay before a leader change is counted.
 const LEADER_CHECK: Duration = Duration::from_secs(1);
+/// Data that is read less often than this does not earn its memory.
+const CACHE_AGING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the background tasks, which run until they are aborted.
 pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> Vec<JoinHandle<()>> {
@@ -32,6 +35,7 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
         tokio::spawn(server.quota_guard().clone().measure()),
         tokio::spawn(server.quota_guard().clone().watch()),
         tokio::spawn(server.admission().clone().monitor(server.clone())),
+        tokio::spawn(age_caches(server.clone())),
         tokio::spawn(activity::record(server.clone())),
         tokio::spawn(count_leader_changes(server.clone())),
         tokio::spawn(feature_level::raise(server.clone(), bootstrap.peer_info.clone())),
@@ -106,6 +110,15 @@ impl MemorySource for Server {
 
     fn set_cache_percent(&self, percent: usize) {
         self.reader().store().set_cache_percent(percent);
+    }
+}
+
+/// Frees the cached data that is no longer read.
+async fn age_caches(server: Server) {
+    loop {
+        tokio::time::sleep(CACHE_AGING_INTERVAL).await;
+        let store = server.reader().store();
+        let _ = threads::spawn_blocking(move || store.age_caches()).await;
     }
 }
 

@@ -14,7 +14,7 @@ use pontoon_proto::message;
 use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{DefragResult, Persister};
 use pontoon_store::storage::{Engine, EngineDirs};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 /// Why the state was not defragmented. Nothing has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -44,6 +44,7 @@ pub struct Defragmenter {
     fresh_engine: FreshEngine,
     /// Requests that arrive during a defragmentation share its result.
     waiting: Arc<Mutex<Vec<oneshot::Sender<DefragmentResult>>>>,
+    requested: Arc<Notify>,
 }
 
 impl Defragmenter {
@@ -53,6 +54,7 @@ impl Defragmenter {
             dirs,
             fresh_engine,
             waiting: Arc::default(),
+            requested: Arc::default(),
         }
     }
 
@@ -65,7 +67,13 @@ impl Defragmenter {
     pub async fn defragment(&self) -> DefragmentResult {
         let (tx, rx) = oneshot::channel();
         self.waiting().push(tx);
+        self.requested.notify_one();
         rx.await.unwrap_or(Err(DefragmentError::Stopped))
+    }
+
+    /// Waits for the next request.
+    pub(super) async fn wait_for_request(&self) {
+        self.requested.notified().await;
     }
 
     /// Whether a defragmentation is running or requested.

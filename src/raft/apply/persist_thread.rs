@@ -3,7 +3,7 @@
 //! It alternates between four jobs: committing what was published since the last commit, repairing damaged
 //! blocks, collecting garbage after a compaction, and copying a slice of a running defragmentation. Only this
 //! thread modifies the engine, so the jobs need no locks against each other, and none of them blocks reads or
-//! apply.
+//! apply. It sleeps while there is no work.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +19,8 @@ use crate::raft::fatal_error::FatalErrorSignal;
 
 /// Pause between two commits, so that one transaction covers many entries.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
+/// The longest sleep. Garbage can also become collectable without a notification, as when a disk has space again.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of keys that one slice of garbage collection visits.
 const GC_SLICE: usize = 16_000;
 /// The longest that a garbage collection is deferred, so that deleted secrets do not stay in the store.
@@ -133,6 +135,21 @@ async fn run(
         {
             // Yield, so that the thread can be stopped here.
             tokio::task::yield_now().await;
+            continue;
+        }
+        let has_work = has_saved
+            || !throttle.remaining_pause().is_zero()
+            || defragmenter.is_requested()
+            || store.is_repairing()
+            || store.is_gc_pending();
+        if !has_work {
+            tokio::select! {
+                biased;
+                () = persister.wait_for_work() => {}
+                () = defragmenter.wait_for_request() => {}
+                () = tokio::time::sleep(IDLE_INTERVAL) => {}
+            }
+            throttle.record_idle();
             continue;
         }
         let pause = match throttle.remaining_pause() {

@@ -1,7 +1,6 @@
 //! Divides `--cache-bytes` among a member's caches.
 //!
-//! The shares are fixed. A cache allocates memory only as it fills, so a share that a workload does not use
-//! costs nothing.
+//! A cache allocates memory only as it fills, so a share that a workload does not use costs nothing.
 
 use pontoon_store::state;
 

@@ -171,6 +171,7 @@ impl View {
             let block = Block::parse(bytes)?;
             let versions: Vec<Entry> = block.entries().filter(wanted).collect::<Result<_>>()?;
             if !versions.is_empty() {
+                self.store.record_misses(1);
                 return Ok(versions);
             }
         }

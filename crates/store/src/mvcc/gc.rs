@@ -104,6 +104,7 @@ impl Store {
         }
         let mut requested = self.gc_pace();
         *requested = pace.max(*requested);
+        self.wake_persister();
     }
 
     /// Sets [`GcScope::is_eager`].
@@ -122,6 +123,12 @@ impl Store {
     pub fn has_garbage(&self) -> bool {
         let inner = self.read();
         inner.gc_revision < inner.published.compacted || self.engine().garbage_bytes(self.gc_scope()) > 0
+    }
+
+    /// Whether a compaction has been neither collected nor deferred, for example because a view pins it.
+    pub fn is_gc_pending(&self) -> bool {
+        let inner = self.read();
+        inner.gc_revision.max(inner.gc_deferred) < inner.published.compacted
     }
 
     /// Keeps existing blocks and value files unchanged, while new blocks are still persisted. A collection that

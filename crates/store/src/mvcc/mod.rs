@@ -111,6 +111,7 @@ pub use self::view::View;
 pub use self::write::Write;
 pub use self::write_budget::WriteBudget;
 use crate::storage::{Engine, Result, Sizes, Usage};
+use crate::threads::Notify;
 
 /// A callback that receives each key of a range and may stop the scan.
 pub type KeyVisitor<'a> = &'a mut dyn FnMut(SplitKey<'_>, &VersionMeta) -> ControlFlow<()>;
@@ -191,12 +192,16 @@ pub struct Store {
     encoded_ranges: Mutex<ClockCache<EncodedSegment>>,
     /// See [`Store::set_cache_percent`].
     cache_percent: AtomicUsize,
+    /// Reads of the engine, which set the size of the recent versions.
+    misses: AtomicUsize,
     /// The compacted revisions that views have pinned, each with its reference count.
     pins: Mutex<BTreeMap<i64, usize>>,
     /// The requested pace of garbage collection.
     gc_pace: Mutex<GcPace>,
     /// See [`Store::set_eager_gc`].
     is_gc_eager: AtomicBool,
+    /// See [`Persister::wait_for_work`].
+    has_work: Notify,
     /// See [`Store::pause_rewrites`].
     rewrite_gate: RwLock<()>,
     /// Also applies to an engine that is set later, because a defragmentation may finish after a snapshot has
@@ -404,6 +409,9 @@ impl Store {
             before.revision,
             before.compacted
         );
+        if !before.unsaved {
+            self.wake_persister();
+        }
         // Avoid `append`, which rebuilds the whole map.
         let records = std::mem::take(&mut inner.unpublished_records);
         inner.unsaved_records.extend(records);

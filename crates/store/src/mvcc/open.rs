@@ -36,17 +36,20 @@ impl Store {
     }
 
     fn from_parts(inner: Inner, engine: Arc<dyn Engine>, options: Options) -> Arc<Store> {
+        let pair_bytes = options.cache_bytes.saturating_add(options.recent_bytes);
         Arc::new(Store {
             footprint: inner.footprint().into(),
             inner: RwLock::new(inner),
             engine: ArcSwap::from_pointee(engine),
-            cache: Mutex::new(ClockCache::for_pairs(options.cache_bytes)),
+            cache: Mutex::new(ClockCache::for_pairs(pair_bytes)),
             encoded_ranges: Mutex::new(encoded_range_cache::cache(options.encoded_range_bytes)),
             cache_percent: 100.into(),
+            misses: 0.into(),
             options,
             pins: Mutex::new(BTreeMap::new()),
             gc_pace: Mutex::default(),
             is_gc_eager: AtomicBool::new(false),
+            has_work: Default::default(),
             rewrite_gate: RwLock::default(),
             is_discarded: Mutex::default(),
         })

@@ -13,7 +13,6 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::defrag::DefragCopy;
 use super::gc::GcTask;
 use super::versions::block::BlockBuilder;
-use super::versions::cache::sweep;
 use super::versions::recent_versions::{self, Slot};
 use super::{NEVER_COMPACTED, PublishedState, Revision, Store};
 use crate::injected_bugs::{InjectedBug, is_injected};
@@ -75,6 +74,11 @@ impl Persister {
 
     pub fn store(&self) -> &Store {
         &self.store
+    }
+
+    /// Waits until there is a state to save, or until [`Store::wake_persister`] is called.
+    pub async fn wait_for_work(&self) {
+        self.store.has_work.notified().await;
     }
 
     /// Commits to the engine, and to its copy during a defragmentation.
@@ -152,9 +156,7 @@ impl Persister {
             inner.unsaved_bytes = inner.unsaved_bytes.saturating_sub(packed.bytes);
             inner.unsaved_checksums = inner.unsaved_checksums.split_off(packed.count);
         }
-        self.store.evict_recent();
-        sweep(&self.store.cache, packed.count);
-        sweep(&self.store.encoded_ranges, packed.count);
+        self.store.shrink_caches(packed.count);
     }
 }
 
@@ -200,6 +202,11 @@ pub(super) fn decode_store_meta(mut bytes: Bytes) -> Result<(i64, i64)> {
 }
 
 impl Store {
+    /// Ends the current or the next [`Persister::wait_for_work`].
+    pub fn wake_persister(&self) {
+        self.has_work.notify_one();
+    }
+
     /// Creates the persister. Only one thread may persist a store.
     pub fn persister(self: &Arc<Self>) -> Persister {
         Persister {

@@ -81,6 +81,7 @@ impl Store {
             // A version is evicted from memory only after it is persisted, so the engine has it.
             let missing = self.missing(&lock(), &next[visited..]);
             loaded = self.read_blocks(missing)?;
+            self.record_misses(loaded.len());
             if caching == Caching::Fill {
                 let mut cache = self.cache();
                 loaded
@@ -166,6 +167,7 @@ impl Store {
         if let Some(version) = self.read().recent.copy(revision) {
             return Ok(version);
         }
+        self.record_misses(1);
         BlockReader::new(&*self.engine()).find(revision)
     }
 }

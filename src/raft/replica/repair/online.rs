@@ -160,6 +160,7 @@ impl OnlineRepair {
                     "timed out rewriting the damaged blocks of the applied state",
                 ));
             }
+            store.wake_persister();
             sleep(POLL_INTERVAL).await;
         }
         Ok(source)

@@ -16,7 +16,7 @@
 //! version, which is then rarely read again. Without that sweep, such versions would eventually fill the
 //! cache, however small the working set is.
 
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_proto::pb::mvccpb::KeyValue;
@@ -144,6 +144,8 @@ impl<T> ClockCache<T> {
             let sets = (self.capacity / self.typical / WAYS).max(1);
             self.slots.resize_with(sets * WAYS, Slot::default);
         }
+        // After a lower limit, `trim` evicts the excess without holding the lock for long.
+        let target = self.limit.max(self.bytes);
         let set = self.set(revision);
         let at = self.choose_slot(set, revision);
         self.evict(at);
@@ -154,7 +156,7 @@ impl<T> ClockCache<T> {
             was_read: false,
             item: Some(Box::new(make())),
         };
-        while self.bytes > self.limit {
+        while self.bytes > target {
             self.advance_hand(Some(at));
         }
     }
@@ -200,6 +202,16 @@ pub fn sweep<T>(cache: &Mutex<ClockCache<T>>, slots: usize) {
         // The cache may have been reset meanwhile.
         (0..count.min(cache.slots.len())).for_each(|_| cache.advance_hand(None));
         remaining -= count;
+    }
+}
+
+/// Changes the limit, and evicts a few items at a time until the rest fits.
+pub fn trim<T>(cache: &Mutex<ClockCache<T>>, limit: usize) {
+    let lock = || cache.lock().ignore_poison();
+    lock().limit = limit;
+    let is_over = |cache: MutexGuard<'_, ClockCache<T>>| cache.bytes > cache.limit;
+    while is_over(lock()) {
+        sweep(cache, SLOTS_PER_LOCK);
     }
 }
 
