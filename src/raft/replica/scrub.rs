@@ -13,11 +13,11 @@ use bytes::Bytes;
 use pontoon_store::state::Reader;
 use pontoon_store::storage::fs::unless_damaged;
 use pontoon_store::threads;
-use tokio::time::sleep;
 
 use super::log_scrub::LogScrubber;
 use crate::metrics::Metrics;
 use crate::raft::snapshot::SnapshotStore;
+use crate::tasks::tick;
 
 /// Delay between slices.
 const SLICE_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ impl Scrubber {
     async fn scrub_state_and_snapshot(self: &Arc<Self>, budget: u64) {
         let mut passes = Passes::default();
         loop {
-            sleep(SLICE_INTERVAL).await;
+            tick::wait(SLICE_INTERVAL).await;
             let scrubber = self.clone();
             let slice = threads::spawn_blocking(move || {
                 let bytes = passes.read_state(&scrubber.reader, budget)

@@ -49,8 +49,11 @@ pub fn resident() -> Option<u64> {
     if threads::is_single_threaded() {
         return None;
     }
-    let status = read(Path::new("/proc/self/status")).ok()?;
-    Some(field(&status, "RssAnon:")? << 10)
+    // This file takes the kernel far less time than `status`. It has the total, resident and file-backed pages.
+    let pages = read(Path::new("/proc/self/statm")).ok()?;
+    let mut pages = pages.split(' ').skip(1).map(|count| count.parse::<u64>().ok());
+    let (resident, file_backed) = (pages.next()??, pages.next()??);
+    Some(resident.saturating_sub(file_backed) * rustix::param::page_size() as u64)
 }
 
 /// The default of `--memory-limit`: the cgroup's limit or the physical memory, whichever is less.
@@ -126,6 +129,14 @@ mod tests {
         }
         std::fs::write(root.path().join("proc/meminfo"), "MemTotal:  16 kB\n").unwrap();
         available_under(root.path()).unwrap()
+    }
+
+    #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+    fn resident_memory_is_the_anonymous_memory() {
+        let anonymous = || field(&read(Path::new("/proc/self/status")).unwrap(), "RssAnon:").unwrap() << 10;
+        // Other tests allocate meanwhile.
+        assert!((0..1000).any(|_| resident().unwrap().abs_diff(anonymous()) < 1 << 20));
     }
 
     #[test]

@@ -34,6 +34,7 @@ use crate::raft::Node;
 use crate::raft::membership::MembershipStatus;
 use crate::raft::replica::{BUILD, Divergence, Replica};
 use crate::server::Server;
+use crate::tasks::tick;
 
 pub const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member waits for digests. It also bounds how long a silent peer delays the start.
@@ -93,7 +94,7 @@ impl Checker {
 
     /// Checks periodically, until the task is aborted.
     pub async fn run(mut self, every: Duration) {
-        let mut ticks = interval_at(Instant::now() + every, every);
+        let mut ticks = interval_at(tick::next(DIGEST_INTERVAL) + every, every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
