@@ -6,8 +6,8 @@
 //!
 //! **A put**, on any member:
 //!
-//! 1. `lifecycle::listen` accepts the connection, and [`http::PortService`] passes gRPC requests to
-//!    [`api::Services`].
+//! 1. [`port`] accepts the connection, and passes gRPC requests through [`grpc::Grpc`] to [`api::Services`].
+//!    The most frequent methods, such as a put, bypass tonic there (`api::kv::unary`).
 //! 2. `api::kv` checks the request and calls [`Server::propose_as`](server::Server::propose_as), which
 //!    authenticates the caller.
 //! 3. [`Proposer::propose_for`](server::proposals::Proposer::propose_for) encodes a command. On a follower,
@@ -70,7 +70,9 @@
 //! | [`raft`] | openraft with our log, state machine and network |
 //! | [`server`] | a running member: proposals, reads, leases, watches, authentication, membership |
 //! | [`api`] | etcd's gRPC services |
-//! | [`http`] | the client port: gRPC, JSON gateway, health, metrics, web page |
+//! | [`grpc`] | the entry point to those services: request memory, deadlines, counters |
+//! | [`http`] | JSON gateway, health, metrics, web page |
+//! | [`port`] | sockets and connections; passes each request to `grpc` or `http` |
 //! | [`lifecycle`] | startup and graceful shutdown |
 //! | [`cli`] | the entry point, and the subcommands that need the server's code |
 //!
@@ -89,10 +91,12 @@ pub mod cli;
 mod config;
 #[cfg(feature = "count")]
 mod count;
+mod grpc;
 mod http;
 mod journal;
 mod lifecycle;
 mod metrics;
+mod port;
 mod raft;
 mod server;
 #[cfg(test)]

@@ -54,7 +54,7 @@ fn is_same_host(a: &str, b: &str) -> bool {
 
 /// The options of a metrics port. As in etcd, the whitelist does not apply there: probes and Prometheus use
 /// the member's IP address, and the port serves no keys.
-pub(super) fn without_host_whitelist(options: HttpOptions) -> HttpOptions {
+pub fn without_host_whitelist(options: HttpOptions) -> HttpOptions {
     HttpOptions {
         hosts: vec!["*".to_string()],
         ..options

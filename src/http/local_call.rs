@@ -18,9 +18,9 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::grpc::{CountedBody, Grpc};
 use crate::admission::{Permit, Ticket};
 use crate::api::status;
+use crate::grpc::{CountedBody, Grpc};
 use crate::server::runtimes::LongWork;
 
 /// A message, its copy while it is incomplete, and its text, which is about twice as long.

@@ -1,7 +1,4 @@
-//! The HTTP services of the client port and the metrics port.
-//!
-//! HTTP/2 requests with a gRPC content type go straight to the gRPC services ([`grpc`]). Everything else is
-//! plain HTTP/1.1 or HTTP/2:
+//! The endpoints of the client port and the metrics port besides gRPC, over HTTP/1.1 or HTTP/2.
 //!
 //! | path | purpose |
 //! |---|---|
@@ -17,64 +14,41 @@
 //!
 //! Before a request to the client port is routed, its `Host` is checked against `--host-whitelist`. Every
 //! response has CORS headers, as a member's web page also sends requests to the other members ([`access`]).
-//! While the member is starting, [`startup`] handles requests.
-//!
-//! Every request acquires its memory first ([`request_body`]), and holds it until the response is sent
-//! ([`response_body`]).
 
 mod access;
 mod cluster_view;
 mod debug_vars;
 mod gateway;
-mod grpc;
 mod health;
 mod kv;
 mod local_call;
 mod metrics;
 mod page;
 mod query;
-mod read_ahead;
-mod request_body;
 mod response;
-mod response_body;
-mod slow_request;
-mod startup;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use pontoon_store::state::ReadSize;
 use tonic::body::Body;
-use tower::Service as _;
 
-use self::access::{
-    HOST_REFUSED, ORIGIN_REFUSED, add_cors_headers, host_of, is_host_allowed, without_host_whitelist,
-};
+pub use self::access::without_host_whitelist;
+use self::access::{HOST_REFUSED, ORIGIN_REFUSED, add_cors_headers, host_of, is_host_allowed};
 use self::gateway::Gateway;
-use self::grpc::{CountedBody, CountedResponse, Grpc};
 use self::kv::KvEndpoint;
 use self::query::Query;
-pub use self::request_body::STREAM_WINDOW_BYTES;
-use self::request_body::{Messages, RequestBody};
 use self::response::{add_date_header, method_not_allowed, text_response};
-pub use self::startup::StartupResponder;
 use crate::admission::Ticket;
 use crate::api;
 use crate::config::HttpOptions;
+use crate::grpc::request_body::{Messages, RequestBody};
+use crate::grpc::{CountedBody, Grpc, ResponseFuture};
 use crate::server::Server;
 
-/// The service of a client port or of a metrics port. Cheap to clone.
-#[derive(Clone)]
-pub struct PortService {
-    /// None on a metrics port.
-    grpc: Option<Grpc>,
-    http: Arc<Http>,
-}
-
-struct Http {
+/// The HTTP endpoints of a client port or of a metrics port.
+pub struct Http {
     server: Server,
     options: HttpOptions,
     /// None on a metrics port.
@@ -83,82 +57,45 @@ struct Http {
     gateway: Option<Arc<Gateway>>,
 }
 
-impl PortService {
-    /// Creates the service of a client port, which serves every endpoint.
-    pub fn for_clients(server: &Server, options: HttpOptions) -> anyhow::Result<PortService> {
-        let grpc = Grpc::new(server)?;
+impl Http {
+    /// Creates all endpoints. Those that read or write keys call `grpc`.
+    pub fn for_clients(server: &Server, grpc: &Grpc, options: HttpOptions) -> anyhow::Result<Http> {
         let limit = api::message_limit(server);
         let gateway = options
             .gateway
             .then(|| Gateway::new(grpc.clone(), server.long_work().clone(), limit))
             .transpose()?
             .map(Arc::new);
-        let http = Http {
+        Ok(Http {
             server: server.clone(),
             options,
             kv: Some(KvEndpoint::new(grpc.clone(), server.long_work().clone(), limit)),
             gateway,
-        };
-        Ok(PortService {
-            grpc: Some(grpc),
-            http: Arc::new(http),
         })
     }
 
     /// Serves health and metrics only.
-    pub fn for_metrics(server: &Server, options: HttpOptions) -> PortService {
-        let http = Http {
+    pub fn for_metrics(server: &Server, options: HttpOptions) -> Http {
+        Http {
             server: server.clone(),
             options: without_host_whitelist(options),
             kv: None,
             gateway: None,
-        };
-        PortService {
-            grpc: None,
-            http: Arc::new(http),
         }
     }
 
-    #[inline]
-    fn call(
-        &self,
-        request: Request<Incoming>,
-        ticket: Ticket,
-    ) -> BoxFuture<'static, Result<CountedResponse, Infallible>> {
-        let server = &self.http.server;
-        let limit = api::message_limit(server);
-        if let Some(grpc) = self.grpc.as_ref().filter(|_| is_grpc(&request)) {
-            // With authentication, a write keeps its request, in case it must be proposed again.
-            let copies = if server.reader().is_auth_enabled() { 2 } else { 1 };
-            let messages = Messages {
-                is_grpc: true,
-                max_bytes: limit as u64,
-                copies,
-            };
-            return grpc.clone().call(RequestBody::wrap(request, ticket, messages));
-        }
+    /// Handles a request, whose memory is charged to `ticket`.
+    pub fn call(self: Arc<Self>, request: Request<Incoming>, ticket: Ticket) -> ResponseFuture {
         ticket.set_copies(local_call::CONVERSION_COPIES);
         let messages = Messages {
             is_grpc: false,
-            max_bytes: gateway::json_limit(limit) as u64,
+            max_bytes: gateway::json_limit(api::message_limit(&self.server)) as u64,
             copies: 2,
         };
         let request = RequestBody::wrap(request, ticket, messages);
-        let http = self.http.clone();
-        Box::pin(async move { Ok(http.respond(request).await.map(CountedBody::uncounted)) })
+        Box::pin(async move { Ok(self.respond(request).await.map(CountedBody::uncounted)) })
     }
-}
 
-fn is_grpc<B>(request: &Request<B>) -> bool {
-    let is_grpc_type = |kind: &HeaderValue| kind.as_bytes().starts_with(b"application/grpc");
-    request.version() == http::Version::HTTP_2
-        && request
-            .headers()
-            .get(header::CONTENT_TYPE)
-            .is_some_and(is_grpc_type)
-}
-
-impl Http {
     async fn respond(&self, request: Request<RequestBody>) -> Response<Body> {
         let origin = request.headers().get(header::ORIGIN).cloned();
         // A metrics port allows few connections, so idle ones would block the probes.
@@ -284,6 +221,19 @@ impl Http {
             _ => None,
         }
     }
+}
+
+/// The response while the member is starting. `reason` is what it is waiting for.
+pub fn starting_response<B>(options: &HttpOptions, request: &Request<B>, reason: &str) -> Response<Body> {
+    if !is_host_allowed(options, request) {
+        return text_response(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED);
+    }
+    health::starting_response(request.uri().path(), reason, options.etcd_version)
+}
+
+/// Whether the path reports the state of a member, and must therefore not wait while it is starting.
+pub fn is_status_path(path: &str) -> bool {
+    health::is_path(path) || path == "/version"
 }
 
 fn accepts_gzip<B>(request: &Request<B>) -> bool {

@@ -11,7 +11,7 @@ use pontoon_proto::message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::request_body::RequestBody;
+use crate::grpc::request_body::RequestBody;
 
 /// How long a client may take to send the body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,10 +1,9 @@
 //! The lifecycle of a member: open, bootstrap, serve, drain, close. Start reading at [`run`].
 //!
-//! This module connects a [`Server`] to the services of [`crate::http`], so that `server` depends on neither
-//! `http` nor `api`. In the order of a run:
+//! This module connects a [`Server`] to its [ports](crate::port), so that `server` depends on none of the
+//! services. In the order of a run:
 //!
 //! * [`environment`]: a member's file system, threads and shutdown trigger
-//! * [`listen`]: sockets, their certificates, and connections; [`ports`]: the client and metrics ports
 //! * [`data_dir`]: the member's identity and files on disk; restore from a backup; `--force-new-cluster`
 //! * [`decision`]: the rules for what a member does with that directory; [`admission`]: applies them at
 //!   startup
@@ -21,8 +20,6 @@ pub mod data_dir;
 mod decision;
 pub mod environment;
 mod kubernetes;
-mod listen;
-mod ports;
 mod repair;
 mod rolled_back;
 mod service_manager;
@@ -48,15 +45,15 @@ use self::bootstrap::{BootstrapConfig, Outcome, TakeoverService, dns_discovery};
 use self::data_dir::{DataDir, etcd_takeover, force_new_cluster};
 use self::environment::Environment;
 use self::kubernetes::{Pod, monitor};
-use self::listen::bind::{BoundListener, Socket, bind};
-use self::listen::certificates::Certificates;
-use self::ports::Ports;
 pub use self::repair::{Restart, restart_if_requested};
 pub use self::triggers::Removed;
 use self::triggers::{ShutdownReason, ShutdownSignal, Signals};
 use crate::config::Config;
 use crate::journal::Event;
 use crate::journal::event::TransferReason;
+use crate::port::listen::bind::{BoundListener, Socket, bind};
+use crate::port::listen::certificates::Certificates;
+use crate::port::{Ports, listen};
 use crate::raft::leadership::Leader;
 use crate::raft::network::peer_metrics::MeteredService;
 use crate::raft::peer_service::PeerService;

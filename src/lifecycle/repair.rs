@@ -29,11 +29,11 @@ use tonic::service::Routes;
 
 use super::bootstrap::{BootstrapConfig, StartupReporter};
 use super::data_dir::{DataDir, diverged};
-use super::listen;
-use super::listen::bind::Socket;
-use super::listen::grpc_only::GrpcOnly;
 use crate::config::OnDivergence;
 use crate::journal::Event;
+use crate::port::listen;
+use crate::port::listen::bind::Socket;
+use crate::port::listen::grpc_only::GrpcOnly;
 use crate::raft::replica::repair::{RepairError, RepairService, RepairSource, Repaired, StartupRepair};
 use crate::raft::replica::{Agreement, Divergence, OpenError, Options, Replica};
 

@@ -1,7 +1,7 @@
 //! Shows where a request spent its time: in a log line if it was slow, and in a distributed trace if it was
 //! sampled.
 //!
-//! Both come from the request's [`Timeline`]. `http::grpc` creates one for each call, and code that runs on
+//! Both come from the request's [`Timeline`]. `grpc` creates one for each call, and code that runs on
 //! behalf of the call marks its [`Phase`]s with [`phase`]. A put on a follower has this trace:
 //!
 //! ```text

@@ -43,11 +43,11 @@ use tonic::{Code, Status};
 
 use self::json_pieces::{JsonResponses, parse_request};
 use self::protobuf_json::JsonObjectSplitter;
-use super::grpc::Grpc;
 use super::local_call;
-use super::request_body::RequestBody;
 use super::response::{read_body, status_code, streamed_body, text_response};
 use crate::admission::{Account, Ticket};
+use crate::grpc::Grpc;
+use crate::grpc::request_body::RequestBody;
 use crate::server::runtimes::LongWork;
 
 /// How long a client may take to send the first object of a request stream.

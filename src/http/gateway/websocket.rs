@@ -31,7 +31,7 @@ use super::json_pieces::parse_request;
 use super::metered_socket::MeteredSocket;
 use super::{Gateway, Route, account, error_response, stream_error};
 use crate::admission::{Account, Ticket};
-use crate::http::request_body::RequestBody;
+use crate::grpc::request_body::RequestBody;
 use crate::http::response::text_response;
 
 /// The maximum number of received requests that the service has not consumed yet.

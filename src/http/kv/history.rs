@@ -17,7 +17,7 @@ use super::lines::{format_time, history_lines};
 use super::request::KvRequest;
 use super::{KvEndpoint, KvResult, with_revision_header};
 use crate::api::status;
-use crate::http::grpc::Grpc;
+use crate::grpc::Grpc;
 use crate::http::response::text_response;
 
 /// How far a recorded time may be ahead of this member's clock before it counts as wrong.

@@ -59,11 +59,11 @@ use tonic::{Code, Status};
 use self::lines::{cancel_status, watch_lines};
 use self::list::take_field;
 use self::request::KvRequest;
-use super::grpc::Grpc;
 use super::local_call::{self, Converter};
 use super::query::{Query, percent_decode};
-use super::request_body::RequestBody;
 use super::response::{read_body, status_code, streamed_body, text_response};
+use crate::grpc::Grpc;
+use crate::grpc::request_body::RequestBody;
 use crate::server::runtimes::LongWork;
 
 /// Serves `/kv/…`.

@@ -35,7 +35,7 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 const COMMON: [&str; 4] = ["tasks", "threads", "progress", "injected_bugs"];
 
 /// The modules that each module may import, in addition to `COMMON` and itself.
-const IMPORTS: [(&str, &[&str]); 13] = [
+const IMPORTS: [(&str, &[&str]); 15] = [
     ("journal", &[]),
     ("traces", &["config"]),
     ("metrics", &["journal", "traces"]),
@@ -67,10 +67,12 @@ const IMPORTS: [(&str, &[&str]); 13] = [
         "api",
         &["admission", "server", "raft", "state", "metrics", "traces"],
     ),
+    ("grpc", &["admission", "api", "server", "metrics", "traces"]),
     (
         "http",
         &[
             "admission",
+            "grpc",
             "api",
             "server",
             "state",
@@ -80,11 +82,12 @@ const IMPORTS: [(&str, &[&str]); 13] = [
             "traces",
         ],
     ),
+    ("port", &["admission", "http", "grpc", "api", "server", "config"]),
     (
         "lifecycle",
         &[
             "admission",
-            "http",
+            "port",
             "api",
             "server",
             "raft",

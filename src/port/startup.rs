@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{Request, Response, StatusCode};
+use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::service::Service;
 use pontoon_proto::error::Error;
@@ -17,13 +17,12 @@ use tokio::sync::SetOnce;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::access::{HOST_REFUSED, is_host_allowed, without_host_whitelist};
-use super::grpc::{self, CountedBody, CountedResponse};
-use super::response::text_response;
 use super::response_body::{PendingResponse, ResponseBody};
-use super::{PortService, health, is_grpc};
+use super::service::{PortService, is_grpc};
 use crate::admission::Ticket;
 use crate::config::HttpOptions;
+use crate::grpc::{self, CountedBody, CountedResponse};
+use crate::http::{is_status_path, starting_response, without_host_whitelist};
 use crate::server::StartupStatus;
 
 /// How long a request waits for the member to become ready, unless its own timeout is shorter.
@@ -101,15 +100,12 @@ impl StartupResponder {
         if is_grpc(request) {
             return Status::unavailable(format!("{}: {reason}", Error::NotInCluster)).into_http();
         }
-        if !is_host_allowed(&self.options, request) {
-            return text_response(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED);
-        }
-        health::starting_response(request.uri().path(), &reason, self.options.etcd_version)
+        starting_response(&self.options, request, &reason)
     }
 }
 
 fn is_status_request(path: &str) -> bool {
-    STATUS_METHODS.contains(&path) || health::is_path(path) || path == "/version"
+    STATUS_METHODS.contains(&path) || is_status_path(path)
 }
 
 impl Service<Request<Incoming>> for StartupResponder {

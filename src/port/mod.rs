@@ -4,6 +4,19 @@
 //! The client ports wait until the member is ready, so that clients with other endpoints use those. The
 //! exception is a member that has no cluster yet: there may be no other endpoint, so it responds with what it
 //! is waiting for.
+//!
+//! A request passes these modules in order:
+//!
+//! 1. [`listen`] accepts its connection. The peer port uses it too.
+//! 2. [`startup`] delays or rejects it while the member is starting.
+//! 3. [`service`] passes it to [`crate::grpc`] if it is HTTP/2 with a gRPC content type, and otherwise to
+//!    [`crate::http`].
+//! 4. [`response_body`] holds its memory until the response is sent.
+
+pub mod listen;
+mod response_body;
+mod service;
+mod startup;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -13,11 +26,11 @@ use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use self::listen::bind::Socket;
+use self::service::PortService;
+use self::startup::StartupResponder;
 use crate::admission::{Admission, Resource};
 use crate::config::Config;
-use crate::http::{PortService, StartupResponder};
-use crate::lifecycle::listen;
-use crate::lifecycle::listen::bind::Socket;
 use crate::server::Server;
 use crate::server::StartupStatus;
 use crate::server::resources::fd_limit;

@@ -34,7 +34,7 @@ pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// How a body is divided into messages, and what they cost.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Messages {
+pub struct Messages {
     pub is_grpc: bool,
     /// The service rejects larger ones.
     pub max_bytes: u64,
@@ -76,11 +76,7 @@ struct Wait {
 
 impl RequestBody {
     #[inline]
-    pub(super) fn wrap(
-        request: Request<Incoming>,
-        ticket: Ticket,
-        messages: Messages,
-    ) -> Request<RequestBody> {
+    pub fn wrap(request: Request<Incoming>, ticket: Ticket, messages: Messages) -> Request<RequestBody> {
         let headers: usize = request.headers().values().map(http::HeaderValue::len).sum();
         let path = request
             .uri()
@@ -114,7 +110,7 @@ impl RequestBody {
     }
 
     /// Acquires the memory of a plain HTTP request, including a body of known length.
-    pub(super) async fn admit(&mut self) -> Result<(), Status> {
+    pub async fn admit(&mut self) -> Result<(), Status> {
         self.scanner.left = self.size_hint().lower();
         self.cover(self.scanner.left, None);
         std::future::poll_fn(|cx| self.poll_admitted(cx)).await.map(drop)
@@ -122,7 +118,7 @@ impl RequestBody {
 
     /// Closes an HTTP/1 connection after its body has failed. hyper no longer reads such a connection, so a
     /// response stream would outlive its client.
-    pub(super) fn abandon(&self) {
+    pub fn abandon(&self) {
         if self.is_http1 {
             self.ticket.account().close();
         }

@@ -1,8 +1,14 @@
-//! The entry point to the gRPC services, for gRPC clients and for the HTTP endpoints of this module.
+//! The entry point to the gRPC services, for gRPC clients and for the [HTTP endpoints](crate::http).
 //!
 //! It counts calls, messages and bytes, applies the client's deadline, and rejects requests that a learner
 //! can't serve. Bodies are wrapped without allocating, so counting costs a few atomic additions per call.
-//! Each call also has a [`Timeline`], for its trace and for the warning if it is slow.
+//! Each call also has a [`Timeline`], for its trace and for the warning if it is slow ([`slow_request`]).
+//!
+//! Every request acquires its memory before it is read ([`request_body`], [`read_ahead`]).
+
+mod read_ahead;
+pub mod request_body;
+mod slow_request;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -12,6 +18,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use pontoon_proto::message;
@@ -19,7 +26,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use super::slow_request::SlowRequest;
+use self::slow_request::SlowRequest;
 use crate::admission::Ticket;
 use crate::api::{self, LearnerFilter, RequireLeader, RequireLeaderService, Services, optional_header};
 use crate::metrics::{MethodCalls, Metrics};
@@ -32,6 +39,7 @@ static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// A response of the client port, gRPC or not.
 pub type CountedResponse = Response<CountedBody<tonic::body::Body>>;
+pub type ResponseFuture = BoxFuture<'static, Result<CountedResponse, Infallible>>;
 
 /// All services of the client port. Cheap to clone.
 #[derive(Clone)]
@@ -136,7 +144,7 @@ fn is_unimplemented_without_message(headers: &HeaderMap) -> bool {
 
 /// Returns the caller's timeout, if any. A malformed timeout is rejected, as in grpc-go, because ignoring it
 /// could let the call run forever.
-pub(super) fn deadline(headers: &HeaderMap) -> Result<Option<Duration>, BadTimeout> {
+pub fn deadline(headers: &HeaderMap) -> Result<Option<Duration>, BadTimeout> {
     let Some(given) = optional_header(headers, &GRPC_TIMEOUT) else {
         return Ok(None);
     };
@@ -148,7 +156,7 @@ pub(super) fn deadline(headers: &HeaderMap) -> Result<Option<Duration>, BadTimeo
 
 /// A malformed `grpc-timeout`.
 #[derive(Debug, PartialEq)]
-pub(super) struct BadTimeout(String);
+pub struct BadTimeout(String);
 
 impl BadTimeout {
     fn response(&self) -> Response<tonic::body::Body> {

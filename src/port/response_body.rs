@@ -8,18 +8,17 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
-use futures::future::BoxFuture;
 use http::Response;
 use http_body::{Body, Frame, SizeHint};
 use tonic::Status;
 
-use super::grpc::{CountedBody, CountedResponse};
 use crate::admission::{Ticket, Unsent};
 use crate::api::status;
+use crate::grpc::{CountedBody, ResponseFuture};
 
 /// A response that is not ready yet.
 pub struct PendingResponse {
-    pub(super) response: BoxFuture<'static, Result<CountedResponse, Infallible>>,
+    pub(super) response: ResponseFuture,
     pub(super) ticket: Ticket,
 }
 

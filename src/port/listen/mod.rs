@@ -131,7 +131,7 @@ pub const PEER_CONNECTIONS: Connections = Connections {
 
 /// The tasks that accept connections, one per socket. Each exits after shutdown is signalled and its
 /// connections have closed.
-pub(super) type Tasks = Vec<tokio::task::JoinHandle<()>>;
+pub type Tasks = Vec<tokio::task::JoinHandle<()>>;
 
 /// Serves all sockets until `stopping` is set, with at most `max_connections` connections in total. Requests
 /// in flight at that point are completed.

@@ -14,7 +14,7 @@ use pontoon_transport::InlineExecutor;
 
 use super::IDLE_TIMEOUT;
 use crate::config::Connections;
-use crate::http::STREAM_WINDOW_BYTES;
+use crate::grpc::request_body::STREAM_WINDOW_BYTES;
 
 /// The maximum size of an HTTP/1 request head, in bytes.
 const MAX_HTTP1_HEAD_BYTES: usize = 64 << 10;
