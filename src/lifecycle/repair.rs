@@ -34,8 +34,9 @@ use crate::journal::Event;
 use crate::port::listen;
 use crate::port::listen::bind::Socket;
 use crate::port::listen::grpc_only::GrpcOnly;
+use crate::raft::open::{OpenError, Options};
 use crate::raft::replica::repair::{RepairError, RepairService, RepairSource, Repaired, StartupRepair};
-use crate::raft::replica::{Agreement, Divergence, OpenError, Options, Replica};
+use crate::raft::replica::{Agreement, Divergence, Replica};
 
 /// Passes a [`Restart`] to the next run. It is not a setting, so it does not use the prefix for settings.
 const VARIABLE: &str = "_PONTOON_RESTART";

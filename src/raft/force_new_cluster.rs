@@ -34,7 +34,7 @@ use pontoon_store::storage::wal::{Part, Salvage, Wal, WalError, WalOptions};
 use super::entry::{encode_vote, new_log_id};
 use super::log::damaged::DamagedLog;
 use super::log::log_store::LogStore;
-use super::replica::OpenError;
+use super::open::OpenError;
 use super::replica::repair::{snapshot_own_state, would_restore_any};
 use super::snapshot::SnapshotStore;
 use super::{Entry, LogId, Node, Role, Vote};

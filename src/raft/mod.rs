@@ -23,6 +23,10 @@
 //! | [`capacity`] | the memory of the voters, which limits the effect of an entry |
 //! | [`read_index`] | linearizable reads |
 //! | [`membership`] | membership changes, one at a time |
+//! | [`view`] | the leader, membership and log positions that openraft reports |
+//! | [`disk_space`] | the free disk space on this member and its peers |
+//! | [`housekeeping`] | takes snapshots and purges the log |
+//! | [`open`] | recovers the log and the applied state from disk |
 //! | [`replica`] | opens and runs all of this: the handle that the server uses |
 //! | `settings` | openraft's settings: timeouts, log retention, safety-critical options |
 //! | `runtime` | openraft's async runtime |
@@ -35,15 +39,18 @@
 pub mod apply;
 pub mod bootstrap_from_backup;
 pub mod capacity;
+pub mod disk_space;
 pub mod entry;
 pub mod fatal_error;
 pub mod force_new_cluster;
 pub mod health;
+pub mod housekeeping;
 pub mod identity;
 pub mod leadership;
 pub mod log;
 pub mod membership;
 pub mod network;
+pub mod open;
 pub mod peer_service;
 pub mod proposals;
 pub mod quorum;
@@ -55,6 +62,7 @@ mod settings;
 pub mod snapshot;
 #[cfg(test)]
 mod tests;
+pub mod view;
 
 pub use openraft::EntryPayload;
 use pontoon_proto::error::Error;

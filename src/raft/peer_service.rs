@@ -18,11 +18,12 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::network::{MAX_MESSAGE, wire_vote};
+use crate::raft::disk_space::DiskSpace;
 use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::identity::{Contact, Identity};
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::replica::votes::VoteKind;
-use crate::raft::replica::{DiskSpace, InboundProbes, Replica};
+use crate::raft::replica::{InboundProbes, Replica};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, Types};
 

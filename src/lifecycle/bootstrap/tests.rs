@@ -21,8 +21,9 @@ use super::*;
 use crate::lifecycle::decision::{Data, Decision, Survey, decide};
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
+use crate::raft::open::Options;
 use crate::raft::peer_service::{LeaseClock, MembershipRequest, PeerInfo, PeerService};
-use crate::raft::replica::{Options, Replica};
+use crate::raft::replica::Replica;
 use crate::server::{StartupStatus, member_status};
 
 const ME: u64 = 7;

@@ -42,7 +42,7 @@ use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::deferred::EntryLoader;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::{Need, SnapshotFile, SnapshotStore};
-use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
+use crate::raft::{LogId, Raft, Snapshot, SnapshotMeta, StoredMembership, Types};
 
 /// The maximum number of entries in a batch. It bounds how long the first entry waits for the last.
 const MAX_BATCH: usize = 256;
@@ -377,6 +377,14 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         }
         built
     }
+}
+
+/// Calls [`StateMachine::backup`] on the state machine that `raft` owns.
+pub async fn backup(raft: &Raft) -> Result<(SnapshotSource, Option<LogId>), String> {
+    raft.with_state_machine(|state_machine| Box::pin(state_machine.backup()))
+        .await
+        .map_err(|fatal| fatal.to_string())?
+        .map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -24,8 +24,8 @@ use pontoon_proto::pb::pontoon::peer::{IdentifyRequest, Target};
 use pontoon_store::state::Reader;
 use tonic::Status;
 
-use super::view::RaftView;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
+use crate::raft::view::RaftView;
 
 /// How long the process at an old address may take to identify itself.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);

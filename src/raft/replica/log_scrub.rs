@@ -12,11 +12,11 @@ use pontoon_store::threads;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::housekeeping::Housekeeping;
 use super::repair::RepairSource;
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
+use crate::raft::housekeeping::Housekeeping;
 use crate::raft::snapshot::SnapshotStore;
 
 /// Delay between passes, so that a short log is not read all the time.

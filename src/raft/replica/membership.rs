@@ -18,7 +18,7 @@ use crate::raft::membership::{Change, Membership, MembershipStatus, apply_change
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Replica {
-    /// See [`RaftView::membership_status`](super::view::RaftView::membership_status).
+    /// See [`RaftView::membership_status`](crate::raft::view::RaftView::membership_status).
     pub fn membership_status(&self) -> MembershipStatus {
         self.view().membership_status()
     }

@@ -6,12 +6,10 @@
 //!
 //! | file | |
 //! |---|---|
-//! | [`open`] | recovers the log and the applied state from disk |
 //! | `leader`, `leader_backoff` | the leader according to the vote |
 //! | `supervisor`, `probes`, `votes` | the I/O of the [leadership state machine](super::leadership) |
 //! | `membership` | membership changes through Raft |
 //! | `peer_rpc` | requests to other members besides Raft's own |
-//! | `view`, `progress` | [`RaftView`]: the leader, membership and log positions that openraft reports |
 //!
 //! Every other task has its own type, which can be read without `Replica`. `parts` connects them.
 //!
@@ -27,181 +25,69 @@
 //! | [`Transfers`] | transfers leadership |
 
 mod agreement;
-mod disk_space;
 mod duplicates;
-mod housekeeping;
 mod leader;
 mod leader_backoff;
 mod log_scrub;
 mod membership;
-pub mod open;
 mod parts;
 mod peer_rpc;
 mod probes;
-mod progress;
 pub mod repair;
 mod rollback;
 mod scrub;
 mod snapshot_install;
 mod supervisor;
 mod transfer;
-mod view;
 pub(in crate::raft) mod votes;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
-use pontoon_transport::tls::ClientTls;
-use tokio::runtime::Handle;
+use pontoon_store::state::{DefragResult, Reader, SnapshotSource};
+use pontoon_store::storage::wal::Wal;
+use pontoon_store::threads;
 use tokio::sync::{Mutex, oneshot, watch};
 
 pub use self::agreement::{Agreement, BUILD, Divergence};
-pub use self::disk_space::{DiskSpace, Headroom};
 pub use self::duplicates::DuplicateGuard;
-pub use self::housekeeping::Housekeeping;
 pub use self::leader_backoff::LeaderBackoff;
-use self::open::{Recovered, recover};
 use self::parts::{Handles, Parts};
 pub(in crate::raft) use self::probes::InboundProbes;
-use pontoon_store::state::{self, DefragResult, Reader, SnapshotSource};
-use pontoon_store::storage::EngineDirs;
-use pontoon_store::storage::fs::Fs;
-use pontoon_store::storage::wal::{Wal, WalError, WalOptions};
-use pontoon_store::threads;
-
 pub use self::repair::{Damage, DamageKind, OnlineRepair};
 pub use self::rollback::RollbackGuard;
 pub use self::scrub::Scrubber;
 pub use self::snapshot_install::SnapshotInstaller;
 pub use self::transfer::Transfers;
-pub use self::view::RaftView;
 pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
 use super::apply::defragmenter::{DefragmentError, Defragmenter};
 use super::apply::digests::Digests;
-use super::apply::state_machine::{
-    FeatureLevelSink, LeaseSink, StateMachine, StateMachineContext, TokenSink,
-};
-pub use super::fatal_error::FatalErrorSignal;
-use super::fatal_error::watch_core;
+use super::apply::state_machine::{StateMachine, StateMachineContext, backup};
+use super::capacity::{Capacity, Pools};
+use super::disk_space::Headroom;
+use super::fatal_error::{FatalErrorSignal, watch_core};
 use super::health::Health;
+use super::housekeeping::Housekeeping;
 use super::identity::Identity;
 use super::leadership::Event;
 use super::log::log_store::LogStore;
-use super::log::purge;
 use super::network::{Network, Peers};
+use super::open::{OpenError, Options, Recovered, ResourceReport, recover};
 use super::proposals::batcher::{ProposalBatcher, await_outcome};
 use super::proposals::forwarded::ForwardedProposals;
 use super::proposals::space::SpaceLedger;
 use super::read_index::{ReadIndexBatcher, ReadIndexError};
 use super::rollback::RollbackCheck;
 use super::snapshot::SnapshotStore;
+use super::view::RaftView;
 use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
 use crate::journal::status::member::Resources;
 use crate::metrics::Metrics;
-use crate::raft::capacity::{Capacity, OwnPool, Pools};
-
-/// Returns the current resources.
-pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
-
-/// Options for opening a replica.
-#[derive(Clone)]
-pub struct Options {
-    /// Directory of the log.
-    pub wal_dir: PathBuf,
-    /// Whether the log must exist already.
-    pub has_log: bool,
-    /// Directory of snapshot files.
-    pub snapshot_dir: PathBuf,
-    /// The engines that hold the applied state.
-    pub engines: EngineDirs,
-    /// Sizes of the log.
-    pub wal: WalOptions,
-    /// Sizes of the store's caches.
-    pub store: state::Options,
-    /// The memory for the state, entries and requests.
-    pub memory_pool: OwnPool,
-    /// That of the other voters, as the previous run stored it.
-    pub voter_pools: Pools,
-    /// How much of the log is retained after a snapshot.
-    pub purge_limits: purge::Limits,
-    /// The file system for the log and the snapshots.
-    pub fs: Arc<dyn Fs>,
-    /// Whether the applied state in the engine may be used; otherwise it is rebuilt.
-    pub trust_state: bool,
-    /// Whether to read the whole snapshot at the start, including the values that it links.
-    pub verify_snapshot: bool,
-    /// Heartbeat interval and election timeout.
-    pub timing: Timing,
-    /// `--leader-priority`.
-    pub leader_priority: i32,
-    /// The runtime for votes, heartbeats and replication. It runs nothing that a client request can block.
-    pub consensus: Handle,
-    /// For peer URLs with `https://`.
-    pub peer_tls: Option<Arc<ClientTls>>,
-    /// Peer URLs whose connections go to another address.
-    pub dial_overrides: BTreeMap<String, String>,
-    /// `--snapshot-count`. If 0, snapshots are taken by size only.
-    pub snapshot_count: u64,
-    /// Member and cluster id.
-    pub identity: Arc<Identity>,
-    /// Receives lease changes.
-    pub lease_sink: LeaseSink,
-    /// Receives auth token changes before any proposer gets its response.
-    pub token_sink: TokenSink,
-    /// Prepares the data directory for a feature level.
-    pub feature_level_sink: FeatureLevelSink,
-    /// Counters and the journal.
-    pub metrics: Arc<Metrics>,
-    /// For the member's status.
-    pub resources: ResourceReport,
-}
-
-impl Options {
-    /// Connections to the other members.
-    fn peers(&self) -> Peers {
-        let peers = Peers::new(
-            self.identity.clone(),
-            self.timing,
-            self.peer_tls.clone(),
-            self.metrics.clone(),
-        );
-        peers
-            .on_runtime(self.consensus.clone())
-            .with_dial_overrides(self.dial_overrides.clone())
-    }
-}
-
-/// Why a replica failed to open.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// The log is unreadable, has a newer format, or belongs to another member.
-    #[error(transparent)]
-    Wal(#[from] WalError),
-    /// A file operation failed.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    /// The log or the snapshot is damaged or missing: the file, and what is wrong with it. See [`repair`].
-    #[error("{0}")]
-    Damaged(String),
-    /// The disk does not return a part of the snapshot. A complete copy can replace it.
-    #[error("cannot read {0}")]
-    Unreadable(String),
-    /// The applied state can't be rebuilt.
-    #[error("cannot rebuild the applied state: {0}")]
-    State(String),
-    /// openraft rejected the timing settings.
-    #[error("--heartbeat-interval and --election-timeout: {0}")]
-    Timing(String),
-    /// openraft did not start.
-    #[error("raft did not start: {0}")]
-    Raft(String),
-}
 
 /// Raft positions of this member, for status and readiness.
 #[derive(Debug, Clone, Default)]
@@ -669,14 +555,6 @@ impl Replica {
             .await
             .map_err(io::Error::other)?
     }
-}
-
-/// See [`Replica::backup`].
-async fn backup(raft: &Raft) -> Result<(SnapshotSource, Option<LogId>), String> {
-    raft.with_state_machine(|state_machine| Box::pin(state_machine.backup()))
-        .await
-        .map_err(|fatal| fatal.to_string())?
-        .map_err(|error| error.to_string())
 }
 
 /// Waits for the next change of a watched value. It does not return for an old change that a new receiver has

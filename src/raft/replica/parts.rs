@@ -9,27 +9,27 @@ use pontoon_store::storage::wal::Wal;
 use tokio::sync::watch;
 
 use super::agreement::Agreement;
-use super::disk_space::Headroom;
 use super::duplicates::DuplicateGuard;
-use super::housekeeping::Housekeeping;
 use super::log_scrub::LogScrubber;
 use super::repair::OnlineRepair;
 use super::rollback::RollbackGuard;
 use super::scrub::Scrubber;
 use super::snapshot_install::SnapshotInstaller;
 use super::transfer::Transfers;
-use super::view::RaftView;
 use crate::metrics::Metrics;
 use crate::raft::apply::defragmenter::Defragmenter;
 use crate::raft::apply::digests::Digests;
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
 use crate::raft::capacity::Capacity;
+use crate::raft::disk_space::Headroom;
 use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::housekeeping::Housekeeping;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::Peers;
 use crate::raft::proposals::batcher::ProposalBatcher;
 use crate::raft::rollback::RollbackCheck;
 use crate::raft::snapshot::SnapshotStore;
+use crate::raft::view::RaftView;
 use crate::raft::{Raft, Timing};
 
 /// The handles that are distributed to the parts.

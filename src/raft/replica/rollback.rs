@@ -6,10 +6,10 @@ use std::sync::Arc;
 use pontoon_proto::pb::pontoon::peer::{DiskPosition, ProbeReply, Progress, Target};
 use tonic::Status;
 
-use super::view::RaftView;
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::network::Peers;
 use crate::raft::rollback::{Rollback, RollbackCheck, Side};
+use crate::raft::view::RaftView;
 use crate::raft::{LogId, Vote};
 
 /// Stops this member if it or the voters were restored from an older copy.

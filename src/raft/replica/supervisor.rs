@@ -9,11 +9,12 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-use super::progress::role;
-use super::{DiskSpace, Replica, next_change, probes};
+use super::{Replica, next_change, probes};
 use crate::journal::transitions::{Observation, Transitions};
 use crate::journal::{self, Id};
+use crate::raft::disk_space::DiskSpace;
 use crate::raft::leadership::{Action, Event, Leader, Local};
+use crate::raft::view::role;
 use crate::raft::{LogId, StoredMembership};
 
 /// Runs until Raft stops.

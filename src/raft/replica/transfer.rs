@@ -22,7 +22,6 @@ use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::view::RaftView;
 use super::votes::vote_despite_lease;
 use crate::journal::event::TransferReason;
 use crate::journal::{self, Id};
@@ -31,6 +30,7 @@ use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::leadership::{Event, Link, TransferStage};
 use crate::raft::network::Peers;
 use crate::raft::proposals::batcher::ProposalBatcher;
+use crate::raft::view::RaftView;
 use crate::raft::{Raft, Timing, Types, Vote};
 
 /// How long a leader that is shutting down waits for its successor.

@@ -14,7 +14,7 @@
 //! If a snapshot is skipped because the disk is too full, the next attempt waits until the threshold is
 //! reached again, instead of following half a second later.
 //!
-//! `raft/replica/housekeeping.rs` polls the policy, and purges the log after a snapshot.
+//! `raft/housekeeping.rs` polls the policy, and purges the log after a snapshot.
 
 use pontoon_store::storage::DiskBudget;
 

@@ -24,7 +24,8 @@ use crate::raft::apply::state_machine::{StateMachine, StateMachineContext};
 use crate::raft::entry::new_log_id;
 use crate::raft::fatal_error::{FatalErrorSignal, watch_core};
 use crate::raft::identity::Identity;
-use crate::raft::replica::{Options, ProposeError, Replica};
+use crate::raft::open::Options;
+use crate::raft::replica::{ProposeError, Replica};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, Node, Timing};
 

@@ -70,7 +70,7 @@ use self::send_queue::SendQueue;
 use crate::admission::{Demand, Need, Permit, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::apply::change_feed::ChangeFeed;
-use crate::raft::replica::FatalErrorSignal;
+use crate::raft::fatal_error::FatalErrorSignal;
 use crate::server::auth::Caller;
 
 /// How often idle watchers are checked, per progress interval.

@@ -8,11 +8,10 @@ use pontoon_store::state::{Revision, State};
 use pontoon_store::storage::fs::unless_damaged;
 use pontoon_store::storage::{self, Engine, keys};
 
-use super::own_state::snapshot_state;
 use crate::raft::LogId;
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::defragmenter::numbered_engines;
-use crate::raft::replica::Options;
+use crate::raft::open::{Options, snapshot_state};
 use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
 
 pub(super) struct DamagedState {

@@ -16,10 +16,10 @@ use super::decision::{LocalCopies, LocalStep, Need, decide_local};
 use super::own_state::snapshot_own_state;
 use super::{RepairError, RepairSource};
 use crate::raft::entry::encode_log_id;
+use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::damaged::DamagedLog;
 use crate::raft::log::log_store::LogStore;
-use crate::raft::replica::open::{open_wal, wal_options};
-use crate::raft::replica::{FatalErrorSignal, OpenError, Options};
+use crate::raft::open::{OpenError, Options, open_wal, wal_options};
 use crate::raft::snapshot::{DamagedSnapshot, SnapshotFile, SnapshotStore};
 use crate::raft::{Entry, LogId};
 

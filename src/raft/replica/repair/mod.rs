@@ -50,9 +50,9 @@ pub use self::copies::RepairService;
 pub use self::damage::{Damage, DamageKind};
 pub(in crate::raft) use self::damaged_state::would_restore_any;
 pub use self::online::OnlineRepair;
-pub(in crate::raft) use self::own_state::{snapshot_own_state, snapshot_state};
+pub(in crate::raft) use self::own_state::snapshot_own_state;
 pub use self::startup::StartupRepair;
-use super::OpenError;
+use crate::raft::open::OpenError;
 
 /// The outcome of a repair after which the member can start.
 #[derive(Debug, PartialEq, Eq)]

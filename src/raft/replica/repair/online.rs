@@ -33,12 +33,12 @@ use super::decision::online::{
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
+use crate::raft::apply::state_machine::backup;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::Peers;
 use crate::raft::replica::agreement::Agreement;
-use crate::raft::replica::backup;
-use crate::raft::replica::view::RaftView;
 use crate::raft::snapshot::SnapshotStore;
+use crate::raft::view::RaftView;
 use crate::tasks::tick;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -2,13 +2,11 @@
 
 use std::io;
 
-use pontoon_store::state::{self, State};
+use pontoon_store::state;
 use pontoon_store::storage::EngineDirs;
 
-use crate::raft::SnapshotMeta;
-use crate::raft::apply::applied_meta::AppliedMeta;
-use crate::raft::replica::open::open_engine;
-use crate::raft::snapshot::{Need, SnapshotStore};
+use crate::raft::open::{open_engine, snapshot_state};
+use crate::raft::snapshot::SnapshotStore;
 
 /// Makes the applied state the current snapshot, if it is intact, covers `min_index` and is newer than the
 /// current one. Opening the state verifies every value. The caller must know that the state can be trusted.
@@ -35,16 +33,4 @@ pub(in crate::raft) fn snapshot_own_state(
         snapshot_state(&state, applied_meta, snapshots)?;
     }
     Ok(())
-}
-
-pub(in crate::raft) fn snapshot_state(
-    state: &State,
-    applied_meta: AppliedMeta,
-    snapshots: &SnapshotStore,
-) -> io::Result<()> {
-    let meta = SnapshotMeta {
-        last_log_id: applied_meta.applied,
-        last_membership: applied_meta.membership,
-    };
-    snapshots.build(meta, state.snapshot(), Need::Required).map(drop)
 }

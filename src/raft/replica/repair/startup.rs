@@ -24,7 +24,8 @@ use super::files::Files;
 use super::{RepairError, RepairSource, Repaired};
 use crate::raft::log::damaged::vote_after_snapshot;
 use crate::raft::network::Peers;
-use crate::raft::replica::{Divergence, Options};
+use crate::raft::open::Options;
+use crate::raft::replica::Divergence;
 use crate::raft::{LogId, Snapshot};
 
 /// How long a member keeps requesting copies without getting any, in addition to a few election timeouts. The
@@ -42,7 +43,7 @@ pub struct StartupRepair {
 }
 
 impl StartupRepair {
-    /// Repairs a member after [`OpenError::Damaged`](crate::raft::replica::OpenError) or a `divergence`.
+    /// Repairs a member after [`OpenError::Damaged`](crate::raft::open::OpenError) or a `divergence`.
     /// `peer_urls` are tried in addition to those of the members that the log and the snapshot name;
     /// `own_urls` are not. `on_state_read` runs before the wait for other members.
     pub async fn run(

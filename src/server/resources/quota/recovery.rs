@@ -9,8 +9,9 @@ use super::QuotaConfig;
 use super::own_alarm::OwnAlarm;
 use super::policy::{EAGER_PERCENT, Policy, Space};
 use crate::journal::Event;
+use crate::raft::disk_space::DiskSpace;
 use crate::raft::leadership::Link;
-use crate::raft::replica::{DiskSpace, Replica};
+use crate::raft::replica::Replica;
 use crate::server::resources::memory::MemoryLimit;
 
 /// A shortage is journaled again only after the size has fallen below this share of the quota.

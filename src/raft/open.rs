@@ -14,7 +14,7 @@
 //! * its last entry is in the log or after it, or is the last entry of the snapshot.
 //!
 //! If the log or the snapshot is damaged, opening fails with [`OpenError::Damaged`] and removes nothing; see
-//! [`repair`](super::repair).
+//! [`repair`](super::replica::repair).
 //!
 //! The last entry may be missing from the log: entries that a majority of other members has on disk are
 //! applied before this member's own disk has them, and a crash then leaves a state that is ahead of the log.
@@ -28,23 +28,131 @@
 //!     63   use it, and take a snapshot: the log ends before 63
 //! ```
 
+use std::collections::BTreeMap;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use pontoon_store::state::{self, State};
 use pontoon_store::storage::EngineDirs;
-use pontoon_store::storage::fs::ReadFailure;
+use pontoon_store::storage::fs::{Fs, ReadFailure};
 use pontoon_store::storage::wal::{Wal, WalError, WalOptions};
+use pontoon_transport::tls::ClientTls;
+use tokio::runtime::Handle;
 
-use super::repair::snapshot_state;
-use super::{FatalErrorSignal, OpenError, Options};
+use crate::journal::status::member::Resources;
+use crate::metrics::Metrics;
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::defragmenter::{Defragmenter, numbered_engines};
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
+use crate::raft::apply::state_machine::{FeatureLevelSink, LeaseSink, TokenSink};
+use crate::raft::capacity::{OwnPool, Pools};
 use crate::raft::entry::is_later_vote;
+use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::identity::Identity;
 use crate::raft::log::log_store::LogStore;
-use crate::raft::snapshot::SnapshotStore;
-use crate::raft::{LogId, Snapshot};
+use crate::raft::log::purge;
+use crate::raft::network::Peers;
+use crate::raft::snapshot::{Need, SnapshotStore};
+use crate::raft::{LogId, Snapshot, SnapshotMeta, Timing};
+
+/// Returns the current resources.
+pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
+
+/// Options for opening a replica.
+#[derive(Clone)]
+pub struct Options {
+    /// Directory of the log.
+    pub wal_dir: PathBuf,
+    /// Whether the log must exist already.
+    pub has_log: bool,
+    /// Directory of snapshot files.
+    pub snapshot_dir: PathBuf,
+    /// The engines that hold the applied state.
+    pub engines: EngineDirs,
+    /// Sizes of the log.
+    pub wal: WalOptions,
+    /// Sizes of the store's caches.
+    pub store: state::Options,
+    /// The memory for the state, entries and requests.
+    pub memory_pool: OwnPool,
+    /// That of the other voters, as the previous run stored it.
+    pub voter_pools: Pools,
+    /// How much of the log is retained after a snapshot.
+    pub purge_limits: purge::Limits,
+    /// The file system for the log and the snapshots.
+    pub fs: Arc<dyn Fs>,
+    /// Whether the applied state in the engine may be used; otherwise it is rebuilt.
+    pub trust_state: bool,
+    /// Whether to read the whole snapshot at the start, including the values that it links.
+    pub verify_snapshot: bool,
+    /// Heartbeat interval and election timeout.
+    pub timing: Timing,
+    /// `--leader-priority`.
+    pub leader_priority: i32,
+    /// The runtime for votes, heartbeats and replication. It runs nothing that a client request can block.
+    pub consensus: Handle,
+    /// For peer URLs with `https://`.
+    pub peer_tls: Option<Arc<ClientTls>>,
+    /// Peer URLs whose connections go to another address.
+    pub dial_overrides: BTreeMap<String, String>,
+    /// `--snapshot-count`. If 0, snapshots are taken by size only.
+    pub snapshot_count: u64,
+    /// Member and cluster id.
+    pub identity: Arc<Identity>,
+    /// Receives lease changes.
+    pub lease_sink: LeaseSink,
+    /// Receives auth token changes before any proposer gets its response.
+    pub token_sink: TokenSink,
+    /// Prepares the data directory for a feature level.
+    pub feature_level_sink: FeatureLevelSink,
+    /// Counters and the journal.
+    pub metrics: Arc<Metrics>,
+    /// For the member's status.
+    pub resources: ResourceReport,
+}
+
+impl Options {
+    /// Connections to the other members.
+    pub(super) fn peers(&self) -> Peers {
+        let peers = Peers::new(
+            self.identity.clone(),
+            self.timing,
+            self.peer_tls.clone(),
+            self.metrics.clone(),
+        );
+        peers
+            .on_runtime(self.consensus.clone())
+            .with_dial_overrides(self.dial_overrides.clone())
+    }
+}
+
+/// Why a replica failed to open.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The log is unreadable, has a newer format, or belongs to another member.
+    #[error(transparent)]
+    Wal(#[from] WalError),
+    /// A file operation failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The log or the snapshot is damaged or missing: the file, and what is wrong with it. See
+    /// [`repair`](super::replica::repair).
+    #[error("{0}")]
+    Damaged(String),
+    /// The disk does not return a part of the snapshot. A complete copy can replace it.
+    #[error("cannot read {0}")]
+    Unreadable(String),
+    /// The applied state can't be rebuilt.
+    #[error("cannot rebuild the applied state: {0}")]
+    State(String),
+    /// openraft rejected the timing settings.
+    #[error("--heartbeat-interval and --election-timeout: {0}")]
+    Timing(String),
+    /// openraft did not start.
+    #[error("raft did not start: {0}")]
+    Raft(String),
+}
 
 /// The data recovered from disk.
 pub(crate) struct Recovered {
@@ -242,6 +350,19 @@ fn snapshot_if_ahead(
         log.reconcile_with_snapshot(&applied)?;
     }
     Ok(())
+}
+
+/// Makes `state` the current snapshot.
+pub(super) fn snapshot_state(
+    state: &State,
+    applied_meta: AppliedMeta,
+    snapshots: &SnapshotStore,
+) -> io::Result<()> {
+    let meta = SnapshotMeta {
+        last_log_id: applied_meta.applied,
+        last_membership: applied_meta.membership,
+    };
+    snapshots.build(meta, state.snapshot(), Need::Required).map(drop)
 }
 
 /// Checks that the log or the snapshot has the entry `applied`.

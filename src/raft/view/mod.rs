@@ -1,5 +1,7 @@
 //! Reads the state that openraft publishes: the leader, the membership and the log positions.
 
+mod progress;
+
 use std::collections::BTreeSet;
 
 use openraft::Instant as _;
@@ -7,7 +9,8 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::InstantOf;
 use tokio::time::Instant;
 
-use super::progress::{Progress, role};
+use self::progress::Progress;
+pub(super) use self::progress::role;
 use crate::journal::{Id, Role};
 use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::log::log_store::LogStore;

@@ -14,14 +14,14 @@ use pontoon_store::storage::DiskBudget;
 use pontoon_store::storage::wal::Wal;
 use tokio::sync::{Notify, watch};
 
-use super::disk_space::{DiskSpace, Headroom};
-use super::view::RaftView;
 use crate::raft::apply::defragmenter::Defragmenter;
+use crate::raft::disk_space::{DiskSpace, Headroom};
 use crate::raft::leadership::Link;
 use crate::raft::log::purge::{self, Constraints};
 use crate::raft::network::Peers;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::snapshot::policy::{Observation, SnapshotPolicy};
+use crate::raft::view::RaftView;
 use crate::raft::{Raft, Types};
 use crate::tasks::tick;
 

@@ -18,7 +18,7 @@ pub struct Progress {
 }
 
 /// The journal's name for a role.
-pub(super) fn role(state: ServerState) -> Role {
+pub fn role(state: ServerState) -> Role {
     match state {
         ServerState::Learner => Role::Learner,
         ServerState::Follower => Role::Follower,
