@@ -35,8 +35,10 @@ use crate::port::listen;
 use crate::port::listen::bind::Socket;
 use crate::port::listen::grpc_only::GrpcOnly;
 use crate::raft::open::{OpenError, Options};
-use crate::raft::replica::repair::{RepairError, RepairService, RepairSource, Repaired, StartupRepair};
-use crate::raft::replica::{Agreement, Divergence, Replica};
+use crate::raft::repair::{
+    Agreement, Divergence, RepairError, RepairService, RepairSource, Repaired, StartupRepair,
+};
+use crate::raft::replica::Replica;
 
 /// Passes a [`Restart`] to the next run. It is not a setting, so it does not use the prefix for settings.
 const VARIABLE: &str = "_PONTOON_RESTART";

@@ -12,7 +12,8 @@ use tokio::task::JoinSet;
 use crate::config::Config;
 use crate::lifecycle::kubernetes::{Pod, termination};
 use crate::raft::peer_service::PeerInfo;
-use crate::raft::replica::{Damage, Replica};
+use crate::raft::repair::Damage;
+use crate::raft::replica::Replica;
 
 /// The cluster removed this member.
 #[derive(Debug)]

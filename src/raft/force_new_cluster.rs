@@ -12,7 +12,7 @@
 //! elections use the same order.
 //!
 //! **A corrupt log** is replaced first, by the newer of the snapshot and the applied state, and the readable
-//! entries that continue it. Unlike a [repair](super::replica::repair), this may lose entries, so the old
+//! entries that continue it. Unlike a [repair](super::repair), this may lose entries, so the old
 //! segments are kept.
 //!
 //! **Isolation from the old members.** The survivor gets a new cluster id first
@@ -35,7 +35,7 @@ use super::entry::{encode_vote, new_log_id};
 use super::log::damaged::DamagedLog;
 use super::log::log_store::LogStore;
 use super::open::OpenError;
-use super::replica::repair::{snapshot_own_state, would_restore_any};
+use super::repair::{snapshot_own_state, would_restore_any};
 use super::snapshot::SnapshotStore;
 use super::{Entry, LogId, Node, Role, Vote};
 

@@ -27,6 +27,7 @@
 //! | [`disk_space`] | the free disk space on this member and its peers |
 //! | [`housekeeping`] | takes snapshots and purges the log |
 //! | [`open`] | recovers the log and the applied state from disk |
+//! | [`repair`] | finds and repairs damaged or diverged data |
 //! | [`replica`] | opens and runs all of this: the handle that the server uses |
 //! | `settings` | openraft's settings: timeouts, log retention, safety-critical options |
 //! | `runtime` | openraft's async runtime |
@@ -55,6 +56,7 @@ pub mod peer_service;
 pub mod proposals;
 pub mod quorum;
 pub mod read_index;
+pub mod repair;
 pub mod replica;
 pub mod rollback;
 mod runtime;

@@ -14,7 +14,7 @@
 //! * its last entry is in the log or after it, or is the last entry of the snapshot.
 //!
 //! If the log or the snapshot is damaged, opening fails with [`OpenError::Damaged`] and removes nothing; see
-//! [`repair`](super::replica::repair).
+//! [`repair`](super::repair).
 //!
 //! The last entry may be missing from the log: entries that a majority of other members has on disk are
 //! applied before this member's own disk has them, and a crash then leaves a state that is ahead of the log.
@@ -137,7 +137,7 @@ pub enum OpenError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The log or the snapshot is damaged or missing: the file, and what is wrong with it. See
-    /// [`repair`](super::replica::repair).
+    /// [`repair`](super::repair).
     #[error("{0}")]
     Damaged(String),
     /// The disk does not return a part of the snapshot. A complete copy can replace it.

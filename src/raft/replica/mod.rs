@@ -24,18 +24,14 @@
 //! | [`SnapshotInstaller`] | receives and installs a snapshot from the leader |
 //! | [`Transfers`] | transfers leadership |
 
-mod agreement;
 mod duplicates;
 mod leader;
 mod leader_backoff;
-mod log_scrub;
 mod membership;
 mod parts;
 mod peer_rpc;
 mod probes;
-pub mod repair;
 mod rollback;
-mod scrub;
 mod snapshot_install;
 mod supervisor;
 mod transfer;
@@ -53,14 +49,11 @@ use pontoon_store::storage::wal::Wal;
 use pontoon_store::threads;
 use tokio::sync::{Mutex, oneshot, watch};
 
-pub use self::agreement::{Agreement, BUILD, Divergence};
 pub use self::duplicates::DuplicateGuard;
 pub use self::leader_backoff::LeaderBackoff;
 use self::parts::{Handles, Parts};
 pub(in crate::raft) use self::probes::InboundProbes;
-pub use self::repair::{Damage, DamageKind, OnlineRepair};
 pub use self::rollback::RollbackGuard;
-pub use self::scrub::Scrubber;
 pub use self::snapshot_install::SnapshotInstaller;
 pub use self::transfer::Transfers;
 pub use super::ProposeError;
@@ -82,6 +75,7 @@ use super::proposals::batcher::{ProposalBatcher, await_outcome};
 use super::proposals::forwarded::ForwardedProposals;
 use super::proposals::space::SpaceLedger;
 use super::read_index::{ReadIndexBatcher, ReadIndexError};
+use super::repair::{self, Agreement, OnlineRepair, Scrubber};
 use super::rollback::RollbackCheck;
 use super::snapshot::SnapshotStore;
 use super::view::RaftView;

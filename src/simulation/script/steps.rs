@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 
 use super::requests::{Failure, Request};
 use crate::journal::Event;
-use crate::raft::replica::repair::RepairSource;
+use crate::raft::repair::RepairSource;
 use crate::simulation::plan::{Fault, Plan};
 use crate::simulation::world::{Exit, Observation, World};
 

@@ -32,7 +32,8 @@ use crate::config::OnDivergence;
 use crate::journal::Event;
 use crate::raft::Node;
 use crate::raft::membership::MembershipStatus;
-use crate::raft::replica::{BUILD, Divergence, Replica};
+use crate::raft::repair::{BUILD, Divergence};
+use crate::raft::replica::Replica;
 use crate::server::Server;
 use crate::tasks::tick;
 

@@ -22,7 +22,7 @@
 //! | `unopened` | the repair of a store that has no index, because the damage keeps it from opening |
 //! | `copies` | reads versions for the repair of another member |
 //!
-//! This module has no network and no clock. `raft/replica/repair/` fetches the copies.
+//! This module has no network and no clock. `raft/repair/` fetches the copies.
 
 mod copies;
 mod rewrite;

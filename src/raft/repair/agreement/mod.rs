@@ -42,16 +42,16 @@ pub struct Divergence {
 
 /// Whether this member's state matches that of the others.
 pub struct Agreement {
-    pub(super) digests: Digests,
-    pub(super) log: LogStore,
-    pub(super) reader: Reader,
-    pub(super) applied: watch::Receiver<u64>,
-    pub(super) peers: Arc<Peers>,
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) failure: FatalErrorSignal,
+    pub(in crate::raft) digests: Digests,
+    pub(in crate::raft) log: LogStore,
+    pub(in crate::raft) reader: Reader,
+    pub(in crate::raft) applied: watch::Receiver<u64>,
+    pub(in crate::raft) peers: Arc<Peers>,
+    pub(in crate::raft) metrics: Arc<Metrics>,
+    pub(in crate::raft) failure: FatalErrorSignal,
     /// The differences that no majority has resolved in this member's favor, by the check that found them.
-    pub(super) mismatches: Mutex<BTreeMap<&'static str, String>>,
-    pub(super) divergence: OnceLock<Divergence>,
+    pub(in crate::raft) mismatches: Mutex<BTreeMap<&'static str, String>>,
+    pub(in crate::raft) divergence: OnceLock<Divergence>,
 }
 
 impl Agreement {

@@ -1,4 +1,8 @@
-//! Repairs a damaged log, damaged versions, a damaged snapshot or a diverged state.
+//! Finds and repairs a damaged log, damaged versions, a damaged snapshot or a diverged state.
+//!
+//! Any read may find [`damage`]. [`scrub`] and [`log_scrub`] search for it, and [`agreement`] compares the
+//! members' states. The store rewrites its own blocks (`mvcc::repair`), and `lifecycle::repair` restarts the
+//! member if necessary.
 //!
 //! A running member repairs versions and its snapshot while it serves ([`online`]). Everything else is
 //! repaired before Raft starts ([`startup`]). The member then needs a healthy snapshot, and an intact log
@@ -31,14 +35,17 @@
 //! The damaged files stay until their replacement is durable and verified. A crash before that repeats the
 //! repair.
 
+mod agreement;
 mod copies;
 mod damage;
 mod damaged_state;
 mod decision;
 mod fetch;
 mod files;
+mod log_scrub;
 pub(super) mod online;
 mod own_state;
+mod scrub;
 mod serve;
 mod startup;
 
@@ -46,11 +53,14 @@ use std::io;
 
 use pontoon_proto::message;
 
+pub use self::agreement::{Agreement, BUILD, Divergence};
 pub use self::copies::RepairService;
 pub use self::damage::{Damage, DamageKind};
-pub(in crate::raft) use self::damaged_state::would_restore_any;
+pub(super) use self::damaged_state::would_restore_any;
+pub(super) use self::log_scrub::LogScrubber;
 pub use self::online::OnlineRepair;
-pub(in crate::raft) use self::own_state::snapshot_own_state;
+pub(super) use self::own_state::snapshot_own_state;
+pub use self::scrub::Scrubber;
 pub use self::startup::StartupRepair;
 use crate::raft::open::OpenError;
 

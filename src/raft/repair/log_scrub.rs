@@ -12,7 +12,7 @@ use pontoon_store::threads;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::repair::RepairSource;
+use super::RepairSource;
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
@@ -27,13 +27,13 @@ const NO_SEGMENT: u64 = 0;
 
 /// Verifies the log, and removes its damaged segments.
 pub struct LogScrubber {
-    pub(super) raft: Raft,
-    pub(super) wal: Wal,
-    pub(super) snapshots: Arc<SnapshotStore>,
-    pub(super) reader: Reader,
-    pub(super) applied: watch::Receiver<u64>,
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) housekeeping: Arc<Housekeeping>,
+    pub(in crate::raft) raft: Raft,
+    pub(in crate::raft) wal: Wal,
+    pub(in crate::raft) snapshots: Arc<SnapshotStore>,
+    pub(in crate::raft) reader: Reader,
+    pub(in crate::raft) applied: watch::Receiver<u64>,
+    pub(in crate::raft) metrics: Arc<Metrics>,
+    pub(in crate::raft) housekeeping: Arc<Housekeeping>,
 }
 
 impl LogScrubber {

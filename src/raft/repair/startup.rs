@@ -17,6 +17,7 @@ use pontoon_store::threads;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use super::agreement::Divergence;
 use super::copies::{CopySource, fetch_entries, fetch_versions, unreadable};
 use super::decision::{Copies, Outlook, RemoteStep, Round, decide_remote};
 use super::fetch::Fetcher;
@@ -25,7 +26,6 @@ use super::{RepairError, RepairSource, Repaired};
 use crate::raft::log::damaged::vote_after_snapshot;
 use crate::raft::network::Peers;
 use crate::raft::open::Options;
-use crate::raft::replica::Divergence;
 use crate::raft::{LogId, Snapshot};
 
 /// How long a member keeps requesting copies without getting any, in addition to a few election timeouts. The

@@ -2,7 +2,7 @@
 //!
 //! Every read verifies checksums, and the engine and the snapshot each record the first damage that any
 //! reader finds. The scrubber therefore only has to read the data, slowly and continuously. The
-//! [repair](super::repair) is the same as after any other read. The log has [its own
+//! [repair](super) is the same as after any other read. The log has [its own
 //! scrubber](super::log_scrub).
 
 use std::io;
@@ -26,10 +26,10 @@ const SLICES_BETWEEN_PASSES: u32 = 10;
 
 /// Reads all stored data in the background.
 pub struct Scrubber {
-    pub(super) snapshots: Arc<SnapshotStore>,
-    pub(super) reader: Reader,
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) log_scrubber: LogScrubber,
+    pub(in crate::raft) snapshots: Arc<SnapshotStore>,
+    pub(in crate::raft) reader: Reader,
+    pub(in crate::raft) metrics: Arc<Metrics>,
+    pub(in crate::raft) log_scrubber: LogScrubber,
 }
 
 impl Scrubber {

@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::RepairSource;
+use super::agreement::Agreement;
 use super::copies::{MAX_SPANS, fetch_versions};
 use super::damage::DAMAGE_POLL_INTERVAL;
 use super::damaged_state::would_restore_any;
@@ -36,7 +37,6 @@ use crate::raft::Raft;
 use crate::raft::apply::state_machine::backup;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::Peers;
-use crate::raft::replica::agreement::Agreement;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::view::RaftView;
 use crate::tasks::tick;
@@ -55,21 +55,21 @@ const MAX_LOGGED: usize = 10_000;
 
 /// Reports and repairs the damage of a running member, and serves copies to its peers.
 pub struct OnlineRepair {
-    pub(in crate::raft::replica) raft: Raft,
-    pub(in crate::raft::replica) view: RaftView,
-    pub(in crate::raft::replica) wal: Wal,
-    pub(in crate::raft::replica) log: LogStore,
-    pub(in crate::raft::replica) snapshots: Arc<SnapshotStore>,
-    pub(in crate::raft::replica) reader: Reader,
-    pub(in crate::raft::replica) applied: watch::Receiver<u64>,
-    pub(in crate::raft::replica) peers: Arc<Peers>,
-    pub(in crate::raft::replica) metrics: Arc<Metrics>,
-    pub(in crate::raft::replica) agreement: Arc<Agreement>,
+    pub(in crate::raft) raft: Raft,
+    pub(in crate::raft) view: RaftView,
+    pub(in crate::raft) wal: Wal,
+    pub(in crate::raft) log: LogStore,
+    pub(in crate::raft) snapshots: Arc<SnapshotStore>,
+    pub(in crate::raft) reader: Reader,
+    pub(in crate::raft) applied: watch::Receiver<u64>,
+    pub(in crate::raft) peers: Arc<Peers>,
+    pub(in crate::raft) metrics: Arc<Metrics>,
+    pub(in crate::raft) agreement: Arc<Agreement>,
 }
 
 impl OnlineRepair {
     /// Runs until Raft stops.
-    pub(in crate::raft::replica) async fn run(self: Arc<Self>) {
+    pub(in crate::raft) async fn run(self: Arc<Self>) {
         let mut searched_at = Instant::now();
         while self.view.is_running() && self.damage().is_none() {
             let store = self.reader.store();
@@ -244,7 +244,7 @@ async fn scan(store: &Arc<Store>) -> io::Result<()> {
 }
 
 /// Fetches copies until it is cancelled. Raft replays the log before it starts, which may need them.
-pub(in crate::raft::replica) async fn fetch_during_replay(reader: &Reader, peers: &Peers) -> ! {
+pub(in crate::raft) async fn fetch_during_replay(reader: &Reader, peers: &Peers) -> ! {
     loop {
         sleep(RETRY_INTERVAL).await;
         fetch_copies(reader, peers).await;

@@ -8,10 +8,10 @@ use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
 use tonic::Status;
 
+use super::agreement::{BUILD, Divergence};
 use super::decision::Need;
 use crate::raft::Snapshot;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
-use crate::raft::replica::{BUILD, Divergence};
 use crate::raft::snapshot::SnapshotStore;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
