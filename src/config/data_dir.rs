@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
 
-use super::sources::{Dialect, Environment, Origin};
+use super::origin::{Dialect, Environment, Origin};
 
 /// The data directory of a container image, which every other source overrides.
 pub const DEFAULT_VARIABLE: &str = "PONTOON_DEFAULT_DATA_DIR";

@@ -13,7 +13,7 @@
 //! is kept for `--print-config` and for error messages.
 //!
 //! [`settings`] holds the table, [`file`](mod@file) reads the configuration file, [`sources`] collects the
-//! values, [`data_dir`] chooses among directories, and [`kind`] parses the values by type.
+//! values and their [`origin`], [`data_dir`] chooses among directories, and [`kind`] parses the values by type.
 //! [`checks`], [`tls`], [`kubernetes`], [`logging`] and [`traces`]
 //! validate them, and [`server_config`] holds the result.
 
@@ -26,6 +26,7 @@ mod founding_wait;
 mod kind;
 mod kubernetes;
 mod logging;
+mod origin;
 mod password_file;
 mod server_config;
 mod settings;
@@ -39,10 +40,11 @@ pub use self::checks::{initial_cluster_text, parse_initial_cluster, parse_initia
 pub use self::etcd_version::EtcdVersion;
 pub use self::kubernetes::{StatefulSets, pod_ordinal};
 pub use self::logging::{LogFormat, LogOutput, Logging, Rotation};
+pub use self::origin::Dialect;
 pub use self::password_file::read_password;
 pub use self::server_config::{
     ArchiveSource, Config, Connections, Discovery, HttpOptions, OnDivergence, Retention, Tls,
 };
 pub use self::settings::{SETTINGS, Setting, Support, arguments, spellings};
-pub use self::sources::{Dialect, Values, unknown_variables};
+pub use self::sources::{Values, unknown_variables};
 pub use self::traces::Tracing;

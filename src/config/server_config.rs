@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use pontoon_transport::tls::{Options, Protocol};
 
-use super::{StatefulSets, Tracing};
+use super::etcd_version::EtcdVersion;
+use super::kubernetes::StatefulSets;
+use super::traces::Tracing;
 
 /// The history that automatic compaction retains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +52,7 @@ pub struct HttpOptions {
     /// `--feature-gates`: each of etcd's gates, and whether it is on; for the metrics.
     pub feature_gates: Vec<(&'static str, bool)>,
     /// `--reported-etcd-version`.
-    pub etcd_version: super::etcd_version::EtcdVersion,
+    pub etcd_version: EtcdVersion,
 }
 
 /// Discovery of the members by DNS.

@@ -11,41 +11,13 @@ use clap::ArgMatches;
 use super::data_dir::{self, Reading};
 use super::file;
 use super::kind::{Kind, Value};
+use super::origin::{Dialect, Environment, Origin};
 use super::settings::{
     PREFIXES, SETTINGS, Setting, Support, find, is_pontoons_own, name_of_variable, spellings, suggestion,
 };
 
 /// The value of `--initial-cluster` that etcd treats as unset, whatever the member's name.
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
-
-/// The rules for reading settings, which depend on the name that the binary was invoked under.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Dialect {
-    Pontoon,
-    /// A file in etcd's format disables etcd's flags and variables. Unknown keys in it, and TLS settings that
-    /// restrict nothing, are only warnings.
-    Etcd,
-}
-
-/// Where a value came from.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Origin {
-    Flag,
-    Env(String),
-    File(String),
-    Default,
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Origin::Flag => f.write_str("flag"),
-            Origin::Env(name) => write!(f, "env {name}"),
-            Origin::File(location) => f.write_str(location),
-            Origin::Default => f.write_str("default"),
-        }
-    }
-}
 
 /// The value of one setting.
 struct Entry {
@@ -113,9 +85,6 @@ pub struct Values {
 /// Converts a time such as `15m` or `09:14` to milliseconds since the Unix epoch. The caller supplies it,
 /// because the result depends on the clock and the time zone.
 pub type ParseTime = fn(&str) -> Result<i64, String>;
-
-/// The environment, as a function from a name to its value.
-pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl Values {
     /// Collects and parses the values of all settings.

@@ -11,8 +11,9 @@ use anyhow::bail;
 use pontoon_transport::address;
 use pontoon_transport::tls::{Admission, Files, Options, Protocol};
 
+use super::origin::Dialect;
 use super::server_config::Tls;
-use super::sources::{Dialect, Values};
+use super::sources::Values;
 
 /// The names of the TLS settings of one port.
 pub(super) struct TlsSettings {

@@ -32,8 +32,8 @@ use pontoon_proto::input::decode_text;
 
 use self::tree::{Entry, Node};
 use super::kind::Kind;
+use super::origin::Dialect;
 use super::settings::{find, suggestion};
-use super::sources::Dialect;
 
 /// The format of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
