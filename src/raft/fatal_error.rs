@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
+use tonic::Status;
 
 use crate::raft::Raft;
 
@@ -58,4 +59,9 @@ pub(in crate::raft) async fn watch_core(raft: Raft, failure: FatalErrorSignal) {
         Err(openraft::errors::Fatal::Stopped) | Ok(()) => {}
         Err(fatal) => failure.report(format!("raft stopped: {fatal}")),
     }
+}
+
+/// The response to a peer's request after Raft or one of its tasks has stopped.
+pub(super) fn stopping(error: impl std::fmt::Display) -> Status {
+    Status::unavailable(format!("this member is stopping: {error}"))
 }

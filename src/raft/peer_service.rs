@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::network::{MAX_MESSAGE, wire_vote};
 use crate::raft::disk_space::DiskSpace;
 use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
+use crate::raft::fatal_error::stopping;
 use crate::raft::identity::{Contact, Identity};
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::replica::votes::VoteKind;
@@ -577,8 +578,4 @@ fn with_position(reply: peer::AppendReply, replica: &Replica) -> peer::AppendRep
         position: Some(replica.rollback().position()),
         ..reply
     }
-}
-
-pub(super) fn stopping(error: impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("this member is stopping: {error}"))
 }

@@ -12,6 +12,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`state_machine`] | the state machine that openraft drives |
+//! | `entry_loader` | reads committed entries from the log, a few at a time |
 //! | `applier` | applies entries to [`state`](pontoon_store::state), on a dedicated thread |
 //! | [`applied_meta`] | the last applied entry and membership, stored with the state |
 //! | [`snapshot_loader`] | loads a received snapshot alongside the state in use |
@@ -28,6 +29,7 @@ pub mod background_throttle;
 pub mod change_feed;
 pub mod defragmenter;
 pub mod digests;
+mod entry_loader;
 pub mod persist_thread;
 pub mod snapshot_loader;
 pub mod state_machine;

@@ -296,7 +296,8 @@ impl RaftLogReader<Types> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (from, to) = self.bounds(&range);
-        super::deferred::placeholders(self, from, to)
+        let log = &*self;
+        super::deferred::placeholders(move |index| log.log_id_at(index), from, to)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

@@ -28,10 +28,9 @@ use crate::metrics::Metrics;
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
 use crate::raft::capacity::Capacity;
 use crate::raft::entry::from_wire_log_id;
-use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::fatal_error::{FatalErrorSignal, stopping};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::wire_vote;
-use crate::raft::peer_service::stopping;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Raft, Snapshot, Vote};
 
