@@ -3,7 +3,6 @@
 use pontoon_proto::pb::pontoon::client::SummarizeRequest;
 use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
 
-use super::NO_LABELS;
 use super::history::Records;
 use super::plan::{Plan, Scope};
 use super::report::Totals;
@@ -17,6 +16,8 @@ use crate::terminal::error::CommandError;
 use crate::terminal::format::quote;
 use crate::terminal::output;
 use crate::terminal::shown::shown;
+
+pub const NO_LABELS: &str = "The cluster does not record labels below feature level 7; see pontoon doctor.";
 
 /// Changes that are closer than this are probably steps of one script.
 const MAX_PAUSE_MS: i64 = 10_000;

@@ -6,7 +6,7 @@
 use std::os::unix::ffi::OsStrExt;
 
 use super::Args;
-use super::plan::Revisions;
+use super::bounds::Revisions;
 use super::policy::Leases;
 use super::revision_list::RevisionList;
 use super::selection::Selection;

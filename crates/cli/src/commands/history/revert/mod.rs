@@ -9,6 +9,7 @@
 //! twice with the same result: once to print it, and once to apply it. Only leases can end in between.
 
 mod apply;
+mod bounds;
 mod cautions;
 mod command_line;
 mod history;
@@ -34,7 +35,7 @@ use self::command_line::CommandLines;
 use self::history::{Archived, Records};
 use self::plan::{Current, Plan, Scope, ShortLease, Target};
 use self::policy::Leases;
-use self::report::Totals;
+use self::report::{Totals, print_error};
 use self::run::{Run, Work};
 use self::selection::Selection;
 use self::undo_id::UndoId;
@@ -49,8 +50,6 @@ use crate::terminal::time::Time;
 
 /// A larger plan is not kept in memory, and needs `--in-batches` whatever the server's limits are.
 const MAX_TRANSACTION_BYTES: usize = 32 << 20;
-
-const NO_LABELS: &str = "The cluster does not record labels below feature level 7; see pontoon doctor.";
 
 const HELP: &str = "\
 Prints a plan, and applies it with --yes. The plan is one transaction, which fails if one of its keys \
@@ -313,14 +312,6 @@ fn print_lease_advice(totals: &Totals, short_lease: Option<&ShortLease>) {
             "To restore skipped keys whose lease has ended, unless they are locks, add \
              --regrant-leases=3600. They then expire after that many seconds.",
         );
-    }
-}
-
-/// A closed pipe normally counts as success, but here it would hide that the plan was not applied.
-fn print_error(error: CommandError, message: &str) -> CommandError {
-    match error.exit {
-        Exit::Success => CommandError::new(Exit::Io, message),
-        _ => error,
     }
 }
 

@@ -10,6 +10,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Change;
 use pontoon_proto::pb::pontoon::client::stamp::Cause;
 
+use super::bounds::Revisions;
 use super::history::{self, Archived, History, Records, key_of, list_request, revision_of};
 use super::policy::{self, Action, Facts, Leases, Reason};
 use super::selection::{Matches, Selection};
@@ -44,16 +45,6 @@ pub enum Target {
     Revision(i64),
     Backup(PathBuf),
     Archive(Archived),
-}
-
-/// The revisions that determine a plan.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Revisions {
-    pub target: i64,
-    /// The revision at which the current state is read.
-    pub now: i64,
-    /// Changes after this revision are kept. Equal to `now`, unless `--keep-after` is given.
-    pub keep_after: i64,
 }
 
 pub struct Step {

@@ -10,7 +10,8 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use serde_json::json;
 
 use super::apply::Applied;
-use super::plan::{Revisions, Step};
+use super::bounds::Revisions;
+use super::plan::Step;
 use super::policy::{Action, Reason};
 use super::selection::Selection;
 use super::undo_id::UndoId;
@@ -19,7 +20,7 @@ use crate::commands::history::{Record, count_keys};
 use crate::kubernetes::keys::{DEFAULT_PREFIX, Place};
 use crate::kubernetes::{Object, Unreadable};
 use crate::terminal::context::Context;
-use crate::terminal::error::CommandError;
+use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::{OutputFormat, json_kv, key_label, value_preview};
 use crate::terminal::output;
 use crate::terminal::shown::shown;
@@ -280,4 +281,12 @@ pub fn print_applied(
         "label": id.map(|id| id.to_string()),
     }});
     context.print_line(line, &Record(record))
+}
+
+/// A closed pipe normally counts as success, but here it would hide that the plan was not applied.
+pub fn print_error(error: CommandError, message: &str) -> CommandError {
+    match error.exit {
+        Exit::Success => CommandError::new(Exit::Io, message),
+        _ => error,
+    }
 }

@@ -4,12 +4,14 @@ use pontoon_proto::error::Error;
 use pontoon_proto::message;
 
 use super::apply::{self, Applied, Batch, Batches};
+use super::bounds::Revisions;
+use super::cautions::NO_LABELS;
 use super::command_line::CommandLines;
 use super::history::Records;
-use super::plan::{Revisions, Scope, Target};
+use super::plan::{Scope, Target};
+use super::report::{self, print_error};
 use super::undo_id::UndoId;
 use super::writer::{Failure, Limit, Writer};
-use super::{NO_LABELS, print_error, report};
 use crate::commands::history::count_keys;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;

@@ -11,8 +11,8 @@ use pontoon_proto::pb::etcdserverpb::AuthUserGetRequest;
 use pontoon_proto::pb::pontoon::client::stamp::Cause;
 use pontoon_proto::pb::pontoon::client::{Change, Stamp};
 
+use super::bounds::Revisions;
 use super::history::revision_of;
-use super::plan::Revisions;
 use super::revision_list::RevisionList;
 use super::rule::Role;
 use super::undo_id::UndoId;

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::{Change, ListHistoryRequest};
 
+use super::bounds::Revisions;
 use super::history::{History, key_of, list_request, revision_of};
-use super::plan::Revisions;
 use super::rule::{self, Entry, Outcome, Role};
 use super::selection::{Matches, Selection};
 use crate::commands::KeyRange;

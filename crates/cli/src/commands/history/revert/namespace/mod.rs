@@ -19,6 +19,7 @@ use serde_json::json;
 use self::plan::{Action, Namespace, Plan, Refusal, Step};
 use self::source::{Source, Target};
 use super::policy::Leases;
+use super::report::print_error;
 use super::undo_id::UndoId;
 use super::writer::{Failure, Write, Writer};
 use crate::commands::history::Record;
@@ -101,7 +102,7 @@ pub async fn run(
     let plan = Plan::new(&namespace, &then, &now, args.resume);
     let plan = plan.map_err(|refusal| refusal_error(refusal, &args, then.revision))?;
     let printed = print_plan(context, &plan, &args.name, then.revision);
-    printed.map_err(|error| super::print_error(error, "cannot print the plan, so nothing was written"))?;
+    printed.map_err(|error| print_error(error, "cannot print the plan, so nothing was written"))?;
     for warning in warnings {
         output::error_line(format!("warning: {warning}"));
     }
