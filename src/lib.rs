@@ -8,11 +8,11 @@
 //!
 //! 1. [`port`] accepts the connection, and passes gRPC requests through [`grpc::Grpc`] to [`api::Services`].
 //!    The most frequent methods, such as a put, bypass tonic there (`api::kv::unary`).
-//! 2. `api::kv` checks the request and calls [`Server::propose_as`](server::Server::propose_as), which
+//! 2. `api::kv` checks the request and calls [`Server::write_as`](server::Server::write_as), which
 //!    authenticates the caller.
-//! 3. [`Proposer::propose_for`](server::proposals::Proposer::propose_for) encodes a command. On a follower,
-//!    `server::proposals::forwarder` sends it to the leader.
-//! 4. On the leader, [`ProposalBatcher::propose`](raft::proposals::batcher::ProposalBatcher::propose) passes
+//! 3. [`Proposer::submit`](server::proposals::Proposer::submit) encodes a command. On a follower,
+//!    `server::proposals::forwarder` sends it to the leader. [`server::proposals`] lists the limits on the way.
+//! 4. On the leader, [`ProposalBatcher::enqueue`](raft::proposals::batcher::ProposalBatcher::enqueue) passes
 //!    it to openraft. openraft writes it with [`LogStore`](raft::log::log_store::LogStore) to the write-ahead
 //!    log ([`Wal::append`](pontoon_store::storage::wal::Wal::append)), and replicates it through [`raft::network`].
 //! 5. Once a majority has the entry on disk, it is committed. Every member then applies it:

@@ -147,7 +147,7 @@ impl Service for Api {
         }
         match self
             .server
-            .propose_as(&creds, Op::Alarm(request))
+            .write_as(&creds, Op::Alarm(request))
             .await
             .map_err(status)?
         {

@@ -38,20 +38,19 @@ pub mod watches;
 use std::sync::Arc;
 
 use pontoon_proto::error::Error;
-use pontoon_proto::label::Label;
 use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_store::state::Reader;
 use pontoon_store::state::auth::{Auth, Principal};
-use pontoon_store::state::{Estimate, ReadSize, Reader};
 use pontoon_transport::tls::ServerTls;
 
-use self::auth::{Authenticator, Caller, Credentials};
+use self::auth::{Authenticator, Credentials};
 use self::cluster_monitor::ClusterMonitor;
 use self::lessor::Lessor;
 use self::maintenance::backup::Backups;
 use self::members::Members;
-use self::proposals::{Limits, Proposer, Writer};
+use self::proposals::{Limits, Proposer};
 use self::read_barrier::ReadBarrier;
 use self::resources::memory::MemoryLimit;
 use self::resources::memory_plan::MemoryPlan;
@@ -60,7 +59,7 @@ use self::runtimes::LongWork;
 pub use self::single_cluster::SingleCluster;
 pub use self::startup_status::StartupStatus;
 use self::watches::Watches;
-use crate::admission::{Account, Admission, Ticket};
+use crate::admission::Admission;
 use crate::config::EtcdVersion;
 use crate::metrics::Metrics;
 use crate::raft::replica::Replica;
@@ -212,56 +211,6 @@ impl Server {
     /// Writes through the log on behalf of the cluster itself: not subject to permissions.
     pub async fn propose(&self, op: Op) -> Result<Response, Error> {
         self.proposer.propose(op).await
-    }
-
-    /// Writes through the log on behalf of a client. If users or roles change meanwhile, its credentials are
-    /// checked again.
-    pub async fn propose_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
-        self.long_work.throttle().note_other_request();
-        let label = credentials.label.as_deref().map(str::parse::<Label>);
-        let label = label.transpose().map_err(|_| Error::InvalidLabel)?;
-        let account = credentials.ticket.account();
-        let estimate = &match self.reader().quick_estimate(&op) {
-            Some(estimate) => estimate,
-            None => Box::pin(self.measure_write(account, op.clone())).await?,
-        };
-        if estimate.loaded_bytes > Ticket::SMALL_BYTES {
-            // The values exist as structs, and the smaller ones are also copied into the response.
-            let bytes = estimate.loaded_bytes + estimate.loaded_bytes.min(ReadSize::Long.max_bytes());
-            Box::pin(credentials.ticket.reserve_response(bytes)).await?;
-        }
-        self.quota_guard.check_read_replica(proposals::growth(estimate))?;
-        let writer = Some(Writer {
-            account,
-            estimate,
-            label: label.as_ref(),
-        });
-        if !self.reader().is_auth_enabled() {
-            return self
-                .proposer
-                .propose_for(Caller::default().principal(), writer, op)
-                .await;
-        }
-        for _ in 0..MAX_AUTH_ATTEMPTS {
-            let caller = self.authenticator.identify(credentials).await?;
-            match self
-                .proposer
-                .propose_for(caller.principal(), writer, op.clone())
-                .await
-            {
-                // The member that rejected the write may have applied more entries than this one.
-                Err(Error::AuthOldRevision) => Box::pin(self.barrier.wait_linearizable()).await?,
-                response => return response,
-            }
-        }
-        Err(Error::AuthOldRevision)
-    }
-
-    /// Estimates a write that copies or returns many stored values.
-    async fn measure_write(&self, account: &Account, op: Op) -> Result<Estimate, Error> {
-        let reader = self.reader().clone();
-        let measure = async move { reader.estimate(&op) };
-        self.long_work.read(account, ReadSize::Long, measure).await
     }
 
     /// Reads the local state if the caller is authorized. If users or roles change meanwhile, permissions are

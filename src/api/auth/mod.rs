@@ -22,7 +22,7 @@ impl Api {
         change: Change,
     ) -> Result<Option<ResponseHeader>, Status> {
         let op = Op::Auth(AuthChange { change: Some(change) });
-        self.server.propose_as(credentials, op).await.map_err(status)?;
+        self.server.write_as(credentials, op).await.map_err(status)?;
         Ok(self.header())
     }
 

@@ -27,7 +27,7 @@ impl Api {
             .await
             .map_err(status)?;
         let op = Op::Auth(AuthChange { change: Some(change) });
-        self.server.propose_as(creds, op).await.map_err(status)?;
+        self.server.write_as(creds, op).await.map_err(status)?;
         Ok(self.header())
     }
 }

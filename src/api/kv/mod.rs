@@ -253,7 +253,7 @@ impl Api {
     async fn put_as(&self, creds: &Credentials, request: PutRequest) -> Result<Reply, Status> {
         creds.ticket.summary().set_range(&request.key, &[]);
         state::check_put(&request).map_err(status)?;
-        let applied = self.server.propose_as(creds, Op::Put(request)).await;
+        let applied = self.server.write_as(creds, Op::Put(request)).await;
         let Applied::Put(mut response) = applied.map_err(status)? else {
             return Err(unexpected());
         };
@@ -267,7 +267,7 @@ impl Api {
         state::check_delete_range(&request).map_err(status)?;
         let mut op = KvRequest::RequestDeleteRange(request.clone());
         let deferred = DeferredRanges::take(self.server.reader(), &mut op, true);
-        let applied = self.server.propose_as(creds, Op::DeleteRange(request)).await;
+        let applied = self.server.write_as(creds, Op::DeleteRange(request)).await;
         let Applied::DeleteRange(mut response) = applied.map_err(status)? else {
             return Err(unexpected());
         };
@@ -328,7 +328,7 @@ impl Api {
         let KvRequest::RequestTxn(request) = request else {
             unreachable!("deferring changes only the ranges of a request");
         };
-        let applied = self.server.propose_as(creds, Op::Txn(request)).await;
+        let applied = self.server.write_as(creds, Op::Txn(request)).await;
         let Applied::Txn(mut response) = applied.map_err(status)? else {
             return Err(unexpected());
         };
@@ -454,7 +454,7 @@ impl Service for Api {
         let physical = request.physical;
         match self
             .server
-            .propose_as(&creds, Op::Compact(request))
+            .write_as(&creds, Op::Compact(request))
             .await
             .map_err(status)?
         {

@@ -97,14 +97,9 @@ impl ProposalBatcher {
         }
     }
 
-    /// Proposes a command. If `leader` is set, the command is appended only if this member is still that
-    /// leader, in that term.
-    pub async fn propose(&self, leader: Option<LeaderId>, command: Bytes) -> WriteResultReceiver {
-        self.propose_from(None, leader, command, Allowance::Small).await
-    }
-
-    /// Like `propose`, but the command is refused if `stream` is fenced.
-    pub async fn propose_from(
+    /// Queues a command for the next batch. If `leader` is set, the command is appended only if this member is
+    /// still that leader, in that term. It is refused if `stream` is fenced.
+    pub async fn enqueue(
         &self,
         stream: Option<ForwardStreamId>,
         leader: Option<LeaderId>,
@@ -127,9 +122,9 @@ impl ProposalBatcher {
         result
     }
 
-    /// Proposes a large command, unless an earlier one may follow the entry `applied`. It does not wait for
+    /// Queues a large command, unless an earlier one may follow the entry `applied`. It does not wait for
     /// that entry, because the commands after it in a forwarded batch would wait too.
-    pub async fn propose_large(
+    pub async fn enqueue_large(
         &self,
         stream: Option<ForwardStreamId>,
         leader: Option<LeaderId>,
@@ -149,7 +144,7 @@ impl ProposalBatcher {
             return Err(ProposeError::NoSpace(Shortage::Busy));
         }
         let result = self
-            .propose_from(stream, Some(leader), command, Allowance::Large)
+            .enqueue(stream, Some(leader), command, Allowance::Large)
             .await;
         *last_large = self.last_entry(leader, None).await;
         Ok(result)

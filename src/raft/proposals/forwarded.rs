@@ -19,7 +19,7 @@
 //!
 //! **Why the third rule is safe.** The leader appends a forwarded command under the leader id that it is
 //! registered with, or not at all: openraft compares the two as it appends, in the task that also steps down
-//! ([`ProposalBatcher::propose`]). The command can therefore only be in an entry of leader L, and only once,
+//! ([`ProposalBatcher::enqueue`]). The command can therefore only be in an entry of leader L, and only once,
 //! as it is sent to L again only after L refused or fenced it. Leader ids never decrease along a log. If a
 //! later leader's entry is committed, every entry of L that is ever committed precedes it. A member that has
 //! applied that entry has applied those too, so a command that was not among them never will be. This covers
@@ -32,7 +32,7 @@
 //! a snapshot skips entries, so for commands registered before it, a missing entry proves nothing, and the
 //! last two rules report their outcome as unknown.
 //!
-//! [`ProposalBatcher::propose`]: super::batcher::ProposalBatcher::propose
+//! [`ProposalBatcher::enqueue`]: super::batcher::ProposalBatcher::enqueue
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

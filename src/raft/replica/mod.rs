@@ -71,7 +71,7 @@ use super::leadership::Event;
 use super::log::log_store::LogStore;
 use super::network::{Network, Peers};
 use super::open::{OpenError, Options, Recovered, ResourceReport, recover};
-use super::proposals::batcher::{ProposalBatcher, await_outcome};
+use super::proposals::batcher::{Allowance, ProposalBatcher, await_outcome};
 use super::proposals::forwarded::ForwardedProposals;
 use super::proposals::space::SpaceLedger;
 use super::read_index::{ReadIndexBatcher, ReadIndexError};
@@ -413,7 +413,8 @@ impl Replica {
         // Forwarded commands also specify the leader, and openraft only batches commands that specify the
         // same one.
         let leader = self.view().leader_id();
-        await_outcome(self.inner.batcher.propose(leader, command).await).await
+        let batcher = &self.inner.batcher;
+        await_outcome(batcher.enqueue(None, leader, command, Allowance::Small).await).await
     }
 
     /// Like `propose`, for a [large command](super::capacity). Fails while another one is not applied yet.
@@ -421,13 +422,8 @@ impl Replica {
         self.admit_proposals().await?;
         let leader = self.view().leader_id();
         let applied = *self.inner.applied.borrow();
-        await_outcome(
-            self.inner
-                .batcher
-                .propose_large(None, leader, command, applied)
-                .await?,
-        )
-        .await
+        let batcher = &self.inner.batcher;
+        await_outcome(batcher.enqueue_large(None, leader, command, applied).await?).await
     }
 
     /// Waits until the log has room. A leader that has lost its quorum refuses proposals, so that they can be

@@ -61,13 +61,10 @@ impl Replica {
             proposed.push(match self.space().charge(growth) {
                 Ok(charge) if large.contains(&position) => {
                     let applied = *self.inner.applied.borrow();
-                    let result = Box::pin(batcher.propose_large(stream, leader, command, applied)).await;
+                    let result = Box::pin(batcher.enqueue_large(stream, leader, command, applied)).await;
                     result.map(|result| (result, charge))
                 }
-                Ok(charge) => Ok((
-                    batcher.propose_from(stream, leader, command, allowance).await,
-                    charge,
-                )),
+                Ok(charge) => Ok((batcher.enqueue(stream, leader, command, allowance).await, charge)),
                 Err(shortage) => Err(ProposeError::NoSpace(shortage)),
             });
         }

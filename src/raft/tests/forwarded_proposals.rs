@@ -74,7 +74,12 @@ async fn forward_without_response(
             .register(id, to, outcome_tx)
     );
     let leader = &cluster.members[to.node_id as usize];
-    drop(leader.proposals.propose(Some(to), put_command(id, key)).await);
+    drop(
+        leader
+            .proposals
+            .enqueue(None, Some(to), put_command(id, key), Allowance::Small)
+            .await,
+    );
     outcome
 }
 
@@ -128,7 +133,12 @@ async fn command_arriving_in_a_later_term_is_rejected() {
     })
     .await;
     let proposals = &cluster.members[0].proposals;
-    let late = await_outcome(proposals.propose(Some(leader), put_command(7, "late")).await).await;
+    let late = await_outcome(
+        proposals
+            .enqueue(None, Some(leader), put_command(7, "late"), Allowance::Small)
+            .await,
+    )
+    .await;
     assert!(matches!(late, Err(ProposeError::NotProposed(_))));
     let last = cluster.must_put(0, "last").await;
     cluster.all_applied(last.index).await;
@@ -149,7 +159,7 @@ async fn fence_follows_queued_commands_and_refuses_later_ones() {
     let proposals = &cluster.members[0].proposals;
     let stream = |number| ForwardStreamId { forwarder: 7, number };
     let propose = |number, key| {
-        proposals.propose_from(
+        proposals.enqueue(
             Some(stream(number)),
             Some(leader),
             put_command(1, key),
@@ -211,7 +221,12 @@ async fn attempt(
     };
     let member = &cluster.members[from as usize];
     if leader.node_id == from {
-        let outcome = await_outcome(member.proposals.propose(Some(leader), put_command(id, key)).await);
+        let outcome = await_outcome(
+            member
+                .proposals
+                .enqueue(None, Some(leader), put_command(id, key), Allowance::Small)
+                .await,
+        );
         return tokio::time::timeout(2 * ELECTION, outcome).await.ok();
     }
     let (outcome_tx, outcome) = oneshot::channel();
@@ -222,7 +237,12 @@ async fn attempt(
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
             let proposals = &cluster.members[leader.node_id as usize].proposals;
-            let entry = await_entry(proposals.propose(Some(leader), command).await).await;
+            let entry = await_entry(
+                proposals
+                    .enqueue(None, Some(leader), command, Allowance::Small)
+                    .await,
+            )
+            .await;
             if cluster.network.can_reach(leader.node_id, from) {
                 let member = &cluster.members[from as usize];
                 if let Ok((entry, _)) = &entry {

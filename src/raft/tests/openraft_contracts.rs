@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::cluster::{Cluster, put, until};
 use super::sim_network::Invented;
-use crate::raft::proposals::batcher::await_outcome;
+use crate::raft::proposals::batcher::{Allowance, await_outcome};
 use crate::raft::replica::votes::vote_despite_lease;
 use crate::raft::{Entry, LogId, ProposeError, Vote};
 
@@ -229,7 +229,7 @@ async fn deposed_leader_ends_its_waiting_writes_before_it_installs_a_snapshot() 
     cluster.network.link(0, 2, false);
     let write = cluster.members[0]
         .proposals
-        .propose(None, Default::default())
+        .enqueue(None, None, Default::default(), Allowance::Small)
         .await;
     until("the entry", || last_entry(&cluster, 0) > Some(first)).await;
     cluster.elect(1).await;

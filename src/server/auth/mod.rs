@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::jwt::{Claims, Jwt};
-use super::proposals::Proposer;
+use super::proposals::{OnBehalfOf, Proposer};
 use crate::admission::{Account, Admission, Resource, Ticket};
 use crate::traces::{Phase, phase};
 
@@ -321,7 +321,10 @@ impl Authenticator {
                 revision: auth.revision(),
                 system: false,
             };
-            match proposer.propose_for(unauthenticated, None, login).await {
+            match proposer
+                .submit(OnBehalfOf::User(unauthenticated), None, login)
+                .await
+            {
                 Ok(Response::Authenticated(granted)) => {
                     return match &self.jwt {
                         Some(jwt) => self.issue_jwt(jwt, name, auth.revision()),

@@ -55,7 +55,7 @@ impl Server {
         ttl: i64,
     ) -> Result<LeaseGrantResponse, Error> {
         let op = Op::LeaseGrant(LeaseGrantRequest { ttl, id });
-        match self.propose_as(credentials, op).await? {
+        match self.write_as(credentials, op).await? {
             Response::LeaseGrant(response) => Ok(response),
             other => unexpected(&other),
         }
@@ -68,7 +68,7 @@ impl Server {
         id: i64,
     ) -> Result<LeaseRevokeResponse, Error> {
         let op = Op::LeaseRevoke(LeaseRevokeRequest { id });
-        match self.propose_as(credentials, op).await? {
+        match self.write_as(credentials, op).await? {
             Response::LeaseRevoke(response) => Ok(response),
             other => unexpected(&other),
         }

@@ -1,4 +1,20 @@
-//! Proposes writes: directly if this member is the leader, and otherwise by forwarding them to the leader.
+//! The path of a write, from a client's request to the log. The functions of this file are in its order.
+//!
+//! A write first acquires the memory for its request ([`crate::grpc::request_body`]), and then passes:
+//!
+//! | step | limit | when it is reached |
+//! |---|---|---|
+//! | [`Server::write_as`] estimates the cost and authenticates | memory for a large response | waits |
+//! | [`Proposer::submit`] encodes the command | `--max-in-flight`, `--max-request-bytes`, alarms | fails |
+//! | [`Proposer::commit_in_window`] | this member's write [`window`] | waits for its client's turn |
+//! | [`Proposer::commit_with_retries`] | the request timeout | fails |
+//! | [`Proposer::try_commit`], or the leader | the leader's [space](crate::raft::proposals::space) | is retried, or fails |
+//! | [`Replica::propose`] queues it for the log | the log's [backlog](crate::raft::log::backlog) | waits |
+//!
+//! Three limits apply once the command is in the leader's log. A follower refuses entries that its
+//! [disk](crate::raft::disk_space) has no space for. Apply waits while too many changes are
+//! [not persisted](crate::raft::apply). Apply also refuses a command whose effect is too large,
+//! which is then repeated as a [large command](crate::raft::capacity).
 //!
 //! **Retries.** A proposal that certainly had no effect is retried until the request times out. That is the
 //! case when there is no leader, when the leader changes before the proposal is sent, and when the log
@@ -11,10 +27,6 @@
 //! a follower can read its write there. If the leader is killed, paused or partitioned, the followers'
 //! clients wait for an election, but their requests do not fail. If no later leader is elected, the outcome
 //! stays unknown and the request times out.
-//!
-//! **Admission.** A client's write first waits for its turn in the [`window`]. The leader then charges it
-//! against its [space](crate::raft::proposals::space). A write that apply refuses for its effect is proposed
-//! again as a [large command](crate::raft::capacity).
 
 pub mod forwarder;
 pub mod window;
@@ -32,14 +44,16 @@ use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Command, Header};
 use pontoon_proto::pb::pontoon::peer::Shortage;
 use pontoon_store::state::auth::Principal;
-use pontoon_store::state::{self, Estimate};
+use pontoon_store::state::{self, Estimate, ReadSize};
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
 use self::window::Place;
-use crate::admission::{Account, Permit, Resource};
+use super::auth::{Caller, Credentials};
+use super::{MAX_AUTH_ATTEMPTS, Server};
+use crate::admission::{Account, Permit, Resource, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::Reply;
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
@@ -55,6 +69,13 @@ const MAX_TXN_DEPTH: usize = 32;
 const FORWARD_QUEUE: usize = 16_384;
 /// A write stops waiting for space this long before its timeout, so that its outcome is known.
 const LAST_ATTEMPT: Duration = Duration::from_secs(1);
+
+/// The identity that apply checks a command's permissions against.
+pub enum OnBehalfOf<'a> {
+    /// The cluster itself, which is not subject to permissions or to `--max-in-flight`.
+    Cluster,
+    User(Principal<'a>),
+}
 
 /// The client of a write, and the write's expected cost.
 #[derive(Clone, Copy)]
@@ -75,22 +96,6 @@ pub struct Limits {
     pub in_flight: usize,
     /// How long a request may take, with all its retries.
     pub timeout: Duration,
-}
-
-/// A request that waits for the outcome of its forwarded command. If it is dropped early, the command is no
-/// longer tracked.
-struct AwaitedOutcome<'a> {
-    forwarded: &'a ForwardedProposals,
-    id: u64,
-    resolved: bool,
-}
-
-impl Drop for AwaitedOutcome<'_> {
-    fn drop(&mut self) {
-        if !self.resolved {
-            self.forwarded.cancel(self.id);
-        }
-    }
 }
 
 /// Proposes commands. Cheap to clone.
@@ -131,51 +136,62 @@ impl Proposer {
 
     /// Proposes a command on behalf of the cluster itself: not subject to permissions.
     pub async fn propose(&self, op: Op) -> Result<Response, Error> {
-        self.propose_with(
-            op,
-            Header {
-                system: true,
-                ..self.header()
-            },
-            None,
-        )
-        .await
+        self.submit(OnBehalfOf::Cluster, None, op).await
     }
+}
 
-    /// Proposes a command on behalf of a caller, and waits until it is applied on this member.
-    pub async fn propose_for(
-        &self,
-        principal: Principal<'_>,
-        writer: Option<Writer<'_>>,
-        op: Op,
-    ) -> Result<Response, Error> {
-        let header = Header {
-            user: principal.user.to_string(),
-            auth_revision: principal.revision,
-            client: writer.map_or("", |writer| writer.account.name()).to_string(),
-            label: writer
-                .and_then(|writer| writer.label)
-                .map(Label::to_string)
-                .unwrap_or_default(),
-            ..self.header()
+impl Server {
+    /// Writes through the log on behalf of a client. If users or roles change meanwhile, its credentials are
+    /// checked again.
+    pub async fn write_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
+        self.long_work.throttle().note_other_request();
+        let label = credentials.label.as_deref().map(str::parse::<Label>);
+        let label = label.transpose().map_err(|_| Error::InvalidLabel)?;
+        let account = credentials.ticket.account();
+        let estimate = &match self.reader().quick_estimate(&op) {
+            Some(estimate) => estimate,
+            None => Box::pin(measure_write(self, account, op.clone())).await?,
         };
-        self.propose_with(op, header, writer).await
-    }
-
-    fn header(&self) -> Header {
-        Header {
-            id: rand::random(),
-            max_txn_ops: self.limits.txn_ops,
-            ..Header::default()
+        if estimate.loaded_bytes > Ticket::SMALL_BYTES {
+            // The values exist as structs, and the smaller ones are also copied into the response.
+            let bytes = estimate.loaded_bytes + estimate.loaded_bytes.min(ReadSize::Long.max_bytes());
+            Box::pin(credentials.ticket.reserve_response(bytes)).await?;
         }
+        self.quota_guard.check_read_replica(growth(estimate))?;
+        let writer = Some(Writer {
+            account,
+            estimate,
+            label: label.as_ref(),
+        });
+        if !self.reader().is_auth_enabled() {
+            let anonymous = Caller::default();
+            return self
+                .proposer
+                .submit(OnBehalfOf::User(anonymous.principal()), writer, op)
+                .await;
+        }
+        for _ in 0..MAX_AUTH_ATTEMPTS {
+            let caller = self.authenticator.identify(credentials).await?;
+            let identity = OnBehalfOf::User(caller.principal());
+            match self.proposer.submit(identity, writer, op.clone()).await {
+                // The member that rejected the write may have applied more entries than this one.
+                Err(Error::AuthOldRevision) => Box::pin(self.barrier.wait_linearizable()).await?,
+                response => return response,
+            }
+        }
+        Err(Error::AuthOldRevision)
     }
+}
 
-    async fn propose_with(
+impl Proposer {
+    /// Proposes a command, and waits until it is applied on this member.
+    pub async fn submit(
         &self,
-        op: Op,
-        header: Header,
+        identity: OnBehalfOf<'_>,
         writer: Option<Writer<'_>>,
+        op: Op,
     ) -> Result<Response, Error> {
+        let header = self.header(identity, writer);
         let counted = self.in_flight.try_acquire();
         if counted.is_err() && !header.system {
             self.metrics.proposals_failed.increment();
@@ -187,7 +203,7 @@ impl Proposer {
             growth: writer.map_or_else(Growth::default, |writer| growth(writer.estimate)),
             is_large: false,
         };
-        let response = match self.propose_in_window(&proposal, writer).await {
+        let response = match self.commit_in_window(&proposal, writer).await {
             Err(Error::EffectTooLarge(_)) => Box::pin(self.repeat_as_large(proposal, writer)).await,
             response => response,
         };
@@ -200,31 +216,46 @@ impl Proposer {
         response
     }
 
-    /// Retries until no other large command is in flight. The write leaves the window between attempts, so
-    /// that small ones do not wait for its turn.
-    async fn repeat_as_large(
-        &self,
-        mut proposal: Proposal,
-        writer: Option<Writer<'_>>,
-    ) -> Result<Response, Error> {
-        // With the same ID, a late response to the refused entry would count for this one.
-        proposal.id = rand::random();
-        let mut command = Command::decode(proposal.command).expect("this member encoded the command");
-        command.header.get_or_insert_default().id = proposal.id;
-        proposal.command = command.encode_to_vec().into();
-        proposal.is_large = true;
-        drop(command);
-        let deadline = Instant::now() + self.limits.timeout;
-        let mut backoff = LeaderBackoff::default();
-        loop {
-            match self.propose_in_window(&proposal, writer).await {
-                Err(Error::TooManyRequests) if Instant::now() < deadline => backoff.wait(&self.replica).await,
-                response => return response,
-            }
+    fn header(&self, identity: OnBehalfOf<'_>, writer: Option<Writer<'_>>) -> Header {
+        let (system, user, auth_revision) = match identity {
+            OnBehalfOf::Cluster => (true, "", 0),
+            OnBehalfOf::User(principal) => (false, principal.user, principal.revision),
+        };
+        let label = writer.and_then(|writer| writer.label);
+        Header {
+            id: rand::random(),
+            max_txn_ops: self.limits.txn_ops,
+            system,
+            user: user.to_string(),
+            auth_revision,
+            client: writer.map_or("", |writer| writer.account.name()).to_string(),
+            label: label.map(Label::to_string).unwrap_or_default(),
+            ..Header::default()
         }
     }
 
-    async fn propose_in_window(
+    /// Encodes a command, unless it is too deep, too large, or blocked by an alarm. The checks are in etcd's
+    /// order.
+    fn encode(&self, op: Op, header: Header) -> Result<Bytes, Error> {
+        if state::nesting_depth(&op) > MAX_TXN_DEPTH {
+            return Err(Error::TooManyOps);
+        }
+        let command = Command {
+            header: Some(header),
+            op: Some(op),
+        };
+        if command.encoded_len() > self.limits.request_bytes {
+            return Err(Error::RequestTooLarge);
+        }
+        // Apply checks alarms too, but a full disk has no space to log commands that apply will reject.
+        if let Some(op) = &command.op {
+            self.replica.reader().admit(op)?;
+        }
+        Ok(command.encode_to_vec().into())
+    }
+
+    /// Takes a place in the window, and keeps it until the command is applied or has timed out.
+    async fn commit_in_window(
         &self,
         proposal: &Proposal,
         writer: Option<Writer<'_>>,
@@ -246,7 +277,7 @@ impl Proposer {
         let began = Instant::now();
         let deadline = began + self.limits.timeout;
         let response = {
-            let attempts = pin!(self.propose_with_retries(proposal, began, &mut place.is_in_flight));
+            let attempts = pin!(self.commit_with_retries(proposal, began, &mut place.is_in_flight));
             self.replica.health().limit(deadline, attempts).await
         };
         match response {
@@ -256,31 +287,8 @@ impl Proposer {
         }
     }
 
-    async fn wait_for_window(
-        &self,
-        Writer {
-            account, estimate, ..
-        }: Writer<'_>,
-        cost: u64,
-    ) -> Result<Permit, Error> {
-        let turn = pin!(account.acquire(Resource::Writes, cost, window::weight(cost, estimate)));
-        let health = self.replica.health();
-        match health.limit(Instant::now() + self.limits.timeout, turn).await {
-            Ok(_) if growth(estimate).stored > 0 && self.has_no_space() => Err(Error::NoSpace),
-            Ok(permit) => permit,
-            Err(_) if health.has_leader() && health.unavailable().is_none() => {
-                Err(account.refuse(Resource::Writes))
-            }
-            Err(_) => Err(Error::NoLeader),
-        }
-    }
-
-    fn has_no_space(&self) -> bool {
-        self.replica.reader().has_alarm(AlarmType::Nospace)
-    }
-
     /// Retries for as long as the command is definitely not proposed.
-    async fn propose_with_retries(
+    async fn commit_with_retries(
         &self,
         proposal: &Proposal,
         began: Instant,
@@ -290,7 +298,7 @@ impl Proposer {
         let mut backoff = LeaderBackoff::default();
         loop {
             *is_in_flight = true;
-            let outcome = self.propose_once(proposal.clone(), now).await;
+            let outcome = self.try_commit(proposal.clone(), now).await;
             *is_in_flight = false;
             match outcome {
                 Ok(reply) => return reply.0,
@@ -317,27 +325,8 @@ impl Proposer {
         }
     }
 
-    /// Encodes a command, unless it is too deep, too large, or blocked by an alarm. The checks are in etcd's
-    /// order.
-    fn encode(&self, op: Op, header: Header) -> Result<Bytes, Error> {
-        if state::nesting_depth(&op) > MAX_TXN_DEPTH {
-            return Err(Error::TooManyOps);
-        }
-        let command = Command {
-            header: Some(header),
-            op: Some(op),
-        };
-        if command.encoded_len() > self.limits.request_bytes {
-            return Err(Error::RequestTooLarge);
-        }
-        // Apply checks alarms too, but a full disk has no space to log commands that apply will reject.
-        if let Some(op) = &command.op {
-            self.replica.reader().admit(op)?;
-        }
-        Ok(command.encode_to_vec().into())
-    }
-
-    async fn propose_once(&self, proposal: Proposal, now: Instant) -> ProposalOutcome {
+    /// Makes one attempt: directly if this member is the leader, and otherwise through the leader.
+    async fn try_commit(&self, proposal: Proposal, now: Instant) -> ProposalOutcome {
         if let Some(why) = self.replica.health().unavailable() {
             return Err(ProposeError::NotProposed(why.to_string()));
         }
@@ -384,6 +373,78 @@ impl Proposer {
         request.resolved = outcome.is_ok();
         outcome.map_err(|_| ProposeError::Unknown("this member is stopping".to_string()))?
     }
+
+    // Most writes need none of the following.
+
+    async fn wait_for_window(
+        &self,
+        Writer {
+            account, estimate, ..
+        }: Writer<'_>,
+        cost: u64,
+    ) -> Result<Permit, Error> {
+        let turn = pin!(account.acquire(Resource::Writes, cost, window::weight(cost, estimate)));
+        let health = self.replica.health();
+        match health.limit(Instant::now() + self.limits.timeout, turn).await {
+            Ok(_) if growth(estimate).stored > 0 && self.has_no_space() => Err(Error::NoSpace),
+            Ok(permit) => permit,
+            Err(_) if health.has_leader() && health.unavailable().is_none() => {
+                Err(account.refuse(Resource::Writes))
+            }
+            Err(_) => Err(Error::NoLeader),
+        }
+    }
+
+    fn has_no_space(&self) -> bool {
+        self.replica.reader().has_alarm(AlarmType::Nospace)
+    }
+
+    /// Retries until no other large command is in flight. The write leaves the window between attempts, so
+    /// that small ones do not wait for its turn.
+    async fn repeat_as_large(
+        &self,
+        mut proposal: Proposal,
+        writer: Option<Writer<'_>>,
+    ) -> Result<Response, Error> {
+        // With the same ID, a late response to the refused entry would count for this one.
+        proposal.id = rand::random();
+        let mut command = Command::decode(proposal.command).expect("this member encoded the command");
+        command.header.get_or_insert_default().id = proposal.id;
+        proposal.command = command.encode_to_vec().into();
+        proposal.is_large = true;
+        drop(command);
+        let deadline = Instant::now() + self.limits.timeout;
+        let mut backoff = LeaderBackoff::default();
+        loop {
+            match self.commit_in_window(&proposal, writer).await {
+                Err(Error::TooManyRequests) if Instant::now() < deadline => backoff.wait(&self.replica).await,
+                response => return response,
+            }
+        }
+    }
+}
+
+/// A request that waits for the outcome of its forwarded command. If it is dropped early, the command is no
+/// longer tracked.
+struct AwaitedOutcome<'a> {
+    forwarded: &'a ForwardedProposals,
+    id: u64,
+    resolved: bool,
+}
+
+impl Drop for AwaitedOutcome<'_> {
+    fn drop(&mut self) {
+        if !self.resolved {
+            self.forwarded.cancel(self.id);
+        }
+    }
+}
+
+/// Estimates a write that copies or returns many stored values.
+async fn measure_write(server: &Server, account: &Account, op: Op) -> Result<Estimate, Error> {
+    let reader = server.reader().clone();
+    let measure = async move { reader.estimate(&op) };
+    server.long_work.read(account, ReadSize::Long, measure).await
 }
 
 /// The growth that the leader may refuse. Tombstones are exempt, because deletes must remain possible.
