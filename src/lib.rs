@@ -63,7 +63,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`tasks`] | batching of queued requests |
+//! | [`tasks`] | batching of queued requests; rate limits for log lines |
 //! | [`config`], [`journal`] | settings; notable events |
 //! | [`traces`], [`metrics`] | slow request warnings and distributed tracing; counters |
 //! | [`admission`] | fair shares of memory, read threads and the write window for clients |

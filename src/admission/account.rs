@@ -322,7 +322,7 @@ impl Account {
         let admission = &self.0.admission;
         self.tally().refusals.add(1);
         admission.evictions.increment();
-        if admission.eviction_warning.lock().ignore_poison().is_due() {
+        if admission.eviction_warning.lock().ignore_poison().allow() {
             tracing::warn!(
                 client = self.name(),
                 user = self.user(),

@@ -13,22 +13,10 @@ use tokio::time::Instant;
 
 use super::fair_queue::{Demand, FairQueue, Grant, Limits, Need, Owner, Place, UNLIMITED};
 use super::{Account, Budget, Resource};
+use crate::tasks::log_limit::LogLimit;
 
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Allows one log line in each [`WARNING_INTERVAL`].
-#[derive(Default)]
-pub(super) struct Warning(Option<Instant>);
-
-impl Warning {
-    pub fn is_due(&mut self) -> bool {
-        let is_due = self.0.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
-        if is_due {
-            self.0 = Some(Instant::now());
-        }
-        is_due
-    }
-}
+/// Allows one warning in ten seconds.
+pub(super) type Warning = LogLimit<10>;
 
 pub struct Pool {
     state: Mutex<State>,
@@ -216,7 +204,7 @@ impl Pool {
     pub(super) fn count_refusal(&self) -> bool {
         let mut state = self.lock();
         state.totals.refusals += 1;
-        state.refusal_warning.is_due()
+        state.refusal_warning.allow()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -1,5 +1,6 @@
-//! Batching of queued items and of timers, for the tasks that wait for them.
+//! Helpers for long-running tasks: batching of queued items and of timers, and rate limits for log lines.
 
 pub mod batch;
+pub mod log_limit;
 pub mod rounds;
 pub mod tick;

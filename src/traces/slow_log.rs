@@ -10,29 +10,21 @@ use std::time::Duration;
 use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
-/// The minimum time between two lines of one kind.
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
+use crate::tasks::log_limit::LogLimit;
 
 /// The threshold and the rate limit of one kind of warning.
 #[derive(Debug)]
 pub struct SlowLog {
     threshold: Duration,
     /// Locked only for slow operations.
-    last_line: Mutex<Option<LastLine>>,
-}
-
-#[derive(Debug)]
-struct LastLine {
-    at: Instant,
-    /// Slow operations since that line.
-    suppressed: u64,
+    limit: Mutex<LogLimit<1>>,
 }
 
 impl SlowLog {
     pub fn new(threshold: Duration) -> Self {
         SlowLog {
             threshold,
-            last_line: Mutex::default(),
+            limit: Mutex::default(),
         }
     }
 
@@ -44,16 +36,7 @@ impl SlowLog {
     /// Counts a slow operation that ended at `now`. If it is to be logged, returns the number of lines that
     /// were suppressed since the previous one.
     pub fn admit(&self, now: Instant) -> Option<u64> {
-        let mut last_line = self.last_line.lock().ignore_poison();
-        if let Some(last) = last_line.as_mut().filter(|last| now < last.at + LOG_INTERVAL) {
-            last.suppressed += 1;
-            return None;
-        }
-        let previous = last_line.replace(LastLine {
-            at: now,
-            suppressed: 0,
-        });
-        Some(previous.map_or(0, |previous| previous.suppressed))
+        self.limit.lock().ignore_poison().admit(now)
     }
 }
 
@@ -82,17 +65,6 @@ impl fmt::Display for Breakdown<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn one_line_per_second_reports_suppressed_lines() {
-        let log = SlowLog::new(Duration::ZERO);
-        let start = Instant::now();
-        let admitted = [0, 1, 999, 1000, 1500, 5000, 6000].map(|millis| {
-            let now = start + Duration::from_millis(millis);
-            log.admit(now)
-        });
-        assert_eq!(admitted, [Some(0), None, None, Some(2), None, Some(1), Some(0)]);
-    }
 
     #[test]
     fn breakdown_names_slowest_phase_and_omits_empty_ones() {

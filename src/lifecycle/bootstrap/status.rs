@@ -1,26 +1,26 @@
 //! Reports what a starting member is waiting for to health checks and clients, and periodically to the log.
 
-use std::time::Duration;
-
-use tokio::time::Instant;
-
 use crate::lifecycle::service_manager;
 use crate::server::StartupStatus;
+use crate::tasks::log_limit::LogLimit;
 
 /// The interval between log messages about the same wait.
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_SECONDS: u64 = 5;
 
 /// Updates the status on every problem, and logs at most one every few seconds.
 pub struct StartupReporter {
     status: StartupStatus,
-    next_log: Instant,
+    log: LogLimit<REPORT_SECONDS>,
 }
 
 impl StartupReporter {
     pub fn new(status: &StartupStatus) -> Self {
+        let mut log = LogLimit::default();
+        // A wait that ends within the first interval is not logged.
+        log.allow();
         StartupReporter {
             status: status.clone(),
-            next_log: Instant::now() + REPORT_INTERVAL,
+            log,
         }
     }
 
@@ -37,9 +37,8 @@ impl StartupReporter {
     fn update(&mut self, problem: &str, has_no_cluster: bool) {
         self.status.update(problem, has_no_cluster);
         service_manager::waiting(problem);
-        if Instant::now() > self.next_log {
+        if self.log.allow() {
             tracing::warn!(%problem, "not yet in a cluster");
-            self.next_log = Instant::now() + REPORT_INTERVAL;
         }
     }
 }

@@ -9,21 +9,22 @@ use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer::RemoveMember;
 use pontoon_proto::pb::pontoon::peer::change_members_request::Change;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::voters::query_others;
 use super::{Pod, Scales};
 use crate::config::pod_ordinal;
 use crate::raft::peer_service::PeerInfo;
 use crate::server::Server;
+use crate::tasks::log_limit::LogLimit;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between warnings about an unreachable API server.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const WARNING_SECONDS: u64 = 60;
 
 /// Removes surplus members while this member is the leader. Runs until it is aborted.
 pub async fn reconcile(pod: Arc<Pod>, server: Server, me: PeerInfo) {
-    let mut next_warning = Instant::now();
+    let mut warning = LogLimit::<WARNING_SECONDS>::default();
     loop {
         sleep(POLL_INTERVAL).await;
         if !server.replica().is_leader() {
@@ -31,9 +32,8 @@ pub async fn reconcile(pod: Arc<Pod>, server: Server, me: PeerInfo) {
         }
         match pod.scales().await {
             Ok(scales) => remove_surplus(&pod, &server, &me, &scales).await,
-            Err(problem) if Instant::now() >= next_warning => {
+            Err(problem) if warning.allow() => {
                 tracing::warn!(%problem, "cannot detect a scale-down");
-                next_warning = Instant::now() + WARNING_INTERVAL;
             }
             Err(_) => {}
         }

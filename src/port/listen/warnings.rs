@@ -2,18 +2,20 @@
 
 use std::collections::HashMap;
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
 
 use pontoon_proto::poison::IgnorePoison;
+use tokio::time::Instant;
+
+use crate::tasks::log_limit::LogLimit;
 
 /// The minimum interval between two warnings of the same kind.
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL_SECONDS: u64 = 60;
 /// The maximum number of kinds of warnings per interval. Further kinds are not logged.
 const MAX_KINDS: usize = 8;
 
-/// When each kind was last logged, and how many times it has been suppressed since.
+/// A separate limit for each kind of warning.
 #[derive(Default)]
-pub struct Warnings(Mutex<HashMap<String, (Instant, u64)>>);
+pub struct Warnings(Mutex<HashMap<String, LogLimit<INTERVAL_SECONDS>>>);
 
 impl Warnings {
     /// If a warning of this kind should be logged now, returns how many were suppressed since the last one.
@@ -23,28 +25,26 @@ impl Warnings {
 
     fn due_at(&self, kind: &str, now: Instant) -> Option<u64> {
         let mut kinds = self.0.lock().ignore_poison();
-        if let Some((logged, left_out)) = kinds.get_mut(kind) {
-            if now < *logged + INTERVAL {
-                *left_out += 1;
-                return None;
-            }
-            *logged = now;
-            return Some(std::mem::take(left_out));
+        if let Some(limit) = kinds.get_mut(kind) {
+            return limit.admit(now);
         }
         if kinds.len() == MAX_KINDS {
-            kinds.retain(|_, (logged, _)| now < *logged + INTERVAL);
+            kinds.retain(|_, limit| limit.is_suppressing(now));
         }
         if kinds.len() == MAX_KINDS {
             return None;
         }
-        kinds.insert(kind.to_string(), (now, 0));
-        Some(0)
+        kinds.entry(kind.to_string()).or_default().admit(now)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+
+    const INTERVAL: Duration = Duration::from_secs(INTERVAL_SECONDS);
 
     #[test]
     fn each_warning_kind_is_logged_once_per_interval() {

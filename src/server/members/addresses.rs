@@ -11,18 +11,18 @@ use pontoon_proto::pb::pontoon::client::IdentifyRequest;
 use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_proto::pb::pontoon::command::MemberRecord;
 use pontoon_proto::pb::pontoon::peer;
-use tokio::time::Instant;
 
 use super::RESPONSE_TIMEOUT;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
+use crate::tasks::log_limit::LogLimit;
 use crate::tasks::tick;
 
 /// How often a partitioned member queries all known addresses.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum time between warnings about another cluster.
-const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+const WARNING_SECONDS: u64 = 30;
 
 /// The information that a member uses to find its peers and to identify itself to them.
 pub struct AdvertisedPeers {
@@ -91,14 +91,13 @@ async fn track_member_records(replica: &Replica) {
 }
 
 async fn rediscover_peers(replica: &Replica, own_addresses: &AdvertisedPeers) -> Exclusion {
-    let mut next_warning = Instant::now();
+    let mut warning = LogLimit::<WARNING_SECONDS>::default();
     loop {
         if replica.identity().cluster_id() != 0 && !replica.health().has_leader() {
             match query_known_urls(replica, own_addresses).await {
                 Some(Finding::Excluded(exclusion)) => return exclusion,
-                Some(Finding::OtherCluster(other)) if Instant::now() >= next_warning => {
+                Some(Finding::OtherCluster(other)) if warning.allow() => {
                     warn_about_other_cluster(replica, &other);
-                    next_warning = Instant::now() + WARNING_INTERVAL;
                 }
                 Some(Finding::OtherCluster(_)) | None => {}
             }

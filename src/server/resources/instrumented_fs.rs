@@ -14,29 +14,23 @@ use tokio::time::Instant;
 use crate::journal::event::SyncTarget;
 use crate::journal::{Event, Journal};
 use crate::metrics::{Histogram, Metrics};
+use crate::tasks::log_limit::LogLimit;
 
 /// An fsync that takes this long is recorded in the journal. It is a tenth of the default election timeout.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 /// The minimum interval between journal records of slow fsyncs.
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_SECONDS: u64 = 5;
 
 /// Records slow fsyncs in the journal, with rate limiting.
 #[derive(Default)]
 struct SlowSyncReporter {
-    /// Time of the last record, and the number of slow fsyncs since.
-    last_report: Mutex<(Option<Instant>, u64)>,
+    limit: Mutex<LogLimit<REPORT_SECONDS>>,
 }
 
 impl SlowSyncReporter {
     fn report(&self, journal: &Journal, is_wal: bool, took: Duration) {
-        let skipped = {
-            let mut last_report = self.last_report.lock().ignore_poison();
-            if last_report.0.is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
-                last_report.1 += 1;
-                return;
-            }
-            last_report.0 = Some(Instant::now());
-            std::mem::take(&mut last_report.1)
+        let Some(skipped) = self.limit.lock().ignore_poison().admit(Instant::now()) else {
+            return;
         };
         journal.record(Event::SlowSync {
             of: if is_wal {
@@ -216,6 +210,5 @@ mod tests {
             records[0].says,
             "the disk was slow: it took 100 ms to sync the log"
         );
-        assert_eq!(slow.last_report.lock().unwrap().1, 2);
     }
 }

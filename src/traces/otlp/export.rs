@@ -23,10 +23,12 @@ use opentelemetry_sdk::trace::{Span, SpanData, SpanProcessor};
 use pontoon_transport::root_cause::root_cause;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
+
+use crate::tasks::log_limit::LogLimit;
 
 /// Maximum spans waiting for export: a few megabytes. When the queue is full, new spans are dropped.
 const QUEUE_CAPACITY: usize = 8192;
@@ -41,7 +43,7 @@ const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// The longest that the final export delays shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Dropped spans are logged at most this often.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_SECONDS: u64 = 60;
 
 /// Owns the export thread.
 #[derive(Debug)]
@@ -76,7 +78,7 @@ impl Exporter {
             resource: resource.into(),
             dropped: dropped.clone(),
             last_failure: None,
-            last_logged: None,
+            log: LogLimit::default(),
         };
         runtime.spawn(collector.run(queued, is_closing));
         let exporter = Exporter {
@@ -144,7 +146,7 @@ struct Collector {
     dropped: Arc<AtomicU64>,
     /// Why the last of those spans could not be sent. `None` if they only overflowed the queue.
     last_failure: Option<String>,
-    last_logged: Option<Instant>,
+    log: LogLimit<LOG_SECONDS>,
 }
 
 impl Collector {
@@ -205,15 +207,11 @@ impl Collector {
 
     /// Logs the number of lost spans, unless it is zero or the last line is recent.
     fn log_dropped(&mut self) {
-        if self.last_logged.is_some_and(|at| at.elapsed() < LOG_INTERVAL) {
-            return;
-        }
-        let spans = self.dropped.swap(0, Ordering::Relaxed);
-        if spans > 0 {
+        if self.dropped.load(Ordering::Relaxed) > 0 && self.log.allow() {
+            let spans = self.dropped.swap(0, Ordering::Relaxed);
             let failure = self.last_failure.take();
             let why = failure.as_deref().unwrap_or("the export queue was full");
             tracing::warn!(collector = self.address, spans, why, "dropped spans");
-            self.last_logged = Some(Instant::now());
         }
     }
 }
