@@ -9,7 +9,7 @@
 //! * [`auth`]: resolves a token, password or certificate to a user
 //! * [`proposals`]: writes through the log, forwarded to the leader, and retried where that is safe
 //! * [`read_barrier`]: linearizable reads
-//! * [`lessor`]: lease expiry
+//! * [`lessor`]: lease expiry; [`leader_request`]: the retries of reads and lease queries
 //! * [`watches`]: watch streams
 //! * [`members`]: membership changes and member addresses
 //! * [`maintenance`]: backups, automatic compaction, corruption checks
@@ -22,6 +22,7 @@ pub mod activity;
 pub mod auth;
 pub mod cluster_monitor;
 pub mod components;
+mod leader_request;
 pub mod lessor;
 mod log_positions;
 pub mod maintenance;

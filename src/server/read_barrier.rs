@@ -16,9 +16,10 @@ use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use super::leader_request::{LeaderLocation, request_with_retries};
 use crate::metrics::Metrics;
 use crate::raft::health::Interrupted;
-use crate::raft::replica::{LeaderBackoff, Replica};
+use crate::raft::replica::Replica;
 use crate::tasks::rounds;
 use crate::traces::{Phase, phase_at};
 
@@ -118,36 +119,26 @@ async fn first_result(shared: watch::Sender<u64>, own: impl Future<Output = u64>
 
 /// Fetches a read index, and retries for as long as any read waits.
 async fn fetch_with_retries(replica: &Replica, waiters: &mut Vec<Waiter>) -> u64 {
-    let mut backoff = LeaderBackoff::default();
-    loop {
-        match fetch_read_index(replica).await {
-            Some(index) => return index,
-            None => {
-                replica.metrics().read_indexes_slow.increment();
-                backoff.wait(replica).await;
-            }
-        }
-        waiters.retain(|waiter| !waiter.is_closed());
-        if waiters.is_empty() {
-            return 0;
-        }
-    }
+    let index = request_with_retries(
+        replica,
+        waiters,
+        Waiter::is_closed,
+        |leader, _| fetch_read_index(replica, leader),
+        |_| replica.metrics().read_indexes_slow.increment(),
+    );
+    index.await.unwrap_or(0)
 }
 
-async fn fetch_read_index(replica: &Replica) -> Option<u64> {
-    let (leader, node) = replica.leader_and_term()?;
-    let fetch = async {
-        if leader.node_id == replica.identity().member_id() {
-            return replica.read_index().await.ok().map(|log_id| log_id.index);
+async fn fetch_read_index(replica: &Replica, leader: LeaderLocation) -> Result<u64, String> {
+    match leader {
+        LeaderLocation::Local => {
+            let log_id = replica.read_index().await.map_err(|error| error.to_string())?;
+            Ok(log_id.index)
         }
-        if is_injected(InjectedBug::ReadFromFollower) {
-            return Some(0);
+        LeaderLocation::Remote(..) if is_injected(InjectedBug::ReadFromFollower) => Ok(0),
+        LeaderLocation::Remote(id, node) => {
+            let index = replica.request_read_index(id, &node, replica.timing().patience());
+            index.await.map_err(|status| status.to_string())
         }
-        let limit = replica.timing().patience();
-        replica
-            .request_read_index(leader.node_id, &node, limit)
-            .await
-            .ok()
-    };
-    replica.view().while_leader(leader, fetch).await?
+    }
 }

@@ -26,10 +26,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use self::primary::PrimaryLessor;
+use super::leader_request::{LeaderLocation, request_with_retries};
 use super::runtimes::LeaseRuntime;
 use crate::raft::health::Interrupted;
 use crate::raft::peer_service::LeaseClock;
-use crate::raft::replica::{LeaderBackoff, Replica};
+use crate::raft::replica::Replica;
 use crate::tasks::rounds;
 
 /// A query for the leader's lease clock, and the channel for its response.
@@ -132,43 +133,31 @@ impl Lessor {
 
 /// Retries the batch until the leader responds or all of its queries are cancelled.
 async fn query_with_retries(replica: Replica, primary: Arc<PrimaryLessor>, mut batch: Vec<LeaseQuery>) {
-    let mut backoff = LeaderBackoff::default();
-    loop {
-        batch.retain(|query| !query.is_cancelled());
-        if batch.is_empty() {
-            return;
-        }
-        match query_leader(&replica, &primary, request(&batch)).await {
-            Ok(reply) => return send_responses(batch, reply),
-            Err(why) => {
-                tracing::debug!(%why, "no response from the lease clock");
-                backoff.wait(&replica).await;
-            }
-        }
+    let reply = request_with_retries(
+        &replica,
+        &mut batch,
+        LeaseQuery::is_cancelled,
+        |leader, batch| query_leader(&replica, &primary, leader, request(batch)),
+        |why| tracing::debug!(%why, "no response from the lease clock"),
+    );
+    if let Some(reply) = reply.await {
+        send_responses(batch, reply);
     }
 }
 
 async fn query_leader(
     replica: &Replica,
     primary: &PrimaryLessor,
+    leader: LeaderLocation,
     request: LeaseClockRequest,
 ) -> Result<LeaseClockReply, String> {
-    let (leader, node) = replica.leader_and_term().ok_or("no leader is known")?;
-    let query = async {
-        if leader.node_id == replica.identity().member_id() {
-            return Ok(primary.respond(request).await);
+    let reply = match leader {
+        LeaderLocation::Local => primary.respond(request).await,
+        LeaderLocation::Remote(id, node) => {
+            let reply = replica.request_lease_clock(id, &node, request, 2 * replica.timing().patience());
+            reply.await.map_err(|status| status.to_string())?
         }
-        let limit = 2 * replica.timing().patience();
-        let reply = replica
-            .request_lease_clock(leader.node_id, &node, request, limit)
-            .await;
-        reply.map_err(|status| status.to_string())
     };
-    let reply = replica
-        .view()
-        .while_leader(leader, query)
-        .await
-        .ok_or("the leader changed")??;
     if reply.refused.is_empty() {
         Ok(reply)
     } else {
