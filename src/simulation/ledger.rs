@@ -103,9 +103,7 @@ impl Ledger {
         if replica.reader().revision() < first {
             return Ok(seen);
         }
-        let changes = view
-            .changes(first, usize::MAX)
-            .map_err(|error| error.to_string())?;
+        let changes = view.changes(first, 0).map_err(|error| error.to_string())?;
         let at = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         for events in changes.events.chunk_by(|a, b| at(a) == at(b)) {
             let revision = at(&events[0]);

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use pontoon_proto::pb::mvccpb::Event;
 use pontoon_proto::poison::IgnorePoison;
-use pontoon_store::state::{Changes, Revision, View};
+use pontoon_store::state::{Changes, View};
 use tokio::sync::Notify;
 
 /// The approximate size limit of the queued events, in bytes. Keys and values are shared with the store, so
@@ -111,23 +111,6 @@ fn size(events: &[Event]) -> usize {
     events.iter().map(|event| EVENT_OVERHEAD + pair(event)).sum()
 }
 
-/// Allocates only the events. [`View::changes`] first collects the versions, which takes more than twice the
-/// memory that [`MAX_BYTES`] allows.
-fn read_changes(view: &View, new: NewRevisions) -> Option<Changes> {
-    let mut events = Vec::with_capacity(new.change_count);
-    for change in view.events_after(Revision::end_of(new.first - 1)) {
-        let (_, event, is_damaged) = change.ok()?;
-        if is_damaged {
-            return None;
-        }
-        events.push(event);
-    }
-    Some(Changes {
-        events,
-        last: new.last,
-    })
-}
-
 impl ChangeFeed {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         self.shared.queue.lock().ignore_poison()
@@ -145,7 +128,7 @@ impl ChangeFeed {
         }
         let view = view();
         // If the store can't be read, the hub hits the same error when it fills the gap.
-        let Some(changes) = read_changes(&view, new) else {
+        let Ok(changes) = view.changes(new.first, new.change_count) else {
             return self.publish_gap(new.last);
         };
         let mut queue = self.queue();

@@ -96,7 +96,7 @@ impl World {
         };
         if outcome.change_count > 0 {
             let view = self.state.reader().view();
-            let changes = view.changes(outcome.revision, usize::MAX).unwrap();
+            let changes = view.changes(outcome.revision, 0).unwrap();
             self.past.extend(changes.events.iter().map(with_previous));
             self.undispatched.push_back((changes, view));
         }

@@ -21,7 +21,7 @@ use super::versions::entry::{Entry, Placeholder};
 use super::versions::version::Version;
 use super::view::KEYS_PER_LOCK;
 use super::{KeyRange, Revision, Versions, View};
-use crate::storage::{Result, keys};
+use crate::storage::{Error, Result, keys};
 
 /// The events of consecutive, complete revisions.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -46,16 +46,20 @@ fn event(is_tombstone: bool, kv: KeyValue) -> Event {
 }
 
 impl View {
-    /// Returns the events starting at main revision `from`, which must not be compacted. Stops after about
-    /// `enough` bytes, but never before the first revision is complete.
-    pub fn changes(&self, from: i64, enough: usize) -> Result<Changes> {
-        let (versions, last) = self.versions_from(from, enough)?;
+    /// Returns all events starting at main revision `from`, which must not be compacted. It allocates only the
+    /// events, and does so once if there are at most `expected`.
+    pub fn changes(&self, from: i64, expected: usize) -> Result<Changes> {
+        let mut events = Vec::with_capacity(expected);
+        for change in self.events_after(Revision::end_of(from.max(1) - 1)) {
+            let (revision, event, is_damaged) = change?;
+            if is_damaged {
+                return Err(Error::DamagedVersion(revision.main));
+            }
+            events.push(event);
+        }
         Ok(Changes {
-            events: versions
-                .into_iter()
-                .map(|version| event(version.tombstone, version.kv))
-                .collect(),
-            last,
+            events,
+            last: self.revision,
         })
     }
 
@@ -81,7 +85,8 @@ impl View {
         })
     }
 
-    /// Like [`changes`](Self::changes), but returns whole versions, and the last main revision covered.
+    /// Returns the versions starting at main revision `from`, and the last main revision covered. Stops after
+    /// about `enough` bytes, but never before the first revision is complete.
     pub fn versions_from(&self, from: i64, enough: usize) -> Result<(Vec<Version>, i64)> {
         let (entries, last) = self.entries_from(from, enough)?;
         let versions = entries.into_iter().map(Entry::into_version);
@@ -313,7 +318,10 @@ mod tests {
             let view = self.store.view();
             let from = rng.random_range(view.compacted().max(0)..=view.revision() + 1);
             let enough = rng.random_range(1..8000);
-            let changes = view.changes(from, enough).unwrap();
+            let (versions, last) = view.versions_from(from, enough).unwrap();
+            let to_event = |version: Version| super::event(version.tombstone, version.kv);
+            let events = versions.into_iter().map(to_event).collect();
+            let changes = Changes { events, last };
             let main = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             let expected = |last| -> Vec<Event> {
                 let within = |event: &&Event| (from..=last).contains(&main(event));
@@ -324,10 +332,7 @@ mod tests {
                 expected(changes.last),
                 "from {from}, enough {enough}"
             );
-            let streamed = view
-                .events_after(Revision::end_of(from.max(1) - 1))
-                .map(|event| event.unwrap().1);
-            assert_eq!(streamed.collect::<Vec<_>>(), expected(view.revision()));
+            assert_eq!(view.changes(from, 0).unwrap().events, expected(view.revision()));
             let is_all = changes.last == view.revision();
             assert!(is_all || changes.last >= from, "at least one revision");
             for event in &changes.events {

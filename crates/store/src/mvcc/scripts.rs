@@ -48,7 +48,7 @@ impl Runner {
         match name.as_str() {
             "get" => return self.get(args),
             "changes" => {
-                let changes = self.store.view().changes(args.number(), usize::MAX).unwrap();
+                let changes = self.store.view().changes(args.number(), 0).unwrap();
                 let heading = format!("changes up to revision {}", changes.last);
                 return outline(heading, changes.events.iter().map(format_event));
             }

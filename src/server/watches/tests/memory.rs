@@ -154,7 +154,7 @@ fn revisions_that_exceed_one_fan_out_are_all_delivered_live() {
         .collect();
     let revisions: Vec<i64> = (10..30).map(|n| world.delete(&format!("k{n}"))).collect();
     let view = world.state.reader().view();
-    world.undispatched = [(view.changes(revisions[0], usize::MAX).unwrap(), view)].into();
+    world.undispatched = [(view.changes(revisions[0], 0).unwrap(), view)].into();
     world.dispatch();
     assert!(clients.iter().flat_map(Client::events).collect::<Vec<_>>() == world.past[20..]);
 }

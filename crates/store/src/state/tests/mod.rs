@@ -95,7 +95,7 @@ impl Member {
         if change_count == 0 {
             return Vec::new();
         }
-        let changes = self.state.reader().view().changes(revision, usize::MAX);
+        let changes = self.state.reader().view().changes(revision, 0);
         let events = changes.unwrap().events;
         assert_eq!(events.len(), change_count);
         events
