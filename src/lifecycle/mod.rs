@@ -11,7 +11,7 @@
 //! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
 //! * [`kubernetes`]: makes the membership follow the size of a StatefulSet
 //! * [`background`]: the tasks of a serving member; [`service_manager`]: notifications for systemd
-//! * [`triggers`]: detects when to shut down
+//! * [`triggers`]: detects when to shut down; [`shutdown`]: closes the member, and decides whether it restarts
 
 mod admission;
 mod background;
@@ -23,6 +23,7 @@ mod kubernetes;
 mod repair;
 mod rolled_back;
 mod service_manager;
+mod shutdown;
 mod triggers;
 mod wiring;
 
@@ -30,7 +31,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use futures::FutureExt;
 use hyper_util::service::TowerToHyperService;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::command::MemberRecord;
@@ -42,15 +42,16 @@ use tokio::time::Instant;
 
 use self::admission::Admission;
 use self::bootstrap::{BootstrapConfig, Outcome, TakeoverService, dns_discovery};
-use self::data_dir::{DataDir, etcd_takeover, force_new_cluster};
+use self::data_dir::{DataDir, etcd_takeover};
 use self::environment::Environment;
 use self::kubernetes::{Pod, monitor};
 pub use self::repair::{Restart, restart_if_requested};
+use self::shutdown::Shutdown;
+use self::shutdown::decision::is_state_trusted_after_failure;
 pub use self::triggers::Removed;
 use self::triggers::{ShutdownReason, ShutdownSignal, Signals};
 use crate::config::Config;
 use crate::journal::Event;
-use crate::journal::event::TransferReason;
 use crate::port::listen::bind::{BoundListener, Socket, bind};
 use crate::port::listen::certificates::Certificates;
 use crate::port::{Ports, listen};
@@ -133,7 +134,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     if let Some(original) = replica.duplicates().find_original(&bootstrap.peer_urls).await {
         bail!(copy_of(&config.data_dir, &original));
     }
-    let shutdown = ShutdownSignal {
+    let triggers = ShutdownSignal {
         signals: signals.clone(),
         removed: track_removal(replica.clone(), &bootstrap, config.data_dir.clone()),
         replica: replica.clone(),
@@ -143,59 +144,28 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     };
 
     let outcome = tokio::select! {
-        outcome = serve(&config, &data_dir, server, &bootstrap, root_password, ports, shutdown) => outcome,
+        outcome = serve(&config, &data_dir, server, &bootstrap, root_password, ports, triggers) => outcome,
         reason = replica.failure().wait() => {
             replica.metrics().journal.record(Event::Failed { why: reason.clone() });
-            // The state may be the only intact copy of a damaged entry.
-            if replica.repair().damage().is_none_or(|damage| damage.kind != DamageKind::Log) {
+            if !is_state_trusted_after_failure(replica.repair().damage().map(|damage| damage.kind)) {
                 data_dir.invalidate_state();
             }
             Err(anyhow::anyhow!(reason))
         }
     };
-    if let Some(rollback) = replica.rollback().detected() {
-        data_dir
-            .mark_rolled_back()
-            .context("cannot mark --data-dir as rolled back")?;
-        return Err(rolled_back::detected(&config, &replica, rollback));
-    }
-    repair::record_divergence(data_dir.path(), replica.agreement())?;
-    let (ended, damage) = match outcome {
-        Ok(reason) => {
-            stop.send_replace(true);
-            lease_expiry.abort();
-            let closed = close(&config, &data_dir, &replica, &reason).await;
-            match reason {
-                ShutdownReason::Damaged(damage) => (closed, Some(damage)),
-                _ => (closed, None),
-            }
-        }
-        // After a failure nothing can be saved. The `running` marker stays, so that the next start checks the
-        // state.
-        Err(failure) => (Err(failure), replica.repair().any_damage()),
+    let stop_tasks = || {
+        stop.send_replace(true);
+        lease_expiry.abort();
     };
-    if replica.installer().needs_reload() && !signals.is_set() {
-        return Err(repair::Reload.into());
-    }
-    let Some(damage) = damage else { return ended };
-    if damage.kind == DamageKind::State {
-        data_dir.invalidate_state();
-    }
-    if signals.is_set() {
-        return ended;
-    }
-    if let Some(divergence) = replica.agreement().divergence()
-        && let Some(reason) = &divergence.exit_reason
-    {
-        return Err(repair::diverged_exit(divergence, reason));
-    }
-    let previous = environment.restart.as_ref();
-    Err(Restart::after(
-        damage.what,
-        &replica,
-        previous,
-        started_at.elapsed(),
-    ))
+    let shutdown = Shutdown {
+        config: &config,
+        data_dir: &data_dir,
+        replica: &replica,
+        signals: &signals,
+        restart: environment.restart.as_ref(),
+        started_at,
+    };
+    shutdown.finish(outcome, stop_tasks).await
 }
 
 /// The resources that a member opens before it finds its cluster.
@@ -360,7 +330,7 @@ async fn serve(
     bootstrap: &BootstrapConfig,
     root_password: Option<RootPassword>,
     ports: Ports,
-    mut shutdown: ShutdownSignal,
+    mut triggers: ShutdownSignal,
 ) -> anyhow::Result<ShutdownReason> {
     let enter_cluster = async {
         let outcome = bootstrap::join_or_bootstrap(server.replica(), bootstrap, data_dir).await?;
@@ -375,7 +345,7 @@ async fn serve(
         },
         // A member that is catching up must not fill its disk.
         () = server.quota_guard().clone().measure() => unreachable!("the task runs until it is aborted"),
-        reason = shutdown.wait() => return Ok(reason),
+        reason = triggers.wait() => return Ok(reason),
     }
     let mut background = background::start(config, &server, bootstrap);
     let store_locations = data_dir::archive_locations::load(data_dir.path(), server.metrics().clone());
@@ -390,7 +360,7 @@ async fn serve(
     server.metrics().journal.record(Event::Serving {});
     background.extend(service_manager::ready());
 
-    let reason = shutdown.wait().await;
+    let reason = triggers.wait().await;
     match &reason {
         ShutdownReason::Signal | ShutdownReason::Recover | ShutdownReason::Superseded => {
             service_manager::stopping();
@@ -410,7 +380,7 @@ async fn serve(
     }
     server.metrics().journal.record(Event::Stopping {});
     background.iter().for_each(tokio::task::JoinHandle::abort);
-    drain(&server, ports).await;
+    shutdown::drain(&server, ports).await;
     Ok(reason)
 }
 
@@ -458,60 +428,6 @@ async fn prepare_to_serve(
         .wait_for(|state| matches!(state.leader, Leader::Established(_)));
     let _ = tokio::time::timeout(2 * replica.timing().patience(), leader).await;
     checker(Check::Digest).check_once().await;
-    Ok(())
-}
-
-/// Transfers leadership and finishes in-flight client requests.
-async fn drain(server: &Server, ports: Ports) {
-    const CLEANUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
-
-    server
-        .replica()
-        .transfers()
-        .step_down(TransferReason::Shutdown)
-        .await;
-    server.close_streams();
-    ports.drain().await;
-    // They cannot finish without a quorum.
-    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, server.await_cleanups()).await;
-}
-
-/// Persists the state and marks the data directory as cleanly shut down.
-async fn close(
-    config: &Config,
-    data_dir: &DataDir,
-    replica: &Replica,
-    reason: &ShutdownReason,
-) -> anyhow::Result<()> {
-    replica.close().await.context("cannot close the log")?;
-    if let Some(failure) = replica.failure().wait().now_or_never() {
-        data_dir.invalidate_state();
-        bail!(failure);
-    }
-    match reason {
-        ShutdownReason::Removed => data_dir
-            .mark_removed()
-            .context("cannot mark --data-dir as removed")?,
-        ShutdownReason::Superseded => {
-            data_dir
-                .mark_rolled_back()
-                .context("cannot mark --data-dir as superseded")?;
-            tracing::warn!("found the recovered cluster: the next start sets this data aside and joins it");
-        }
-        ShutdownReason::Recover => {
-            force_new_cluster::begin(data_dir, true).context("--recover")?;
-            tracing::warn!("began the recovery, which the next start finishes");
-        }
-        ShutdownReason::Signal | ShutdownReason::Damaged(_) => {}
-    }
-    data_dir
-        .mark_clean()
-        .context("cannot mark --data-dir as closed")?;
-    tracing::info!("stopped");
-    // A removal is the normal end of a pod after a scale-down.
-    if matches!(reason, ShutdownReason::Removed) && config.stateful_sets.is_none() {
-        return Err(Removed::new(config, replica.identity().member_id()).into());
-    }
     Ok(())
 }
 

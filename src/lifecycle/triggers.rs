@@ -62,6 +62,15 @@ pub enum ShutdownReason {
     Superseded,
 }
 
+impl ShutdownReason {
+    pub fn into_damage(self) -> Option<Damage> {
+        match self {
+            ShutdownReason::Damaged(damage) => Some(damage),
+            _ => None,
+        }
+    }
+}
+
 /// Waits for any shutdown trigger.
 pub(super) struct ShutdownSignal {
     pub signals: Signals,
