@@ -190,6 +190,31 @@ mod tests {
     }
 
     #[test]
+    fn error_kinds_match_the_api_errors() {
+        use pontoon_proto::error::Error;
+
+        let (_, table) = include_str!("page/feed.js")
+            .split_once("const KINDS = {\n")
+            .unwrap();
+        for row in table.lines().take_while(|row| *row != "};") {
+            let (kind, phrase) = row.trim().split_once(": ").unwrap();
+            let phrase = phrase.trim_matches(['"', ',']);
+            let matching = Error::ALL.iter().filter(|error| error.text().contains(phrase));
+            let names = Vec::from_iter(matching.map(|error| error.name()));
+            if kind == "MessageTooLarge" {
+                assert!(
+                    names.is_empty()
+                        && pontoon_proto::message::body_too_large(1)
+                            .message()
+                            .contains(phrase)
+                );
+            } else {
+                assert_eq!(names, [kind]);
+            }
+        }
+    }
+
+    #[test]
     fn only_plain_origins_get_into_the_policy() {
         assert_eq!(origin("http://a-b.c:1/x").as_deref(), Some("http://a-b.c:1"));
         assert_eq!(origin("https://[::1]:2").as_deref(), Some("https://[::1]:2"));

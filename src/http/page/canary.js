@@ -132,7 +132,7 @@ export class Canary {
       if (error instanceof TypeError && !signal.aborted) target.retryAt = write.done + BACKOFF_MS;
       // The browser may be unable to reach a member's advertised URL, which is not the cluster's failure.
       write.state = target.hasWorked || target.url === this.gateway.feed.base ? "failed" : "skipped";
-      if (/lease not found/.test(error.message)) this.reset();
+      if (error.kind === "LeaseNotFound") this.reset();
       if (write.state === "failed") this.lastError = signal.aborted ? "" : error.message;
     }
     target.isBusy = false;

@@ -108,6 +108,21 @@ export class Feed extends EventTarget {
 
 export const withoutSlash = (url) => url.replace(/\/$/, "");
 
+/** etcd's API identifies an error only by its text, so `call` decodes that into the error's `kind`. */
+const KINDS = {
+  Compacted: "required revision has been compacted",
+  InvalidAuthToken: "invalid auth token",
+  LeaseNotFound: "lease not found",
+  MessageTooLarge: "larger than max",
+  NoSpace: "space exceeded",
+  PermissionDenied: "permission denied",
+  RequestTooLarge: "request is too large",
+  TooManyOps: "too many operations",
+  UserEmpty: "user name is empty",
+};
+
+export const errorOf = (kind, text) => Object.assign(new Error(text), { kind });
+
 /** Calls a member's JSON gateway: by default, that of the member that the feed is connected to. */
 export class GatewayClient {
   constructor(feed) {
@@ -145,10 +160,12 @@ export class GatewayClient {
     const response = await this.fetch(path, body, signal, base, label);
     const message = await response.json().catch(() => ({}));
     if (response.ok) return message;
-    const reason = message.message || message.error || response.statusText;
-    if (!/user name is empty|invalid auth token/.test(reason)) throw new Error(reason);
+    const reason = String(message.message || message.error || response.statusText);
+    const kind =
+      response.status === 412 ? "OtherCluster" : Object.keys(KINDS).find((kind) => reason.includes(KINDS[kind]));
+    if (kind !== "UserEmpty" && kind !== "InvalidAuthToken") throw errorOf(kind, reason);
     if (token === this.token) this.onLoginRequired();
-    throw new Error("you are not logged in");
+    throw errorOf("NotLoggedIn", "you are not logged in");
   }
 }
 

@@ -24,7 +24,7 @@ export async function readKeys(gateway, wanted) {
 }
 
 /** Whether the member rejected a transaction because of --max-txn-ops or --max-request-bytes. */
-export const exceedsLimit = (error) => /too many operations|too large|larger than max/.test(error.message);
+export const exceedsLimit = (error) => ["TooManyOps", "RequestTooLarge", "MessageTooLarge"].includes(error.kind);
 
 export const valueBytes = (pairs) => pairs.reduce((sum, pair) => sum + (pair?.value.length ?? 0), 0);
 

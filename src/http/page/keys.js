@@ -151,7 +151,7 @@ export class KeysView {
       else say(`${keys} at revision ${revision}`);
     } catch (error) {
       if (folders !== this.tree.folders) return;
-      const fix = error.message.includes("permission denied") ? ": filter by a prefix that you may read" : "";
+      const fix = error.kind === "PermissionDenied" ? ": filter by a prefix that you may read" : "";
       say(`Cannot list the keys: ${errorText(error)}${fix}`);
     }
   }

@@ -90,7 +90,7 @@ export class RevertWriter {
     try {
       return await this.tryCommit(writes);
     } catch (error) {
-      if (!error.message.includes("lease not found")) throw error;
+      if (error.kind !== "LeaseNotFound") throw error;
       await this.regrant(writes);
       return this.tryCommit(writes);
     }

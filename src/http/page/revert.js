@@ -29,7 +29,7 @@ const RENAMED =
 const TOO_MANY = "There are too many changes to plan in the browser.";
 const OBJECTS = "Each Kubernetes object needs its own revision, which the page does not support.";
 /** After these errors, the transaction was certainly not applied. */
-const REFUSALS = /permission denied|not logged in|space exceeded|another cluster|too large|is compacted/;
+const REFUSALS = ["PermissionDenied", "NotLoggedIn", "NoSpace", "OtherCluster", "RequestTooLarge", "HistoryLost"];
 
 const isWrite = (step) => step.action !== "skip";
 const warnBeforeLeaving = (event) => event.preventDefault();
@@ -73,8 +73,8 @@ export class Revert {
         this.needsBatches = true;
         return this.offer();
       }
-      const outcome = REFUSALS.test(error.message) ? "refused" : "not acknowledged";
-      const advice = error.message.includes("space exceeded")
+      const outcome = REFUSALS.includes(error.kind) ? "refused" : "not acknowledged";
+      const advice = error.kind === "NoSpace"
         ? ` Do not compact past revision ${plan.target}: that discards the values that this revert restores.`
         : "";
       return this.result(steps, `A write was ${outcome}: ${errorText(error)}.${advice}`);

@@ -240,7 +240,7 @@ export class RevisionPanel {
       this.onWrite();
       this.drawResult(result, plan.prefix, shown.filter);
     } catch (error) {
-      say(error.message.includes("compacted") ? COMPACTED : errorText(error), "bad");
+      say(["Compacted", "HistoryLost"].includes(error.kind) ? COMPACTED : errorText(error), "bad");
     } finally {
       shown.isReverting = false;
     }

@@ -1,6 +1,7 @@
 // A selection is the unit of undo: {writers, prefix, range, target, keepAfter} selects those writers' changes to
 // the range after the revision `target`, up to `keepAfter`. This module reads them from the history.
 
+import { errorOf } from "./feed.js";
 import { spanRange } from "./key-bytes.js";
 import { parseUndoId, resolve } from "./undo-rule.js";
 import { checkNames, describeWriter, isEveryone, selects, writersOf } from "./writers.js";
@@ -44,7 +45,7 @@ async function readChanges(gateway, range, after, options = {}) {
 async function* readPages(gateway, range, after, last, options) {
   for (let next = { before_revision: String(last + 1n) }; next; ) {
     const page = await readChanges(gateway, range, after, { ...options, ...next });
-    if (page.compacted > after) throw new Error(`revision ${after} is compacted`);
+    if (page.compacted > after) throw errorOf("HistoryLost", `revision ${after} is compacted`);
     yield page;
     next = page.next;
   }
@@ -137,7 +138,7 @@ export async function changedSince(gateway, keys, after, end = 0n) {
   const range = spanRange(keys[0], keys.at(-1));
   const options = { before_revision: String(end) };
   const { changes, next, compacted } = await readChanges(gateway, range, after, options);
-  if (!end && compacted > after) throw new Error(`revision ${after} is compacted`);
+  if (!end && compacted > after) throw errorOf("HistoryLost", `revision ${after} is compacted`);
   const latest = new Map(changes.reverse().map((change) => [change.key, change]));
   const changed = new Map(keys.filter((key) => latest.has(key)).map((key) => [key, latest.get(key)]));
   if (!next) return changed;

@@ -67,7 +67,7 @@ export async function readGroup(gateway, prefix, request, includes = () => true)
 }
 
 export function historyError(error) {
-  const fix = error.message.includes("permission denied")
+  const fix = error.kind === "PermissionDenied"
     ? " Filter the changes by a prefix that you may read."
     : "";
   return `Cannot read the history: ${errorText(error)}.${fix}`;
