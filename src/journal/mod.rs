@@ -105,7 +105,7 @@ impl Journal {
             run: self.run,
             seq: journal.last + 1,
             at: self.now(),
-            says: descriptions::describe(&event, &journal.names),
+            description: descriptions::describe(&event, &journal.names),
             explain: descriptions::explain(&event).into(),
             event,
         };
@@ -134,14 +134,14 @@ impl Journal {
 fn log(record: &Record) {
     let kind = record.event.kind();
     if record.event.is_warning() {
-        tracing::warn!(target: "pontoon::journal", kind, "{}", record.says)
+        tracing::warn!(target: "pontoon::journal", kind, "{}", record.description)
     } else if matches!(record.event, Event::Serving {}) {
         // The member has just logged etcd's line for this event, which scripts wait for.
-        tracing::debug!(target: "pontoon::journal", kind, "{}", record.says)
+        tracing::debug!(target: "pontoon::journal", kind, "{}", record.description)
     } else if is_election_step(&record.event) {
-        tracing::info!(target: "pontoon::journal::election", kind, "{}", record.says)
+        tracing::info!(target: "pontoon::journal::election", kind, "{}", record.description)
     } else {
-        tracing::info!(target: "pontoon::journal", kind, "{}", record.says)
+        tracing::info!(target: "pontoon::journal", kind, "{}", record.description)
     }
 }
 
@@ -189,12 +189,12 @@ mod tests {
         journal.record(up());
         journal.set_member_names([(0xa1, "node2".to_string()), (0xb2, String::new())]);
         journal.record(up());
-        let says: Vec<String> = journal
+        let descriptions: Vec<String> = journal
             .records_after(0, 9)
             .into_iter()
-            .map(|record| record.says)
+            .map(|record| record.description)
             .collect();
-        assert_eq!(says, ["a1 is reachable", "node2 is reachable"]);
+        assert_eq!(descriptions, ["a1 is reachable", "node2 is reachable"]);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //!
 //! * [`environment`]: a member's file system, threads and shutdown trigger
 //! * [`data_dir`]: the member's identity and files on disk; restore from a backup; `--force-new-cluster`
-//! * [`decision`]: the rules for what a member does with that directory; [`admission`]: applies them at
+//! * [`decision`]: the rules for what a member does with that directory; [`startup_check`]: applies them at
 //!   startup
 //! * [`wiring`]: opens the replica and the server; [`repair`]: repairs corrupt files meanwhile
 //! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
@@ -13,7 +13,6 @@
 //! * [`background`]: the tasks of a serving member; [`service_manager`]: notifications for systemd
 //! * [`triggers`]: detects when to shut down; [`shutdown`]: closes the member, and decides whether it restarts
 
-mod admission;
 mod background;
 mod bootstrap;
 pub mod data_dir;
@@ -24,6 +23,7 @@ mod repair;
 mod rolled_back;
 mod service_manager;
 mod shutdown;
+mod startup_check;
 mod triggers;
 mod wiring;
 
@@ -40,7 +40,6 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::admission::Admission;
 use self::bootstrap::{BootstrapConfig, Outcome, TakeoverService, dns_discovery};
 use self::data_dir::{DataDir, etcd_takeover};
 use self::environment::Environment;
@@ -48,6 +47,7 @@ use self::kubernetes::{Pod, monitor};
 pub use self::repair::{Restart, restart_if_requested};
 use self::shutdown::Shutdown;
 use self::shutdown::decision::is_state_trusted_after_failure;
+use self::startup_check::CheckedDir;
 pub use self::triggers::Removed;
 use self::triggers::{ShutdownReason, ShutdownSignal, Signals};
 use crate::config::Config;
@@ -75,7 +75,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     let started_at = Instant::now();
     fd_limit::raise_fd_limit();
     let Opened {
-        admission: Admission { data_dir, problem },
+        dir: CheckedDir { data_dir, problem },
         jwt,
         root_password,
         pod,
@@ -87,7 +87,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     } = open(&config, &environment).await?;
     if let Some(problem) = problem {
         tokio::select! {
-            _ = admission::report_forever(&status, &problem) => {}
+            _ = startup_check::report_forever(&status, &problem) => {}
             () = signals.wait() => return Ok(()),
         }
     }
@@ -170,7 +170,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
 
 /// The resources that a member opens before it finds its cluster.
 struct Opened {
-    admission: Admission,
+    dir: CheckedDir,
     jwt: Option<Arc<Jwt>>,
     root_password: Option<RootPassword>,
     pod: Option<Arc<Pod>>,
@@ -201,7 +201,7 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
         .map(RootPassword::read)
         .transpose()?;
     let pod = Pod::new(config)?.map(Arc::new);
-    let admission = admission::open(config, pod.as_ref())?;
+    let dir = startup_check::open(config, pod.as_ref())?;
     let certificates = Certificates::open(config, &config.data_dir)?;
     let status = StartupStatus::default();
     let encrypt = |sockets| BoundListener::encrypt(sockets, certificates.clients.as_ref());
@@ -213,7 +213,7 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
         &environment.admission,
     );
     Ok(Opened {
-        admission,
+        dir,
         jwt,
         root_password,
         pod,

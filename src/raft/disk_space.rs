@@ -42,7 +42,7 @@ const MAX_COUNTED_ENTRIES: u64 = 16_384;
 
 /// The free space for new data: the last measurement, minus what has been accepted since. A member
 /// that is catching up can fill a small disk between two measurements.
-pub(super) struct Room {
+pub(super) struct FreeSpace {
     bytes: AtomicU64,
     /// The cost of the accepted entries that are not in the log yet.
     appending: Arc<AtomicU64>,
@@ -54,16 +54,16 @@ pub struct Reservation {
     cost: u64,
 }
 
-impl Default for Room {
+impl Default for FreeSpace {
     fn default() -> Self {
-        Room {
+        FreeSpace {
             bytes: AtomicU64::new(u64::MAX),
             appending: Arc::default(),
         }
     }
 }
 
-impl Room {
+impl FreeSpace {
     /// Subtracts the space that entries need. Returns `None`, and subtracts nothing, if they do not fit.
     fn try_reserve(&self, cost: u64) -> Option<Reservation> {
         let charge = |room: u64| room.checked_sub(cost);
@@ -99,7 +99,7 @@ pub struct Headroom {
     pub(super) budget: DiskBudget,
     /// A [`DiskSpace`].
     pub(super) level: AtomicU8,
-    pub(super) room: Room,
+    pub(super) free: FreeSpace,
 }
 
 impl Headroom {
@@ -111,19 +111,19 @@ impl Headroom {
     /// Reserves space for these encoded entries, if the log accepts them. Running out of space in the log
     /// stops the member, so it rejects entries before that happens and lags until space is available.
     pub(in crate::raft) fn reserve_room_for(&self, entries: &[Bytes]) -> Option<Reservation> {
-        let without_data = || (!entries.iter().any(adds_data)).then(|| self.room.reserve(0));
+        let without_data = || (!entries.iter().any(adds_data)).then(|| self.free.reserve(0));
         let sizes = entries.iter().map(|entry| entry.len() as u64);
         let cost = sizes.map(|size| self.budget.log_bytes_of(size) + size).sum();
         match self.disk_space() {
-            DiskSpace::Enough | DiskSpace::Low => self.room.try_reserve(cost).or_else(without_data),
+            DiskSpace::Enough | DiskSpace::Low => self.free.try_reserve(cost).or_else(without_data),
             DiskSpace::Critical => without_data(),
-            DiskSpace::Full => entries.is_empty().then(|| self.room.reserve(0)),
+            DiskSpace::Full => entries.is_empty().then(|| self.free.reserve(0)),
         }
     }
 
     /// The disk space that the leader's entries need once they have been accepted, until they are in the log.
     pub fn appending_bytes(&self) -> u64 {
-        self.room.appending.load(Ordering::Relaxed)
+        self.free.appending.load(Ordering::Relaxed)
     }
 
     /// The size of the entries in the log that are not applied yet.
@@ -149,7 +149,7 @@ impl Headroom {
 
     /// Records a measurement, with the free bytes for new data. Returns the previous level.
     pub fn set_disk_space(&self, space: DiskSpace, headroom: u64) -> DiskSpace {
-        self.room.bytes.store(headroom, Ordering::Relaxed);
+        self.free.bytes.store(headroom, Ordering::Relaxed);
         let before = self.disk_space();
         self.level.store(space as u8, Ordering::Relaxed);
         before
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn burst_between_measurements_is_limited_to_the_headroom() {
-        let headroom = Room::default();
+        let headroom = FreeSpace::default();
         headroom.bytes.store(1000, Ordering::Relaxed);
         let reserve = |cost| headroom.try_reserve(cost);
         let in_flight = reserve(400).unwrap();

@@ -73,24 +73,24 @@ use pontoon_proto::pb::pontoon::command::reply::Response;
 pub use self::entry::{CommandBytes, Entry, LogId, Node, Role, StoredMembership, Vote};
 pub use self::settings::Timing;
 
-/// The response to the proposer of an entry.
+/// The result of applying a command, which its proposer receives.
 #[derive(Debug, Clone)]
-pub struct Reply(
-    pub Result<Response, Error>,
-    /// When the committed entry reached this member's state machine. `None` if another member sent the reply.
-    pub Option<tokio::time::Instant>,
-);
+pub struct CommandResult {
+    pub response: Result<Response, Error>,
+    /// When the committed entry reached this member's state machine. `None` if another member sent the result.
+    pub committed_at: Option<tokio::time::Instant>,
+}
 
-impl std::fmt::Display for Reply {
+impl std::fmt::Display for CommandResult {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.0 {
+        match &self.response {
             Ok(_) => f.write_str("done"),
             Err(error) => write!(f, "refused: {error}"),
         }
     }
 }
 
-/// Why a proposal has no reply.
+/// Why a proposal has no result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProposeError {
     /// The command is definitely not in any log, and may be proposed again.
@@ -105,7 +105,7 @@ openraft::declare_raft_types!(
     /// The type configuration for openraft.
     pub Types:
         D = CommandBytes,
-        R = Reply,
+        R = CommandResult,
         NodeId = u64,
         Node = Node,
         Entry = Entry,

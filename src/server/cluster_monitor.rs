@@ -69,7 +69,7 @@ impl Drop for InFlightPoll {
 /// The data that another member has reported.
 #[derive(Default)]
 struct PeerObservation {
-    figures: Option<(Verbatim<MemberStatus>, Instant)>,
+    status: Option<(Verbatim<MemberStatus>, Instant)>,
     poll_failed: bool,
     run: u64,
     after: u64,
@@ -229,8 +229,8 @@ impl ClusterMonitor {
     /// The archive locations that any member has reported.
     pub fn archive_locations(&self) -> Vec<String> {
         let mut archives = self.inner.replica.metrics().archives.all();
-        for (figures, _) in self.others().values().filter_map(|other| other.figures.as_ref()) {
-            archives.extend_from_slice(&figures.archives);
+        for (status, _) in self.others().values().filter_map(|other| other.status.as_ref()) {
+            archives.extend_from_slice(&status.archives);
         }
         archives.into_iter().map(|archive| archive.location).collect()
     }
@@ -243,10 +243,10 @@ impl ClusterMonitor {
         let others = self.others();
         let seen = |record: pontoon_proto::pb::pontoon::command::MemberRecord| {
             let here = record.id == me;
-            let reported = others.get(&record.id).and_then(|other| other.figures.as_ref());
-            let (figures, age) = match (here, reported) {
+            let reported = others.get(&record.id).and_then(|other| other.status.as_ref());
+            let (status, age) = match (here, reported) {
                 (true, _) => (Some(replica.member_status().into()), Some(Duration::ZERO)),
-                (false, Some((figures, at))) => (Some(figures.clone()), Some(at.elapsed())),
+                (false, Some((status, at))) => (Some(status.clone()), Some(at.elapsed())),
                 (false, None) => (None, None),
             };
             MemberSnapshot {
@@ -258,14 +258,14 @@ impl ClusterMonitor {
                 here,
                 age_ms: age.map(|age| age.as_millis() as u64),
                 poll_failed: others.get(&record.id).is_some_and(|other| other.poll_failed),
-                figures,
+                status,
             }
         };
         let mut members: Vec<MemberSnapshot> = replica.reader().members().into_iter().map(seen).collect();
         log_positions::align(&mut members);
         if replica.reader().is_auth_enabled() {
-            for figures in members.iter_mut().filter_map(|member| member.figures.as_mut()) {
-                figures.edit(|status| hide_locations(&mut status.archives));
+            for status in members.iter_mut().filter_map(|member| member.status.as_mut()) {
+                status.edit(|status| hide_locations(&mut status.archives));
             }
         }
         let journal = &replica.metrics().journal;
@@ -286,8 +286,8 @@ impl ClusterMonitor {
 
 impl PeerObservation {
     fn take(&mut self, reply: peer::LookReply) {
-        let figures = serde_json::from_slice(&reply.figures).ok();
-        self.figures = figures.map(|figures| (figures, Instant::now()));
+        let status = serde_json::from_slice(&reply.figures).ok();
+        self.status = status.map(|status| (status, Instant::now()));
         self.run = reply.run;
         self.after = reply.after;
         self.records.extend(reply.records);

@@ -1,6 +1,6 @@
 //! Makes the log positions of all members describe one moment. This module has no I/O.
 //!
-//! Each member is polled at a different time. Under load, the raw figures would show lag that does not exist, and
+//! Each member is polled at a different time. Under load, the raw positions would show lag that does not exist, and
 //! commits that no follower has. So a follower's last index is the leader's match index for it, and only its
 //! number of unapplied entries comes from its own report.
 //!
@@ -21,10 +21,10 @@ pub fn align(members: &mut [MemberSnapshot]) {
     for member in members {
         let last = last_index(member, leader);
         let followed = leader.filter(|leader| is_following(member, leader));
-        let Some(figures) = &mut member.figures else {
+        let Some(status) = &mut member.status else {
             continue;
         };
-        figures.edit(|status| {
+        status.edit(|status| {
             let unapplied = status.committed.saturating_sub(status.applied);
             let committed = followed.map_or(status.committed, |leader| leader.committed);
             status.last = last;
@@ -70,7 +70,7 @@ fn max_last_index(member: &MemberSnapshot, leader: Option<&MemberStatus>) -> u64
 fn last_index(member: &MemberSnapshot, leader: Option<&MemberStatus>) -> u64 {
     let matched = leader.and_then(|leader| match_index(member, leader));
     let is_following = leader.is_some_and(|leader| is_following(member, leader));
-    let own = member.figures.as_ref().filter(|_| !is_following);
+    let own = member.status.as_ref().filter(|_| !is_following);
     matched.max(own.map(|own| own.last)).unwrap_or(u64::MAX)
 }
 
@@ -96,7 +96,7 @@ mod tests {
                 id: Id(id),
                 voter: true,
                 age_ms: Some(0),
-                figures: Some(status.into()),
+                status: Some(status.into()),
                 ..MemberSnapshot::default()
             }
         };

@@ -63,7 +63,7 @@ impl ReportStatus for Replica {
             (Id(*id), status)
         };
         let describe = |problem| DescribedProblem {
-            says: counters.journal.describe_problem(&problem),
+            description: counters.journal.describe_problem(&problem),
             problem,
         };
         MemberStatus {

@@ -65,7 +65,7 @@ impl Trace {
         let last = records.last().map_or(after, |record| record.seq);
         self.read.insert(member, (journal.run_id(), last));
         for record in &records {
-            self.record(now, &format!("m{member}: {}", record.says));
+            self.record(now, &format!("m{member}: {}", record.description));
         }
         records
     }

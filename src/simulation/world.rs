@@ -277,13 +277,13 @@ impl World {
                         Event::Damaged { what }
                             if what.contains("the log is corrupt") && !self.may_damage_logs =>
                         {
-                            return Err(format!("m{number} {}", record.says));
+                            return Err(format!("m{number} {}", record.description));
                         }
                         // Read errors that overlap can last long enough for a replacement.
                         Event::Damaged { what } if self.may_fail[number] && is_read_error(what) => {}
                         Event::Damaged { .. } if self.may_be_damaged[number] => self.flipped[number] = None,
                         Event::Damaged { .. } | Event::Mismatch { .. } => {
-                            return Err(format!("m{number} {}", record.says));
+                            return Err(format!("m{number} {}", record.description));
                         }
                         _ => {}
                     }

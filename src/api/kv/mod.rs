@@ -38,7 +38,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use self::deferred_ranges::DeferredRanges;
-use self::reply::Reply;
+use self::reply::KvReply;
 use super::streamed::{Parts, Streamed};
 use super::{Api, credentials, learner_filter, read_error, status, unexpected};
 use crate::admission::Ticket;
@@ -160,16 +160,16 @@ impl Api {
         (response.and_then(encode), counts)
     }
 
-    async fn read_reply(&self, read: Read, size: ReadSize) -> Result<Reply, Status> {
+    async fn read_reply(&self, read: Read, size: ReadSize) -> Result<KvReply, Status> {
         let read = Arc::new(read);
         let Some(framed) = self.read(&read, size, ReadSize::Long, Api::read_whole).await? else {
             return Box::pin(self.stream_read(&read)).await;
         };
         self.server.long_work().throttle().note_other_request();
-        Ok(Reply::Whole(framed))
+        Ok(KvReply::Whole(framed))
     }
 
-    async fn stream_read(&self, read: &Read) -> Result<Reply, Status> {
+    async fn stream_read(&self, read: &Read) -> Result<KvReply, Status> {
         let mut request = read.request.clone();
         let deferred = DeferredRanges::take(self.server.reader(), &mut request, false);
         let creds = read.creds.clone();
@@ -186,11 +186,11 @@ impl Api {
         response: T,
         wrap: fn(T) -> KvResponse,
         deferred: Option<DeferredRanges>,
-    ) -> Result<Reply, Status> {
+    ) -> Result<KvReply, Status> {
         if deferred.is_none()
             && let Some(framed) = reply::whole(ticket, &response)
         {
-            return Ok(Reply::Whole(framed));
+            return Ok(KvReply::Whole(framed));
         }
         Box::pin(self.finish(ticket, wrap(response), deferred, true)).await
     }
@@ -202,7 +202,7 @@ impl Api {
         mut response: KvResponse,
         deferred: Option<DeferredRanges>,
         is_write: bool,
-    ) -> Result<Reply, Status> {
+    ) -> Result<KvReply, Status> {
         let reported: fn(Error) -> Error = if is_write { after_write } else { |error| error };
         let read = match deferred {
             Some(deferred) => {
@@ -217,12 +217,12 @@ impl Api {
         if stored.is_empty()
             && let Some(framed) = reply::whole_op(ticket, &response)
         {
-            return Ok(Reply::Whole(framed));
+            return Ok(KvReply::Whole(framed));
         }
         let mut message = Parts::default();
         message.push_message(reply::parts(response, &mut stored.into_iter()))?;
         let streamed = Streamed::new(&self.server, ticket, message, reported);
-        Ok(Reply::Streamed(Box::new(streamed.holding(memory))))
+        Ok(KvReply::Streamed(Box::new(streamed.holding(memory))))
     }
 
     /// The error for a linearizable read, if this member is a learner.
@@ -236,7 +236,7 @@ impl Api {
         creds: Credentials,
         learner_error: Option<Status>,
         request: RangeRequest,
-    ) -> Result<Reply, Status> {
+    ) -> Result<KvReply, Status> {
         if let Some(error) = learner_error.filter(|_| !request.serializable) {
             return Err(error);
         }
@@ -250,7 +250,7 @@ impl Api {
         self.read_reply(Read { creds, request }, size).await
     }
 
-    async fn put_as(&self, creds: &Credentials, request: PutRequest) -> Result<Reply, Status> {
+    async fn put_as(&self, creds: &Credentials, request: PutRequest) -> Result<KvReply, Status> {
         creds.ticket.summary().set_range(&request.key, &[]);
         state::check_put(&request).map_err(status)?;
         let applied = self.server.write_as(creds, Op::Put(request)).await;
@@ -262,7 +262,7 @@ impl Api {
             .await
     }
 
-    async fn delete_as(&self, creds: &Credentials, request: DeleteRangeRequest) -> Result<Reply, Status> {
+    async fn delete_as(&self, creds: &Credentials, request: DeleteRangeRequest) -> Result<KvReply, Status> {
         creds.ticket.summary().set_range(&request.key, &request.range_end);
         state::check_delete_range(&request).map_err(status)?;
         let mut op = KvRequest::RequestDeleteRange(request.clone());
@@ -276,7 +276,7 @@ impl Api {
             .await
     }
 
-    async fn txn_as(&self, creds: &Credentials, request: TxnRequest) -> Result<Reply, Status> {
+    async fn txn_as(&self, creds: &Credentials, request: TxnRequest) -> Result<KvReply, Status> {
         if let Some((key, range_end)) = first_range(&request) {
             creds.ticket.summary().set_range(key, range_end);
         }
@@ -319,7 +319,7 @@ impl Api {
         }
     }
 
-    async fn write_txn(&self, creds: &Credentials, request: TxnRequest) -> Result<Reply, Status> {
+    async fn write_txn(&self, creds: &Credentials, request: TxnRequest) -> Result<KvReply, Status> {
         for compare in state::range_value_compares(&request) {
             Box::pin(self.check_compare(creds.clone(), compare)).await?;
         }

@@ -27,17 +27,17 @@ const HEAD_BYTES: usize = 64;
 const INITIAL_CAPACITY: usize = 512;
 
 /// A response with its gRPC prefix.
-pub enum Reply {
+pub enum KvReply {
     Whole(Bytes),
     Streamed(Box<Streamed>),
 }
 
-impl Reply {
+impl KvReply {
     /// For callers in this process.
     pub async fn decode<T: Message + Default>(self) -> Result<tonic::Response<T>, Status> {
         let message = match self {
-            Reply::Whole(framed) => streamed::decode(framed),
-            Reply::Streamed(streamed) => streamed.decode().await,
+            KvReply::Whole(framed) => streamed::decode(framed),
+            KvReply::Streamed(streamed) => streamed.decode().await,
         };
         message.map(tonic::Response::new)
     }

@@ -24,7 +24,7 @@ use tonic::codec::{CompressionEncoding, DecodeBuf, Decoder};
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Status, Streaming};
 
-use super::reply::Reply;
+use super::reply::KvReply;
 use super::txn_memory;
 use crate::admission::Ticket;
 use crate::api::{Api, ResponseFuture, credentials_in, status};
@@ -95,7 +95,7 @@ impl FastMethod {
 #[inline]
 fn boxed(
     encoding: Encoding,
-    reply: impl Future<Output = Result<Reply, Status>> + Send + 'static,
+    reply: impl Future<Output = Result<KvReply, Status>> + Send + 'static,
 ) -> ResponseFuture {
     Box::pin(reply.map(move |reply| Ok(into_http(reply, encoding))))
 }
@@ -170,11 +170,11 @@ impl Decoder for Undecoded {
     }
 }
 
-fn into_http(reply: Result<Reply, Status>, encoding: Encoding) -> Response<Body> {
+fn into_http(reply: Result<KvReply, Status>, encoding: Encoding) -> Response<Body> {
     let body = match reply {
         Err(status) => return status.into_http(),
-        Ok(Reply::Streamed(streamed)) => streamed_body(streamed.pieces()),
-        Ok(Reply::Whole(framed)) => {
+        Ok(KvReply::Streamed(streamed)) => streamed_body(streamed.pieces()),
+        Ok(KvReply::Whole(framed)) => {
             let may_compress = encoding.has_gzip_response && framed.len() <= MAX_COMPRESSED_BYTES;
             let compressed = may_compress.then(|| compress(&framed)).flatten();
             let data = std::iter::once(Frame::data(compressed.unwrap_or(framed)));
@@ -272,7 +272,7 @@ mod tests {
                     ..Encoding::default()
                 };
                 let received = receive::<PutRequest>(body(&frames), encoding, None).await;
-                let reply = received.map(|put| Reply::Whole(whole(&Ticket::default(), &put).unwrap()));
+                let reply = received.map(|put| KvReply::Whole(whole(&Ticket::default(), &put).unwrap()));
                 let response = into_http(reply, encoding);
                 assert_eq!(contents(response).await, contents(expected).await, "{frames:?}");
             }

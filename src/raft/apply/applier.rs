@@ -54,7 +54,7 @@ use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::proposals::forwarded::ForwardedProposals;
 use crate::raft::snapshot::SnapshotStore;
-use crate::raft::{Entry, LogId, Reply, StoredMembership, Types};
+use crate::raft::{CommandResult, Entry, LogId, StoredMembership, Types};
 
 /// Apply waits while more than this many applied bytes have not been written to the engine. A member that
 /// replays or catches up always reaches this limit, and a commit briefly holds a second copy of the bytes.
@@ -194,10 +194,10 @@ pub(super) struct Applier {
 /// Responses to the entries of one batch, which are sent once it is published.
 #[derive(Default)]
 struct Responses {
-    proposed: Vec<(ApplyResponder<Types>, Reply)>,
+    proposed: Vec<(ApplyResponder<Types>, CommandResult)>,
     /// Replies to commands that were not proposed on this member, by command id. Collected only while
     /// forwarded proposals are pending.
-    forwarded: Vec<(u64, Reply)>,
+    forwarded: Vec<(u64, CommandResult)>,
 }
 
 /// Persists the remaining state, flushes the engine, and then signals `closed`.
@@ -361,7 +361,10 @@ impl Applier {
         let Some((id, response)) = applied else {
             return Ok(false);
         };
-        let reply = Reply(response, Some(arrived_at));
+        let reply = CommandResult {
+            response,
+            committed_at: Some(arrived_at),
+        };
         self.applied_meta.applied = Some(log_id);
         self.context.digests.record(log_id.index, self.state.digest());
         match entry.responder.take() {

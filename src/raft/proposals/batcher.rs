@@ -26,7 +26,7 @@ use super::forwarded::ProposalOutcome;
 use crate::raft::ProposeError;
 use crate::raft::capacity::MIN_EFFECT;
 use crate::raft::entry::LeaderId;
-use crate::raft::{CommandBytes, LogId, Raft, Reply, Types};
+use crate::raft::{CommandBytes, CommandResult, LogId, Raft, Types};
 use crate::tasks::batch::gather;
 
 /// Maximum commands waiting for a batch. This far exceeds what members can have in flight.
@@ -262,7 +262,7 @@ pub async fn await_outcome(result: WriteResultReceiver) -> ProposalOutcome {
 }
 
 /// Waits for a command's outcome, and returns it with the log id of its entry.
-pub async fn await_entry(result: WriteResultReceiver) -> Result<(LogId, Reply), ProposeError> {
+pub async fn await_entry(result: WriteResultReceiver) -> Result<(LogId, CommandResult), ProposeError> {
     match result.await {
         Ok(Ok(written)) => Ok((written.log_id, written.data)),
         // It was refused before it was appended.

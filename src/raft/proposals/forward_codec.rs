@@ -16,24 +16,25 @@ use pontoon_proto::pb::pontoon::peer;
 use pontoon_store::state::has_deferred_prev_kvs;
 use prost::Message;
 
+use crate::raft::CommandResult;
 use crate::raft::ProposeError;
-use crate::raft::Reply;
 
 /// The largest reply that is sent. A full batch of them is encoded within milliseconds, and fits into one
 /// message.
 const MAX_REPLY_BYTES: usize = 16 << 10;
 
 /// The outcome of a command that another member forwarded.
-pub(crate) struct ForwardResult(pub Result<Reply, ProposeError>);
+pub(crate) struct ForwardResult(pub Result<CommandResult, ProposeError>);
 
 impl ForwardResult {
     /// Encodes the outcome on the leader.
     pub fn into_wire(self) -> peer::Forwarded {
         use peer::forwarded::Result as Wire;
         let result = match self.0 {
-            Ok(Reply(Ok(response), _))
-                if response.encoded_len() > MAX_REPLY_BYTES || has_deferred_prev_kvs(&response) =>
-            {
+            Ok(CommandResult {
+                response: Ok(response),
+                ..
+            }) if response.encoded_len() > MAX_REPLY_BYTES || has_deferred_prev_kvs(&response) => {
                 Wire::Unknown("the command was applied, but its reply is too large to forward".to_string())
             }
             Ok(reply) => Wire::Reply(reply_to_wire(reply)),
@@ -45,7 +46,7 @@ impl ForwardResult {
     }
 
     /// Decodes the outcome on the forwarding member.
-    pub fn from_wire(wire: peer::Forwarded) -> Result<Reply, ProposeError> {
+    pub fn from_wire(wire: peer::Forwarded) -> Result<CommandResult, ProposeError> {
         use peer::forwarded::Result as Wire;
         match wire.result {
             Some(Wire::Reply(bytes)) => reply_from_wire(bytes),
@@ -59,8 +60,8 @@ impl ForwardResult {
     }
 }
 
-fn reply_to_wire(reply: Reply) -> Bytes {
-    let response = match reply.0 {
+fn reply_to_wire(reply: CommandResult) -> Bytes {
+    let response = match reply.response {
         Ok(response) => response,
         Err(error) => reply::Response::Error(error.to_string()),
     };
@@ -71,15 +72,22 @@ fn reply_to_wire(reply: Reply) -> Bytes {
     .into()
 }
 
-fn reply_from_wire(bytes: Bytes) -> Result<Reply, ProposeError> {
+fn reply_from_wire(bytes: Bytes) -> Result<CommandResult, ProposeError> {
     let unreadable = |why: String| ProposeError::Unknown(format!("cannot decode the leader's reply: {why}"));
     let reply = command::Reply::decode(bytes).map_err(|error| unreadable(error.to_string()))?;
     match reply.response {
         Some(reply::Response::Error(text)) => Error::parse(&text)
-            .map(|error| Reply(Err(error), None))
+            .map(|error| remote(Err(error)))
             .ok_or(unreadable(text)),
-        Some(response) => Ok(Reply(Ok(response), None)),
+        Some(response) => Ok(remote(Ok(response))),
         None => Err(unreadable("it is empty".to_string())),
+    }
+}
+
+fn remote(response: Result<reply::Response, Error>) -> CommandResult {
+    CommandResult {
+        response,
+        committed_at: None,
     }
 }
 
@@ -90,7 +98,7 @@ mod tests {
 
     use super::*;
 
-    fn round_trip(key: &'static str, value_len: usize) -> Result<Reply, ProposeError> {
+    fn round_trip(key: &'static str, value_len: usize) -> Result<CommandResult, ProposeError> {
         let pair = KeyValue {
             key: key.into(),
             value: vec![0; value_len].into(),
@@ -101,12 +109,15 @@ mod tests {
             deleted: 1,
             prev_kvs: vec![pair],
         });
-        ForwardResult::from_wire(ForwardResult(Ok(Reply(Ok(response), None))).into_wire())
+        ForwardResult::from_wire(ForwardResult(Ok(remote(Ok(response)))).into_wire())
     }
 
     #[test]
     fn large_or_incomplete_replies_are_encoded_as_unknown() {
-        assert!(matches!(round_trip("key", 1000), Ok(Reply(Ok(_), _))));
+        assert!(matches!(
+            round_trip("key", 1000),
+            Ok(CommandResult { response: Ok(_), .. })
+        ));
         assert!(matches!(
             round_trip("key", 1 << 20),
             Err(ProposeError::Unknown(_))

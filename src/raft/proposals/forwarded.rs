@@ -42,12 +42,12 @@ use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::sync::oneshot;
 
+use crate::raft::CommandResult;
 use crate::raft::ProposeError;
-use crate::raft::Reply;
 use crate::raft::entry::{LeaderId, LogId};
 
 /// The reply from apply, or the reason why there is none.
-pub type ProposalOutcome = Result<Reply, ProposeError>;
+pub type ProposalOutcome = Result<CommandResult, ProposeError>;
 /// Delivers an outcome. Closed when the request is cancelled.
 pub type OutcomeSender = oneshot::Sender<ProposalOutcome>;
 
@@ -78,7 +78,7 @@ struct PendingCommand {
     /// nothing.
     entries_skipped: bool,
     /// The leader's reply, until the entry is applied here.
-    acknowledged: Option<Reply>,
+    acknowledged: Option<CommandResult>,
     outcome_tx: OutcomeSender,
 }
 
@@ -173,7 +173,7 @@ impl ForwardedProposals {
 
     /// Records that entries were applied up to `upto`. `commands` must include every registered command
     /// among them.
-    pub fn applied(&self, upto: LogId, commands: impl IntoIterator<Item = (u64, Reply)>) {
+    pub fn applied(&self, upto: LogId, commands: impl IntoIterator<Item = (u64, CommandResult)>) {
         let mut table = self.lock();
         let mut resolved: Vec<(OutcomeSender, ProposalOutcome)> = commands
             .into_iter()
@@ -307,8 +307,11 @@ mod tests {
     use super::*;
     use crate::raft::entry::leader_id;
 
-    fn reply() -> Reply {
-        Reply(Ok(Response::Done(Done {})), None)
+    fn reply() -> CommandResult {
+        CommandResult {
+            response: Ok(Response::Done(Done {})),
+            committed_at: None,
+        }
     }
 
     /// The first entry of a leader.

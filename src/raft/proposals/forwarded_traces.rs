@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::forwarded::ProposalOutcome;
-use crate::raft::Reply;
+use crate::raft::CommandResult;
 use crate::traces::{Phase, Timeline, Traces};
 
 /// The timelines of a batch's sampled commands that have no outcome yet, with their positions in the batch.
@@ -28,7 +28,11 @@ impl ForwardedTraces {
         if self.0.front().is_some_and(|(next, _)| *next == position)
             && let Some((_, mut timeline)) = self.0.pop_front()
         {
-            if let Ok(Reply(_, Some(committed_at))) = outcome {
+            if let Ok(CommandResult {
+                committed_at: Some(committed_at),
+                ..
+            }) = outcome
+            {
                 timeline.switch(Some(Phase::Apply), *committed_at);
             }
             let code = if outcome.is_ok() {

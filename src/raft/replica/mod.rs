@@ -79,7 +79,7 @@ use super::repair::{self, Agreement, OnlineRepair, Scrubber};
 use super::rollback::RollbackCheck;
 use super::snapshot::SnapshotStore;
 use super::view::RaftView;
-use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
+use super::{CommandResult, LogId, Node, Raft, Timing, Types, Vote};
 use crate::journal::status::member::Resources;
 use crate::metrics::Metrics;
 
@@ -408,7 +408,7 @@ impl Replica {
     }
 
     /// Proposes an encoded command and waits until it is applied locally. Fails on a follower.
-    pub async fn propose(&self, command: Bytes) -> Result<Reply, ProposeError> {
+    pub async fn propose(&self, command: Bytes) -> Result<CommandResult, ProposeError> {
         self.admit_proposals().await?;
         // Forwarded commands also specify the leader, and openraft only batches commands that specify the
         // same one.
@@ -418,7 +418,7 @@ impl Replica {
     }
 
     /// Like `propose`, for a [large command](super::capacity). Fails while another one is not applied yet.
-    pub async fn propose_large(&self, command: Bytes) -> Result<Reply, ProposeError> {
+    pub async fn propose_large(&self, command: Bytes) -> Result<CommandResult, ProposeError> {
         self.admit_proposals().await?;
         let leader = self.view().leader_id();
         let applied = *self.inner.applied.borrow();

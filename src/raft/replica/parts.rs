@@ -95,7 +95,7 @@ impl Parts {
             timing,
             budget,
             level: Default::default(),
-            room: Default::default(),
+            free: Default::default(),
         });
         let agreement = Arc::new(Agreement {
             digests,

@@ -249,7 +249,10 @@ impl PrimaryLessor {
     /// clock.
     async fn propose(&self, op: Op) -> Result<(), Refused> {
         match self.replica.propose(encode_system_command(op)).await {
-            Ok(reply) => reply.0.map(drop).map_err(|error| Refused(error.to_string())),
+            Ok(reply) => reply
+                .response
+                .map(drop)
+                .map_err(|error| Refused(error.to_string())),
             Err(error) => Err(Refused(format!("{error:?}"))),
         }
     }

@@ -55,7 +55,7 @@ use super::auth::{Caller, Credentials};
 use super::{MAX_AUTH_ATTEMPTS, Server};
 use crate::admission::{Account, Permit, Resource, Ticket};
 use crate::metrics::Metrics;
-use crate::raft::Reply;
+use crate::raft::CommandResult;
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
 use crate::raft::proposals::space::Growth;
 use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
@@ -301,7 +301,7 @@ impl Proposer {
             let outcome = self.try_commit(proposal.clone(), now).await;
             *is_in_flight = false;
             match outcome {
-                Ok(reply) => return reply.0,
+                Ok(reply) => return reply.response,
                 Err(ProposeError::Unknown(why)) => {
                     tracing::debug!(%why, "a proposal's outcome is unknown");
                     return Err(Error::TimeoutConnectionLost);
@@ -346,7 +346,11 @@ impl Proposer {
         } else {
             self.forward(proposal, phase.traceparent()).await
         };
-        if let Ok(Reply(_, Some(committed_at))) = outcome {
+        if let Ok(CommandResult {
+            committed_at: Some(committed_at),
+            ..
+        }) = outcome
+        {
             phase.switch_at(Phase::Apply, committed_at);
         }
         outcome

@@ -207,7 +207,7 @@ mod tests {
         let records = journal.records_after(0, 9);
         assert_eq!(records.len(), 1);
         assert_eq!(
-            records[0].says,
+            records[0].description,
             "the disk was slow: it took 100 ms to sync the log"
         );
     }

@@ -53,14 +53,15 @@ pub struct MemberSnapshot {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub poll_failed: bool,
     /// Its status; `None` if it was never reached.
-    pub figures: Option<Verbatim<MemberStatus>>,
+    #[serde(rename = "figures")]
+    pub status: Option<Verbatim<MemberStatus>>,
 }
 
 impl MemberSnapshot {
     /// The member's status, if it is running.
     pub fn running(&self) -> Option<&MemberStatus> {
         let is_recent = self.age_ms.is_some_and(|age| age < STALE_MS);
-        self.figures.as_deref().filter(|_| is_recent && !self.poll_failed)
+        self.status.as_deref().filter(|_| is_recent && !self.poll_failed)
     }
 
     /// Its name, or its ID before its first start.

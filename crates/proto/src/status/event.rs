@@ -48,7 +48,8 @@ pub struct Record {
     #[serde(flatten, deserialize_with = "event_or_unknown")]
     pub event: Event,
     /// A one-line description.
-    pub says: String,
+    #[serde(rename = "says")]
+    pub description: String,
     /// An explanation for readers who are new to Raft.
     #[serde(default)]
     pub explain: Cow<'static, str>,
@@ -310,7 +311,7 @@ pub enum Event {
     ProblemCleared(Problem),
     /// This member cannot serve writes and linearizable reads, and fails them quickly.
     Unavailable {
-        /// Readers find this text in [`Record::says`].
+        /// Readers find this text in [`Record::description`].
         #[serde(skip_deserializing)]
         why: &'static str,
     },

@@ -257,7 +257,7 @@ impl<'a> History<'a> {
         for (_, record) in self.records.iter().take_while(|(_, record)| record.at < until) {
             match &record.event {
                 Event::Problem(problem) if problem.member == leader => {
-                    open.push((problem.problem, record.says.as_str()));
+                    open.push((problem.problem, record.description.as_str()));
                 }
                 Event::ProblemCleared(problem) if problem.member == leader && record.at < at => {
                     open.retain(|(kind, _)| *kind != problem.problem);
@@ -265,7 +265,7 @@ impl<'a> History<'a> {
                 _ => {}
             }
         }
-        open.last().map(|(_, says)| *says)
+        open.last().map(|(_, description)| *description)
     }
 
     /// Whether the leader's process recorded a later term, without a restart in between.
@@ -326,7 +326,7 @@ mod tests {
                 seq: 1,
                 at: *at,
                 event: event.clone(),
-                says: "its log is slow".to_string(),
+                description: "its log is slow".to_string(),
                 explain: "".into(),
             };
             (Id(*member), record)

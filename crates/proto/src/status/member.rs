@@ -117,7 +117,8 @@ pub struct DescribedProblem {
     #[serde(flatten)]
     pub problem: Problem,
     /// One sentence, with the names of members.
-    pub says: String,
+    #[serde(rename = "says")]
+    pub description: String,
 }
 
 /// The problems in these statuses. Every member reports on the whole cluster, so duplicates are removed.
@@ -126,7 +127,7 @@ pub fn reported_problems<'a>(statuses: impl Iterator<Item = &'a MemberStatus>) -
     for described in statuses.flat_map(|status| &status.problems) {
         let kind = described.problem.problem;
         // Unknown kinds differ only in their descriptions.
-        let text = (kind == ProblemKind::Unknown).then_some(&described.says);
+        let text = (kind == ProblemKind::Unknown).then_some(&described.description);
         problems
             .entry((described.problem.member, kind, text))
             .or_insert(described);

@@ -229,7 +229,7 @@ impl MembershipManager {
     async fn propose(&self, op: Op, deadline: Instant) -> Result<(), Refusal> {
         let proposed = self.replica.propose(encode_system_command(op));
         let late = |_| ProposeError::Unknown("not committed in time".to_string());
-        timeout_at(deadline, proposed).await.map_err(late)??.0?;
+        timeout_at(deadline, proposed).await.map_err(late)??.response?;
         Ok(())
     }
 

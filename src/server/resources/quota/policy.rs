@@ -37,9 +37,9 @@ pub(super) fn room(used: u64, limit: u64) -> Room {
     }
 }
 
-/// One measurement.
+/// The space that this member uses at one moment.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Space {
+pub(super) struct Measurement {
     pub quota: Option<u64>,
     /// `dbSize`.
     pub size: u64,
@@ -53,7 +53,7 @@ pub(super) struct Space {
     pub is_needed: bool,
 }
 
-impl Space {
+impl Measurement {
     pub fn is_short(&self) -> bool {
         self.is_disk_low || self.exceeds(EAGER_PERCENT)
     }
@@ -65,7 +65,7 @@ impl Space {
 
     fn is_nearly_full(&self) -> bool {
         let size = counted_bytes(self.size, self.usage.dead_values, self.quota.unwrap_or(0));
-        Space { size, ..*self }.exceeds(FULL_PERCENT)
+        Measurement { size, ..*self }.exceeds(FULL_PERCENT)
     }
 
     fn is_fragmented(&self) -> bool {
@@ -87,7 +87,12 @@ pub(super) struct Policy {
 impl Policy {
     /// Whether to start a defragmentation now. One is repeated within the hour only if a quarter of the tree's
     /// contents was removed since, so a full store is not rewritten in a loop.
-    pub fn starts_defragmentation(&mut self, space: &Space, are_others_healthy: bool, now: Instant) -> bool {
+    pub fn starts_defragmentation(
+        &mut self,
+        space: &Measurement,
+        are_others_healthy: bool,
+        now: Instant,
+    ) -> bool {
         let may_repeat =
             |(at, tree): (Instant, u64)| now - at >= DEFRAG_INTERVAL || space.usage.tree < tree / 4 * 3;
         let starts = space.is_nearly_full()
@@ -108,7 +113,7 @@ impl Policy {
     }
 
     /// Whether to clear the alarm now. Must also be called while there is none.
-    pub fn clears_alarm(&mut self, space: &Space, has_own_alarm: bool, now: Instant) -> bool {
+    pub fn clears_alarm(&mut self, space: &Measurement, has_own_alarm: bool, now: Instant) -> bool {
         if !has_own_alarm {
             self.end_alarm();
             return false;
@@ -135,16 +140,16 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn space(size: u64) -> Space {
-        Space {
+    fn space(size: u64) -> Measurement {
+        Measurement {
             quota: Some(1000),
             size,
-            ..Space::default()
+            ..Measurement::default()
         }
     }
 
     /// The seconds until a new alarm is cleared, if that happens within an hour.
-    fn clear_time(policy: &mut Policy, now: &mut Instant, space: impl Fn(u32) -> Space) -> Option<u32> {
+    fn clear_time(policy: &mut Policy, now: &mut Instant, space: impl Fn(u32) -> Measurement) -> Option<u32> {
         let seconds =
             (0..3600).find(|second| policy.clears_alarm(&space(*second), true, *now + SECOND * *second))?;
         *now += SECOND * seconds;
@@ -154,12 +159,13 @@ mod tests {
 
     #[test]
     fn alarm_clears_only_after_ten_seconds_with_room() {
-        let time = |space: fn(u32) -> Space| clear_time(&mut Policy::default(), &mut Instant::now(), space);
+        let time =
+            |space: fn(u32) -> Measurement| clear_time(&mut Policy::default(), &mut Instant::now(), space);
         assert_eq!(time(|_| space(899)), Some(10));
         assert_eq!(time(|_| space(901)), None);
         assert_eq!(time(|second| space(if second == 5 { 901 } else { 0 })), Some(16));
-        fn low_disk(is_needed: bool) -> Space {
-            Space {
+        fn low_disk(is_needed: bool) -> Measurement {
+            Measurement {
                 is_disk_low: true,
                 is_needed,
                 ..space(0)
@@ -168,7 +174,7 @@ mod tests {
         assert_eq!(time(|_| low_disk(true)), None);
         assert_eq!(time(|_| low_disk(false)), Some(10));
         assert_eq!(
-            time(|_| Space {
+            time(|_| Measurement {
                 quota: None,
                 ..space(5000)
             }),
@@ -205,7 +211,7 @@ mod tests {
 
     #[test]
     fn defragmentation_needs_waste_in_sled_and_is_not_repeated() {
-        let sled = |size, tree_files, tree| Space {
+        let sled = |size, tree_files, tree| Measurement {
             tree_files,
             usage: Usage {
                 tree,

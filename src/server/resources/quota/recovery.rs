@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::QuotaConfig;
 use super::own_alarm::OwnAlarm;
-use super::policy::{EAGER_PERCENT, Policy, Space};
+use super::policy::{EAGER_PERCENT, Measurement, Policy};
 use crate::journal::Event;
 use crate::raft::disk_space::DiskSpace;
 use crate::raft::leadership::Link;
@@ -71,10 +71,10 @@ impl Recovery {
         }
     }
 
-    fn measure(&self, is_needed: bool) -> Option<Space> {
+    fn measure(&self, is_needed: bool) -> Option<Measurement> {
         let store = self.replica.reader().store();
         let on_disk = store.size_on_disk().ok()?;
-        Some(Space {
+        Some(Measurement {
             quota: self.quota,
             size: (on_disk + store.unsaved_bytes() as u64)
                 .saturating_sub(store.compacted_tombstones().stored_bytes),
@@ -87,7 +87,7 @@ impl Recovery {
         })
     }
 
-    fn collect_eagerly(&mut self, space: &Space) {
+    fn collect_eagerly(&mut self, space: &Measurement) {
         self.replica.reader().store().set_eager_gc(space.is_short());
         if !space.is_short() {
             self.is_shortage_recorded &= space.exceeds(RELIEVED_PERCENT);
@@ -106,7 +106,7 @@ impl Recovery {
         }
     }
 
-    fn defragment_if_due(&mut self, space: &Space) {
+    fn defragment_if_due(&mut self, space: &Measurement) {
         self.defragmentation.try_join_next();
         if !space.is_short()
             || !self.defragmentation.is_empty()

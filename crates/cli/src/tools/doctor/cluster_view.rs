@@ -76,7 +76,7 @@ impl ClusterView {
         let with_report = |member: &MemberSnapshot| MemberSnapshot {
             age_ms: Some(0),
             poll_failed: false,
-            figures: self.report(member),
+            status: self.report(member),
             ..member.clone()
         };
         self.members = self.members.iter().map(with_report).collect();
@@ -91,7 +91,7 @@ impl ClusterView {
         let own = probe
             .state
             .as_ref()
-            .and_then(|state| state.here()?.figures.clone());
+            .and_then(|state| state.here()?.status.clone());
         let mut report = own.or_else(|| Some(etcd_report(probe.status.as_ref().ok()?).into()))?;
         if let Some(Err(error)) = &probe.read {
             report.edit(|status| _ = status.unavailable.get_or_insert_with(|| error.message.clone()));
@@ -102,7 +102,7 @@ impl ClusterView {
     fn relayed_report(&self, member: &MemberSnapshot) -> Option<Verbatim<MemberStatus>> {
         let seen = self.states().flat_map(|(_, state)| &state.members);
         let seen = seen.filter(|seen| seen.id == member.id && seen.running().is_some());
-        seen.min_by_key(|seen| seen.age_ms)?.figures.clone()
+        seen.min_by_key(|seen| seen.age_ms)?.status.clone()
     }
 
     /// A member that has not joined yet has no ID to compare.
@@ -169,7 +169,7 @@ impl ClusterView {
         let reports = self
             .members
             .iter_mut()
-            .filter_map(|member| member.figures.as_mut());
+            .filter_map(|member| member.status.as_mut());
         let reports = Vec::from_iter(reports.filter(|status| !status.archives.is_empty()));
         if reports.is_empty() {
             return;

@@ -113,7 +113,7 @@ impl JournalEvent {
             "{}  {:<8}  {}",
             time_of_day(self.record.at),
             self.name,
-            self.record.says
+            self.record.description
         )
     }
 }

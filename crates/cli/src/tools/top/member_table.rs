@@ -184,7 +184,7 @@ fn pad(text: &str, column: &Column, width: usize) -> String {
 
 impl Row {
     pub fn of(member: &MemberSnapshot, leader: Option<&MemberSnapshot>) -> Row {
-        let status = member.figures.as_deref();
+        let status = member.status.as_deref();
         let alive = member.running().is_some();
         let is_leader = leader.is_some_and(|leader| leader.id == member.id);
         let link = leader.and_then(|leader| leader.running()?.links.get(&member.id));

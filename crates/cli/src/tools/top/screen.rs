@@ -223,10 +223,12 @@ mod tests {
         serde_json::from_value(json).unwrap()
     }
 
-    fn event(says: &str, explain: &str) -> JournalEvent {
+    fn event(description: &str, explain: &str) -> JournalEvent {
         let at = 1_700_000_000_123_u64;
-        JournalEvent::parse(json!({"member": "b", "name": "b", "at": at, "says": says, "explain": explain}))
-            .unwrap()
+        JournalEvent::parse(
+            json!({"member": "b", "name": "b", "at": at, "says": description, "explain": explain}),
+        )
+        .unwrap()
     }
 
     fn member(name: &str, role: &str, age: u64) -> Value {

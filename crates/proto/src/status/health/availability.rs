@@ -231,12 +231,12 @@ fn read_replicas(reports: Reports<'_>) -> Option<Finding> {
 
 fn problems(reports: Reports<'_>, leader: Option<Id>) -> Vec<Finding> {
     let mut findings = Vec::from_iter(tls_errors(reports));
-    for DescribedProblem { problem, says } in reported_problems(reports.statuses()) {
+    for DescribedProblem { problem, description } in reported_problems(reports.statuses()) {
         let finding = match problem.problem {
             // A leader that is partitioned keeps its last report.
             ProblemKind::CannotCommit if leader != Some(problem.member) => continue,
-            kind @ ProblemKind::CannotCommit => Finding::fail(Check::Health, says, advice(kind)),
-            kind => Finding::warn(Check::Health, says, advice(kind)),
+            kind @ ProblemKind::CannotCommit => Finding::fail(Check::Health, description, advice(kind)),
+            kind => Finding::warn(Check::Health, description, advice(kind)),
         };
         findings.push(finding.about(problem.member));
     }

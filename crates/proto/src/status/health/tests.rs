@@ -166,7 +166,7 @@ fn deposed_leader_does_not_count_for_the_quorum() {
 fn isolated_member_does_not_claim_that_the_others_are_down() {
     let mut members = cluster(json!({"leader": null}));
     members[0].poll_failed = true;
-    members[1].figures = None;
+    members[1].status = None;
     assert_eq!(
         problems(&members)[..3],
         [

@@ -16,7 +16,7 @@ use crate::server::StartupStatus;
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An open data directory.
-pub(super) struct Admission {
+pub(super) struct CheckedDir {
     pub data_dir: DataDir,
     /// Why the member must not run, if only new settings can change that.
     pub problem: Option<String>,
@@ -24,7 +24,7 @@ pub(super) struct Admission {
 
 /// Opens `--data-dir`. A member that was removed or rolled back fails. A pod sets such data aside instead,
 /// because a StatefulSet reuses its volumes.
-pub(super) fn open(config: &Config, pod: Option<&Arc<Pod>>) -> anyhow::Result<Admission> {
+pub(super) fn open(config: &Config, pod: Option<&Arc<Pod>>) -> anyhow::Result<CheckedDir> {
     loop {
         let data_dir = DataDir::open(&config.data_dir, &config.name, config.wal_dir.as_deref())?;
         if !data_dir.is_removed() {
@@ -37,7 +37,7 @@ pub(super) fn open(config: &Config, pod: Option<&Arc<Pod>>) -> anyhow::Result<Ad
         } else if pod.is_some() && !data_dir.claim_for_release(&config.initial_cluster_token)? {
             Data::Foreign(data_dir.cluster_id()?)
         } else {
-            return Ok(Admission {
+            return Ok(CheckedDir {
                 data_dir,
                 problem: None,
             });
@@ -56,7 +56,7 @@ pub(super) fn open(config: &Config, pod: Option<&Arc<Pod>>) -> anyhow::Result<Ad
             }
             Decision::Wait(wait) => {
                 let problem = Some(wait.describe(me.is_pod));
-                return Ok(Admission { data_dir, problem });
+                return Ok(CheckedDir { data_dir, problem });
             }
             _ if data == Data::RolledBack => return Err(rolled_back::marked(config)),
             _ => return Err(Removed::new(config, data_dir.member_id()?).into()),
