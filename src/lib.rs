@@ -63,7 +63,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`tasks`] | batching of queued requests; rate limits for log lines |
+//! | [`fraction`], [`tasks`] | shares of a limit; batching of queued requests; rate limits for log lines |
 //! | [`config`], [`journal`] | settings; notable events |
 //! | [`traces`], [`metrics`] | slow request warnings and distributed tracing; counters |
 //! | [`admission`] | fair shares of memory, read threads and the write window for clients |
@@ -91,6 +91,7 @@ pub mod cli;
 mod config;
 #[cfg(feature = "count")]
 mod count;
+mod fraction;
 mod grpc;
 mod http;
 mod journal;

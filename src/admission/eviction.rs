@@ -12,12 +12,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::fair_queue::Owner;
+use crate::fraction::Fraction;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A demand starves after this long, which leaves time to free memory before it is refused.
 pub(super) const STARVATION: Duration = Duration::from_secs(4);
 const STALL_SAMPLES: u64 = STARVATION.as_secs() / SAMPLE_INTERVAL.as_secs();
 const MIN_PROGRESS_BYTES: u64 = 64 << 10;
+/// Stalled connections are tolerated up to this share of the memory in use.
+const MAX_STALLED: Fraction = Fraction(1, 4);
+/// The shortage includes the demands of the stalled clients, so it justifies freeing only this share of
+/// their memory.
+const MAX_FREED: Fraction = Fraction(1, 2);
+/// A client loses connections only above this share, where it holds more than all others together.
+const MAX_CLIENT: Fraction = Fraction(1, 2);
+/// A starving client may evict the largest one only if it would hold less than this share of that client's memory.
+const MAX_CLAIMANT: Fraction = Fraction(1, 2);
 
 /// The state of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -52,17 +62,20 @@ impl Stalls {
                 && starving.iter().any(|(waiter, _)| *waiter != sample.owner)
         });
         let stalled_bytes: u64 = stalled.clone().map(|sample| sample.held).sum();
-        if stalled_bytes > total / 4 {
-            // The shortage includes the demands of the stalled clients, so it does not justify closing all of them.
-            return first_holding(shortage.min(stalled_bytes / 2), stalled);
+        if stalled_bytes > MAX_STALLED.of(total) {
+            return first_holding(shortage.min(MAX_FREED.of(stalled_bytes)), stalled);
         }
         let held = clients.values().copied().max().unwrap_or(0);
-        let has_claim =
-            |(waiter, cost): &(Owner, u64)| clients.get(&waiter.client).unwrap_or(&0) + cost < held / 2;
+        let has_claim = |(waiter, cost): &(Owner, u64)| {
+            clients.get(&waiter.client).unwrap_or(&0) + cost < MAX_CLAIMANT.of(held)
+        };
         if !starving.iter().any(has_claim) {
             return Vec::new();
         }
-        first_holding(shortage.min(held.saturating_sub(total / 2)), largest_first.iter())
+        first_holding(
+            shortage.min(held.saturating_sub(MAX_CLIENT.of(total))),
+            largest_first.iter(),
+        )
     }
 
     fn record(&mut self, samples: &[Sample]) {

@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 
 use super::turns::Turns;
+use crate::fraction::Fraction;
 
 /// The capacity of a new pool. Sums of such amounts do not overflow.
 pub const UNLIMITED: u64 = 1 << 56;
@@ -24,6 +25,9 @@ pub const LAST: u64 = UNLIMITED;
 /// The largest demand that may use all of the reserve.
 pub const SMALL_COST: u64 = 16 << 10;
 
+/// The shares of the capacity for the fields of [`Limits`].
+const RESERVE: Fraction = Fraction(1, 8);
+const SLACK: Fraction = Fraction(1, 16);
 /// A client that holds no more of the reserve than this may use three quarters of it. That is enough for the TLS
 /// handshake and the connection of a probe.
 const NEWCOMER_COST: u64 = 256 << 10;
@@ -93,9 +97,9 @@ pub struct Limits {
 impl Limits {
     pub fn of(capacity: u64) -> Limits {
         Limits {
-            shared: capacity - capacity / 8,
-            reserve: capacity / 8,
-            slack: capacity / 16,
+            shared: capacity - RESERVE.of(capacity),
+            reserve: RESERVE.of(capacity),
+            slack: SLACK.of(capacity),
         }
     }
 }

@@ -8,6 +8,7 @@ use pontoon_store::state::{ReadSize, UsageScan};
 use tonic::{Request, Response, Status};
 
 use super::{Api, credentials, header, read_error, status};
+use crate::fraction::Fraction;
 use crate::metrics::archives::alias;
 use crate::server::activity;
 
@@ -15,6 +16,10 @@ const MAX_CHILDREN: u32 = 1000;
 /// The memory of a scan, which then holds its response. More memory means fewer passes over the store.
 const MIN_SCAN_BYTES: u64 = 4 << 20;
 const MAX_SCAN_BYTES: u64 = 256 << 20;
+/// Within those bounds, a scan gets this multiple of the store's footprint, up to a share of what its
+/// client may hold.
+const SCAN_FACTOR: u64 = 4;
+const MAX_SCAN: Fraction = Fraction(1, 4);
 
 #[tonic::async_trait]
 impl Service for Api {
@@ -45,7 +50,7 @@ impl Service for Api {
         } else {
             limit.min(MAX_CHILDREN)
         };
-        let wanted = (4 * server.reader().footprint()).min(account.max_memory() / 4);
+        let wanted = (SCAN_FACTOR * server.reader().footprint()).min(MAX_SCAN.of(account.max_memory()));
         let bytes = wanted.clamp(MIN_SCAN_BYTES, MAX_SCAN_BYTES);
         let mut memory = credentials.ticket.reserve(bytes).await.map_err(status)?;
 

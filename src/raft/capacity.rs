@@ -25,10 +25,17 @@ use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{GcPace, Reader};
 use tokio::sync::watch;
 
+use crate::fraction::Fraction;
+
 /// A member's fixed buffers cover an entry with this effect.
 pub const MIN_EFFECT: u64 = 4 << 20;
 /// Refuses every delete. A limit of 0 would mean no limit.
 const NO_EFFECT: u64 = 1;
+/// The share of the free memory that a large command may use. Requests are granted up to half of that memory, so
+/// the largest entry may take a part of the memory limit's margin.
+const MAX_EFFECT: Fraction = Fraction(3, 5);
+/// Releasing a state below this share of the pool would not help to load a snapshot.
+const SMALL_STATE: Fraction = Fraction(1, 8);
 /// The number of deleted keys that may await a compaction after the pool is exhausted.
 const MAX_OVERDRAWN_KEYS: u64 = 100_000;
 
@@ -136,21 +143,19 @@ fn smallest(pools: &Pools) -> u64 {
     pools.values().copied().fold(u64::MAX, u64::min)
 }
 
-/// The largest effect that fits into `room`, the part of a pool that the state leaves. Requests are granted up
-/// to half of it, so the largest entry may take a part of the memory limit's margin.
+/// The largest effect that fits into `room`, the part of a pool that the state leaves.
 ///
 /// Deletes grow the state, so without room they must eventually wait for a compaction.
 fn max_effect(room: u64, reclaimable_keys: impl FnOnce() -> u64) -> u64 {
     if room == 0 && reclaimable_keys() > MAX_OVERDRAWN_KEYS {
         return NO_EFFECT;
     }
-    MIN_EFFECT.max(room / 5 * 3)
+    MIN_EFFECT.max(MAX_EFFECT.of(room))
 }
 
-/// The snapshot is older than the sender's state, so it may also be as large as the receiver's. Releasing a
-/// small state would not help.
+/// The snapshot is older than the sender's state, so it may also be as large as the receiver's.
 fn must_release_state(pool: u64, own: u64, senders: u64) -> bool {
-    own > pool / 8 && own.saturating_add(own.max(senders)) > pool
+    own > SMALL_STATE.of(pool) && own.saturating_add(own.max(senders)) > pool
 }
 
 #[cfg(test)]

@@ -12,8 +12,13 @@ use pontoon_proto::pb::pontoon::peer::Shortage;
 use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::Notify;
 
+use crate::fraction::Fraction;
+
 /// The disk space for each stored byte: the applied state, the log, and the unused end of a log segment.
 const DISK_COPIES: u64 = 3;
+/// A write below this share of the slack may use the slack while others are pending. Retries have no order, so it
+/// would otherwise lose to a flood.
+const SMALL_WRITE: Fraction = Fraction(1, 64);
 
 /// What a write may add, in bytes. It is zero for one that only deletes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -62,8 +67,7 @@ impl Room {
         } else if write > most {
             Some(Shortage::TooLarge)
         } else {
-            // Retries have no order, so a small write would lose to a flood if it needed the same room.
-            let is_small = write < self.slack / 64;
+            let is_small = write < SMALL_WRITE.of(self.slack);
             (pending + write > most || (pending >= self.left && !is_small)).then_some(Shortage::Busy)
         }
     }

@@ -5,8 +5,14 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::fraction::Fraction;
+
 /// Descriptors reserved for the log, the applied state, snapshots and the other members.
 const RESERVED_DESCRIPTORS: u64 = 150;
+/// With a high limit, this share of it is reserved instead.
+const RESERVED: Fraction = Fraction(1, 8);
+/// Clients get this share even of a limit that is too low for the reserve.
+const MIN_FOR_CLIENTS: Fraction = Fraction(1, 2);
 
 /// Raises the soft limit to the hard limit. The soft limit is low only for old programs that use `select`.
 pub fn raise_fd_limit() {
@@ -26,12 +32,11 @@ pub fn max_connections() -> usize {
     limit.map_or(usize::MAX, |limit| client_share(limit) as usize)
 }
 
-/// The number of descriptors available to clients. It is at least half of the limit, even if the limit is
-/// low.
+/// The number of descriptors available to clients.
 fn client_share(limit: u64) -> u64 {
     limit
-        .saturating_sub(RESERVED_DESCRIPTORS.max(limit / 8))
-        .max(limit / 2)
+        .saturating_sub(RESERVED_DESCRIPTORS.max(RESERVED.of(limit)))
+        .max(MIN_FOR_CLIENTS.of(limit))
 }
 
 #[cfg(test)]

@@ -12,9 +12,11 @@
 //! That is the worst case. Requests also get the memory that the other users do not take
 //! ([`Budget`](crate::admission::Budget)).
 
+use crate::fraction::Fraction;
+
 const MIB: u64 = 1 << 20;
 
-/// The default size of the caches, unless that is more than a quarter of the limit.
+/// The default size of the caches.
 const DEFAULT_CACHE_BYTES: u64 = 128 * MIB;
 /// The buffers are rarely all full, so a small member reserves less than this.
 const MAX_BUFFER_BYTES: u64 = 128 * MIB;
@@ -24,6 +26,19 @@ const MIN_REQUEST_BYTES: u64 = 32 * MIB;
 const MAX_COPY_BYTES: u64 = 384 * MIB;
 /// Deleting a key takes up to this many times its footprint.
 const DELETE_FACTOR: u64 = 3;
+
+/// Shares of the limit. The default caches and the buffers shrink with a small limit, so that the pool keeps almost
+/// half of it.
+const MARGIN: Fraction = Fraction(1, 10);
+const MAX_DEFAULT_CACHES: Fraction = Fraction(1, 4);
+const MAX_BUFFERS: Fraction = Fraction(3, 16);
+/// Caches allocate only as they fill, so oversized ones must not leave a small store without memory.
+const MIN_POOL: Fraction = Fraction(1, 4);
+/// The share of the pool for the footprint. Deletes use the rest until a compaction.
+const MAX_INDEX: Fraction = Fraction(3, 4);
+/// Shares of the room for the next entry. Requests therefore keep at least half of the room.
+const MAX_COPIES: Fraction = Fraction(1, 5);
+const MAX_DELETES: Fraction = Fraction(1, 2);
 
 /// The memory limits of one member, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,11 +51,10 @@ pub struct MemoryPlan {
 impl MemoryPlan {
     /// `cache_bytes` is `--cache-bytes`, if it is set.
     pub fn new(limit: u64, cache_bytes: Option<u64>) -> MemoryPlan {
-        let caches = cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES.min(limit / 4));
-        let buffers = MAX_BUFFER_BYTES.min(limit / 16 * 3);
-        let rest = (limit - limit / 10 - buffers).saturating_sub(caches);
-        // Caches allocate only as they fill, so oversized ones must not leave a small store without memory.
-        let pool = rest.max(limit / 4);
+        let caches = cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES.min(MAX_DEFAULT_CACHES.of(limit)));
+        let buffers = MAX_BUFFER_BYTES.min(MAX_BUFFERS.of(limit));
+        let rest = (limit - MARGIN.of(limit) - buffers).saturating_sub(caches);
+        let pool = rest.max(MIN_POOL.of(limit));
         MemoryPlan { limit, caches, pool }
     }
 
@@ -58,16 +72,16 @@ impl MemoryPlan {
         self.pool
     }
 
-    /// The footprint above which NOSPACE is raised. Deletes use the rest of the pool until a compaction.
+    /// The footprint above which NOSPACE is raised.
     pub fn index_limit(&self) -> u64 {
-        self.pool / 4 * 3
+        MAX_INDEX.of(self.pool)
     }
 
     /// The memory for applying the next entry, while the state has this footprint.
     pub fn entry_bytes(&self, footprint: u64) -> u64 {
         let room = self.pool.saturating_sub(footprint);
-        let copies = MAX_COPY_BYTES.min(room / 5);
-        let deletes = footprint.saturating_mul(DELETE_FACTOR).min(room / 2);
+        let copies = MAX_COPY_BYTES.min(MAX_COPIES.of(room));
+        let deletes = footprint.saturating_mul(DELETE_FACTOR).min(MAX_DELETES.of(room));
         copies.max(deletes)
     }
 

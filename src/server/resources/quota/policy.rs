@@ -13,10 +13,23 @@ use std::time::Duration;
 use pontoon_store::storage::Usage;
 use tokio::time::Instant;
 
+use crate::fraction::Fraction;
 use crate::raft::proposals::space::Room;
 
 pub(super) const EAGER_PERCENT: u64 = 75;
 const FULL_PERCENT: u64 = 90;
+/// The share of the quota that dead values may take without counting. It is limited, so that writes wait for a
+/// collection that falls behind.
+const DEAD_ALLOWANCE: Fraction = Fraction(1, 4);
+/// How far the last write may pass a limit, so that ordinary writes do reach it.
+const SLACK: Fraction = Fraction(1, 12);
+/// sled's files count as fragmented above this multiple of their contents. New files are about 1.5 times as large.
+const FRAGMENTED_FACTOR: u64 = 2;
+/// Defragmenting files below this share of the quota could not bring a full store below [`FULL_PERCENT`].
+const MIN_FRAGMENTED: Fraction = Fraction(1, 10);
+/// A defragmentation is repeated early only if the tree has shrunk to this share, so that a full store is not
+/// rewritten in a loop.
+const SHRUNK: Fraction = Fraction(3, 4);
 const DEFRAG_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long the data must fit before the alarm is cleared. The delay doubles whenever a cleared alarm returns
 /// within the maximum.
@@ -24,16 +37,16 @@ const MIN_CLEAR_DELAY: Duration = Duration::from_secs(10);
 const MAX_CLEAR_DELAY: Duration = Duration::from_secs(600);
 
 /// The part of `size` that counts against the quota. Dead values do not, because the member removes them by
-/// itself. The allowance is limited, so that writes wait for a collection that falls behind.
+/// itself.
 pub(super) fn counted_bytes(size: u64, dead_values: u64, quota: u64) -> u64 {
-    size.saturating_sub(dead_values.min(quota / 4))
+    size.saturating_sub(dead_values.min(DEAD_ALLOWANCE.of(quota)))
 }
 
-/// The distance to a limit. The last write may pass it by a twelfth, so that ordinary writes do reach it.
+/// The distance to a limit.
 pub(super) fn room(used: u64, limit: u64) -> Room {
     Room {
         left: limit.saturating_sub(used),
-        slack: limit / 12,
+        slack: SLACK.of(limit),
     }
 }
 
@@ -69,7 +82,10 @@ impl Measurement {
     }
 
     fn is_fragmented(&self) -> bool {
-        self.tree_files > 2 * self.usage.tree && self.quota.is_some_and(|quota| self.tree_files > quota / 10)
+        self.tree_files > FRAGMENTED_FACTOR * self.usage.tree
+            && self
+                .quota
+                .is_some_and(|quota| self.tree_files > MIN_FRAGMENTED.of(quota))
     }
 }
 
@@ -85,8 +101,7 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    /// Whether to start a defragmentation now. One is repeated within the hour only if a quarter of the tree's
-    /// contents was removed since, so a full store is not rewritten in a loop.
+    /// Whether to start a defragmentation now.
     pub fn starts_defragmentation(
         &mut self,
         space: &Measurement,
@@ -94,7 +109,7 @@ impl Policy {
         now: Instant,
     ) -> bool {
         let may_repeat =
-            |(at, tree): (Instant, u64)| now - at >= DEFRAG_INTERVAL || space.usage.tree < tree / 4 * 3;
+            |(at, tree): (Instant, u64)| now - at >= DEFRAG_INTERVAL || space.usage.tree < SHRUNK.of(tree);
         let starts = space.is_nearly_full()
             && space.is_fragmented()
             && are_others_healthy
