@@ -3,6 +3,7 @@
 pub mod author;
 pub mod browser;
 pub mod cgroup;
+pub mod cli;
 pub mod cluster;
 pub mod etcd;
 pub mod files;

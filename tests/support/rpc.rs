@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use pontoon::pb::authpb::UserAddOptions;
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
@@ -273,10 +274,15 @@ pub fn channel(endpoint: &str) -> Channel {
 
 /// Adds root with this password, and enables authentication.
 pub async fn enable_auth(endpoint: &str, password: &str) -> AuthClient<Channel> {
-    let mut auth = AuthClient::new(channel(endpoint));
+    enable_auth_with(AuthClient::new(channel(endpoint)), Some(password)).await
+}
+
+/// Like `enable_auth`, through any connection. Without a password, root needs a certificate.
+pub async fn enable_auth_with(mut auth: AuthClient<Channel>, password: Option<&str>) -> AuthClient<Channel> {
     let root = AuthUserAddRequest {
         name: "root".to_string(),
-        password: password.to_string(),
+        password: password.unwrap_or_default().to_string(),
+        options: password.is_none().then_some(UserAddOptions { no_password: true }),
         ..AuthUserAddRequest::default()
     };
     auth.user_add(root).await.unwrap();

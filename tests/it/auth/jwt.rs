@@ -18,7 +18,7 @@ use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::process::wait_for;
 use crate::support::programs::require;
-use crate::support::rpc::channel;
+use crate::support::rpc::{channel, enable_auth_with};
 use crate::support::tls::Addresses;
 
 const BAD: (Code, &str) = (Code::Unauthenticated, "etcdserver: invalid auth token");
@@ -94,20 +94,13 @@ async fn enable_auth(cluster: &Cluster) {
 }
 
 async fn enable_auth_at(mut client: AuthClient<Channel>) {
-    for name in ["root", "alice"] {
-        let user = AuthUserAddRequest {
-            name: name.to_string(),
-            password: "p".to_string(),
-            ..Default::default()
-        };
-        client.user_add(user).await.unwrap();
-    }
-    let grant = AuthUserGrantRoleRequest {
-        user: "root".to_string(),
-        role: "root".to_string(),
+    let alice = AuthUserAddRequest {
+        name: "alice".to_string(),
+        password: "p".to_string(),
+        ..Default::default()
     };
-    client.user_grant_role(grant).await.unwrap();
-    client.auth_enable(AuthEnableRequest {}).await.unwrap();
+    client.user_add(alice).await.unwrap();
+    enable_auth_with(client, Some("p")).await;
 }
 
 fn auth(cluster: &Cluster, member: usize) -> AuthClient<Channel> {

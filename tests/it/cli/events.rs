@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
+use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
 use crate::support::http::{Http, ask, get};
 use crate::support::playground::Playground;
@@ -13,11 +14,13 @@ use crate::support::rpc::enable_auth;
 
 /// Returns the events of all members, oldest first, as reported by one member.
 fn events(cluster: &Cluster, through: usize) -> Vec<Value> {
-    let output = Command::new(BINARY)
-        .args(["events", "-w", "json", "--endpoints"])
-        .arg(&cluster.members[through].client_url)
-        .output()
-        .unwrap();
+    let output = pontoon(&[
+        "events",
+        "-w",
+        "json",
+        "--endpoints",
+        &cluster.members[through].client_url,
+    ]);
     assert!(
         output.status.success(),
         "{}",

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
 
+use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, PATIENCE, machine};
 use crate::support::playground::Playground;
 use crate::support::process::{kill_and_reap, wait_for};
@@ -131,11 +132,7 @@ async fn blocked_leader_is_shown_with_direction_and_failover() {
 
 #[test]
 fn missing_terminal_error_suggests_events_follow() {
-    let output = Command::new(BINARY)
-        .arg("top")
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
+    let output = pontoon(&["top"]);
     assert_eq!(output.status.code(), Some(128));
     assert!(String::from_utf8_lossy(&output.stderr).contains("pontoon events --follow"));
 }

@@ -9,7 +9,8 @@ use pontoon::pb::pontoon::peer::{
 };
 use tonic::Code;
 
-use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::cli::recover;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::rpc::channel;
 
@@ -69,12 +70,7 @@ async fn cloned_members_exit_until_one_is_recovered() {
     }
     assert_unharmed(&cluster, before).await;
 
-    let mut recover = Command::new(BINARY);
-    recover
-        .arg("recover")
-        .arg("--data-dir")
-        .arg(cluster.members[3].data_dir());
-    assert!(recover.output().unwrap().status.success());
+    assert!(recover(&cluster.members[3].data_dir(), &[]).status.success());
     cluster.restart(3).await;
     assert_eq!(cluster.client(3).get("k").await.unwrap().unwrap(), "copied");
     cluster.client(3).put("k", "staging").await.unwrap();

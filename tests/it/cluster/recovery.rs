@@ -2,22 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 
 use pontoon::pb::etcdserverpb::MemberRemoveRequest;
 use pontoon::pb::etcdserverpb::cluster_client::ClusterClient;
 
-use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::cli::recover;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::memory::memory_dir;
 use crate::support::process::wait_for;
 use crate::support::rpc::{Request, Response, channel, everything};
 use crate::support::workload::get;
-
-fn recover(dir: &Path, flags: &[&str]) -> Output {
-    let mut command = Command::new(BINARY);
-    command.arg("recover").arg("--data-dir").arg(dir).args(flags);
-    command.output().unwrap()
-}
 
 fn text(output: &Output) -> String {
     let both = [&output.stdout[..], &output.stderr[..]].concat();

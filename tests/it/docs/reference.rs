@@ -13,6 +13,7 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic_prost::ProstCodec;
 
+use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::http::get;
 use crate::support::process::{free_port, wait_for};
@@ -172,11 +173,7 @@ async fn every_method_is_served_as_documented() {
 
 /// Returns each setting and its default from `--print-config`.
 fn defaults() -> BTreeMap<String, String> {
-    let output = Command::new(BINARY)
-        .args(["serve", "--print-config"])
-        .env_clear()
-        .output()
-        .unwrap();
+    let output = pontoon(&["serve", "--print-config"]);
     let printed = String::from_utf8(output.stdout).unwrap();
     let settings: BTreeMap<String, String> = printed
         .lines()

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::support::browser::Browser;
+use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
 use crate::support::http::{ask, get};
 use crate::support::playground::Playground;
@@ -410,8 +411,7 @@ async fn saved_incident_is_readable_without_a_cluster() {
 
 /// Returns the output of `pontoon events`.
 fn events(args: &[&str]) -> String {
-    let output = Command::new(BINARY).arg("events").args(args).output();
-    let output = output.unwrap();
+    let output = pontoon(&[&["events"], args].concat());
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
     String::from_utf8_lossy(&output.stdout).into_owned()

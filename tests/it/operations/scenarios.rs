@@ -1,12 +1,11 @@
 //! The Raft view's scenarios, their measured results and the replay of their elections, in a real browser.
 
-use std::process::Command;
-
 use serde_json::json;
 
 use super::page_driver::ENTER;
 use crate::support::browser::Browser;
-use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
+use crate::support::cli::pontoon;
+use crate::support::cluster::{Cluster, PATIENCE, machine};
 use crate::support::playground::Playground;
 use crate::support::process::wait_for;
 
@@ -98,9 +97,9 @@ async fn play_all_scenarios(member: u16) {
     let playground = Playground::start();
     let page = format!("{}/#/raft?token={}", playground.url(member), playground.token());
     let put = |member| {
-        let mut command = Command::new(BINARY);
-        command.args(["put", "key", "value", "--endpoints", &playground.url(member)]);
-        command.output().unwrap().status.success()
+        pontoon(&["put", "key", "value", "--endpoints", &playground.url(member)])
+            .status
+            .success()
     };
 
     for (scenario, process, cause) in [("kill", "stopped", "crashed"), ("isolate", "running", "")] {

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use super::backup::succeeds;
 use super::fixtures::unpack;
-use crate::support::cluster::{BINARY, Cluster};
+use crate::support::cli::recover;
+use crate::support::cluster::Cluster;
 use crate::support::small_disk::SmallDisk;
 
 const DIRECTORY_OF_0_1_0: &str = "data-dir-1-clean.tar.gz";
@@ -249,8 +250,6 @@ async fn recover_dry_run_works_on_a_read_only_mount() {
     let mut remount = Command::new("mount");
     remount.args(["-o", "remount,ro"]).arg(disk.path());
     assert!(remount.status().unwrap().success());
-    let mut recover = Command::new(BINARY);
-    recover.args(["recover", "--dry-run", "--data-dir"]).arg(data_dir);
-    let output = recover.output().unwrap();
+    let output = recover(&data_dir, &["--dry-run"]);
     assert!(output.status.success(), "{output:?}");
 }

@@ -3,7 +3,8 @@
 use pontoon::internals::{Batch, keys, open_engine};
 
 use super::repair::{await_output, member_id};
-use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::cli::recover;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{edit_segment, engines, files_below, flip_bit_of};
 use crate::support::process::wait_for;
 
@@ -222,12 +223,8 @@ async fn repair_resumes_after_a_kill_at_each_step() {
         ["diverged", "state", "diverged-state"].map(|name| cluster.members[2].own_path(name));
     let recorded = std::fs::read(&marker).unwrap();
     assert!(!kept.exists());
-    let mut recover = std::process::Command::new(BINARY);
-    let report = recover
-        .args(["recover", "--dry-run", "--data-dir"])
-        .arg(cluster.members[2].data_dir())
-        .output();
-    assert!(String::from_utf8_lossy(&report.unwrap().stdout).contains("differs from that of the majority"));
+    let report = recover(&cluster.members[2].data_dir(), &["--dry-run"]);
+    assert!(String::from_utf8_lossy(&report.stdout).contains("differs from that of the majority"));
 
     // Without its peers, the member does not serve.
     cluster.set_flags(&[]);

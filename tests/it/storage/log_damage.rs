@@ -2,9 +2,8 @@
 //!
 //! The cases that need no real process are in `src/simulation/plans/`.
 
-use std::process::Command;
-
-use crate::support::cluster::{BINARY, Cluster};
+use crate::support::cli;
+use crate::support::cluster::Cluster;
 use crate::support::files::{files_below, flip_bit_of};
 
 const KEYS: usize = 20;
@@ -64,12 +63,7 @@ async fn failed_start(cluster: &mut Cluster, member: usize) -> String {
 }
 
 fn recover(cluster: &Cluster, flags: &[&str]) -> String {
-    let mut command = Command::new(BINARY);
-    command
-        .arg("recover")
-        .arg("--data-dir")
-        .arg(cluster.members[0].data_dir());
-    let output = command.args(flags).output().unwrap();
+    let output = cli::recover(&cluster.members[0].data_dir(), flags);
     assert!(
         output.status.success(),
         "{}",

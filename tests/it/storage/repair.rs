@@ -5,6 +5,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use crate::support::cli::recover;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit_of};
 use crate::support::process::wait_for;
@@ -160,12 +161,7 @@ async fn member_that_has_lost_a_key_does_not_start_and_keeps_its_files() {
         "{error}"
     );
     let dir = cluster.members[0].data_dir();
-    let refusal = Command::new(BINARY)
-        .arg("recover")
-        .arg("--data-dir")
-        .arg(dir)
-        .output()
-        .unwrap();
+    let refusal = recover(&dir, &[]);
     assert!(
         String::from_utf8_lossy(&refusal.stderr).contains("could not start alone"),
         "{refusal:?}"

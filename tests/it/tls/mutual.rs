@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 
 use crate::support::cluster::{PATIENCE, machine};
 use crate::support::process::wait_for;
+use crate::support::rpc::enable_auth_with;
 use crate::support::tls::{Addresses, Authority, Running, channel, connect, let_in, put, refusal, text};
 
 async fn lock(channel: &Channel) -> Result<(), Status> {
@@ -73,20 +74,7 @@ async fn mutual_tls_accepts_only_certificates_from_the_trusted_ca() {
 
 /// Adds root without a password, and enables authentication.
 async fn enable_auth(root: &Channel) -> AuthClient<Channel> {
-    let mut auth = AuthClient::new(root.clone());
-    let user = AuthUserAddRequest {
-        name: "root".to_string(),
-        options: Some(pontoon::pb::authpb::UserAddOptions { no_password: true }),
-        ..Default::default()
-    };
-    auth.user_add(user).await.unwrap();
-    let grant = AuthUserGrantRoleRequest {
-        user: "root".to_string(),
-        role: "root".to_string(),
-    };
-    auth.user_grant_role(grant).await.unwrap();
-    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
-    auth
+    enable_auth_with(AuthClient::new(root.clone()), None).await
 }
 
 /// A CA that is trusted only for TLS does not authenticate users.

@@ -1,13 +1,12 @@
 //! Faults that affect only some connections or some packets.
 
-use std::process::Command;
-
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::{SLOW_TIMERS, await_links, move_leader, put_through_each};
-use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::cli::pontoon;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http;
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
@@ -118,10 +117,7 @@ async fn health_checks_fail_while_nothing_commits() {
             ready.text()
         );
     }
-    let doctor = Command::new(BINARY)
-        .args(["doctor", "--endpoints", urls[1]])
-        .output()
-        .unwrap();
+    let doctor = pontoon(&["doctor", "--endpoints", urls[1]]);
     let report = String::from_utf8_lossy(&doctor.stdout);
     assert!(
         !doctor.status.success() && report.contains("has committed nothing"),

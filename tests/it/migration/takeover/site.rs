@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::SemaphorePermit;
 use tonic::transport::Channel;
 
+use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, PATIENCE, machine};
 use crate::support::etcd::Etcd;
 use crate::support::memory::memory_dir;
@@ -214,7 +215,7 @@ impl Site {
     pub fn is_explained(&self, at: usize, part: &str, code: &str) {
         let log = self.log(at);
         let line = log.lines().rfind(|line| line.contains(part)).unwrap();
-        let output = Command::new(BINARY).args(["explain", line]).output().unwrap();
+        let output = pontoon(&["explain", line]);
         let explanation = String::from_utf8_lossy(&output.stdout);
         assert!(explanation.starts_with(code), "{line}: {explanation}");
     }

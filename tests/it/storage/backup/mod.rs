@@ -5,7 +5,6 @@ mod restore;
 mod save;
 
 use std::path::Path;
-use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -19,6 +18,7 @@ use pontoon::pb::etcdserverpb::{
 use pontoon::pb::mvccpb::KeyValue;
 use tokio::task::JoinHandle;
 
+use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::memory::memory_dir;
@@ -36,10 +36,6 @@ pub async fn pontoon_as_etcd() -> Etcd {
     })
     .await;
     source
-}
-
-fn pontoon(args: &[&str]) -> Output {
-    Command::new(BINARY).args(args).env_clear().output().unwrap()
 }
 
 /// Runs a command that must succeed and returns its stdout.
