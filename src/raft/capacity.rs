@@ -92,9 +92,6 @@ impl Capacity {
 
     pub fn record(&self, peer: u64, reply: &ProbeReply) {
         let pool = reply.memory_pool;
-        if pool == 0 {
-            return;
-        }
         let footprint = reply.footprint;
         self.peers
             .lock()

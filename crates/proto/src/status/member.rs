@@ -149,7 +149,7 @@ pub struct Resources {
     /// `--memory-limit`, or its default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_limit: Option<u64>,
-    /// The footprint above which the member raises NOSPACE. 0.3.0 has no such limit.
+    /// The footprint above which the member raises NOSPACE.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub index_limit: Option<u64>,
     /// The earliest expiry of its certificates, in seconds since the Unix epoch.
