@@ -6,14 +6,14 @@ use std::hash::BuildHasher;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::ClientActivity;
-use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 use super::eviction::Sample;
@@ -88,7 +88,7 @@ impl Account {
             connection: AtomicWaker::new(),
         });
         let weak = WeakAccount(Arc::downgrade(&inner));
-        admission.accounts.lock().ignore_poison().insert(inner.id, weak);
+        admission.accounts.lock().insert(inner.id, weak);
         Account(inner)
     }
 
@@ -108,13 +108,13 @@ impl Account {
 
     /// The user of the connection's latest authenticated request.
     pub fn user(&self) -> Option<String> {
-        Some(self.0.user.lock().ignore_poison().clone()).filter(|user| !user.is_empty())
+        Some(self.0.user.lock().clone()).filter(|user| !user.is_empty())
     }
 
     /// Charges the connection's later demands to an authenticated user.
     pub fn set_user(&self, user: &str) {
         if !user.is_empty() && self.0.client.swap(hash(user), Relaxed) != hash(user) {
-            *self.0.user.lock().ignore_poison() = user.chars().take(MAX_NAME_CHARS).collect();
+            *self.0.user.lock() = user.chars().take(MAX_NAME_CHARS).collect();
         }
     }
 
@@ -322,7 +322,7 @@ impl Account {
         let admission = &self.0.admission;
         self.tally().refusals.add(1);
         admission.evictions.increment();
-        if admission.eviction_warning.lock().ignore_poison().allow() {
+        if admission.eviction_warning.lock().allow() {
             tracing::warn!(
                 client = self.name(),
                 user = self.user(),
@@ -395,7 +395,7 @@ impl fmt::Debug for Account {
 impl Inner {
     fn take_activity(&self) -> ClientActivity {
         ClientActivity {
-            user: self.user.lock().ignore_poison().clone(),
+            user: self.user.lock().clone(),
             address: self.address.clone(),
             common_name: if self.name == self.address {
                 String::new()
@@ -410,13 +410,9 @@ impl Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         if !self.address.is_empty() && self.tally.is_active() {
-            self.admission
-                .closed
-                .lock()
-                .ignore_poison()
-                .add(self.take_activity());
+            self.admission.closed.lock().add(self.take_activity());
         }
-        self.admission.accounts.lock().ignore_poison().remove(&self.id);
+        self.admission.accounts.lock().remove(&self.id);
     }
 }
 

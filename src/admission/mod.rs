@@ -32,10 +32,9 @@ mod ticket;
 mod turns;
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 
 use self::account::WeakAccount;
 pub use self::account::{Account, MAX_MEMORY_WAIT, Transfer};
@@ -124,7 +123,7 @@ impl Admission {
 
     /// The activity of all clients since the last call.
     pub fn take_activity(&self) -> ClientTable {
-        let mut table = std::mem::take(&mut *self.closed.lock().ignore_poison());
+        let mut table = std::mem::take(&mut *self.closed.lock());
         self.accounts()
             .values()
             .for_each(|account| table.add(account.take_activity()));
@@ -132,7 +131,7 @@ impl Admission {
     }
 
     fn accounts(&self) -> BTreeMap<u64, Account> {
-        let accounts = self.accounts.lock().ignore_poison();
+        let accounts = self.accounts.lock();
         let open = accounts
             .iter()
             .filter_map(|(id, weak)| Some((*id, weak.upgrade()?)));

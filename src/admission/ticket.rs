@@ -1,12 +1,12 @@
 //! The memory of one request, from its first byte to the last byte of its response.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pontoon_proto::error::Error;
-use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::Notify;
 
 use super::fair_queue::{SMALL_COST, UNLIMITED};
@@ -71,32 +71,32 @@ impl Ticket {
 
     /// Adds memory for the request, unless that would mean waiting.
     pub fn try_add(&self, demand: Demand) -> bool {
-        self.0.request.lock().ignore_poison().try_add(demand)
+        self.0.request.lock().try_add(demand)
     }
 
     /// Waits for memory for the request. See [`Account::memory`].
     pub async fn add(&self, demand: Demand) -> Result<(), Error> {
         let permit = self.account().memory(demand).await?;
-        self.0.request.lock().ignore_poison().merge(permit);
+        self.0.request.lock().merge(permit);
         Ok(())
     }
 
     /// Adds memory for the request out of turn. See [`Account::overdraw`].
     pub fn overdraw(&self, bytes: u64) -> Result<(), Error> {
         let permit = self.account().overdraw(bytes)?;
-        self.0.request.lock().ignore_poison().merge(permit);
+        self.0.request.lock().merge(permit);
         Ok(())
     }
 
     /// Records that all but `bytes` of the request's memory is allocated.
     pub fn settle_except(&self, bytes: u64) {
-        self.0.request.lock().ignore_poison().settle_except(bytes);
+        self.0.request.lock().settle_except(bytes);
     }
 
     /// Holds the memory of the response, instead of that of any earlier one.
     pub fn hold_response(&self, permit: Permit) {
         self.0.prepaid.fetch_add(permit.amount(), Relaxed);
-        if let Some(earlier) = self.0.response.lock().ignore_poison().replace(permit) {
+        if let Some(earlier) = self.0.response.lock().replace(permit) {
             self.0.prepaid.fetch_sub(earlier.amount(), Relaxed);
         }
     }
@@ -115,7 +115,7 @@ impl Ticket {
             return Err(Error::ResponseExceedsMemory);
         }
         // Large requests could fill the pool before any of them has the memory to finish.
-        let is_large = self.0.request.lock().ignore_poison().amount() > SMALL_COST;
+        let is_large = self.0.request.lock().amount() > SMALL_COST;
         let need = if is_large { Need::Finishing } else { Need::Request };
         self.account().memory(Demand::new(need, bytes)).await
     }
@@ -188,12 +188,12 @@ impl Ticket {
 
     /// Takes the memory of the latest piece, for a consumer other than the connection.
     pub fn take_piece(&self) -> Option<Permit> {
-        self.0.next_piece.lock().ignore_poison().take()
+        self.0.next_piece.lock().take()
     }
 
     /// Holds the memory of the next piece.
     pub fn hold_piece(&self, permit: Option<Permit>) {
-        *self.0.next_piece.lock().ignore_poison() = permit;
+        *self.0.next_piece.lock() = permit;
     }
 
     fn uncovered(&self, unsent: u64) -> u64 {
@@ -219,7 +219,7 @@ impl Ticket {
     }
 
     fn cover(&self, bytes: u64) -> Result<Permit, Error> {
-        let mut response = self.0.response.lock().ignore_poison();
+        let mut response = self.0.response.lock();
         response.iter_mut().for_each(Permit::settle);
         let mut permit = self.take_piece().unwrap_or_else(|| self.account().no_memory());
         permit.shrink_to(bytes);

@@ -7,17 +7,17 @@
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::{AbortHandle, BoxFuture, FutureExt, abortable};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use http_body::{Body, Frame};
+use parking_lot::Mutex;
 use pontoon_proto::codec::ProtobufCodec;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::WatchRequest;
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_transport::connection_task::spawn_inline;
 use pontoon_transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix};
 use tonic::codec::CompressionEncoding;
@@ -230,7 +230,7 @@ where
                 .max_decoding_message_size(limit)
                 .accept_compressed(CompressionEncoding::Gzip);
             let response = grpc.streaming(watch, request).await;
-            Ok(match responses.into_inner().ignore_poison() {
+            Ok(match responses.into_inner() {
                 Some(responses) => response.map(|_| tonic::body::Body::new(responses)),
                 None => response,
             })
@@ -252,7 +252,7 @@ impl StreamingService<WatchRequest> for Watch<'_> {
 
     fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
         let creds = credentials(&request);
-        *self.responses.lock().ignore_poison() = Some(self.service.watch(creds, request.into_inner()));
+        *self.responses.lock() = Some(self.service.watch(creds, request.into_inner()));
         ready(Ok(Response::new(stream::empty())))
     }
 }

@@ -9,12 +9,12 @@
 
 use std::io::{self, BufRead};
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
 use pontoon_cli::tools::cluster::playground::{DiskMode, DiskState};
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::storage::fs::{File, Fs, RealFs};
 use rustix::process::{Signal, getpid, kill_process};
 
@@ -46,24 +46,21 @@ struct SyncGate {
 
 impl SyncGate {
     fn set(&self, state: DiskState) {
-        *self.state.lock().ignore_poison() = state;
+        *self.state.lock() = state;
         self.changed.notify_all();
     }
 
     /// Blocks until a sync may proceed. A new state also applies to syncs that are already waiting.
     fn wait(&self) {
         let started = Instant::now();
-        let mut state = self.state.lock().ignore_poison();
+        let mut state = self.state.lock();
         loop {
             let remaining = Duration::from_millis(state.ms).saturating_sub(started.elapsed());
-            state = match state.mode {
-                DiskMode::Hung => self.changed.wait(state).ignore_poison(),
-                DiskMode::Slow if !remaining.is_zero() => {
-                    let woken = self.changed.wait_timeout(state, remaining);
-                    woken.ignore_poison().0
-                }
+            match state.mode {
+                DiskMode::Hung => self.changed.wait(&mut state),
+                DiskMode::Slow if !remaining.is_zero() => _ = self.changed.wait_for(&mut state, remaining),
                 DiskMode::Ok | DiskMode::Slow => return,
-            };
+            }
         }
     }
 }

@@ -6,14 +6,14 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, Bytes};
 use http_body::{Body, Frame};
 use hyper::body::Incoming;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use pontoon_transport::connection_task::spawn_inline;
 
 use crate::admission::{Account, Ticket};
@@ -76,7 +76,7 @@ impl ReadAhead {
     }
 
     pub fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        let mut buffer = self.0.lock().ignore_poison();
+        let mut buffer = self.0.lock();
         let len = buffer.data.len();
         if len == 0 && buffer.body.is_none() {
             return Poll::Ready(buffer.error.take().map(Err));
@@ -99,7 +99,7 @@ impl ReadAhead {
 
 impl Drop for ReadAhead {
     fn drop(&mut self) {
-        let mut buffer = self.0.lock().ignore_poison();
+        let mut buffer = self.0.lock();
         buffer.body = None;
         buffer.data = VecDeque::new();
         buffer.charge();
@@ -109,13 +109,13 @@ impl Drop for ReadAhead {
 
 impl Producer {
     fn poll_fill(&self, cx: &mut Context<'_>) -> Poll<()> {
-        self.0.lock().ignore_poison().poll_fill(cx)
+        self.0.lock().poll_fill(cx)
     }
 }
 
 impl Drop for Producer {
     fn drop(&mut self) {
-        let mut buffer = self.0.lock().ignore_poison();
+        let mut buffer = self.0.lock();
         buffer.body = None;
         buffer.consumer.wake_by_ref();
     }

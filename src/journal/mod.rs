@@ -28,10 +28,10 @@ pub mod transitions;
 pub mod votes;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard};
 use std::time::SystemTime;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
+
 pub use pontoon_proto::status::{self, event};
 use tokio::time::Instant;
 
@@ -74,7 +74,7 @@ impl Default for Journal {
 
 impl Journal {
     fn lock(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().ignore_poison()
+        self.records.lock()
     }
 
     /// The id of this run.

@@ -4,9 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
-use std::sync::Mutex;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 
 use super::event::{VoteOutcome, VoteRefusal};
 use super::{Event, Id, Journal};
@@ -46,7 +45,7 @@ impl VoteEvents {
             _ => return journal.record(event),
         };
         let summary = (journal.lock().leader_losses, summary);
-        let mut last = self.0.lock().ignore_poison();
+        let mut last = self.0.lock();
         if last.insert((event.kind(), peer), summary) != Some(summary) {
             journal.record(event);
         }

@@ -6,10 +6,9 @@
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::sync::Mutex;
 use std::time::Duration;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use sd_notify::NotifyState;
 use tokio::task::JoinHandle;
 
@@ -32,7 +31,7 @@ pub fn ready() -> Option<JoinHandle<()>> {
 /// Reports why the member does not serve yet, if the reason has changed.
 pub fn waiting(problem: &str) {
     static REPORTED: Mutex<String> = Mutex::new(String::new());
-    let mut reported = REPORTED.lock().ignore_poison();
+    let mut reported = REPORTED.lock();
     if *reported != problem && try_notify(&[NotifyState::Status(problem)]) {
         *reported = problem.to_string();
     }

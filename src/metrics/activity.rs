@@ -1,12 +1,11 @@
 //! A member's recent activity: a minute of its heaviest clients, and an hour of samples for charts.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::client::ClientActivity;
 use pontoon_proto::pb::pontoon::peer::{ActivityReply, ChartSample};
-use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 
 use super::ClientTable;
@@ -34,7 +33,7 @@ impl Activity {
     /// Adds the interval that has just ended.
     pub fn record(&self, clients: ClientTable, sample: ChartSample) {
         let clients = clients.heaviest(MAX_CLIENTS);
-        let mut state = self.0.lock().ignore_poison();
+        let mut state = self.0.lock();
         // Only the newest interval has the current values.
         for row in state.intervals.front_mut().into_iter().flatten() {
             (row.connections, row.watches, row.memory_bytes) = (0, 0, 0);
@@ -48,7 +47,7 @@ impl Activity {
     }
 
     pub fn report(&self, max_age_ms: u64) -> ActivityReply {
-        let state = self.0.lock().ignore_poison();
+        let state = self.0.lock();
         let now = Instant::now();
         let ages = state
             .samples

@@ -1,10 +1,9 @@
 //! The locations that archivers have registered with this member, each with its latest report.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::client::ArchiveReport;
-use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -38,7 +37,7 @@ impl Archives {
             .chars()
             .take(MAX_LOCATION_CHARS)
             .collect();
-        let mut all = self.entries.lock().ignore_poison();
+        let mut all = self.entries.lock();
         self.recorded.notify_one();
         if report.is_retired {
             all.remove(&location);
@@ -62,7 +61,7 @@ impl Archives {
 
     /// The part that outlives a restart: each location with its `refused_id`.
     pub fn locations(&self) -> BTreeMap<String, i64> {
-        let all = self.entries.lock().ignore_poison();
+        let all = self.entries.lock();
         all.iter()
             .map(|(location, entry)| (location.clone(), entry.report.refused_id))
             .collect()
@@ -89,7 +88,7 @@ impl Archives {
             shared: report.is_shared,
             refused: report.refused_id != 0,
         };
-        self.entries.lock().ignore_poison().iter().map(status).collect()
+        self.entries.lock().iter().map(status).collect()
     }
 }
 

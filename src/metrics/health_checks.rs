@@ -1,9 +1,8 @@
 //! How often each check of `/livez` and `/readyz` succeeded and failed.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 
 /// Identifies a check by its kind (`livez` or `readyz`) and its name.
 type Key = (&'static str, &'static str);
@@ -23,7 +22,7 @@ pub struct CheckResults {
 impl HealthChecks {
     /// Counts a result.
     pub fn record(&self, kind: &'static str, name: &'static str, is_healthy: bool) {
-        let mut all = self.0.lock().ignore_poison();
+        let mut all = self.0.lock();
         let results = all.entry((kind, name)).or_default();
         results.is_healthy = is_healthy;
         if is_healthy {
@@ -35,7 +34,7 @@ impl HealthChecks {
 
     /// All results, by kind and name.
     pub fn all(&self) -> Vec<(Key, CheckResults)> {
-        let all = self.0.lock().ignore_poison();
+        let all = self.0.lock();
         all.iter().map(|(key, results)| (*key, *results)).collect()
     }
 }

@@ -17,11 +17,11 @@
 //! other voters in its data directory, so that a voter that is down still counts after they restart.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::peer::ProbeReply;
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{GcPace, Reader};
 use tokio::sync::watch;
 
@@ -93,10 +93,7 @@ impl Capacity {
     pub fn record(&self, peer: u64, reply: &ProbeReply) {
         let pool = reply.memory_pool;
         let footprint = reply.footprint;
-        self.peers
-            .lock()
-            .ignore_poison()
-            .insert(peer, Report { pool, footprint });
+        self.peers.lock().insert(peer, Report { pool, footprint });
         // A member with more memory than its peer would defer the collection that allows deletes again.
         if self.max_effect() == NO_EFFECT {
             self.reader.request_gc(GcPace::Quick);
@@ -110,7 +107,7 @@ impl Capacity {
         if members.is_empty() {
             return;
         }
-        let mut peers = self.peers.lock().ignore_poison();
+        let mut peers = self.peers.lock();
         peers.retain(|id, _| members.contains(id));
         let pools = peers.iter().map(|(id, report)| (*id, report.pool));
         let pools = pools.filter(|(id, _)| voter_sets.iter().any(|set| set.contains(id)));
@@ -126,12 +123,7 @@ impl Capacity {
 
     /// Whether this member must release its state before it loads a snapshot from `sender`.
     pub fn must_release_state(&self, sender: u64) -> bool {
-        let reported = self
-            .peers
-            .lock()
-            .ignore_poison()
-            .get(&sender)
-            .map(|report| report.footprint);
+        let reported = self.peers.lock().get(&sender).map(|report| report.footprint);
         must_release_state(self.pool(), self.reader.footprint(), reported.unwrap_or(0))
     }
 }

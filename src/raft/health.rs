@@ -2,11 +2,10 @@
 //! publishes its state.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::pb::pontoon::peer::HealthReport;
-use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
@@ -44,7 +43,7 @@ impl Health {
     }
 
     fn lock(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().ignore_poison()
+        self.machine.lock()
     }
 
     pub(super) fn handle(&self, event: Event) {

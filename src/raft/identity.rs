@@ -12,12 +12,11 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::peer::Target;
-use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -123,13 +122,13 @@ impl Identity {
     }
 
     fn last_contact(&self) -> MutexGuard<'_, Option<(Contact, Instant)>> {
-        self.foreign_cluster.lock().ignore_poison()
+        self.foreign_cluster.lock()
     }
 
     /// Joins a cluster permanently. The id is durable when this returns. Fails if the member belongs to
     /// another cluster.
     pub fn adopt(&self, cluster_id: u64) -> io::Result<()> {
-        let _one_at_a_time = self.adopt_lock.lock().ignore_poison();
+        let _one_at_a_time = self.adopt_lock.lock();
         match self.cluster_id() {
             0 => {}
             mine if mine == cluster_id => return Ok(()),

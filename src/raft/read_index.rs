@@ -38,13 +38,13 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::peer::ConfirmVoteRequest;
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::sync::{mpsc, oneshot};
 
@@ -168,10 +168,10 @@ impl<V: VoteClient> Confirmer<V> {
         if is_injected(InjectedBug::ReadWithoutQuorum) {
             return Ok(committed);
         }
-        let recent = self.recent.lock().ignore_poison().clone();
+        let recent = self.recent.lock().clone();
         let quorum =
             confirming_quorum(*self.raft.node_id(), &*self.voters, &leader, self.limit, &recent).await;
-        *self.recent.lock().ignore_poison() = quorum.ok_or(ReadIndexError::NoQuorum)?;
+        *self.recent.lock() = quorum.ok_or(ReadIndexError::NoQuorum)?;
         Ok(committed)
     }
 }

@@ -32,10 +32,10 @@ mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::sync::OnceLock;
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::pb::pontoon::peer::{self, DiskPosition, Target};
-use pontoon_proto::poison::IgnorePoison;
 
 use self::progress::{Progress, excludes, is_later_term_of};
 use super::log::log_store::LogStore;
@@ -142,7 +142,7 @@ impl RollbackCheck {
         let Some(loss) = Progress::from_wire(recovered).loss_since(progress_of(seen)) else {
             return;
         };
-        let mut restored = self.restored_peers.lock().ignore_poison();
+        let mut restored = self.restored_peers.lock();
         restored.insert(id);
         if is_quorum(voters, &restored) {
             let is_voter = |id: &u64| voters.iter().any(|set| set.contains(id));
@@ -218,7 +218,7 @@ pub struct PeerPositions(Mutex<BTreeMap<u64, DiskPosition>>);
 
 impl PeerPositions {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, DiskPosition>> {
-        self.0.lock().ignore_poison()
+        self.0.lock()
     }
 
     /// Records a peer's position.

@@ -11,12 +11,12 @@
 //! ([`MAX_JOURNAL_RECORDS`]) are bounded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::pb::pontoon::peer;
-use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
@@ -157,7 +157,7 @@ impl ClusterMonitor {
     }
 
     fn others(&self) -> MutexGuard<'_, BTreeMap<u64, PeerObservation>> {
-        self.inner.others.lock().ignore_poison()
+        self.inner.others.lock()
     }
 
     async fn poll_while_subscribed(self) {

@@ -1,9 +1,10 @@
 //! The clients of a run, and the checks of their history against the consistency guarantees.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pontoon_client::{Client, ClientError, Options};
 use pontoon_proto::pb::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
 use pontoon_proto::pb::mvccpb::Event;
@@ -150,7 +151,7 @@ impl Clients {
         let (client, begin, leases) = (self.client(0), self.begin, self.leases.clone());
         async move {
             let lease = hold_lease(&client, ABANDONED, ttl.as_secs() as i64, begin, Duration::ZERO).await?;
-            leases.lock().unwrap().push(lease);
+            leases.lock().push(lease);
             Ok(())
         }
     }
@@ -278,14 +279,14 @@ impl Clients {
     /// Whether any lease that was kept alive still exists.
     pub fn has_lease(&self, ledger: &Ledger) -> bool {
         let ended = Clients::expired_leases(ledger);
-        let leases = self.leases.lock().unwrap();
+        let leases = self.leases.lock();
         leases.iter().any(|lease| !ended.contains_key(&lease.key))
     }
 
     /// Checks that every lease expired, and none too early. Returns the number of leases.
     pub fn check_leases(&self, ledger: &Ledger) -> Result<usize, String> {
         let ended = Clients::expired_leases(ledger);
-        let leases = self.leases.lock().unwrap();
+        let leases = self.leases.lock();
         for RenewedLease { key, ttl, renewed } in &*leases {
             let earliest = *renewed + ttl.mul_f64(1.0 - MAX_DRIFT);
             match ended.get(key) {
@@ -319,7 +320,7 @@ async fn run_lease_client(
         let end = begin.elapsed() + Duration::from_millis(rng.random_range(0..8_000));
         let key = format!("lease/{number}/{count}");
         if let Ok(lease) = hold_lease(&client, &key, ttl, begin, end).await {
-            leases.lock().unwrap().push(lease);
+            leases.lock().push(lease);
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(100..2_000))).await;
     }

@@ -6,8 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 // The built-in attribute, because each run has its own time limits and no real clock.
 use core::prelude::v1::test;
@@ -107,7 +109,7 @@ impl Run {
 /// Returns the outcome of a seed with all its faults and no injected bug. The tests share these runs.
 fn plain_outcome(seed: u64, entropy: &Path) -> Outcome {
     static OUTCOMES: Mutex<BTreeMap<u64, Arc<OnceLock<Outcome>>>> = Mutex::new(BTreeMap::new());
-    let outcome = OUTCOMES.lock().unwrap().entry(seed).or_default().clone();
+    let outcome = OUTCOMES.lock().entry(seed).or_default().clone();
     outcome.get_or_init(|| Run::of(seed).execute(entropy)).clone()
 }
 
@@ -121,19 +123,19 @@ pub(super) fn filter_map_in_parallel<T, R: Send>(
     let items = Mutex::new(items.enumerate());
     let results = Mutex::new(BTreeMap::new());
     let next = || {
-        let has_enough = results.lock().unwrap().len() >= limit;
-        (!has_enough).then(|| items.lock().unwrap().next())?
+        let has_enough = results.lock().len() >= limit;
+        (!has_enough).then(|| items.lock().next())?
     };
     let worker = || {
         while let Some((position, item)) = next() {
             if let Some(result) = work(item) {
-                results.lock().unwrap().insert(position, result);
+                results.lock().insert(position, result);
             }
         }
     };
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| (0..cores).for_each(|_| drop(scope.spawn(worker))));
-    results.into_inner().unwrap().into_values().collect()
+    results.into_inner().into_values().collect()
 }
 
 /// Runs the seeds, and panics with the smallest form of the first run that fails.
@@ -148,17 +150,14 @@ fn assert_seeds_pass(
         let outcome = execute(seed);
         if outcome.has_passed {
             let summary = outcome.trace.lines().find(|line| line.starts_with("passed"));
-            passed
-                .lock()
-                .unwrap()
-                .push(summary.unwrap_or_default().to_string());
+            passed.lock().push(summary.unwrap_or_default().to_string());
             return None;
         }
         // Print immediately, as the remaining runs may take another hour.
         println!("seed {seed}: {}", outcome.reason());
         Some(seed)
     });
-    let passed = passed.into_inner().unwrap();
+    let passed = passed.into_inner();
     println!("{} runs passed in {} s", passed.len(), began.elapsed().as_secs());
     print_fault_coverage(&passed);
     if let Some(seed) = failed.first() {

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_store::storage::fs::{Fs, SimFs};
 use pontoon_store::storage::{Batch, Engine, MemoryEngine, OpenTree, Pair, Result, Tree, keys};
 use rand::Rng;
@@ -31,7 +32,7 @@ struct SimTree {
 
 impl SimTrees {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Arc<SimTree>>> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     pub fn opener(&self, disk: SimFs) -> OpenTree {
@@ -86,7 +87,7 @@ impl SimTrees {
 
 impl SimTree {
     fn flush_all_but(&self, latest: usize) -> Result<()> {
-        let mut unflushed = self.unflushed.lock().unwrap();
+        let mut unflushed = self.unflushed.lock();
         let count = unflushed.len().saturating_sub(latest);
         unflushed
             .drain(..count)
@@ -113,7 +114,7 @@ impl Tree for OpenSimTree {
 
     fn apply(&self, batch: Batch) -> Result<()> {
         self.0.current.commit(batch.clone())?;
-        self.0.unflushed.lock().unwrap().push_back(batch);
+        self.0.unflushed.lock().push_back(batch);
         self.0.flush_all_but(MAX_UNFLUSHED)
     }
 

@@ -1,9 +1,10 @@
 //! An RBAC workload: a user is granted permission for one key after another, and each permission is then
 //! revoked. Once a change is acknowledged, every member must enforce it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pontoon_client::{Client, ClientError, Options};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::authpb::Permission;
@@ -106,27 +107,27 @@ impl Users {
     }
 
     pub fn check(&self) -> Result<(usize, usize), String> {
-        self.permissions.lock().unwrap().check()
+        self.permissions.lock().check()
     }
 
     fn change(&self, key: usize, change: impl FnOnce(&mut Grant, Duration)) {
-        let permitted = &mut self.permissions.lock().unwrap().keys[key];
+        let permitted = &mut self.permissions.lock().keys[key];
         change(permitted, self.begin.elapsed());
     }
 
     /// Stops changing roles after the current key.
     pub fn freeze(&self) {
-        self.permissions.lock().unwrap().is_frozen = true;
+        self.permissions.lock().is_frozen = true;
     }
 
     /// Enables authentication, then grants and revokes permissions.
     pub async fn grant_and_revoke(self, root: Arc<Client>, mut rng: StdRng) {
         enable(&root).await;
         for key in 0.. {
-            if self.permissions.lock().unwrap().is_frozen {
+            if self.permissions.lock().is_frozen {
                 return;
             }
-            self.permissions.lock().unwrap().keys.push(Grant::default());
+            self.permissions.lock().keys.push(Grant::default());
             pause(&mut rng).await;
             if add_role(&root, key).await.is_err() {
                 // A delayed attempt could undo the later revocation, so grants are never retried.
@@ -156,7 +157,7 @@ impl Users {
     pub async fn access_keys(self, guest: Arc<Client>, mut rng: StdRng) {
         loop {
             pause(&mut rng).await;
-            let count = self.permissions.lock().unwrap().keys.len();
+            let count = self.permissions.lock().keys.len();
             let Some(key) = count.checked_sub(rng.random_range(1..=2)) else {
                 continue;
             };
@@ -167,7 +168,7 @@ impl Users {
                 Err(_) => continue,
             };
             let end = self.begin.elapsed();
-            self.permissions.lock().unwrap().accesses.push(Access {
+            self.permissions.lock().accesses.push(Access {
                 key,
                 begin,
                 end,

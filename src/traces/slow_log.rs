@@ -4,10 +4,9 @@
 //! shows that reason, and the number of suppressed lines shows its extent.
 
 use std::fmt;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::tasks::log_limit::LogLimit;
@@ -36,7 +35,7 @@ impl SlowLog {
     /// Counts a slow operation that ended at `now`. If it is to be logged, returns the number of lines that
     /// were suppressed since the previous one.
     pub fn admit(&self, now: Instant) -> Option<u64> {
-        self.limit.lock().ignore_poison().admit(now)
+        self.limit.lock().admit(now)
     }
 }
 

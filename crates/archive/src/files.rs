@@ -1,12 +1,12 @@
 //! Reads and writes the files of an archive, and distinguishes damage from a failure to read.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use pontoon_store::threads;
 use tokio::time::{Instant, sleep};
 
@@ -74,7 +74,7 @@ impl Archive {
         let Some(retries) = &self.retries else {
             return attempt().await;
         };
-        let failing_since = || retries.failing_since.lock().ignore_poison();
+        let failing_since = || retries.failing_since.lock();
         let started = Instant::now();
         let mut delay = FIRST_RETRY_DELAY;
         loop {

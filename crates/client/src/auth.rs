@@ -24,7 +24,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
 use super::failover::{Connection, Deadline, Failure, Retry, Scope};
-use super::{Client, ClientError, lock};
+use super::{Client, ClientError};
 
 /// Errors that require a new token. The last one occurs if authentication was enabled after the first
 /// request.
@@ -67,7 +67,7 @@ impl Login {
 impl Client {
     /// Sends this token with every request, instead of logging in.
     pub fn use_token(&self, token: String) {
-        lock(&self.auth).login = Login::Given(token);
+        self.auth.lock().login = Login::Given(token);
     }
 
     /// Returns the token, for requests made outside this client. `None` without credentials.
@@ -113,7 +113,7 @@ impl Client {
     async fn login(&self, deadline: Deadline) -> Result<Login, ClientError> {
         loop {
             let (pending, is_own) = {
-                let mut state = lock(&self.auth);
+                let mut state = self.auth.lock();
                 if !self.options().has_login() || !matches!(state.login, Login::Unknown) {
                     return Ok(state.login.clone());
                 }
@@ -138,7 +138,7 @@ impl Client {
         let client = self.clone();
         let log_in = async move {
             let result = client.log_in().await;
-            let mut state = lock(&client.auth);
+            let mut state = client.auth.lock();
             state.pending.remove(&runtime);
             state.login = result?;
             Ok(state.login.clone())
@@ -210,7 +210,7 @@ impl Client {
     /// not a newer one.
     pub(super) fn forget_stale_token(&self, sent: &Option<AsciiMetadataValue>, status: &Status) -> bool {
         let is_stale = self.options().has_login() && is_token_error(status.message());
-        let mut state = lock(&self.auth);
+        let mut state = self.auth.lock();
         if is_stale && state.login.token().map(str::as_bytes) == sent.as_ref().map(|it| it.as_bytes()) {
             state.login = Login::Unknown;
         }

@@ -95,7 +95,6 @@ pub use pontoon_proto::error::Error as ApiError;
 pub use pontoon_proto::label::{InvalidLabel, Label};
 pub use pontoon_proto::pb::mvccpb::KeyValue;
 pub use pontoon_proto::pb::mvccpb::event::EventType;
-use pontoon_proto::poison::IgnorePoison;
 pub use pontoon_proto::{pb, prefix_end};
 pub use pontoon_transport::tls::{ClientTls, Files as TlsFiles, Pem as TlsPem};
 pub use tonic::{Code, Status, Streaming};
@@ -122,7 +121,7 @@ pub use self::watch::{Event, Watch, WatchError, Watcher};
 #[derive(Clone)]
 pub struct Client {
     router: Arc<Router>,
-    auth: Arc<std::sync::Mutex<auth::State>>,
+    auth: Arc<parking_lot::Mutex<auth::State>>,
     watch_streams: Arc<watch::Streams>,
     checkpoints: Arc<cache::Checkpoints>,
     namespace: Namespace,
@@ -190,7 +189,7 @@ impl Client {
             client.require_cluster(id);
         }
         // A token is valid on every member.
-        lock(&client.auth).login = lock(&self.auth).login.clone();
+        client.auth.lock().login = self.auth.lock().login.clone();
         Ok(client)
     }
 
@@ -223,10 +222,6 @@ impl Client {
     fn options(&self) -> &Options {
         self.router.options()
     }
-}
-
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().ignore_poison()
 }
 
 #[cfg(test)]

@@ -17,7 +17,6 @@ pub mod lock_queue;
 pub mod login_proof;
 pub mod message;
 pub mod pb;
-pub mod poison;
 #[cfg(feature = "status")]
 pub mod status;
 

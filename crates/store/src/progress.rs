@@ -6,11 +6,11 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 
 use super::threads::Thread;
 
@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 static OPERATIONS: Mutex<Operations> = Mutex::new(Operations::new());
 
 fn with_operations<T>(access: impl FnOnce(&mut Operations) -> T) -> T {
-    access(&mut OPERATIONS.lock().ignore_poison())
+    access(&mut OPERATIONS.lock())
 }
 
 /// A running operation, which ends when this is dropped.

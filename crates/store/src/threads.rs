@@ -136,10 +136,11 @@ pub mod simulated {
     use std::cell::Cell;
     use std::future::{Future, poll_fn};
     use std::pin::Pin;
-    use std::sync::{Arc, Mutex, MutexGuard};
+    use std::sync::Arc;
     use std::task::{Context, Poll, Waker};
     use std::time::Duration;
 
+    use parking_lot::{Mutex, MutexGuard};
     use tokio::time::{Instant, Sleep, sleep};
 
     thread_local! {
@@ -251,7 +252,7 @@ pub mod simulated {
         }
 
         fn lock(&self) -> MutexGuard<'_, State<T>> {
-            self.0.lock().expect("mutex poisoned")
+            self.0.lock()
         }
 
         fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {

@@ -10,14 +10,14 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use futures::task::AtomicWaker;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::AsyncWrite;
 use tokio::task::unconstrained;
 
@@ -34,7 +34,7 @@ pub struct InlineExecutor(Arc<Mutex<Vec<Request>>>);
 
 impl InlineExecutor {
     fn lock(&self) -> MutexGuard<'_, Vec<Request>> {
-        self.0.lock().ignore_poison()
+        self.0.lock()
     }
 }
 
@@ -287,14 +287,14 @@ mod tests {
         let saved_waker = connection_waker.clone();
         let connection = std::future::poll_fn(move |cx| {
             polls.fetch_add(1, Ordering::Relaxed);
-            *saved_waker.lock().unwrap() = Some(cx.waker().clone());
+            *saved_waker.lock() = Some(cx.waker().clone());
             Poll::<()>::Pending
         });
         let (sender, request) = tokio::sync::oneshot::channel::<()>();
         new_requests.execute(async move {
             request.await.unwrap();
             // Wakes the connection, as passing a response to h2 does.
-            let connection = connection_waker.lock().unwrap().take();
+            let connection = connection_waker.lock().take();
             connection.unwrap().wake();
         });
         let mut task = ConnectionTask::new(connection, new_requests, flush_handle());

@@ -10,10 +10,10 @@
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::coalescing_writer::CoalescingWriter;
@@ -76,7 +76,7 @@ pub fn defer_flushes<S>(stream: S) -> (DeferredFlushStream<S>, FlushHandle<S>) {
 }
 
 fn lock<S>(inner: &Mutex<Inner<S>>) -> MutexGuard<'_, Inner<S>> {
-    inner.lock().ignore_poison()
+    inner.lock()
 }
 
 impl<S: AsyncWrite + Unpin> FlushHandle<S> {

@@ -12,9 +12,9 @@
 
 use std::future::Future;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use http::{Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
@@ -113,13 +113,13 @@ impl PeerChannel {
 
     /// Whether the channel has a connection.
     pub fn is_open(&self) -> bool {
-        let current = self.0.current.lock().ignore_poison();
+        let current = self.0.current.lock();
         (current.as_ref()).is_some_and(|attempt| attempt.peek().is_some() && is_usable(attempt))
     }
 
     /// Closes the connection. Its requests fail, and the next request opens a new one.
     pub fn close(&self) {
-        let mut current = self.0.current.lock().ignore_poison();
+        let mut current = self.0.current.lock();
         if let Some(Ok(connection)) = current.take().as_ref().and_then(Shared::peek) {
             connection.task.abort();
         }
@@ -132,7 +132,7 @@ impl PeerChannel {
 
     /// Returns the current connection or connection attempt, or starts a new attempt.
     fn connection(&self) -> SharedConnect {
-        let mut current = self.0.current.lock().ignore_poison();
+        let mut current = self.0.current.lock();
         if let Some(attempt) = current.as_ref().filter(|attempt| is_usable(attempt)) {
             return attempt.clone();
         }

@@ -2,9 +2,9 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 
 type Handler = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -17,11 +17,11 @@ pub struct AfterUpgrade(Arc<Mutex<Option<Handler>>>);
 impl AfterUpgrade {
     /// Sets the future to run after the response is sent.
     pub fn set(&self, handler: impl Future<Output = ()> + Send + 'static) {
-        *self.0.lock().ignore_poison() = Some(Box::pin(handler));
+        *self.0.lock() = Some(Box::pin(handler));
     }
 
     /// Takes the future, if one was set.
     pub fn take(&self) -> Option<Handler> {
-        self.0.lock().ignore_poison().take()
+        self.0.lock().take()
     }
 }

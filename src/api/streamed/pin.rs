@@ -3,11 +3,11 @@
 //! A pin matters only once a compaction has passed its revision. Until then it moves along with the store, and a
 //! client can pause for any time.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use pontoon_proto::error::Error;
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{Reader, Revision, Versions, View};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -56,7 +56,7 @@ impl Pin {
     pub fn view(&self) -> Result<View, Error> {
         self.reader.check_serving()?;
         let current = self.reader.view();
-        let mut held = self.held.lock().ignore_poison();
+        let mut held = self.held.lock();
         held.used_at = Instant::now();
         if current.retains(self.oldest) {
             held.view = Some(current.extended());
@@ -74,7 +74,7 @@ async fn release_when_stalled(held: Arc<Mutex<Held>>) {
     let mut deadline = Instant::now() + MAX_STALL;
     loop {
         sleep_until(deadline).await;
-        let mut held = held.lock().ignore_poison();
+        let mut held = held.lock();
         deadline = held.used_at + MAX_STALL;
         if deadline <= Instant::now() {
             held.view = None;

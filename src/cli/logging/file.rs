@@ -4,13 +4,13 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::Context;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 
 use crate::config::Rotation;
 
@@ -53,7 +53,7 @@ impl LogFile {
 
     /// Writes a line, rotating the file first if the line does not fit.
     pub fn write(&self, line: &[u8]) -> io::Result<()> {
-        let mut current = self.current.lock().ignore_poison();
+        let mut current = self.current.lock();
         let size = line.len() as u64;
         if let Some(rotation) = &self.rotation
             && current.bytes > 0
@@ -79,7 +79,7 @@ impl LogFile {
         let rotation = rotation.clone();
         let pruning = self.pruning.clone();
         let prune = move || {
-            let _guard = pruning.lock().ignore_poison();
+            let _guard = pruning.lock();
             // Failures are retried at the next rotation.
             let _ = prune(&path, &rotation, SystemTime::now());
         };

@@ -108,7 +108,9 @@ impl Visit for Fields {
 #[cfg(test)]
 mod tests {
     use std::io;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -118,7 +120,7 @@ mod tests {
 
     impl io::Write for &Lines {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().extend_from_slice(bytes);
+            self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
 
@@ -137,7 +139,7 @@ mod tests {
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(free_bytes = 7, why = "a \"b\"", msg = "mine", "the disk is full");
         });
-        let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(lines.0.lock().clone()).unwrap();
         let line: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(line["level"], "warn");
         assert_eq!(line["msg"], "the disk is full");

@@ -11,10 +11,9 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use pontoon_archive::backup::etcd_wal;
-use pontoon_proto::poison::IgnorePoison;
 
 use super::durable_fs::{ignore_missing, rename_dir, sync_dir};
 
@@ -46,7 +45,7 @@ impl EtcdFence {
 
     /// Raises the fence. The change is durable on return.
     pub fn raise(&self) -> io::Result<()> {
-        let mut database = self.database.lock().ignore_poison();
+        let mut database = self.database.lock();
         if let Some(root) = &self.root {
             raise(root)?;
         }

@@ -50,10 +50,10 @@ mod wal_dir;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::durable_fs::{
     DirLock, cannot_write, create_dir_durably, create_private_dir, make_private, remove_dir, sync_dir,
@@ -176,7 +176,7 @@ impl DataDir {
     }
 
     fn member(&self) -> MutexGuard<'_, MemberFile> {
-        self.member.lock().ignore_poison()
+        self.member.lock()
     }
 
     /// This member's id.
@@ -220,7 +220,7 @@ impl DataDir {
         let fence = self.fence.clone();
         move |cluster_id| {
             fence.raise()?;
-            let mut member = member.lock().ignore_poison();
+            let mut member = member.lock();
             member.cluster_id = format!("{cluster_id:x}");
             member.write(&path)
         }
@@ -231,7 +231,7 @@ impl DataDir {
         let path = self.path.clone();
         let member = self.member.clone();
         move |feature_level| {
-            let mut member = member.lock().ignore_poison();
+            let mut member = member.lock();
             member.raise_format(feature_level, &path)
         }
     }

@@ -1,9 +1,8 @@
 //! Rate-limits warnings that a client can trigger on every connection.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::tasks::log_limit::LogLimit;
@@ -24,7 +23,7 @@ impl Warnings {
     }
 
     fn due_at(&self, kind: &str, now: Instant) -> Option<u64> {
-        let mut kinds = self.0.lock().ignore_poison();
+        let mut kinds = self.0.lock();
         if let Some(limit) = kinds.get_mut(kind) {
             return limit.admit(now);
         }

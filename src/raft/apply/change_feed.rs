@@ -13,10 +13,10 @@
 //! The first watcher starts with a gap.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::pb::mvccpb::Event;
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{Changes, View};
 use tokio::sync::Notify;
 
@@ -113,7 +113,7 @@ fn size(events: &[Event]) -> usize {
 
 impl ChangeFeed {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.shared.queue.lock().ignore_poison()
+        self.shared.queue.lock()
     }
 
     /// Queues the changes of newly published revisions. `view` creates a view of the store after them.

@@ -8,10 +8,10 @@
 //! the next number.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::message;
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{DefragResult, Persister};
 use pontoon_store::storage::{Engine, EngineDirs};
 use tokio::sync::{Notify, oneshot};
@@ -82,7 +82,7 @@ impl Defragmenter {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Vec<oneshot::Sender<DefragmentResult>>> {
-        self.waiting.lock().ignore_poison()
+        self.waiting.lock()
     }
 
     /// Copies one slice, if a defragmentation is requested. Returns whether there is more to copy.
@@ -151,7 +151,7 @@ pub fn numbered_engines(engines: EngineDirs) -> FreshEngine {
     Arc::new(move || {
         let newest = engines.numbers()?.pop().unwrap_or(0);
         let number = {
-            let mut last_used = last_used.lock().ignore_poison();
+            let mut last_used = last_used.lock();
             *last_used = newest.max(*last_used) + 1;
             *last_used
         };

@@ -1,9 +1,9 @@
 //! The state's digest after each of the latest entries, so that members can compare it at the same index.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 
 /// 512 KiB. Older digests are dropped, so a member that lags further is compared once it has caught up.
 const CAPACITY: usize = 65_536;
@@ -21,7 +21,7 @@ struct Ring {
 
 impl Digests {
     fn lock(&self) -> MutexGuard<'_, Ring> {
-        self.0.lock().ignore_poison()
+        self.0.lock()
     }
 
     /// Records the digest after an entry. A gap, as after a snapshot, drops all earlier digests.

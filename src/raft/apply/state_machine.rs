@@ -19,14 +19,14 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_store::state::{Reader, SnapshotSource, State};
 use pontoon_store::storage::fs::{ReadFailure, is_disk_full};
 use pontoon_store::threads::{self, Thread};
@@ -165,7 +165,7 @@ fn stopped() -> io::Error {
 }
 
 fn lock(applier: &Mutex<Applier>) -> MutexGuard<'_, Applier> {
-    applier.lock().ignore_poison()
+    applier.lock()
 }
 
 fn report(failure: &FatalErrorSignal, error: &io::Error) {

@@ -17,7 +17,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use futures::Stream;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use pontoon_store::storage::wal::Wal;
 use pontoon_store::threads;
@@ -100,12 +100,12 @@ impl LogStore {
 
     /// The last vote that this run has synced.
     pub fn synced_vote(&self) -> Option<Vote> {
-        *self.durable_vote.lock().ignore_poison()
+        *self.durable_vote.lock()
     }
 
     /// The highest log id that this run has synced. A later leader may have truncated that entry.
     pub fn synced_entry(&self) -> Option<LogId> {
-        *self.durable_entry.lock().ignore_poison()
+        *self.durable_entry.lock()
     }
 
     /// The last entry that is known to be committed.
@@ -219,7 +219,7 @@ impl LogStore {
         let saved = move |result: io::Result<()>| {
             backlog.pop();
             if result.is_ok() {
-                let mut durable = durable_vote.lock().ignore_poison();
+                let mut durable = durable_vote.lock();
                 let before = durable.replace(vote);
                 assert!(
                     before.is_none_or(|before| before.leader_id <= vote.leader_id),
@@ -367,7 +367,7 @@ impl RaftLogStorage<Types> for LogStore {
         let appended = move |result: io::Result<()>| {
             backlog.pop();
             if result.is_ok() {
-                let mut durable = durable_entry.lock().ignore_poison();
+                let mut durable = durable_entry.lock();
                 *durable = last.max(*durable);
             }
             callback.io_completed(result);

@@ -81,12 +81,13 @@ pub(crate) fn advance_commit_index(raft: &Raft, committed: LogId) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
     use std::task::Poll;
 
     use futures::FutureExt;
     use futures::stream::poll_fn;
     use openraft::entry::RaftEntry;
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::raft::Entry;
@@ -140,17 +141,17 @@ mod tests {
         let leader = Leader::new();
         let appended = watch::Sender::new(1);
         let shared = leader.clone();
-        let requests = poll_fn(move |_| shared.lock().unwrap().request());
+        let requests = poll_fn(move |_| shared.lock().request());
         let mut stream = Box::pin(delay_commit_updates(requests, appended.subscribe(), LONG));
         assert_eq!(sent(&mut stream), Some((1, 0)), "the first is not delayed");
         let append = |last| {
-            leader.lock().unwrap().last = last;
+            leader.lock().last = last;
             appended.send_replace(last);
         };
         append(4);
         assert_eq!(sent(&mut stream), Some((1, 3)), "entries are not delayed");
         for committed in [3, 4] {
-            leader.lock().unwrap().committed = committed;
+            leader.lock().committed = committed;
             assert_eq!(sent(&mut stream), None);
         }
         append(5);
@@ -162,15 +163,15 @@ mod tests {
     async fn commit_index_of_a_rare_write_is_not_delayed() {
         let leader = Leader::new();
         let shared = leader.clone();
-        let requests = poll_fn(move |_| shared.lock().unwrap().request());
+        let requests = poll_fn(move |_| shared.lock().request());
         let appended = watch::Sender::new(1);
         let mut stream = Box::pin(delay_commit_updates(requests, appended.subscribe(), LONG));
         stream.next().await.unwrap();
         for (index, pause, update) in [(2, 5 * LONG, Some((2, 0))), (3, 3 * LONG, None)] {
             tokio::time::advance(pause).await;
-            leader.lock().unwrap().last = index;
+            leader.lock().last = index;
             assert_eq!(sent(&mut stream), Some((index - 1, 1)));
-            leader.lock().unwrap().committed = index;
+            leader.lock().committed = index;
             assert_eq!(sent(&mut stream), update);
         }
     }
@@ -179,7 +180,7 @@ mod tests {
     async fn commit_index_is_sent_alone_if_no_entries_follow() {
         let leader = Leader::new();
         let shared = leader.clone();
-        let requests = poll_fn(move |_| shared.lock().unwrap().request());
+        let requests = poll_fn(move |_| shared.lock().request());
         let appended = watch::Sender::new(1);
         let mut stream = Box::pin(delay_commit_updates(
             requests,
@@ -187,9 +188,9 @@ mod tests {
             Duration::ZERO,
         ));
         stream.next().await.unwrap();
-        leader.lock().unwrap().last = 2;
+        leader.lock().last = 2;
         stream.next().await.unwrap();
-        leader.lock().unwrap().committed = 2;
+        leader.lock().committed = 2;
         let request = stream.next().await.unwrap();
         assert_eq!(request.leader_commit, Some(new_log_id(1, 1, 2)));
     }
@@ -197,7 +198,7 @@ mod tests {
     #[test]
     async fn empty_request_does_not_delay_the_next() {
         // A new leader probes for the match index with several streams of one request each.
-        let Poll::Ready(request) = Leader::new().lock().unwrap().request() else {
+        let Poll::Ready(request) = Leader::new().lock().request() else {
             panic!("there is a request");
         };
         let appended = watch::Sender::new(1);

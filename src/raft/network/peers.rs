@@ -8,14 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http::HeaderValue;
+use parking_lot::{Mutex, RwLock};
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
 use pontoon_proto::pb::pontoon::peer::repair_client::RepairClient;
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_transport::peer_channel::PeerChannel;
 use pontoon_transport::tls::ClientTls;
 use tokio::runtime::Handle;
@@ -191,7 +191,7 @@ impl Peers {
     /// Counts a snapshot up to this entry as in transit to member `id` until the returned value is dropped.
     pub(super) fn begin_transit(&self, id: u64, index: u64) -> Arc<(u64, u64)> {
         let transit = Arc::new((id, index));
-        let mut all = self.in_transit.lock().ignore_poison();
+        let mut all = self.in_transit.lock();
         all.retain(|other| other.strong_count() > 0);
         all.push(Arc::downgrade(&transit));
         transit
@@ -199,7 +199,7 @@ impl Peers {
 
     /// The recipient and the last entry of each snapshot that is in transit.
     pub fn snapshots_in_transit(&self) -> Vec<(u64, u64)> {
-        let all = self.in_transit.lock().ignore_poison();
+        let all = self.in_transit.lock();
         all.iter()
             .filter_map(Weak::upgrade)
             .map(|transit| *transit)
@@ -208,7 +208,7 @@ impl Peers {
 
     /// Sets the URLs of a member.
     pub fn set_addresses(&self, member_id: u64, urls: &[String]) {
-        let mut addresses = self.addresses.write().ignore_poison();
+        let mut addresses = self.addresses.write();
         let known = addresses.get(&member_id);
         if urls.is_empty() || known.is_some_and(|address| address.urls == urls) {
             return;
@@ -227,19 +227,19 @@ impl Peers {
         );
         // Close the connections to its old URLs, unless a member uses them.
         let is_used = |url: &String| addresses.values().any(|address| address.urls.contains(url));
-        let mut channels = self.channels.lock().ignore_poison();
+        let mut channels = self.channels.lock();
         channels.retain(|(url, _), _| !old.urls.contains(url) || is_used(url));
     }
 
     /// The URLs that were last set for member `id`.
     pub fn addresses(&self, id: u64) -> Option<Vec<String>> {
-        let addresses = self.addresses.read().ignore_poison();
+        let addresses = self.addresses.read();
         addresses.get(&id).map(|address| address.urls.clone())
     }
 
     /// The URL in use for member `id`. Falls back to the URL of `node`, its entry in the Raft membership.
     pub fn url(&self, id: u64, node: &Node) -> String {
-        let addresses = self.addresses.read().ignore_poison();
+        let addresses = self.addresses.read();
         let in_use = addresses.get(&id).and_then(|at| at.urls.get(at.in_use));
         in_use.or(node.peer_urls.first()).cloned().unwrap_or_default()
     }
@@ -286,7 +286,7 @@ impl Peers {
 
     /// Closes the connections to `url`, except that for snapshots, which would have to start over.
     pub fn close_connections(&self, url: &str) {
-        let channels = self.channels.lock().ignore_poison();
+        let channels = self.channels.lock();
         for ((to, kind), channel) in channels.iter() {
             if to == url && *kind != ChannelKind::Snapshot {
                 channel.close();
@@ -296,7 +296,7 @@ impl Peers {
 
     /// Switches to the member's next URL, because the current one is unreachable.
     pub(super) fn rotate_url(&self, id: u64) {
-        let mut addresses = self.addresses.write().ignore_poison();
+        let mut addresses = self.addresses.write();
         if let Some(address) = addresses.get_mut(&id) {
             address.in_use = (address.in_use + 1) % address.urls.len();
         }
@@ -336,7 +336,7 @@ impl Peers {
 
     /// A channel to `url`.
     pub fn channel_at(&self, url: &str, kind: ChannelKind) -> Result<PeerChannel, Status> {
-        let mut channels = self.channels.lock().ignore_poison();
+        let mut channels = self.channels.lock();
         let key = (url.to_string(), kind);
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
@@ -435,17 +435,11 @@ mod tests {
         peers.set_addresses(2, &two);
         assert_eq!(peers.url(2, &node), "http://b:1");
         assert!(peers.client_at("http://b:1", ChannelKind::Control).is_ok());
-        assert_eq!(peers.channels.lock().unwrap().len(), 1);
+        assert_eq!(peers.channels.lock().len(), 1);
         assert!(peers.client_at("http://d:1", ChannelKind::Control).is_ok());
         peers.set_addresses(2, &["http://c:1".to_string()]);
         assert_eq!(peers.url(2, &node), "http://c:1");
-        let open: Vec<_> = peers
-            .channels
-            .lock()
-            .unwrap()
-            .keys()
-            .map(|(url, _)| url.clone())
-            .collect();
+        let open: Vec<_> = peers.channels.lock().keys().map(|(url, _)| url.clone()).collect();
         assert_eq!(open, ["http://d:1"], "only the old connection is closed");
         peers.set_addresses(2, &[]);
         assert_eq!(peers.url(2, &node), "http://c:1");

@@ -9,10 +9,9 @@
 //! so counting them commits nothing: the leader's own first entry still goes to the voter.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 
 use openraft::raft::AppendEntriesRequest;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::raft::entry::LeaderId;
 use crate::raft::log::log_store::LogStore;
@@ -33,7 +32,7 @@ struct VoterLog {
 
 impl VoterLogs {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, VoterLog>> {
-        self.0.lock().ignore_poison()
+        self.0.lock()
     }
 
     /// Records the last entry of a voter that granted its vote. Only a later leader can have changed `own_log`

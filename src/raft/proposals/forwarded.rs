@@ -36,9 +36,8 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard};
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::sync::oneshot;
 
@@ -215,7 +214,7 @@ impl ForwardedProposals {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().ignore_poison()
+        self.table.lock()
     }
 
     fn update_count(&self, table: &Table) {

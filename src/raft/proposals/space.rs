@@ -6,10 +6,8 @@
 //! An estimate may delay or refuse its own write, but never raises NOSPACE, which stops all others. Instead,
 //! the last write may pass a limit by a little, and the measurement then shows that the limit is reached.
 
-use std::sync::{Mutex, MutexGuard};
-
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::pb::pontoon::peer::Shortage;
-use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::Notify;
 
 use crate::fraction::Fraction;
@@ -140,7 +138,7 @@ impl SpaceLedger {
 
     /// Runs a measurement, which replaces the charges of the writes that had finished before it.
     pub fn settle(&self, measure: impl FnOnce() -> Space) -> Space {
-        let _measuring = self.measuring.lock().ignore_poison();
+        let _measuring = self.measuring.lock();
         let finished = std::mem::take(&mut self.lock().finished);
         let space = measure();
         let mut state = self.lock();
@@ -156,7 +154,7 @@ impl SpaceLedger {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().ignore_poison()
+        self.state.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use openraft::storage::RaftLogStorage;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use pontoon_store::state::Version;
 use pontoon_store::state::repair::Span;
 use pontoon_store::threads;
@@ -57,7 +57,7 @@ impl StartupRepair {
         let cloned = options.clone();
         let diverged_at = divergence.map(|divergence| divergence.index);
         let opened = threads::spawn_blocking(move || Files::open(cloned, diverged_at)).await;
-        *self.files.lock().ignore_poison() = Some(opened.map_err(io::Error::other)??);
+        *self.files.lock() = Some(opened.map_err(io::Error::other)??);
 
         let local = self.with_files(Files::try_local_copies).await??;
         if self.with_files(|files| files.has_lost_vote()).await? {
@@ -77,7 +77,7 @@ impl StartupRepair {
         };
         let files = self.files.clone();
         let finished = threads::spawn_blocking(move || {
-            let files = files.lock().ignore_poison().take();
+            let files = files.lock().take();
             files.map_or(Ok(()), Files::finish)
         });
         finished.await.map_err(io::Error::other)??;
@@ -229,7 +229,7 @@ impl StartupRepair {
     ) -> io::Result<T> {
         let files = self.files.clone();
         let done = threads::spawn_blocking(move || {
-            let mut files = files.lock().ignore_poison();
+            let mut files = files.lock();
             work(files.as_mut().expect("the files are open until the repair ends"))
         });
         Ok(done.await?)
@@ -237,7 +237,7 @@ impl StartupRepair {
 
     /// Does not wait, as a step of the repair can take minutes. The other member repeats its request.
     fn read_for_peer<T>(&self, read: impl FnOnce(&mut Files) -> io::Result<T>) -> Result<T, Status> {
-        let mut files = self.files.try_lock().ok();
+        let mut files = self.files.try_lock();
         let files = files.as_mut().and_then(|files| files.as_mut());
         read(files.ok_or_else(|| Status::unavailable("it is busy with its own repair"))?).map_err(unreadable)
     }

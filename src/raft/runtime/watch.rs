@@ -4,13 +4,13 @@
 //! openraft sends about 15 times per member for one batch of writes, mostly with no receiver waiting. This
 //! channel has one wait list, which saves about 4% of the instructions of a lone put.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use openraft_rt::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft_rt::{OptionalSend, OptionalSync};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
 pub struct Channel;
@@ -64,7 +64,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Channel, T> for Sender<T> {
     }
 
     fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
-        let mut value = self.0.value.write().ignore_poison();
+        let mut value = self.0.value.write();
         if !modify(&mut value) {
             return false;
         }
@@ -75,7 +75,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Channel, T> for Sender<T> {
     }
 
     fn borrow_watched(&self) -> RwLockReadGuard<'_, T> {
-        self.0.value.read().ignore_poison()
+        self.0.value.read()
     }
 
     fn subscribe(&self) -> Receiver<T> {
@@ -103,11 +103,11 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<Channel, T> for Receiver<T> {
     }
 
     fn borrow_watched(&self) -> RwLockReadGuard<'_, T> {
-        self.shared.value.read().ignore_poison()
+        self.shared.value.read()
     }
 
     fn borrow_and_update(&mut self) -> RwLockReadGuard<'_, T> {
-        let value = self.shared.value.read().ignore_poison();
+        let value = self.shared.value.read();
         self.seen = self.shared.version.load(SeqCst);
         value
     }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead, Target};
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::progress::Progress;
 use pontoon_store::state::StoredRecord;
 use pontoon_store::storage::ValuePointer;
@@ -113,7 +113,7 @@ impl SnapshotFile {
     }
 
     pub fn take_loaded(&self) -> Option<LoadedState> {
-        self.loaded.lock().ignore_poison().take()
+        self.loaded.lock().take()
     }
 
     /// The same snapshot after its file was renamed.

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::raft::SnapshotMeta;
 
@@ -66,5 +66,5 @@ impl Drop for ReservedNames {
 }
 
 fn lock(all: &Mutex<BTreeSet<String>>) -> MutexGuard<'_, BTreeSet<String>> {
-    all.lock().ignore_poison()
+    all.lock()
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use pontoon_store::progress::Progress;
 use pontoon_store::state::feature_level;
@@ -114,7 +114,7 @@ impl SnapshotStore {
                 fs.remove(&path)?;
             } else if let Some((prefix, index)) = parse_file_name(&name) {
                 // A new snapshot of the same entry must not replace the damaged snapshot's value files.
-                let mut reserved = store.reserved.lock().ignore_poison();
+                let mut reserved = store.reserved.lock();
                 reserved.insert(prefix.to_string());
                 let head = FrameReader::open(fs.clone(), &path).ok();
                 let membership = head.map(|frames| frames.meta.last_membership);
@@ -173,7 +173,7 @@ impl SnapshotStore {
 
     /// The current snapshot, which is the newest.
     pub fn current(&self) -> Option<Snapshot> {
-        self.current.lock().ignore_poison().clone()
+        self.current.lock().clone()
     }
 
     /// The last entry in the current snapshot.
@@ -194,7 +194,7 @@ impl SnapshotStore {
     /// Writes the current snapshot again, from a state at the same entry. Does nothing if it has been replaced.
     pub fn rewrite(&self, meta: &SnapshotMeta, source: SnapshotSource) -> io::Result<()> {
         let written = self.write_linked(meta, source, Need::Required)?;
-        let _one_at_a_time = self.adopt_lock.lock().ignore_poison();
+        let _one_at_a_time = self.adopt_lock.lock();
         if self.last_log_id() == meta.last_log_id {
             self.replace_current(written, meta)?;
         }
@@ -270,7 +270,7 @@ impl SnapshotStore {
     /// holds them. This can happen because a leader resends its snapshot if it misses the response, and two
     /// leaders may send the same snapshot.
     fn reserve_names(&self, meta: &SnapshotMeta) -> Option<ReservedNames> {
-        let _none_becomes_current = self.adopt_lock.lock().ignore_poison();
+        let _none_becomes_current = self.adopt_lock.lock();
         let is_current = |current: Snapshot| prefix(&current.meta) == prefix(meta);
         if self.current().is_some_and(is_current) && !is_injected(InjectedBug::SnapshotReceivedTwice) {
             return None;
@@ -482,7 +482,7 @@ impl SnapshotStore {
     /// Renames a complete and verified file, makes it current, and removes the previous snapshot. If the
     /// current snapshot is at least as new, returns that instead.
     fn make_current(&self, file: SnapshotFile, meta: &SnapshotMeta) -> io::Result<Snapshot> {
-        let _one_at_a_time = self.adopt_lock.lock().ignore_poison();
+        let _one_at_a_time = self.adopt_lock.lock();
         if let Some(current) = self.current().filter(|_| self.is_current(meta)) {
             return Ok(current);
         }
@@ -498,7 +498,7 @@ impl SnapshotStore {
             meta: meta.clone(),
             snapshot: file.renamed(target),
         };
-        let old = self.current.lock().ignore_poison().replace(snapshot.clone());
+        let old = self.current.lock().replace(snapshot.clone());
         if let Some(old) = old {
             // If it is being sent, its open files stay readable.
             let paths = std::iter::once(&old.snapshot.path).chain(old.snapshot.value_files.values());

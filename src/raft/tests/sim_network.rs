@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::Stream;
@@ -14,6 +14,7 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable}
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
+use parking_lot::Mutex;
 use pontoon_store::storage::fs::{Fs, SimFs};
 use tokio::sync::{oneshot, watch};
 
@@ -68,7 +69,7 @@ impl Default for SimNetwork {
 impl SimNetwork {
     /// Partitions or heals the link between two members, in both directions.
     pub fn link(&self, a: u64, b: u64, up: bool) {
-        let mut cut = self.cut.lock().unwrap();
+        let mut cut = self.cut.lock();
         for link in [(a, b), (b, a)] {
             if up {
                 cut.remove(&link)
@@ -80,7 +81,7 @@ impl SimNetwork {
 
     /// Partitions the link in one direction.
     pub fn silence(&self, from: u64, to: u64) {
-        self.cut.lock().unwrap().insert((from, to));
+        self.cut.lock().insert((from, to));
     }
 
     /// Whether messages of one member reach another.
@@ -89,7 +90,7 @@ impl SimNetwork {
     }
 
     pub fn restore(&self) {
-        self.cut.lock().unwrap().clear();
+        self.cut.lock().clear();
     }
 
     /// Lets only vote requests cross partitions.
@@ -103,19 +104,19 @@ impl SimNetwork {
     }
 
     pub fn invent(&self, responses: Option<Invented>) {
-        *self.invented.lock().unwrap() = responses;
+        *self.invented.lock() = responses;
     }
 
     /// Returns the requests of the next replication session, which gets no responses.
     pub async fn intercept_session(&self) -> Requests {
         let (interceptor, requests) = oneshot::channel();
-        *self.interceptor.lock().unwrap() = Some(interceptor);
+        *self.interceptor.lock() = Some(interceptor);
         requests.await.unwrap()
     }
 
     /// The running members.
     pub fn rafts(&self) -> Vec<Raft> {
-        let peers = self.peers.lock().unwrap();
+        let peers = self.peers.lock();
         peers.values().map(|peer| peer.raft.clone()).collect()
     }
 
@@ -125,18 +126,18 @@ impl SimNetwork {
     }
 
     pub fn insert(&self, id: u64, peer: Peer) {
-        self.peers.lock().unwrap().insert(id, peer);
+        self.peers.lock().insert(id, peer);
     }
 
     pub fn remove(&self, id: u64) {
-        self.peers.lock().unwrap().remove(&id);
+        self.peers.lock().remove(&id);
     }
 
     fn reach(&self, from: u64, to: u64) -> Result<Peer, Unreachable<Types>> {
-        if self.cut.lock().unwrap().contains(&(from, to)) {
+        if self.cut.lock().contains(&(from, to)) {
             return Err(Unreachable::from_string("the link is partitioned"));
         }
-        let peers = self.peers.lock().unwrap();
+        let peers = self.peers.lock();
         peers
             .get(&to)
             .cloned()
@@ -209,7 +210,7 @@ impl RaftNetworkV2<Types> for Link {
         if self.network.hides_commit_index.load(Ordering::Relaxed) {
             request.leader_commit = None;
         }
-        let invented = *self.network.invented.lock().unwrap();
+        let invented = *self.network.invented.lock();
         match invented {
             None => self.call(async |raft| raft.append_entries(request).await).await,
             Some(_) if self.is_for_heartbeats => Ok(Ok(request.prev_log_id)),
@@ -230,7 +231,6 @@ impl RaftNetworkV2<Types> for Link {
             .network
             .interceptor
             .lock()
-            .unwrap()
             .take_if(|_| !self.is_for_heartbeats);
         let Some(interceptor) = interceptor else {
             return stream_append_sequential(self, input, option);
@@ -294,7 +294,7 @@ impl VoteClient for VoteRequests {
         let mut held = network.hold_vote_responses.subscribe();
         held.wait_for(|held| !held).await.ok()?;
         let peer = if network.vote_requests_pass.load(Ordering::Relaxed) {
-            network.peers.lock().unwrap().get(&id)?.clone()
+            network.peers.lock().get(&id)?.clone()
         } else {
             network.reach(*me, id).ok()?
         };

@@ -19,15 +19,15 @@ pub mod key_login;
 pub mod root_password;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::error::Error;
 use pontoon_proto::login_proof::LoginProof;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Authenticate, KeyLogin};
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::auth::{Auth, LoginCredentials, Principal};
 use pontoon_store::state::{Reader, TokenChange};
 use pontoon_store::threads;
@@ -113,7 +113,7 @@ impl TokenStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, HeldToken>> {
-        self.tokens.lock().ignore_poison()
+        self.tokens.lock()
     }
 
     /// Applies a token change from the log.

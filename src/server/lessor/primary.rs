@@ -27,13 +27,13 @@
 //! **A leadership transfer carries the remaining TTLs:** the leader checkpoints all leases first. Otherwise
 //! each transfer would restart the TTL of an abandoned lease.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{LeaseCheckpoint, LeaseExpire, LeaseRemaining};
 use pontoon_proto::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest};
-use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -83,7 +83,7 @@ impl LeaseClockHandle {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(Clock, ServingTime)>> {
-        self.clock.lock().ignore_poison()
+        self.clock.lock()
     }
 }
 

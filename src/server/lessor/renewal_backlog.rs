@@ -2,9 +2,7 @@
 //!
 //! Renewals never wait for the pool. A stream that gets no memory only has fewer of them in flight.
 
-use std::sync::Mutex;
-
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::admission::{Account, Need, Permit};
@@ -39,14 +37,14 @@ impl RenewalBacklog {
     }
 
     fn try_add(&self) -> bool {
-        let (count, memory) = &mut *self.charged.lock().ignore_poison();
+        let (count, memory) = &mut *self.charged.lock();
         let fits = memory.try_grow_to(Need::Request, charge(*count + 1));
         *count += usize::from(fits);
         fits
     }
 
     pub fn remove(&self) {
-        let (count, memory) = &mut *self.charged.lock().ignore_poison();
+        let (count, memory) = &mut *self.charged.lock();
         *count -= 1;
         memory.shrink_to(charge(*count));
         self.removed.notify_one();

@@ -3,11 +3,11 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use pontoon_store::storage::fs::{File, Fs};
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ struct SlowSyncReporter {
 
 impl SlowSyncReporter {
     fn report(&self, journal: &Journal, is_wal: bool, took: Duration) {
-        let Some(skipped) = self.limit.lock().ignore_poison().admit(Instant::now()) else {
+        let Some(skipped) = self.limit.lock().admit(Instant::now()) else {
             return;
         };
         journal.record(Event::SlowSync {

@@ -10,11 +10,10 @@
 //! idle member.
 
 use std::cell::Cell;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
@@ -89,7 +88,7 @@ impl BulkThrottle {
     }
 
     fn pause_after(&self, slice: Duration, now: Instant) -> Option<Duration> {
-        let mut bucket = self.bucket.lock().ignore_poison();
+        let mut bucket = self.bucket.lock();
         if self.has_others.swap(false, Ordering::Relaxed) {
             bucket.busy_until = now + BUSY_FOR;
         }

@@ -214,11 +214,11 @@ impl LongWork {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::RwLock;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
     use futures::FutureExt;
+    use parking_lot::RwLock;
 
     use super::*;
 
@@ -237,7 +237,7 @@ mod tests {
         };
         let gate = Arc::new(RwLock::new(()));
         let begun = Arc::new(AtomicUsize::new(0));
-        let closed = gate.write().unwrap();
+        let closed = gate.write();
         let mut waiting = Vec::new();
         for _ in 0..READS {
             let gate = gate.clone();

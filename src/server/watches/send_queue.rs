@@ -6,11 +6,11 @@
 //! split. All of that is charged to the client's account, and a queue that gets no memory is full too.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::error::Error;
-use pontoon_proto::poison::IgnorePoison;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
@@ -158,7 +158,7 @@ impl SendQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().ignore_poison()
+        self.inner.lock()
     }
 
     /// The ticket of the stream's request.

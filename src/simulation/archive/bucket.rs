@@ -1,11 +1,12 @@
 //! An in-memory bucket with latency, outages and uploads that hang.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_archive::storage::{ListedFile, Storage, Transient};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -53,22 +54,18 @@ impl Bucket {
     }
 
     pub fn files(&self) -> MutexGuard<'_, Files> {
-        self.files.lock().unwrap()
+        self.files.lock()
     }
 
     pub fn fail(&self, outage: Outage, duration: Duration) {
-        *self.outage.lock().unwrap() = Some((outage, Instant::now() + duration));
+        *self.outage.lock() = Some((outage, Instant::now() + duration));
     }
 
     async fn request(&self) -> Result<Option<(Outage, Instant)>> {
         if !self.latency.is_zero() {
             sleep(self.latency).await;
         }
-        let outage = self
-            .outage
-            .lock()
-            .unwrap()
-            .filter(|(_, end)| Instant::now() < *end);
+        let outage = self.outage.lock().filter(|(_, end)| Instant::now() < *end);
         ensure!(
             !matches!(outage, Some((Outage::Refused, _))),
             Transient("refused".to_string())
@@ -85,13 +82,10 @@ impl Storage for Bucket {
             !(self.is_write_once && self.files().contains_key(path)),
             "the file is locked"
         );
-        self.writes
-            .lock()
-            .unwrap()
-            .insert(path.to_string(), Instant::now());
+        self.writes.lock().insert(path.to_string(), Instant::now());
         let files = self.files.clone();
         let path = path.to_string();
-        let store = move || drop(files.lock().unwrap().insert(path, contents));
+        let store = move || drop(files.lock().insert(path, contents));
         if let Some((Outage::Hung, end)) = outage {
             let late = async move {
                 sleep_until(end).await;
@@ -106,7 +100,7 @@ impl Storage for Bucket {
 
     async fn get(&self, path: &str) -> Result<Option<Bytes>> {
         self.request().await?;
-        self.reads.lock().unwrap().push(path.to_string());
+        self.reads.lock().push(path.to_string());
         Ok(self.files().get(path).cloned())
     }
 

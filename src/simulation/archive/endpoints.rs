@@ -1,13 +1,14 @@
 //! An archiver's view of the model's cluster. It stands in for gRPC and for the lease of the lock.
 
 use std::io::Cursor;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_archive::backup::{Origin, save};
 use pontoon_archive::run::cluster::{Cluster, Member};
 use pontoon_archive::run::lock::Lock;
@@ -45,7 +46,7 @@ struct Connection {
 
 impl Connection {
     fn store(&self) -> Result<MutexGuard<'_, Store>> {
-        let store = self.store.lock().unwrap();
+        let store = self.store.lock();
         ensure!(store.incarnation == self.incarnation, "the connection was reset");
         Ok(store)
     }
@@ -55,7 +56,7 @@ impl Endpoints {
     fn connect(&self) -> Connection {
         Connection {
             store: self.store.clone(),
-            incarnation: self.store.lock().unwrap().incarnation,
+            incarnation: self.store.lock().incarnation,
         }
     }
 }
@@ -83,11 +84,11 @@ fn acknowledge(store: &mut Store, request: FollowRequest) {
 #[tonic::async_trait]
 impl Cluster for Endpoints {
     fn now_ms(&self) -> i64 {
-        self.store.lock().unwrap().true_ms() + self.clock_offset_ms.load(Ordering::Relaxed)
+        self.store.lock().true_ms() + self.clock_offset_ms.load(Ordering::Relaxed)
     }
 
     fn random(&self) -> u64 {
-        self.rng.lock().unwrap().random()
+        self.rng.lock().random()
     }
 
     fn member_count(&self) -> usize {
@@ -100,13 +101,13 @@ impl Cluster for Endpoints {
 
     async fn header(&self) -> Result<ResponseHeader> {
         sleep(LATENCY).await;
-        Ok(header(&self.store.lock().unwrap()))
+        Ok(header(&self.store.lock()))
     }
 
     async fn try_lock(&self, _: i64) -> Result<Option<Lock>> {
         let connection = self.connect();
         let holder = self.random();
-        let mut store = self.store.lock().unwrap();
+        let mut store = self.store.lock();
         if store.lock.is_some_and(|(_, expiry)| Instant::now() < expiry) {
             return Ok(None);
         }
@@ -127,7 +128,7 @@ impl Cluster for Endpoints {
     }
 
     async fn revoke_lock(&self, _: i64) {
-        self.store.lock().unwrap().lock = None;
+        self.store.lock().lock = None;
     }
 }
 

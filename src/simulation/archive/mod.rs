@@ -16,10 +16,11 @@ mod scenarios;
 mod store;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_archive::Archive;
 use pontoon_archive::coverage::Coverage;
 use pontoon_archive::names::{Selector, TimelineId};
@@ -162,7 +163,7 @@ impl Model {
     }
 
     fn store(&self) -> MutexGuard<'_, Store> {
-        self.store.lock().unwrap()
+        self.store.lock()
     }
 
     fn has_had(&self, faults: &[Fault]) -> bool {
@@ -226,18 +227,16 @@ impl Model {
                         .iter_mut()
                         .for_each(|machine| machine.process = JoinSet::new());
                 }
-                50 => stores
-                    .iter()
-                    .for_each(|store| store.lock().unwrap().roll_back(usize::MAX)),
+                50 => stores.iter().for_each(|store| store.lock().roll_back(usize::MAX)),
                 _ => {}
             }
             for store in stores.iter().filter(|_| second > 5) {
-                store.lock().unwrap().apply(put("rival"));
+                store.lock().apply(put("rival"));
             }
         }
         for (rival, store) in rivals.iter().zip(stores) {
-            assert_eq!(rival.bucket.writes.lock().unwrap().keys().next(), None);
-            assert_ne!(store.lock().unwrap().refused_id, 0);
+            assert_eq!(rival.bucket.writes.lock().keys().next(), None);
+            assert_ne!(store.lock().refused_id, 0);
         }
     }
 

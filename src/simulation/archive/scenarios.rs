@@ -42,7 +42,7 @@ fn expiry_rule_that_is_longer_than_keep_deletes_nothing_that_is_needed() {
         write_for(&model, 5).await;
         for _ in 0..20 {
             sleep(SETTINGS.keep / 4).await;
-            let writes = model.machines[0].bucket.writes.lock().unwrap().clone();
+            let writes = model.machines[0].bucket.writes.lock().clone();
             let is_old = |path: &&String| writes[*path].elapsed() > SETTINGS.keep * 3 / 2;
             assert_eq!(model.bucket.files().keys().find(is_old), None);
             model.check().await;
@@ -60,7 +60,7 @@ fn base_survives_a_stall() {
         }
         bucket.fail(Outage::Hung, 7 * SECOND);
         write_for(&model, 12).await;
-        let writes = bucket.writes.lock().unwrap();
+        let writes = bucket.writes.lock();
         let part = writes
             .keys()
             .find_map(|path| path.strip_suffix(".000000"))
@@ -74,7 +74,7 @@ fn manifest_is_not_read_at_every_check() {
     simulate(async {
         let model = start(false);
         sleep(SETTINGS.keep * 3 / 4).await;
-        let mut reads = model.machines[0].bucket.reads.lock().unwrap().clone();
+        let mut reads = model.machines[0].bucket.reads.lock().clone();
         reads.retain(|path| path.ends_with(".done"));
         assert!(!reads.is_empty());
         assert_eq!(reads.len(), BTreeSet::from_iter(&reads).len());

@@ -1,16 +1,16 @@
 //! Takes a [`Checkpoint`] every second, for all caches of a client together.
 
 use std::convert::Infallible;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::freshness::Checkpoint;
 use crate::watch::current_header;
-use crate::{Client, ClientError, lock};
+use crate::{Client, ClientError};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,7 +39,7 @@ impl Client {
                 continue;
             }
             {
-                let mut last_attempt = lock(last_attempt);
+                let mut last_attempt = last_attempt.lock();
                 if last_attempt.is_some_and(|at| at.elapsed() < INTERVAL) {
                     continue;
                 }
@@ -51,7 +51,7 @@ impl Client {
                     tracing::debug!(%error, "failed to confirm that the caches are current");
                     // Another cache may still have permission for its key.
                     if !error.is_retryable() {
-                        *lock(last_attempt) = None;
+                        *last_attempt.lock() = None;
                     }
                 }
             }

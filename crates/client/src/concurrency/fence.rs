@@ -3,16 +3,17 @@
 //! A transaction cannot compare the cluster's history. But a restore breaks every connection, so a write is sent
 //! only on a connection whose history has been checked.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tonic::Response;
 
 use super::queue::Position;
+use crate::Error;
 use crate::failover::{Connection, Deadline, Retry, Scope, stub};
 use crate::kv::Keys;
 use crate::pb::etcdserverpb::kv_client::KvClient;
 use crate::pb::etcdserverpb::{TxnRequest, TxnResponse};
-use crate::{Error, lock};
 
 #[derive(Debug, Default)]
 pub(super) struct Fence {
@@ -26,7 +27,7 @@ impl Fence {
         let deadline = client.deadline(Scope::Call);
         let txn = client.namespace.apply(txn);
         let send = |connection: Arc<Connection>, request| async move {
-            if !lock(&self.checked).ptr_eq(&Arc::downgrade(&connection)) {
+            if !self.checked.lock().ptr_eq(&Arc::downgrade(&connection)) {
                 return Ok(Response::new(None));
             }
             Ok(stub!(KvClient, connection).txn(request).await?.map(Some))
@@ -36,7 +37,7 @@ impl Fence {
                 .call_until(deadline, Retry::Never, txn.clone(), send)
                 .await?
             {
-                lock(&holder.history).extend(response.header.unwrap_or_default());
+                holder.history.lock().extend(response.header.unwrap_or_default());
                 return Ok(client.namespace.apply(response));
             }
             self.check_connection(holder, deadline).await?;
@@ -46,7 +47,7 @@ impl Fence {
     async fn check_connection(&self, holder: &Position, deadline: Deadline) -> Result<(), Error> {
         let client = &holder.client;
         // A concurrent write may extend the history beyond this read.
-        let history = *lock(&holder.history);
+        let history = *holder.history.lock();
         let read = |connection: Arc<Connection>, request| async move {
             let response = stub!(KvClient, connection).range(request).await?;
             Ok(response.map(|range| (range.header.unwrap_or_default(), Arc::downgrade(&connection))))
@@ -58,7 +59,7 @@ impl Fence {
         if history.excludes(header) {
             return Err(Error::LockLost);
         }
-        *lock(&self.checked) = connection;
+        *self.checked.lock() = connection;
         Ok(())
     }
 }

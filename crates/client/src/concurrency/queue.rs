@@ -4,9 +4,10 @@
 //! checks again when that key is deleted. Requests are retried, so waiters keep their positions when a member
 //! fails.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_proto::lock_queue::{lease_key, newest_key_before, oldest_key};
 
 use crate::failover::Retry;
@@ -16,7 +17,7 @@ use crate::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::pb::etcdserverpb::{Compare, ResponseHeader};
 use crate::retry::until_available;
 use crate::watch::{History, Responses};
-use crate::{ApiError, Client, Condition, Error, Op, Txn, TxnOutcome, WatchError, lock, prefix_end};
+use crate::{ApiError, Client, Condition, Error, Op, Txn, TxnOutcome, WatchError, prefix_end};
 
 /// A key in a queue.
 #[derive(Debug, Clone)]
@@ -96,7 +97,7 @@ impl Position {
     /// Waits until the key is deleted, or the cluster is restored.
     pub async fn wait_until_lost(&mut self) -> Result<(), Error> {
         while self.wait_for_deletion(&self.key).await? != Wakeup::Restore {
-            let history = *lock(&self.history);
+            let history = *self.history.lock();
             let (found, header) =
                 commit_idempotent(&self.client, Txn::new().then(Op::get(&self.key))).await?;
             let created = found.kvs(0).first().map(|own| own.create_revision);
@@ -104,7 +105,7 @@ impl Position {
                 break;
             }
             self.revision = found.revision;
-            lock(&self.history).extend(header);
+            self.history.lock().extend(header);
         }
         Ok(())
     }
@@ -113,7 +114,7 @@ impl Position {
     async fn read(&mut self, txn: Txn) -> Result<TxnOutcome, Error> {
         let (found, header) = commit_idempotent(&self.client, txn).await?;
         self.revision = found.revision;
-        *lock(&self.history) = History::of(header);
+        *self.history.lock() = History::of(header);
         Ok(found)
     }
 

@@ -5,12 +5,13 @@
 //!
 //! A connection works only while its runtime runs, so each runtime that uses the client has its own [`Route`].
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt;
+use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -19,7 +20,7 @@ use tokio::time::timeout;
 use super::Connection;
 use super::search::Search;
 use super::target::Target;
-use crate::{ClientError, Options, lock};
+use crate::{ClientError, Options};
 
 /// How often an endpoint is probed while it is in use. An idle client sends nothing.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -101,7 +102,7 @@ impl Router {
     /// The connection of the caller's runtime. Outside a runtime, that of the newest one.
     pub fn current(&self) -> Option<Arc<Connection>> {
         let runtime = Handle::try_current().ok().map(|handle| handle.id());
-        let routes = lock(&self.routes);
+        let routes = self.routes.lock();
         let mut routes = routes.iter().map(|(route, _)| route);
         routes
             .rfind(|route| runtime.is_none_or(|id| id == route.runtime))?
@@ -122,7 +123,7 @@ impl Router {
 
     fn route(&self) -> Arc<Route> {
         let runtime = Handle::current().id();
-        let mut routes = lock(&self.routes);
+        let mut routes = self.routes.lock();
         // A task ends with its runtime, which the client may outlive.
         routes.retain_mut(|(_, task)| task.try_join_next().is_none());
         if let Some((route, _)) = routes.iter().find(|(route, _)| route.runtime == runtime) {

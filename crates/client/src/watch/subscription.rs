@@ -1,17 +1,18 @@
 //! A watch at one endpoint, on a stream that it may share with others.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Status};
 
 use super::multiplexer::{Command, Destination, Message, Multiplexer, stream_ended};
+use crate::Client;
 use crate::auth::is_token_error;
 use crate::failover::Connection;
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use crate::{Client, lock};
 
 /// The shared streams of a client. A stream ends with its last watch.
 #[derive(Default)]
@@ -28,7 +29,7 @@ struct Stream {
 impl Streams {
     fn get<T>(&self, connection: Arc<Connection>, request: &Request<T>, is_dedicated: bool) -> Arc<Stream> {
         let token = request.metadata().get("token").cloned();
-        let mut streams = lock(&self.0);
+        let mut streams = self.0.lock();
         streams.retain(|stream| stream.strong_count() > 0);
         let shared = streams.iter().filter_map(Weak::upgrade).find(|stream| {
             Arc::ptr_eq(&stream.connection, &connection)

@@ -1,9 +1,10 @@
 //! Runs a watch in a task, so that it fails over and follows the store's revision while its owner is busy.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tonic::{Code, Response};
@@ -16,7 +17,7 @@ use crate::auth::is_token_error;
 use crate::failover::{Failure, Retry, Scope};
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::retry::Backoff;
-use crate::{Client, ClientError, lock};
+use crate::{Client, ClientError};
 
 /// The longest delay between two attempts to resume.
 const MAX_DELAY: Duration = Duration::from_secs(1);
@@ -199,10 +200,10 @@ impl WatchTask {
             .call_until(deadline, Retry::Idempotent, create, open)
             .await?;
         self.cursor.start(&confirmation)?;
-        let history = *lock(&self.history);
+        let history = *self.history.lock();
         history.verify(client, &self.request.key, &confirmation).await?;
         let header = confirmation.header.unwrap_or_default();
-        lock(&self.history).extend(header);
+        self.history.lock().extend(header);
         if self.progress != OwedProgress::None {
             subscription.request_progress();
         }
@@ -285,7 +286,7 @@ impl WatchTask {
         is_ordered: bool,
     ) -> Result<Option<WatchResponse>, WatchError> {
         self.backoff = Backoff::up_to(MAX_DELAY);
-        lock(&self.history).extend(response.header.unwrap_or_default());
+        self.history.lock().extend(response.header.unwrap_or_default());
         let is_progress = response.watch_id == REQUESTED_PROGRESS;
         self.idle_responses = if is_progress { self.idle_responses + 1 } else { 0 };
         if self.is_dedicated && self.idle_responses >= MAX_IDLE_RESPONSES {

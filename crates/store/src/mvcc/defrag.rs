@@ -18,7 +18,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use pontoon_proto::poison::IgnorePoison;
 
 use super::{Persister, Store};
 use crate::storage::{Batch, Engine, Result, keys};
@@ -134,8 +133,8 @@ impl Persister {
         Ok(Some(done))
     }
 
-    pub(super) fn defrag(&self) -> std::sync::MutexGuard<'_, Option<DefragCopy>> {
-        self.defrag.lock().ignore_poison()
+    pub(super) fn defrag(&self) -> parking_lot::MutexGuard<'_, Option<DefragCopy>> {
+        self.defrag.lock()
     }
 }
 

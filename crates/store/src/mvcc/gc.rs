@@ -15,9 +15,8 @@
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, RwLockReadGuard};
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{MutexGuard, RwLockReadGuard};
 
 use super::footprint::CompactedTombstones;
 use super::gc_survey::Survey;
@@ -92,7 +91,7 @@ impl Store {
     }
 
     pub(super) fn gc_pace(&self) -> MutexGuard<'_, GcPace> {
-        self.gc_pace.lock().ignore_poison()
+        self.gc_pace.lock()
     }
 
     /// Requests that everything that is compacted be collected, at least at this pace. A caller that waits for
@@ -134,7 +133,7 @@ impl Store {
     /// Keeps existing blocks and value files unchanged, while new blocks are still persisted. A collection that
     /// overtook an export would leave it with a put but without the tombstone that follows.
     pub(super) fn pause_rewrites(&self) -> RwLockReadGuard<'_, ()> {
-        self.rewrite_gate.read().ignore_poison()
+        self.rewrite_gate.read()
     }
 }
 
@@ -142,10 +141,10 @@ impl Persister {
     /// Collects garbage for about `keys` keys. Returns `true` if there is more to do. A damaged block pauses
     /// the collection until it is repaired, and an export until it ends.
     pub fn gc_step(&self, keys: usize) -> Result<bool> {
-        let Ok(_no_export) = self.store.rewrite_gate.try_write() else {
+        let Some(_no_export) = self.store.rewrite_gate.try_write() else {
             return Ok(false);
         };
-        let mut gc = self.gc.lock().ignore_poison();
+        let mut gc = self.gc.lock();
         let slice = keys.min(KEYS_PER_LOCK);
         for _ in 0..keys.div_ceil(slice) {
             *gc = match gc.take().or_else(|| self.start_gc()) {
@@ -177,10 +176,10 @@ impl Persister {
     /// Reclaims some of the engine's disk space that deleted data occupies. Returns `true` if there may be
     /// more to reclaim.
     pub fn collect_garbage(&self) -> Result<bool> {
-        let Ok(_no_export) = self.store.rewrite_gate.try_write() else {
+        let Some(_no_export) = self.store.rewrite_gate.try_write() else {
             return Ok(false);
         };
-        let is_rewriting = matches!(*self.gc.lock().ignore_poison(), Some(GcTask::Blocks { .. }));
+        let is_rewriting = matches!(*self.gc.lock(), Some(GcTask::Blocks { .. }));
         match self.store.engine().collect_garbage(GcScope {
             is_rewriting,
             ..self.store.gc_scope()
@@ -194,7 +193,7 @@ impl Persister {
     /// another compaction is waiting for the current collection or the engine holds too much garbage.
     pub fn take_gc_pace(&self) -> GcPace {
         let requested = std::mem::take(&mut *self.store.gc_pace());
-        let collecting = match &*self.gc.lock().ignore_poison() {
+        let collecting = match &*self.gc.lock() {
             Some(GcTask::Index { compacted, .. } | GcTask::Blocks { compacted, .. }) => Some(*compacted),
             Some(GcTask::Survey(_)) | None => None,
         };

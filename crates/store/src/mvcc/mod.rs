@@ -66,13 +66,13 @@ mod write_budget;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use pontoon_proto::pb::mvccpb::KeyValue;
-use pontoon_proto::poison::IgnorePoison;
 
 pub use self::caches::{CacheUsage, Options};
 pub use self::changes::Changes;
@@ -351,23 +351,23 @@ impl Inner {
 
 impl Store {
     fn read(&self) -> RwLockReadGuard<'_, Inner> {
-        self.inner.read().ignore_poison()
+        self.inner.read()
     }
 
     fn lock(&self) -> RwLockWriteGuard<'_, Inner> {
-        self.inner.write().ignore_poison()
+        self.inner.write()
     }
 
     fn pins(&self) -> MutexGuard<'_, BTreeMap<i64, usize>> {
-        self.pins.lock().ignore_poison()
+        self.pins.lock()
     }
 
     fn cache(&self) -> MutexGuard<'_, ClockCache<KeyValue>> {
-        self.cache.lock().ignore_poison()
+        self.cache.lock()
     }
 
     fn encoded_ranges(&self) -> MutexGuard<'_, ClockCache<EncodedSegment>> {
-        self.encoded_ranges.lock().ignore_poison()
+        self.encoded_ranges.lock()
     }
 
     fn sizes(&self) -> &Sizes {
@@ -379,7 +379,7 @@ impl Store {
     }
 
     fn set_engine(&self, engine: Arc<dyn Engine>) {
-        let is_discarded = self.is_discarded.lock().ignore_poison();
+        let is_discarded = self.is_discarded.lock();
         if *is_discarded {
             engine.discard();
         }
@@ -393,7 +393,7 @@ impl Store {
 
     /// Marks the store as replaced by another, so that its files are removed when its last view is dropped.
     pub fn discard(&self) {
-        *self.is_discarded.lock().ignore_poison() = true;
+        *self.is_discarded.lock() = true;
         self.engine().discard();
     }
 

@@ -5,11 +5,12 @@
 //! revision in the store's metadata.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, RwLock};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
 
 use super::digest::Terms;
 use super::index::builder::IndexBuilder;

@@ -5,10 +5,11 @@
 //! crash the engine therefore holds exactly one published state, and the rest is replayed from the log.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
 
 use super::defrag::DefragCopy;
 use super::gc::GcTask;

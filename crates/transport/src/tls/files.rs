@@ -2,10 +2,9 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use anyhow::{Context, bail};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -126,7 +125,7 @@ impl<T: Clone> Reloading<T> {
 
     /// The current value. Fails if the files have changed and are not valid; the next call reads them again.
     pub(crate) fn try_get(&self) -> anyhow::Result<T> {
-        let mut current = self.current.lock().ignore_poison();
+        let mut current = self.current.lock();
         let versions = self.files.versions();
         if current.0 != versions {
             *current = (versions, (self.build)(&self.files)?);
@@ -139,7 +138,7 @@ impl<T: Clone> Reloading<T> {
     pub(crate) fn get(&self) -> T {
         self.try_get().unwrap_or_else(|error| {
             tracing::warn!(%error, "the renewed certificates can't be used yet");
-            self.current.lock().ignore_poison().1.clone()
+            self.current.lock().1.clone()
         })
     }
 

@@ -4,11 +4,11 @@
 mod checksum;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::pb::pontoon::peer;
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::{DIGEST_VERSION, Reader};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -108,7 +108,7 @@ impl Agreement {
     }
 
     fn mismatches(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        self.mismatches.lock().ignore_poison()
+        self.mismatches.lock()
     }
 
     /// Sets or clears the result of one check.

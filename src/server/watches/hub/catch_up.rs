@@ -1,9 +1,9 @@
 //! Reads historical events from the store, so that unsynced watchers can catch up.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::MutexGuard;
 use std::time::Duration;
 
+use parking_lot::MutexGuard;
 use pontoon_store::mvcc::{Revision, Versions};
 use pontoon_store::storage;
 use tokio::time::Instant;

@@ -31,12 +31,12 @@
 mod catch_up;
 mod live;
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use pontoon_proto::poison::IgnorePoison;
 use pontoon_store::state::Reader;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -105,11 +105,11 @@ impl Hub {
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().ignore_poison()
+        self.registry.lock()
     }
 
     fn lock_delivery(&self) -> MutexGuard<'_, ()> {
-        self.delivery.lock().ignore_poison()
+        self.delivery.lock()
     }
 
     /// Opens a stream. Returns its number, and the queue of its messages.

@@ -3,11 +3,12 @@
 //! Failed requests are not retried, so the results reflect the servers alone. A client uses its connections
 //! round-robin, so even a single client spreads its load over all endpoints.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;

@@ -7,11 +7,12 @@
 //!
 //! The workload `kubernetes` uses the same accounting for its prefix watches.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use prost::Message;

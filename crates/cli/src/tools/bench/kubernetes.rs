@@ -10,9 +10,11 @@
 //! the delivery of events. Kubernetes compacts every five minutes, to the revision that it read five minutes
 //! earlier. This workload does the same at a shorter interval, so that a short run includes compactions.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use super::keys::ValuePool;
 use super::plan::{KubernetesSettings, Plan};

@@ -3,9 +3,9 @@
 //! Each worker is a thread with connections and clients of its own. Workers share nothing, so no request
 //! moves between cores.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
@@ -127,5 +127,5 @@ impl Worker {
 }
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().ignore_poison()
+    mutex.lock()
 }

@@ -6,13 +6,13 @@
 //! A request that hangs does not hold up its client for long: the client starts the next one soon, as a new
 //! client would. If a write arrives after its successor, it has no effect (see [`super::write_history`]).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_client::{Client, ClientError, Options};
-use pontoon_proto::poison::IgnorePoison;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Code;
@@ -99,7 +99,7 @@ impl WriteGap {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().ignore_poison()
+    mutex.lock()
 }
 
 impl Load {

@@ -17,11 +17,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -164,7 +163,7 @@ impl LinkProxies {
     }
 
     fn faults(&self) -> MutexGuard<'_, Faults> {
-        self.faults.lock().ignore_poison()
+        self.faults.lock()
     }
 
     fn update_routes(&self, faults: &Faults) {

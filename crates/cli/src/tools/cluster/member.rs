@@ -3,11 +3,10 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use tokio::process::{Child, ChildStdin, Command as Process};
@@ -136,12 +135,12 @@ impl Member {
         format!("http://127.0.0.1:{}", self.peer_port)
     }
 
-    fn info(&self) -> std::sync::MutexGuard<'_, ProcessInfo> {
-        self.info.lock().ignore_poison()
+    fn info(&self) -> parking_lot::MutexGuard<'_, ProcessInfo> {
+        self.info.lock()
     }
 
-    fn disk_control(&self) -> std::sync::MutexGuard<'_, DiskControl> {
-        self.disk.lock().ignore_poison()
+    fn disk_control(&self) -> parking_lot::MutexGuard<'_, DiskControl> {
+        self.disk.lock()
     }
 
     pub fn disk(&self) -> DiskState {

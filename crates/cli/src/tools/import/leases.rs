@@ -10,15 +10,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_client::{ApiError, Client, ClientError, retry};
 use pontoon_proto::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
-use pontoon_proto::poison::IgnorePoison;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -66,7 +65,7 @@ fn next_renewal(ttl: i64) -> Instant {
 
 impl LeaseMirror {
     fn granted(&self) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
-        self.granted.lock().ignore_poison()
+        self.granted.lock()
     }
 
     fn ids(&self, filter: impl Fn(&Lease) -> bool) -> BTreeSet<i64> {

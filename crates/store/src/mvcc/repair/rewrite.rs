@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
 use bytes::Bytes;
-use pontoon_proto::poison::IgnorePoison;
 
 use super::salvage::{Remnant, remnants, with_placeholders};
 use super::unreadable::{UnreadableBlocks, UnreadableVersion};
@@ -30,7 +29,7 @@ struct Rewrite {
 impl Persister {
     /// Rewrites some of the blocks that reads have found damaged, and writes the copies that have arrived.
     pub fn repair_step(&self) -> Result<()> {
-        let Ok(_no_export) = self.store.rewrite_gate.try_write() else {
+        let Some(_no_export) = self.store.rewrite_gate.try_write() else {
             return Ok(());
         };
         self.rewrite_damaged_blocks()?;
@@ -172,7 +171,7 @@ impl Persister {
     /// revision order: if a tombstone went before its put, a crash would bring the key back. So a block waits
     /// until the collection has reached it.
     fn retain_in_gc_order(&self, rewrites: &mut Vec<Rewrite>) {
-        match &*self.gc.lock().ignore_poison() {
+        match &*self.gc.lock() {
             None | Some(GcTask::Survey(_)) => {}
             Some(GcTask::Index { .. }) => rewrites.clear(),
             Some(GcTask::Blocks { removed, next, .. }) => {

@@ -16,11 +16,9 @@
 //! version, which is then rarely read again. Without that sweep, such versions would eventually fill the
 //! cache, however small the working set is.
 
-use std::sync::{Mutex, MutexGuard};
-
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::pb::mvccpb::KeyValue;
-use pontoon_proto::poison::IgnorePoison;
 
 use crate::mvcc::revision::Revision;
 
@@ -194,7 +192,7 @@ impl<T> ClockCache<T> {
 /// Advances the hand by `slots`. It makes at most one full turn, so that a large write does not evict items
 /// that were read since the last sweep.
 pub fn sweep<T>(cache: &Mutex<ClockCache<T>>, slots: usize) {
-    let lock = || cache.lock().ignore_poison();
+    let lock = || cache.lock();
     let mut remaining = slots.min(lock().slots.len());
     while remaining > 0 {
         let mut cache = lock();
@@ -207,7 +205,7 @@ pub fn sweep<T>(cache: &Mutex<ClockCache<T>>, slots: usize) {
 
 /// Changes the limit, and evicts a few items at a time until the rest fits.
 pub fn trim<T>(cache: &Mutex<ClockCache<T>>, limit: usize) {
-    let lock = || cache.lock().ignore_poison();
+    let lock = || cache.lock();
     lock().limit = limit;
     let is_over = |cache: MutexGuard<'_, ClockCache<T>>| cache.bytes > cache.limit;
     while is_over(lock()) {
@@ -298,14 +296,14 @@ mod tests {
         let cache = Mutex::new(ClockCache::for_pairs(1 << 20));
         sweep(&cache, 10);
         for main in 2..100 {
-            cache.lock().unwrap().insert_pair(revision(main), &pair(main));
+            cache.lock().insert_pair(revision(main), &pair(main));
         }
-        cache.lock().unwrap().get(revision(7)).unwrap();
+        cache.lock().get(revision(7)).unwrap();
         sweep(&cache, usize::MAX);
-        assert!(cache.lock().unwrap().contains(revision(7)));
-        assert_eq!(cache.lock().unwrap().bytes(), memory_size(&pair(7)));
+        assert!(cache.lock().contains(revision(7)));
+        assert_eq!(cache.lock().bytes(), memory_size(&pair(7)));
         sweep(&cache, usize::MAX);
-        assert_eq!(cache.lock().unwrap().bytes(), 0);
+        assert_eq!(cache.lock().bytes(), 0);
     }
 
     #[test]

@@ -5,7 +5,8 @@
 //! can take many seconds.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::RwLockWriteGuard;
+
+use parking_lot::RwLockWriteGuard;
 
 use crate::mvcc::{Inner, Store};
 

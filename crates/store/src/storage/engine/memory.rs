@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
-use std::sync::RwLock;
 
 use bytes::Bytes;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::RwLock;
 
 use crate::storage::{
     Batch, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair, Result, Usage,
@@ -22,7 +21,7 @@ pub struct MemoryEngine {
 
 impl Clone for MemoryEngine {
     fn clone(&self) -> Self {
-        let pairs = self.pairs.read().ignore_poison();
+        let pairs = self.pairs.read();
         MemoryEngine {
             pairs: RwLock::new(pairs.clone()),
         }
@@ -31,14 +30,14 @@ impl Clone for MemoryEngine {
 
 impl Engine for MemoryEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.pairs.read().ignore_poison().get(key).cloned())
+        Ok(self.pairs.read().get(key).cloned())
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
         if from > key {
             return Ok(None);
         }
-        let pairs = self.pairs.read().ignore_poison();
+        let pairs = self.pairs.read();
         let range = (Bound::Included(from), Bound::Included(key));
         Ok(pairs
             .range::<[u8], _>(range)
@@ -47,7 +46,7 @@ impl Engine for MemoryEngine {
     }
 
     fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
-        let pairs = self.pairs.read().ignore_poison();
+        let pairs = self.pairs.read();
         let pairs: Vec<Pair> = pairs
             .range(range)
             .map(|(key, value)| (key.clone(), value.clone()))
@@ -56,7 +55,7 @@ impl Engine for MemoryEngine {
     }
 
     fn commit(&self, batch: Batch) -> Result<()> {
-        let mut pairs = self.pairs.write().ignore_poison();
+        let mut pairs = self.pairs.write();
         for (key, value) in batch.changes {
             match value {
                 Some(value) => drop(pairs.insert(key, value)),
@@ -114,7 +113,7 @@ impl Engine for MemoryEngine {
     }
 
     fn size_on_disk(&self) -> Result<u64> {
-        let pairs = self.pairs.read().ignore_poison();
+        let pairs = self.pairs.read();
         Ok(pairs
             .iter()
             .map(|(key, value)| (key.len() + value.len()) as u64)

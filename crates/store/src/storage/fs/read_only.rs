@@ -3,10 +3,9 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Mutex;
 
 use bytes::Bytes;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 
 use super::{File, Fs, RealFile, RealFs};
 
@@ -93,11 +92,11 @@ struct MemoryFile(Mutex<Vec<u8>>);
 
 impl File for MemoryFile {
     fn length(&self) -> io::Result<u64> {
-        Ok(self.0.lock().ignore_poison().len() as u64)
+        Ok(self.0.lock().len() as u64)
     }
 
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes> {
-        let data = self.0.lock().ignore_poison();
+        let data = self.0.lock();
         let range = usize::try_from(offset)
             .ok()
             .and_then(|from| data.get(from..)?.get(..length));
@@ -107,7 +106,7 @@ impl File for MemoryFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut data = self.0.lock().ignore_poison();
+        let mut data = self.0.lock();
         let from = usize::try_from(offset).map_err(io::Error::other)?;
         let end = from + bytes.len();
         if data.len() < end {

@@ -66,10 +66,10 @@ mod vote_file;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::index::Index;
 pub use self::index::{EntryPrefix, LogState};
@@ -155,7 +155,7 @@ struct Shared {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().ignore_poison()
+        self.index.lock()
     }
 }
 
@@ -340,7 +340,7 @@ impl Wal {
             done: None,
             request: Some(Request::Close),
         });
-        let thread = self.thread.lock().ignore_poison().take();
+        let thread = self.thread.lock().take();
         match thread.map(Thread::join) {
             None => Ok(()),
             Some(Some(result)) => result,
@@ -353,7 +353,7 @@ impl Wal {
     fn submit(&self, change: impl FnOnce(&mut Index) -> Job) {
         // The queue's lock keeps jobs in the order of their changes. The index is unlocked before the I/O
         // thread is woken, which would otherwise block on it at once.
-        let jobs = self.jobs.lock().ignore_poison();
+        let jobs = self.jobs.lock();
         let job = change(&mut self.shared.lock());
         if let Err(rejected) = jobs.send(job)
             && let Some(done) = rejected.0.done

@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pontoon_proto::poison::IgnorePoison;
 
 use super::carried_state::CarriedState;
 use super::closed_file::{CLOSED_FILE, CLOSING_FILE, encode_closed};
@@ -105,11 +104,11 @@ fn persist_recovered_tail(mut thread: IoThread, mut index: Index) -> Result<(IoT
     index.bytes_written = index.entry_bytes();
     index.durable_end = thread.tail.at;
     let shared = Shared {
-        index: std::sync::Mutex::new(index),
+        index: parking_lot::Mutex::new(index),
     };
     thread.write_durable_mark(&shared)?;
     thread.rewrite_carried(&shared)?;
-    let index = shared.index.into_inner().ignore_poison();
+    let index = shared.index.into_inner();
     Ok((thread, index))
 }
 

@@ -4,10 +4,11 @@ mod damage;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -143,7 +144,7 @@ fn wait_durable(wal: &Wal) {
 /// Drops a log without closing it, and joins its thread, because two logs must never be open in the same
 /// directory.
 fn drop_and_join(wal: Wal) {
-    let thread = wal.thread.lock().unwrap().take();
+    let thread = wal.thread.lock().take();
     drop(wal);
     if let Some(thread) = thread {
         thread.join().unwrap().unwrap();
@@ -390,7 +391,7 @@ fn failed_sync_stops_the_log() {
     let fs = SimFs::default();
     let failures = Arc::new(Mutex::new(Vec::new()));
     let recorded = failures.clone();
-    let on_failure = Arc::new(move |error: &std::io::Error| recorded.lock().unwrap().push(error.to_string()));
+    let on_failure = Arc::new(move |error: &std::io::Error| recorded.lock().push(error.to_string()));
     let options = WalOptions {
         stop: Some(on_failure),
         ..options()
@@ -402,7 +403,7 @@ fn failed_sync_stops_the_log() {
     // Later syncs may succeed, but the lost data remains lost.
     fs.fail_sync_after(u32::MAX);
     assert!(append(&wal, 4).is_err());
-    assert_eq!(failures.lock().unwrap().len(), 1);
+    assert_eq!(failures.lock().len(), 1);
     drop(wal);
     let entries = Model::of(&recover(fs.disk()).unwrap().0).entries;
     assert!((0..3).all(|index| entries.contains_key(&index)));

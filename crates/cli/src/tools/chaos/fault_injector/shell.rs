@@ -6,11 +6,11 @@
 //! the whole group, and Ctrl-C at the terminal does not reach it.
 
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -44,7 +44,7 @@ pub async fn run(command: &str, limit: Duration) -> anyhow::Result<()> {
     }
     // The task keeps reading after this time: a closed pipe would stop a process that still writes to it.
     let _ = tokio::time::timeout(OUTPUT_GRACE, reading).await;
-    let output = output.lock().ignore_poison().clone();
+    let output = output.lock().clone();
     let output = String::from_utf8_lossy(&output).trim().to_string();
     match ended {
         Ok(status) if status.as_ref().is_ok_and(std::process::ExitStatus::success) => Ok(()),
@@ -72,7 +72,7 @@ impl ProcessGroup {
 async fn collect_output(mut pipe: pipe::Receiver, output: Arc<Mutex<Vec<u8>>>) {
     let mut buffer = [0; 1024];
     while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
-        let mut output = output.lock().ignore_poison();
+        let mut output = output.lock();
         let room = MAX_OUTPUT_BYTES.saturating_sub(output.len());
         output.extend_from_slice(&buffer[..length.min(room)]);
     }

@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut, Bytes};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::gc::GcCursor;
 use super::readahead::ReadAhead;
@@ -116,11 +116,11 @@ impl DiskEngine {
     }
 
     fn lock_changes(&self) -> MutexGuard<'_, Option<GcCursor>> {
-        self.gc.lock().ignore_poison()
+        self.gc.lock()
     }
 
     fn lock_damaged_blocks(&self) -> MutexGuard<'_, BTreeMap<Bytes, BlockFault>> {
-        self.damaged_blocks.lock().ignore_poison()
+        self.damaged_blocks.lock()
     }
 
     /// Returns the result of a read unchanged, and records any corruption that it reports.

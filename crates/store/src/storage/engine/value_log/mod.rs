@@ -28,10 +28,10 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use pontoon_proto::poison::IgnorePoison;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, length};
@@ -108,11 +108,11 @@ impl ValueLog {
     }
 
     fn files(&self) -> RwLockReadGuard<'_, Files> {
-        self.files.read().ignore_poison()
+        self.files.read()
     }
 
     fn lock(&self) -> RwLockWriteGuard<'_, Files> {
-        self.files.write().ignore_poison()
+        self.files.write()
     }
 
     fn path(&self, number: u32) -> PathBuf {
@@ -208,7 +208,7 @@ impl ValueLog {
 
     /// Makes the contents of one value file durable.
     pub(crate) fn sync_file(&self, file: &dyn File) -> io::Result<()> {
-        let mut has_failed = self.has_sync_failed.lock().ignore_poison();
+        let mut has_failed = self.has_sync_failed.lock();
         if *has_failed {
             return Err(io::Error::other("an earlier sync of a value file failed"));
         }
