@@ -9,8 +9,8 @@ export PATH := justfile_directory() / "target/tools/bin" + ":" + env("PATH")
 previous_release := "6b56e55"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
-# The Python scripts in bench/ that have type annotations.
-typed_bench_scripts := "{bar_charts,compare_*,control_plane*,failover*,hardship,kernel_counts,overload*,round_trips,scaling*}.py"
+# The commands, packages and modules in bench/ that have type annotations. The packages' unit tests have none.
+typed_bench_scripts := "{count,large,*.py,lib/{compare,control_plane,failover,overload,scaling,soak},lib/common/{cgroups,limits,scripts,security}.py}"
 
 [private]
 list:
@@ -44,8 +44,8 @@ lint-scripts:
     shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-image-swap,check-readme-compose,run-suite,setup,test-programs}.sh \
         tests/kubernetes/{forward-api-server,kubeadm/shim/systemctl}
     actionlint
-    ruff check bench/{count,large} bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
-    cd bench && mypy --strict --follow-imports=skip --scripts-are-modules count large {{ typed_bench_scripts }} ../scripts/package.py
+    ruff check --extend-exclude 'bench/**/test_*' bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
+    cd bench && mypy --strict --follow-imports=skip --scripts-are-modules --exclude /test_ {{ typed_bench_scripts }} ../scripts/package.py
     mypy --strict tests/kubernetes/*.py tests/kubernetes/kubeadm
     diff tests/clients/go/main.go <(gofmt tests/clients/go/main.go)
     cargo deny --locked check bans licenses sources

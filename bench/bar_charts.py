@@ -18,8 +18,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from charts import NAMES, STYLE, tag
-from failover_analysis import duration
+from lib.common.charts import NAMES, STYLE, tag
+from lib.failover.analysis import duration
 
 Json = dict[str, Any]
 

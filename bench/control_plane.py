@@ -24,11 +24,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import clusters
-from control_plane_load import NAMESPACES, Applications, Kubelets
-from control_plane_processes import ControlPlane, Store, metric_sum, wait_for
-from failover_clusters import enter_new_namespace
-from processes import MIB, on_disk
+from lib.common import clusters
+from lib.common.processes import MIB, on_disk
+from lib.control_plane.load import NAMESPACES, Applications, Kubelets
+from lib.control_plane.processes import ControlPlane, Store, metric_sum, wait_for
+from lib.failover.clusters import enter_new_namespace
 
 
 class Figure(NamedTuple):

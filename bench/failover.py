@@ -35,7 +35,7 @@ from collections import Counter
 from pathlib import Path
 from time import monotonic
 
-from clusters import (
+from lib.common.clusters import (
     Client,
     Cluster,
     Failed,
@@ -47,9 +47,9 @@ from clusters import (
     pontoon_version,
     say,
 )
-from failover_analysis import Claim, Trial, as_json, cells, elections, plural, table
-from failover_clusters import ComposeCluster, NamespaceCluster, Setup, Store
-from failover_faults import (
+from lib.failover.analysis import Claim, Trial, as_json, cells, elections, plural, table
+from lib.failover.clusters import ComposeCluster, NamespaceCluster, Setup, Store
+from lib.failover.faults import (
     DEFAULT_ROWS,
     LARGE_VALUES,
     ROWS,
@@ -59,7 +59,7 @@ from failover_faults import (
     healthy_leader,
     warm_up,
 )
-from failover_load import leader_claims
+from lib.failover.load import leader_claims
 
 COMPOSE_TRIALS = 10
 # Without --trials, no trial starts after this time. Compose itself is slow on a busy machine.

@@ -12,7 +12,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-import clusters
+from lib.common import clusters
 
 KEYS = 100_000
 VALUE_BYTES = 256

@@ -23,9 +23,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
-from clusters import Client, Cluster, Failed, data_directory, end_with_signals, find_etcd, find_pontoon, say
-from overload_floods import FLOODS, Flood, Flooder
-from overload_limits import memory_limit, volume
+from lib.common.clusters import Client, Cluster, Failed, data_directory, end_with_signals, find_etcd, find_pontoon, say
+from lib.common.limits import memory_limit, volume
+from lib.overload.floods import FLOODS, Flood, Flooder
 
 RATE = 100
 TIMEOUT_S = 5

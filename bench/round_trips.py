@@ -36,7 +36,7 @@ from pathlib import Path
 from statistics import median
 from time import monotonic
 
-from clusters import (
+from lib.common.clusters import (
     READY_S,
     Cluster,
     Failed,
@@ -47,8 +47,8 @@ from clusters import (
     pontoon_version,
     say,
 )
-from failover_clusters import Store
-from failover_load import (
+from lib.failover.clusters import Store
+from lib.failover.load import (
     PROBE,
     READ,
     Address,

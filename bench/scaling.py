@@ -23,11 +23,11 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from clusters import Failed, data_directory, end_with_signals, find_pontoon, say
-from scaling_analysis import Run, other_bottlenecks, ratio, share_used, spread, table
-from scaling_cgroups import CpuLimits
-from scaling_load import Load, measure
-from scaling_store import VOTERS, Member, Store
+from lib.common.cgroups import CpuLimits
+from lib.common.clusters import Failed, data_directory, end_with_signals, find_pontoon, say
+from lib.scaling.analysis import Run, other_bottlenecks, ratio, share_used, spread, table
+from lib.scaling.load import Load, measure
+from lib.scaling.store import VOTERS, Member, Store
 
 KEYS = 10_000
 WATCHERS = 10_000

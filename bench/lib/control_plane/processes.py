@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-import processes
-from clusters import Cluster, Failed
-from compare_secure import Security
-from overload_limits import volume
+from lib.common import processes
+from lib.common.clusters import Cluster, Failed
+from lib.common.limits import volume
+from lib.common.security import Security
 
 API_SERVER = "127.0.0.1:6443"
 MEMBERS = 3

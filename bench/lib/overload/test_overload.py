@@ -3,7 +3,7 @@
 import unittest
 
 from overload import Sample, latency
-from overload_floods import field
+from lib.overload.floods import field
 
 
 class OverloadTest(unittest.TestCase):

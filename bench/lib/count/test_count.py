@@ -2,7 +2,7 @@
 
 import unittest
 
-from test_compare import load
+from lib.common.scripts import load
 
 count = load("count")
 

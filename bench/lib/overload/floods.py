@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from clusters import die_with_parent
+from lib.common.clusters import die_with_parent
 
 MB = 1_000_000
 PREFIX = "/bench/"

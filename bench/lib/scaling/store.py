@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from clusters import QUOTA, READY_S, Client, Cluster, Failed, free_ports
+from lib.common.clusters import QUOTA, READY_S, Client, Cluster, Failed, free_ports
 
 VOTERS = 3
 VALUE_SIZE = 256

@@ -4,7 +4,7 @@ import socket
 import time
 import unittest
 
-import hardship
+from lib.soak import hardship
 
 
 def window(killed=None, of_leader=False, elections=0, alarms=(), errors=None):

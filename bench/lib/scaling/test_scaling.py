@@ -3,9 +3,9 @@
 import unittest
 from pathlib import Path
 
-from clusters import Failed
-from scaling_analysis import Run, Sample, other_bottlenecks, ratio, run_between, share_used, spread, table
-from scaling_cgroups import find_cpu_controller, limit_files
+from lib.common.cgroups import find_cpu_controller, limit_files
+from lib.common.clusters import Failed
+from lib.scaling.analysis import Run, Sample, other_bottlenecks, ratio, run_between, share_used, spread, table
 
 
 def report(**fields):

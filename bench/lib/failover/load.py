@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Any
 
-from failover_analysis import Claim, Record
+from lib.failover.analysis import Claim, Record
 
 Address = tuple[str, int]
 

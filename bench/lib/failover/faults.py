@@ -17,8 +17,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from time import monotonic
 
-from clusters import Failed
-from failover_analysis import (
+from lib.common.cgroups import CpuLimits
+from lib.common.clusters import Failed
+from lib.common.processes import cpu_s, status
+from lib.failover.analysis import (
     Claim,
     Timeline,
     Trial,
@@ -27,7 +29,7 @@ from failover_analysis import (
     describe_new_leader,
     elections,
 )
-from failover_clusters import (
+from lib.failover.clusters import (
     PEER_PORT,
     ComposeCluster,
     NamespaceCluster,
@@ -36,9 +38,7 @@ from failover_clusters import (
     host,
     remove_rules,
 )
-from failover_load import PROBE, Address, MemberLoad, Watch, Workload, call_once, leader_claims, put
-from processes import cpu_s, status
-from scaling_cgroups import CpuLimits
+from lib.failover.load import PROBE, Address, MemberLoad, Watch, Workload, call_once, leader_claims, put
 
 HEALTH_LIMIT_S = 30.0
 # An outage counts as "no recovery" after this time.

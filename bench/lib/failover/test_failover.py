@@ -6,7 +6,7 @@ import unittest
 from collections import Counter
 from time import monotonic
 
-from failover_analysis import (
+from lib.failover.analysis import (
     Claim,
     Record,
     Timeline,
@@ -19,8 +19,8 @@ from failover_analysis import (
     longest_gap,
     table,
 )
-from failover_dns import respond
-from failover_load import WRITERS, MemberLoad, Workload, read_response
+from lib.failover.dns import respond
+from lib.failover.load import WRITERS, MemberLoad, Workload, read_response
 
 TIMELINE = Timeline(before=(0, 10), during=(20, 25), end=25)
 

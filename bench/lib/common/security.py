@@ -6,7 +6,7 @@ import secrets
 import subprocess
 from pathlib import Path
 
-from clusters import Client, Cluster, Failed, output
+from lib.common.clusters import Client, Cluster, Failed, output
 
 USER = "bench"
 # The default prefix of `pontoon bench`.

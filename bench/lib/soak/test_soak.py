@@ -16,11 +16,8 @@ import xml.dom.minidom
 from pathlib import Path
 from unittest import mock
 
-from test_compare import load
-
-import charts
-import clusters
-import processes
+from lib.common import charts, clusters, processes
+from lib.common.scripts import load
 
 soak = load("soak")
 

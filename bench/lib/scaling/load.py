@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from clusters import Failed, die_with_parent
-from scaling_analysis import Run, Sample, run_between
-from scaling_store import VALUE_SIZE, Member
+from lib.common.clusters import Failed, die_with_parent
+from lib.scaling.analysis import Run, Sample, run_between
+from lib.scaling.store import VALUE_SIZE, Member
 
 PROGRESS_LINE = re.compile(r"\s*(\d+) s ")
 LIBC = ctypes.CDLL(None)

@@ -21,9 +21,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from clusters import QUOTA, ROOT, Cluster, Failed, free_ports
-from failover_dns import NameServer
-from failover_load import Address
+from lib.common.clusters import QUOTA, ROOT, Cluster, Failed, free_ports
+from lib.failover.dns import NameServer
+from lib.failover.load import Address
 
 CLIENT_PORT = 2379
 PEER_PORT = 2380
@@ -124,7 +124,7 @@ class NamespaceCluster:
         logs.mkdir(parents=True, exist_ok=True)
         wrapper = directory / "delay_syncs"
         if setup.slow_disks and not wrapper.exists():
-            run("cc", "-O2", "-pthread", "-o", str(wrapper), str(ROOT / "bench" / "delay_syncs.c"))
+            run("cc", "-O2", "-pthread", "-o", str(wrapper), str(ROOT / "bench/lib/failover/delay_syncs.c"))
         namespaces = create_network(stack, members)
         resolver = self.directory / "resolv.conf"
         if setup.dns:

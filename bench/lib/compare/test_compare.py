@@ -1,22 +1,8 @@
 """What `compare` says of its runs. `python3 -m unittest discover bench` runs these."""
 
-import importlib.machinery
-import importlib.util
-import sys
 import unittest
-from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE))
-
-
-def load(name):
-    """A script without a suffix, as a module."""
-    loader = importlib.machinery.SourceFileLoader(name, str(HERE / name))
-    module = importlib.util.module_from_spec(importlib.util.spec_from_loader(name, loader))
-    loader.exec_module(module)
-    return module
-
+from lib.common.scripts import load
 
 compare = load("compare")
 parse = compare.compare_etcdctl.parse

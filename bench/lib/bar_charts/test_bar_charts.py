@@ -7,7 +7,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 from bar_charts import LONGEST_BAR, Bar, Chart, chart_of, draw
-from failover_analysis import Trial, as_json
+from lib.failover.analysis import Trial, as_json
 
 
 def compared(table: str, etcd: dict[str, float], pontoon: dict[str, float]) -> dict[str, Any]:

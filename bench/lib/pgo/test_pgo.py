@@ -10,9 +10,8 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from test_compare import load
-
-import clusters
+from lib.common import clusters
+from lib.common.scripts import load
 
 pgo = load("pgo")
 

@@ -6,7 +6,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from clusters import Failed
+from lib.common.clusters import Failed
 
 
 def find_cpu_controller(mounts: str) -> tuple[Path, int]:

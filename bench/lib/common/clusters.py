@@ -18,7 +18,7 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[3]
 # Both keep all versions until they are compacted, behind each run; neither may run full within one.
 QUOTA = 16 << 30
 READY_S = 60

@@ -9,8 +9,8 @@ import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from clusters import Failed
-from control_plane_processes import Https, in_background, wait_for
+from lib.common.clusters import Failed
+from lib.control_plane.processes import Https, in_background, wait_for
 
 RENEWAL_S = 10
 NAMESPACES = [f"team-{number}" for number in range(10)]

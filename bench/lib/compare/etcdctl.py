@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from clusters import Failed, output
+from lib.common.clusters import Failed, output
 
 ARGUMENTS = ["check", "perf", "--load=xl"]
 # The largest load never sends more puts per second, so a faster server cannot show its full throughput.
