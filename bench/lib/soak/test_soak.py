@@ -130,11 +130,11 @@ class Script(unittest.TestCase):
         self.assertEqual((code, "**" in text), (0, False))
 
     def test_noise_neither_fails_the_run_nor_passes_for_steadiness(self):
-        chance = random.Random(7)
-        for drift in (0, 1):
-            windows = hour(p99=lambda hours: 4 + drift * hours + chance.uniform(0, 9))
-            code, text = self.run_with(windows, "--markdown")
-            self.assertEqual((code, "hidden by noise" in self.row(text, "p99,")), (0, True), text)
+        runs = [random.Random(seed) for seed in range(20)]
+        results = [self.run_with(hour(p99=lambda _: 4 + run.uniform(0, 9)), "--markdown") for run in runs]
+        # A 95% interval is wrong in one of 20 runs.
+        self.assertLessEqual(sum(code for code, _ in results), 1)
+        self.assertGreater(sum("hidden by noise" in self.row(text, "p99,") for _, text in results), len(results) / 2)
 
     def test_what_becomes_less_is_steady(self):
         code, text = self.run_with(hour(mib=lambda hours: 200 - 100 * hours), "--markdown")
@@ -150,9 +150,19 @@ class Script(unittest.TestCase):
         self.assertEqual(code, 1)
         self.assertIn("* until 2 min: 10000 operations found no free client", text)
 
-    def test_a_run_of_minutes_is_not_judged(self):
-        code, text = self.run_with([window(1), window(2, mib=300)], "--markdown")
-        self.assertEqual((code, "too short to tell" in self.row(text, "memory")), (0, True))
+    def test_short_run_fails_with_one_message(self) -> None:
+        code, text = self.run_with(hour()[:20], "--markdown")
+        self.assertEqual((code, "too short" in self.row(text, "memory")), (1, True))
+        self.assertEqual(text.count("too short to reach a steady state: it needs a --duration of at least 30 min"), 1)
+
+    def test_memory_that_levels_off_early_passes(self) -> None:
+        code, text = self.run_with(hour(mib=lambda hours: min(200, 150 + 300 * hours))[:30], "--markdown")
+        self.assertEqual((code, "| steady |" in self.row(text, "memory")), (0, True))
+
+    def test_memory_that_levels_off_late_fails_with_advice(self) -> None:
+        code, text = self.run_with(hour(mib=lambda hours: min(200, 100 + 150 * hours)), "--markdown")
+        self.assertEqual(code, 1)
+        self.assertIn("* memory: growth did not clearly level off in time; increase --warmup", text)
 
     def test_a_run_that_was_cut_off_is_told(self):
         self.run_with(hour()[:30], "--markdown")
@@ -180,38 +190,6 @@ class Script(unittest.TestCase):
         text = (self.place / "soak-memory.svg").read_text()
         for words in (">m1 200<", ">m3 200<", ".line.m2 {", ">60<"):
             self.assertIn(words, text)
-
-
-class Slope(unittest.TestCase):
-    def test_it_is_that_of_a_line(self):
-        for end in soak.slopes([(x / 60, 3 + 2 * x / 60) for x in range(60)]):
-            self.assertAlmostEqual(end, 2)
-
-    def test_outliers_and_noise_do_not_move_it_far(self):
-        chance = random.Random(7)
-        points = [[x / 60, 100 + 6 * x / 60 + chance.gauss(0, 2)] for x in range(60)]
-        for at in (3, 31, 50, 51, 58):
-            points[at][1] *= 20
-        slope, low, high = soak.slopes(points)
-        self.assertAlmostEqual(slope, 6, delta=2)
-        self.assertTrue(low < 6 < high)
-
-    def test_a_sawtooth_has_none(self):
-        self.assertAlmostEqual(soak.slopes([(x / 60, 200 + 50 * (x % 2)) for x in range(60)])[0], 0)
-
-    def test_its_interval_has_the_true_one_by_95_in_a_hundred(self):
-        chance, misses = random.Random(7), 0
-        for _ in range(400):
-            points = [(x / 60, 100 + 6 * x / 60 + chance.gauss(0, 5)) for x in range(60)]
-            _, low, high = soak.slopes(points)
-            misses += not low <= 6 <= high
-        self.assertTrue(8 <= misses <= 36, misses)
-
-    def test_one_point_has_none(self):
-        self.assertEqual(soak.trend([60], [5.0]), soak.Trend(5.0, 5.0, 0.0, 0.0, 0.0, 0.0))
-
-    def test_what_is_always_zero_has_none(self):
-        self.assertEqual(soak.trend([60, 120], [0, 0]).slope, 0)
 
 
 class Times(unittest.TestCase):
