@@ -141,6 +141,7 @@ fn replica_options(
             ..environment.wal.clone()
         },
         store: environment.store.clone(),
+        stage_bytes: memory.plan().stage_bytes(),
         memory_pool: Arc::new(move || memory.plan().pool()),
         voter_pools: voter_pools::load(data_dir.path()),
         purge_limits: environment.purge_limits,

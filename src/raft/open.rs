@@ -74,6 +74,8 @@ pub struct Options {
     pub wal: WalOptions,
     /// Sizes of the store's caches.
     pub store: state::Options,
+    /// The bytes that may wait at each stage of a write: for the log, for apply and for the engine.
+    pub stage_bytes: usize,
     /// The memory for the state, entries and requests.
     pub memory_pool: OwnPool,
     /// That of the other voters, as the previous run stored it.
@@ -181,7 +183,9 @@ pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<R
 
 fn recover_state(options: &Options, wal: Wal) -> Result<Recovered, OpenError> {
     let snapshots = Arc::new(open_snapshots(options, &wal)?);
-    let log = LogStore::new(wal.clone()).covered_by(snapshots.clone());
+    let log = LogStore::new(wal.clone())
+        .covered_by(snapshots.clone())
+        .with_max_backlog(options.stage_bytes);
     let snapshot_at = snapshots.last_log_id();
     if let Some(at) = &snapshot_at {
         log.reconcile_with_snapshot(at)?;

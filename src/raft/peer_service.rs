@@ -228,8 +228,17 @@ impl Peer for PeerService {
         // A read error ends the stream, and the leader opens a new one.
         let rest = messages.scan((), |(), message| ready(message.ok()));
         let replica = self.replica.clone();
+        let backlog = replica.log().backlog().clone();
         let replies = stream::once(ready(first))
             .chain(rest)
+            .then(move |request| {
+                let backlog = backlog.clone();
+                // Flow control then slows the leader down to the speed of this member's disk.
+                async move {
+                    backlog.wait_for_room().await;
+                    request
+                }
+            })
             .map(move |request| {
                 replica.record_leader_contact(request.vote);
                 let room = replica.headroom().reserve_room_for(&request.entries);

@@ -65,6 +65,7 @@ pub(super) fn empty_log() -> LogStore {
 
 fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
     StateMachineContext {
+        stage_bytes: 32 << 20,
         log: empty_log(),
         snapshots,
         defragmenter: defragmenter(),

@@ -99,6 +99,7 @@ async fn member_without_cluster(
         feature_level_sink: Arc::new(|_| Ok(())),
         token_sink: Arc::new(|_| {}),
         metrics: Arc::default(),
+        stage_bytes: 32 << 20,
         memory_pool: Arc::new(|| u64::MAX),
         voter_pools: BTreeMap::new(),
         resources: Arc::new(Default::default),

@@ -56,10 +56,6 @@ use crate::raft::proposals::forwarded::ForwardedProposals;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{CommandResult, Entry, LogId, StoredMembership, Types};
 
-/// Apply waits while more than this many applied bytes have not been written to the engine. A member that
-/// replays or catches up always reaches this limit, and a commit briefly holds a second copy of the bytes.
-const MAX_UNPERSISTED_BYTES: usize = 32 << 20;
-
 /// The work limit for one command under a deadline, in bytes: about a thousand keys, or a millisecond. The
 /// state machine has no clock, so the deadline itself is checked only between commands.
 const ENTRY_BUDGET: usize = 128 << 10;
@@ -89,6 +85,9 @@ pub struct StateMachineContext {
     pub defragmenter: Defragmenter,
     /// The options for opening the state.
     pub options: pontoon_store::state::Options,
+    /// The bytes that may wait for the apply thread, and the applied bytes that may wait for the engine. A member
+    /// that replays or catches up reaches both limits, and a commit briefly holds a second copy of the latter.
+    pub stage_bytes: usize,
     /// Receives lease changes.
     pub lease_sink: LeaseSink,
     /// The applied index.
@@ -310,7 +309,7 @@ impl Applier {
 
     /// Whether apply must wait because too much data is unpersisted.
     pub fn is_ahead(&self) -> bool {
-        self.persist_thread.unpersisted_bytes() > MAX_UNPERSISTED_BYTES
+        self.persist_thread.unpersisted_bytes() > self.context.stage_bytes
     }
 
     /// Whether the next entry waits for the repair of a version.
@@ -320,7 +319,7 @@ impl Applier {
 
     /// Blocks until the unpersisted data is within the limit.
     pub fn wait_until_persisted(&self) {
-        self.persist_thread.wait_below(MAX_UNPERSISTED_BYTES);
+        self.persist_thread.wait_below(self.context.stage_bytes);
     }
 
     /// Returns whether the entry was applied.

@@ -21,7 +21,7 @@ impl<'a> EntryLoader<'a> {
         }
     }
 
-    /// Loads `entry` if it is a placeholder. The entries that openraft replays at startup are complete.
+    /// Loads `entry` if it is a placeholder.
     pub async fn load(&mut self, entry: &mut Entry) -> io::Result<()> {
         let Some(range_end) = entry.deferred_range_end() else {
             return Ok(());

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::{Stream, TryStreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, MutexGuard};
@@ -40,6 +40,7 @@ use super::snapshot_loader::SnapshotLoader;
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::log::deferred::placeholders;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::{Need, SnapshotFile, SnapshotStore};
 use crate::raft::{LogId, Raft, Snapshot, SnapshotMeta, StoredMembership, Types};
@@ -50,8 +51,6 @@ const MAX_BATCH: usize = 256;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// How long openraft's task reads and applies entries before it yields to heartbeats and votes.
 const TURN: Duration = Duration::from_millis(5);
-/// The number of batches that may wait for the apply thread.
-const QUEUE_CAPACITY: usize = 16;
 
 /// Delay between attempts to apply an entry that needs a damaged version.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -85,7 +84,9 @@ pub struct StateMachine {
 impl StateMachine {
     /// Starts the apply thread. When the state machine is dropped, the thread persists everything and exits.
     pub fn new(state: State, applied_meta: AppliedMeta, context: StateMachineContext) -> Self {
-        let (tasks, queue) = mpsc::channel(QUEUE_CAPACITY);
+        // With its last entry, a batch can have about twice its limit.
+        let batches = context.stage_bytes / (2 * MAX_BATCH_BYTES);
+        let (tasks, queue) = mpsc::channel(batches.max(1));
         let failure = context.failure.clone();
         let machine = StateMachine {
             tasks,
@@ -105,6 +106,26 @@ impl StateMachine {
         })
         .expect("failed to spawn the apply thread");
         machine
+    }
+
+    /// Applies the committed entries before openraft starts. Its own replay reads 64 entries at a time, whatever
+    /// their size, which can exceed the memory of a small member at every start.
+    pub async fn replay(&mut self) -> io::Result<()> {
+        let (applied, _) = self.applied_state().await?;
+        let Some(committed) = self
+            .log
+            .committed()?
+            .filter(|committed| applied < Some(*committed))
+        else {
+            return Ok(());
+        };
+        // openraft installs a newer snapshot first, and reports missing entries.
+        if applied < self.snapshots.last_log_id() || self.log.log_id_at(committed.index)? != Some(committed) {
+            return Ok(());
+        }
+        let (log, first) = (self.log.clone(), applied.map_or(0, |applied| applied.index + 1));
+        let entries = placeholders(move |index| log.log_id_at(index), first, committed.index + 1);
+        self.apply(entries.map_ok(|entry| (entry, None)).boxed()).await
     }
 
     /// Loads snapshots that are about to be installed.

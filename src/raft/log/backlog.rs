@@ -1,7 +1,8 @@
 //! The writes that are queued for the log and not durable yet.
 //!
-//! A leader commits through its followers, so nothing else makes it wait for its own disk. The backlog bounds
-//! the memory of those writes, and its age shows whether the disk is keeping up.
+//! A leader commits through its followers, and a follower that catches up receives entries as fast as the
+//! network allows. Nothing else makes either wait for its own disk. The backlog bounds the memory of those
+//! writes, and its age shows whether the disk is keeping up.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,21 +10,33 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// New proposals wait while the backlog exceeds this size. Requests already in flight can still add to it.
-const MAX_BYTES: usize = 32 << 20;
-
 /// Clones share the backlog.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Backlog(watch::Sender<Writes>);
 
-#[derive(Default)]
 struct Writes {
     /// The start and size of each write, oldest first.
     queue: VecDeque<(Instant, usize)>,
     bytes: usize,
+    max_bytes: usize,
+}
+
+impl Writes {
+    fn is_full(&self) -> bool {
+        self.bytes > self.max_bytes
+    }
 }
 
 impl Backlog {
+    /// New entries wait while the backlog exceeds `max_bytes`. Requests already in flight can still add to it.
+    pub(super) fn new(max_bytes: usize) -> Backlog {
+        Backlog(watch::Sender::new(Writes {
+            queue: VecDeque::new(),
+            bytes: 0,
+            max_bytes,
+        }))
+    }
+
     /// Adds a write.
     pub(super) fn push(&self, bytes: usize) {
         self.0.send_if_modified(|writes| {
@@ -36,7 +49,7 @@ impl Backlog {
     /// Removes the oldest write: the log completes writes in order.
     pub(super) fn pop(&self) {
         self.0.send_if_modified(|writes| {
-            let was_full = writes.bytes > MAX_BYTES;
+            let was_full = writes.is_full();
             writes.bytes -= writes.queue.pop_front().map_or(0, |(_, bytes)| bytes);
             was_full
         });
@@ -55,13 +68,9 @@ impl Backlog {
 
     /// Waits until the backlog is within its bound.
     pub async fn wait_for_room(&self) {
-        if self.0.borrow().bytes > MAX_BYTES {
+        if self.0.borrow().is_full() {
             // `self` holds the sender, so this cannot fail.
-            let _ = self
-                .0
-                .subscribe()
-                .wait_for(|writes| writes.bytes <= MAX_BYTES)
-                .await;
+            let _ = self.0.subscribe().wait_for(|writes| !writes.is_full()).await;
         }
     }
 }
@@ -74,8 +83,8 @@ mod tests {
 
     #[test(start_paused)]
     async fn full_backlog_blocks_until_a_write_completes() {
-        let backlog = Backlog::default();
-        backlog.push(MAX_BYTES);
+        let backlog = Backlog::new(1000);
+        backlog.push(1000);
         assert!(backlog.wait_for_room().now_or_never().is_some());
         tokio::time::advance(Duration::from_secs(2)).await;
         backlog.push(1);

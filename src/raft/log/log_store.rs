@@ -73,11 +73,19 @@ impl LogStore {
         LogStore {
             wal,
             appended: watch::Sender::new(0),
-            backlog: Backlog::default(),
+            backlog: Backlog::new(usize::MAX),
             vote_write: watch::Sender::new(None),
             durable_vote: Arc::default(),
             durable_entry: Arc::default(),
             snapshots: None,
+        }
+    }
+
+    /// Bounds the [`Backlog`].
+    pub fn with_max_backlog(self, bytes: usize) -> Self {
+        LogStore {
+            backlog: Backlog::new(bytes),
+            ..self
         }
     }
 

@@ -166,6 +166,7 @@ impl Replica {
             snapshots: snapshots.clone(),
             defragmenter: defragmenter.clone(),
             options: options.store.clone(),
+            stage_bytes: options.stage_bytes,
             lease_sink: options.lease_sink.clone(),
             applied: applied_tx,
             digests: digests.clone(),
@@ -178,7 +179,7 @@ impl Replica {
             token_sink: options.token_sink.clone(),
             closed: closed_tx,
         };
-        let state_machine = StateMachine::new(state, applied_meta, context);
+        let mut state_machine = StateMachine::new(state, applied_meta, context);
         let snapshot_loader = state_machine.loader();
         let peers = Arc::new(options.peers());
         let config = options
@@ -186,21 +187,23 @@ impl Replica {
             .config()
             .map_err(|error| OpenError::Timing(error.to_string()))?;
         let replay = pontoon_store::progress::Progress::start("replaying the log", 0);
-        let raft = options.consensus.spawn(Raft::new(
+        let (id, network, raft_log) = (
             options.identity.member_id(),
-            Arc::new(config),
             Network::new(peers.clone(), &log),
             log.clone(),
-            state_machine,
-        ));
+        );
+        let raft = options.consensus.spawn(async move {
+            state_machine.replay().await.map_err(|error| error.to_string())?;
+            let raft = Raft::new(id, Arc::new(config), network, raft_log, state_machine).await;
+            raft.map_err(|error| error.to_string())
+        });
         let raft = tokio::select! {
             raft = raft => raft,
             never = repair::online::fetch_during_replay(&reader, &peers) => never,
         };
         drop(replay);
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
-        let raft =
-            raft.map_err(|error| OpenError::Raft(reader.store().damage().unwrap_or(error.to_string())))?;
+        let raft = raft.map_err(|error| OpenError::Raft(reader.store().damage().unwrap_or(error)))?;
         let capacity = Arc::new(Capacity::new(
             reader.clone(),
             options.memory_pool,

@@ -64,6 +64,7 @@ async fn single_member_on(consensus: Handle, dir: &Path) -> Replica {
         feature_level_sink: Arc::new(|_| Ok(())),
         token_sink: Arc::new(|_| {}),
         metrics: Arc::default(),
+        stage_bytes: 32 << 20,
         memory_pool: Arc::new(|| u64::MAX),
         voter_pools: BTreeMap::new(),
         resources: Arc::new(Default::default),

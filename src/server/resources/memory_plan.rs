@@ -20,6 +20,8 @@ const MIB: u64 = 1 << 20;
 const DEFAULT_CACHE_BYTES: u64 = 128 * MIB;
 /// The buffers are rarely all full, so a small member reserves less than this.
 const MAX_BUFFER_BYTES: u64 = 128 * MIB;
+/// The most that may wait at one stage of a write. A small member allows less.
+const MAX_STAGE_BYTES: u64 = 32 * MIB;
 /// Requests get this much even if the state is too large, so that clients can still delete it.
 const MIN_REQUEST_BYTES: u64 = 32 * MIB;
 /// The effect of the largest transaction of `ignore_value` puts, with the default request limits.
@@ -32,6 +34,8 @@ const DELETE_FACTOR: u64 = 3;
 const MARGIN: Fraction = Fraction(1, 10);
 const MAX_DEFAULT_CACHES: Fraction = Fraction(1, 4);
 const MAX_BUFFERS: Fraction = Fraction(3, 16);
+/// A member that catches up fills all three stages, which then take the share of the buffers.
+const MAX_STAGE: Fraction = Fraction(1, 16);
 /// Caches allocate only as they fill, so oversized ones must not leave a small store without memory.
 const MIN_POOL: Fraction = Fraction(1, 4);
 /// The share of the pool for the footprint. Deletes use the rest until a compaction.
@@ -60,6 +64,11 @@ impl MemoryPlan {
 
     pub fn limit(&self) -> u64 {
         self.limit
+    }
+
+    /// The bytes that may wait at each stage of a write: for the log, for apply and for the engine.
+    pub fn stage_bytes(&self) -> usize {
+        MAX_STAGE_BYTES.min(MAX_STAGE.of(self.limit)) as usize
     }
 
     /// The size of all caches together.

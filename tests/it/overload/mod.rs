@@ -7,6 +7,7 @@ mod accounting;
 mod bystander;
 mod call;
 mod careless;
+mod catch_up;
 mod connection;
 mod dataset;
 mod flood;
