@@ -92,7 +92,7 @@ impl Service for Api {
     ) -> Result<Response<Self::FollowStream>, Status> {
         let credentials = credentials(&request);
         let responses = history_follow::start(self.server.clone(), credentials, request.into_inner());
-        Ok(Response::new(responses.await?))
+        Ok(super::encoded_stream::respond(responses.await?))
     }
 
     async fn list(

@@ -21,6 +21,7 @@ mod cluster;
 mod concurrency;
 mod diagnostics;
 mod discovery;
+mod encoded_stream;
 mod headers;
 mod history;
 mod history_follow;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures::TryFutureExt;
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body::Body as HttpBody;
 use pontoon_proto::error::Error;
@@ -14,6 +15,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
+use super::encoded_stream::install_body;
 use super::kv::unary::{Encoding, FastMethod};
 use super::{Api, ResponseFuture, credentials_in, optional_header, policy, status};
 
@@ -78,14 +80,14 @@ where
         let path = request.uri().path();
         let is_guarded = self.api.server.reader().auth().enabled();
         let Some(policy) = is_guarded.then(|| policy::required_role(path)).flatten() else {
-            return Box::pin(self.routes.call(request));
+            return Box::pin(self.routes.call(request).map_ok(install_body));
         };
         let api = self.api.clone();
         let mut routes = self.routes.clone();
         Box::pin(async move {
             let creds = credentials_in(request.headers(), request.extensions());
             match policy::permit(&api.server, policy, &creds).await {
-                Ok(()) => routes.call(request).await,
+                Ok(()) => routes.call(request).await.map(install_body),
                 Err(refused) => Ok(refusal(request.uri().path(), refused).into_http()),
             }
         })

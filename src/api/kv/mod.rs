@@ -419,11 +419,8 @@ impl Service for Api {
             .await
             .map_err(|error| read_error(&self.server, error))?;
         self.server.metrics().ranges.increment();
-        Ok(Response::new(Box::pin(range_stream::stream(
-            self.server.clone(),
-            creds.ticket,
-            chunks,
-        ))))
+        let chunks = range_stream::stream(self.server.clone(), creds.ticket, chunks);
+        Ok(super::encoded_stream::respond(chunks))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

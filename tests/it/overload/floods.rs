@@ -228,6 +228,23 @@ async fn unread_streams_of_messages_stay_within_memory() {
     }
 }
 
+/// The streams take turns, so all of them wait between two of their messages.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn streams_that_are_read_keep_no_sent_messages() {
+    let site = Site::with_memory(1, 256, 1024, 1280).await;
+    fill(&site.cluster.client(0), "data/", 200, 20_000).await;
+    let call = Call::grpc("/etcdserverpb.KV/RangeStream", &[range_of("data/")]);
+    let streams = Flood {
+        connections: 9,
+        limit: 4 * PATIENCE,
+        ..Flood::of(400, call)
+    };
+    let outcomes = site.withstand(streams.run(site.url(0))).await;
+    assert_eq!(outcomes.get("ok"), Some(&400), "{outcomes:?}");
+    site.await_permits_returned().await;
+}
+
 /// The member cannot estimate the duration of a connection's first read.
 #[test(multi_thread)]
 #[ignore = "needs root"]
