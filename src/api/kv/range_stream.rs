@@ -24,7 +24,7 @@ pub fn stream(
     let long_work = server.long_work().clone();
     let reader = ChunkReader {
         server,
-        ticket,
+        ticket: ticket.clone(),
         keys: chunks.max_keys(),
         chunks,
         bytes: 0,
@@ -32,7 +32,11 @@ pub fn stream(
     let source = futures::stream::try_unfold(reader, ChunkReader::read);
     let (task, responses) = with_stall_timeout(source, MAX_STALL);
     long_work.spawn(task);
-    responses.map_ok(|(response, _memory)| response)
+    responses.map_ok(move |(response, memory)| {
+        // If the memory were released here, the encoded chunk might not get it back, which would end the stream.
+        ticket.hold_piece(Some(memory));
+        response
+    })
 }
 
 struct ChunkReader {
