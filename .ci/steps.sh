@@ -1,19 +1,31 @@
 # shellcheck shell=bash
 # Runs named steps, in sequence or concurrently, and reports them in one table. A failed step stops no other step.
 
-# begin DIRECTORY: starts a run that keeps each step's log and result in DIRECTORY.
+# begin DIRECTORY [COMMIT]: starts a run that keeps each step's log and result in DIRECTORY. If the previous run named
+# the same commit, the steps that passed in it do not run again.
 begin() {
+    local result
     steps=$1
-    rm -rf "$steps"
-    mkdir -p "$steps"
+    [[ -n ${2-} && -e $steps/commit && $(<"$steps/commit") == "$2" ]] || rm -rf "$steps"
+    mkdir -p "$steps/earlier"
+    rm -f "$steps"/*.pid
+    for result in "$steps"/*.result; do
+        [ ! -e "$result" ] || mv "$result" "$steps/earlier/"
+    done
+    echo "${2-}" >"$steps/commit"
     : >"$steps/order"
     trap interrupt INT TERM HUP
 }
 
 # step NAME COMMAND...: runs the command, and prints its output when it has finished.
 step() {
-    local name=$1 started=$SECONDS result=passed status=0
+    local name=$1 started=$SECONDS result=passed status=0 seconds
     shift
+    if passed "earlier/$name"; then
+        read -r _ _ seconds _ <"$steps/earlier/$name.result"
+        record "$name" passed - "$seconds" "in an earlier run"
+        return
+    fi
     # This stays the result if the step is killed.
     record "$name" unfinished "$started" -
     echo "... $name: $*"

@@ -8,7 +8,7 @@ trap 'rm -rf "$work"' EXIT
 # expect STATUS RESULTS SCRIPT
 expect() {
     local status=0 results
-    bash -euo pipefail -c "source steps.sh; begin $work/steps; $3; wait; summary" >"$work/output" 2>&1 || status=$?
+    bash -euo pipefail -c "source steps.sh; begin $work/steps ${commit-}; $3; wait; summary" >"$work/output" 2>&1 || status=$?
     results=$(awk '/^step +result/ { table = 1; next } !NF { table = 0 } table && $2 != "in" { sub(/-[0-9]+$/, "", $1); print $1, $2 }' "$work/output" | xargs)
     if [ "$status: $results" != "$1: $2" ]; then
         echo "$3: expected \"$1: $2\", but found \"$status: $results\""
@@ -30,4 +30,9 @@ bash -c "source steps.sh; begin $work/steps; (step a sh -c \"kill \$\$; sleep 60
 [ ! -e "$work/steps/b.result" ] || { echo "a step started after the interruption" && exit 1; }
 expect 0 'a passed' "step a flock $work/held sh -c 'sleep 60 &'"
 flock --timeout 30 "$work/held" true || { echo "a process outlived its step" && exit 1; }
+commit=1 expect 1 'a passed b FAILED c skipped' 'step a true; step b false; step_after b c true'
+commit=1 expect 1 'a passed b passed c FAILED' 'step a false; step b true; step_after "a b" c false'
+commit=1 expect 0 'a passed b passed c passed' 'step a false; step b false; step c true'
+commit=2 expect 1 'a FAILED b passed' 'step a false; step b true'
+expect 1 'b FAILED' 'step b false'
 echo "the step runner reports every failure"
