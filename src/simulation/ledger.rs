@@ -7,7 +7,7 @@ use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 use pontoon_store::mvcc::EncodedStamp;
-use pontoon_store::state::View;
+use pontoon_store::state::{Revision, View};
 
 use crate::raft::LogId;
 use crate::raft::replica::Replica;
@@ -129,10 +129,8 @@ impl Ledger {
 
     /// Checks that all members record the same history, whatever their own clocks show.
     fn check_stamps(&mut self, member: usize, view: &View, first: i64) -> Result<(), String> {
-        let (versions, _) = view
-            .versions_from(first, usize::MAX)
-            .map_err(|error| error.to_string())?;
-        for version in versions {
+        for version in view.intact_versions_after(Revision::end_of(first.max(1) - 1)) {
+            let version = version.map_err(|error| error.to_string())?;
             let revision = version.revision.main;
             let known = self
                 .stamps

@@ -1,8 +1,7 @@
 //! Reconstructs watch events for a range of revisions from the stored versions.
 //!
 //! Versions are stored in revision order: the newest in memory, and the rest in blocks in the engine. Reading
-//! events is therefore a scan by revision and does not iterate over the keys. The scan stops only between
-//! revisions, so it never splits the changes of one command.
+//! events is therefore a scan by revision and does not iterate over the keys.
 //!
 //! ```text
 //! engine             | memory            evicted: 3.0, the newest version that is only in the engine
@@ -65,7 +64,25 @@ impl View {
 
     /// Iterates over the events after a change, without holding a whole revision in memory. Each comes with its
     /// position, and with whether its version is damaged, in which case it has no value.
-    pub fn events_after(&self, mut after: Revision) -> impl Iterator<Item = Result<(Revision, Event, bool)>> {
+    pub fn events_after(&self, after: Revision) -> impl Iterator<Item = Result<(Revision, Event, bool)>> {
+        self.entries_after(after).map(|entry| {
+            let entry = entry?;
+            let at = entry.revision();
+            Ok(match entry {
+                Entry::Intact(version) => (at, event(version.tombstone, version.kv), false),
+                Entry::Damaged(Placeholder { key, meta, .. }) => {
+                    (at, event(meta.is_tombstone(), meta.without_value(&key)), true)
+                }
+            })
+        })
+    }
+
+    /// Like [`events_after`](Self::events_after), for the versions. A damaged version is an error.
+    pub fn intact_versions_after(&self, after: Revision) -> impl Iterator<Item = Result<Version>> {
+        self.entries_after(after).map(|entry| entry?.into_version())
+    }
+
+    fn entries_after(&self, mut after: Revision) -> impl Iterator<Item = Result<Entry>> {
         let mut entries = Vec::new().into_iter();
         std::iter::from_fn(move || {
             if entries.len() == 0 {
@@ -76,44 +93,8 @@ impl View {
             }
             let entry = entries.next()?;
             after = entry.revision();
-            Some(Ok(match entry {
-                Entry::Intact(version) => (after, event(version.tombstone, version.kv), false),
-                Entry::Damaged(Placeholder { key, meta, .. }) => {
-                    (after, event(meta.is_tombstone(), meta.without_value(&key)), true)
-                }
-            }))
+            Some(Ok(entry))
         })
-    }
-
-    /// Returns the versions starting at main revision `from`, and the last main revision covered. Stops after
-    /// about `enough` bytes, but never before the first revision is complete.
-    pub fn versions_from(&self, from: i64, enough: usize) -> Result<(Vec<Version>, i64)> {
-        let (entries, last) = self.entries_from(from, enough)?;
-        let versions = entries.into_iter().map(Entry::into_version);
-        Ok((versions.collect::<Result<_>>()?, last))
-    }
-
-    fn entries_from(&self, from: i64, enough: usize) -> Result<(Vec<Entry>, i64)> {
-        let size = |entry: &Entry| match entry {
-            Entry::Intact(version) => version.size(),
-            Entry::Damaged(_) => entry.logical_bytes(),
-        };
-        let mut entries: Vec<Entry> = Vec::new();
-        let mut bytes = 0;
-        let mut after = Revision::end_of(from.max(1) - 1);
-        let mut last = self.revision;
-        while let Some(more) = self.versions_after(after, KEYS_PER_LOCK)? {
-            after = more.last().map_or(after, Entry::revision);
-            bytes += more.iter().map(size).sum::<usize>();
-            entries.extend(more);
-            if bytes >= enough && entries[0].revision().main < after.main {
-                // Drop the last revision, because some of its versions may not have been read yet.
-                entries.truncate(entries.partition_point(|entry| entry.revision().main < after.main));
-                last = after.main - 1;
-                break;
-            }
-        }
-        Ok((entries, last))
     }
 
     /// Returns the key-value pair as it was before main revision `main`. Returns `None` if the key did not
@@ -317,24 +298,16 @@ mod tests {
         fn check(&self, rng: &mut StdRng) {
             let view = self.store.view();
             let from = rng.random_range(view.compacted().max(0)..=view.revision() + 1);
-            let enough = rng.random_range(1..8000);
-            let (versions, last) = view.versions_from(from, enough).unwrap();
-            let to_event = |version: Version| super::event(version.tombstone, version.kv);
-            let events = versions.into_iter().map(to_event).collect();
-            let changes = Changes { events, last };
+            let changes = view.changes(from, 0).unwrap();
             let main = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            let expected = |last| -> Vec<Event> {
-                let within = |event: &&Event| (from..=last).contains(&main(event));
-                self.events.iter().filter(within).cloned().collect()
-            };
+            let expected = self.events.iter().filter(|event| main(event) >= from);
+            assert_eq!(changes.events, Vec::from_iter(expected.cloned()), "from {from}");
+            let versions = view.intact_versions_after(Revision::end_of(from.max(1) - 1));
+            let to_event = |version: Version| super::event(version.tombstone, version.kv);
             assert_eq!(
                 changes.events,
-                expected(changes.last),
-                "from {from}, enough {enough}"
+                Vec::from_iter(versions.map(Result::unwrap).map(to_event))
             );
-            assert_eq!(view.changes(from, 0).unwrap().events, expected(view.revision()));
-            let is_all = changes.last == view.revision();
-            assert!(is_all || changes.last >= from, "at least one revision");
             for event in &changes.events {
                 let kv = event.kv.as_ref().unwrap();
                 let prev_kv = view.prev_kv(&kv.key, kv.mod_revision).unwrap();

@@ -4,7 +4,6 @@
 //! the pin forward whenever the compacted revision is not ahead of it. A pin delays only garbage collection,
 //! and the caller limits for how long ([`ChangeCursor::is_behind_compaction`]).
 
-use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use pontoon_proto::pb::pontoon::client::{FollowResponse, StreamStart};
 
 use super::auth::Auth;
 use super::{ReadError, Reader, lease};
-use crate::mvcc::{Version, Versions, View};
+use crate::mvcc::{Revision, Versions, View};
 
 /// A response ends after the revision that makes it this large, or within a revision at twice this size.
 const RESPONSE_BYTES: usize = 256 << 10;
@@ -21,10 +20,8 @@ const RESPONSE_BYTES: usize = 256 << 10;
 pub struct ChangeCursor {
     reader: Reader,
     pin: View,
-    /// The last revision that has been read from the store.
-    read: i64,
-    /// Versions that have been read but not returned yet.
-    unsent: VecDeque<Version>,
+    /// The last change that has been returned, which is the end of its revision if that is complete.
+    sent: Revision,
     /// The users and roles that were returned last.
     sent_auth: Option<Arc<Auth>>,
     /// Newer users and roles, and the revision at which they changed or else were observed. They are held
@@ -48,8 +45,7 @@ impl ChangeCursor {
         Ok(ChangeCursor {
             reader,
             pin,
-            read: from - 1,
-            unsent: VecDeque::new(),
+            sent: Revision::end_of(from - 1),
             sent_auth: None,
             unsent_auth: None,
             unsent_mark: None,
@@ -79,9 +75,8 @@ impl ChangeCursor {
 
     /// The last revision that has been returned completely.
     pub fn position(&self) -> i64 {
-        self.unsent
-            .front()
-            .map_or(self.read, |next| next.revision.main - 1)
+        let is_partial = self.sent < Revision::end_of(self.sent.main);
+        self.sent.main - i64::from(is_partial)
     }
 
     /// Whether the cursor depends on its pin to retain revisions that are compacted.
@@ -93,9 +88,7 @@ impl ChangeCursor {
     pub fn next_response(&mut self) -> Result<FollowResponse, ReadError> {
         self.reader.check_readable()?;
         self.observe_auth();
-        if self.unsent.is_empty() {
-            self.read_more()?;
-        }
+        self.move_pin()?;
         let mut response = self.take_changes()?;
         response.revision = self.position();
         let is_due =
@@ -129,8 +122,8 @@ impl ChangeCursor {
         }
     }
 
-    fn read_more(&mut self) -> Result<(), ReadError> {
-        let from = self.read + 1;
+    fn move_pin(&mut self) -> Result<(), ReadError> {
+        let from = self.position() + 1;
         let current = self.reader.view();
         if current.compacted() <= from {
             self.pin = current;
@@ -141,28 +134,30 @@ impl ChangeCursor {
                 return Err(Error::Compacted.into());
             }
         }
-        if self.pin.revision() >= from {
-            let (versions, last) = self.pin.versions_from(from, RESPONSE_BYTES)?;
-            self.unsent = versions.into();
-            self.read = last;
-        }
         Ok(())
     }
 
+    /// Keeps no version for the next response, because one revision can be larger than a member's memory.
     fn take_changes(&mut self) -> Result<FollowResponse, ReadError> {
         let store = self.reader.current.load();
         let mut response = FollowResponse::default();
         let mut bytes = 0;
-        let mut last = 0;
-        while let Some(mut version) = self.unsent.pop_front() {
-            let continues = version.revision.main == last;
+        let mut last = Revision::end_of(0);
+        let mut sent = self.sent.max(Revision::end_of(self.pin.revision()));
+        for version in self.pin.intact_versions_after(self.sent) {
+            let mut version = version?;
+            let continues = version.revision.main == last.main;
             if bytes >= RESPONSE_BYTES * (1 + usize::from(continues)) {
                 response.partial = continues;
-                self.unsent.push_front(version);
+                sent = if continues {
+                    last
+                } else {
+                    Revision::end_of(version.revision.main - 1)
+                };
                 break;
             }
             bytes += version.size();
-            last = version.revision.main;
+            last = version.revision;
             if continues {
                 version.stamp = None;
             }
@@ -174,6 +169,7 @@ impl ChangeCursor {
             }
             response.changes.push(version.into_change()?);
         }
+        self.sent = sent;
         Ok(response)
     }
 }

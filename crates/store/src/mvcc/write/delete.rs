@@ -182,7 +182,13 @@ mod tests {
         let main = write.finish();
         store.publish("mark".into());
 
-        let read = |store: &Arc<Store>| store.view().versions_from(main, usize::MAX).unwrap().0;
+        let read = |store: &Arc<Store>| {
+            let view = store.view();
+            Vec::from_iter(
+                view.intact_versions_after(Revision::end_of(main - 1))
+                    .map(Result::unwrap),
+            )
+        };
         let versions = read(&store);
         assert!(versions.iter().map(|version| version.revision.sub).eq(0..25));
         for (at, version) in versions.iter().enumerate() {
