@@ -120,8 +120,8 @@ impl Ticket {
         self.account().memory(Demand::new(need, bytes)).await
     }
 
-    /// Waits for the memory to read the next message of a stream. The caller then shrinks the permit to the size of
-    /// the message, and holds it until the message is encoded.
+    /// Waits for the memory to read the next message of a stream. The caller encodes the message, and then
+    /// [holds](Self::hold_piece) the permit for it.
     pub async fn reserve_message(&self) -> Result<Permit, Error> {
         // A stream holds more than its permit shows, so it would overdraw the reserve many times over.
         let demand = Demand::new(Need::Lasting, MESSAGE_BYTES);

@@ -1,7 +1,7 @@
-//! A response stream that encodes each message into a buffer of its own.
+//! Response bodies of messages that this member encodes itself, each into a buffer of its own.
 //!
-//! tonic keeps a stream's buffer until the stream ends, even after the message in it was sent. No account pays
-//! for that memory, so hundreds of streams that wait for their next large message would exceed the limit.
+//! tonic cannot send a message in pieces, and keeps a stream's buffer until the stream ends. No account pays for
+//! that buffer, so hundreds of streams that wait for their next large message would exceed the limit.
 
 use std::sync::Arc;
 
@@ -20,20 +20,21 @@ use tonic::body::Body;
 #[derive(Clone)]
 struct EncodedBody(Arc<Mutex<Option<Body>>>);
 
-/// The response of a streaming method. tonic sees an empty stream, which [`install_body`] replaces.
-pub fn respond<T: Message + 'static>(
-    messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
-) -> tonic::Response<BoxStream<'static, Result<T, Status>>> {
-    let frames = stream::unfold(Some(messages.boxed()), |messages| async move {
-        let mut messages = messages?;
-        let (frame, rest) = match messages.next().await.map(|message| encode(&message?)) {
-            Some(Ok(data)) => (Frame::data(data), Some(messages)),
+/// The pieces of some gRPC messages, and then the status of the call.
+pub fn body(pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
+    let frames = stream::unfold(Some(pieces.boxed()), |pieces| async move {
+        let mut pieces = pieces?;
+        Some(match pieces.next().await {
+            Some(Ok(piece)) => (Frame::data(piece), Some(pieces)),
             Some(Err(status)) => (Frame::trailers(error_trailers(&status)), None),
             None => (Frame::trailers(ok_trailers()), None),
-        };
-        Some((Ok::<_, Status>(frame), rest))
+        })
     });
-    let body = Body::new(StreamBody::new(frames));
+    Body::new(StreamBody::new(frames.fuse().map(Ok::<_, Status>)))
+}
+
+/// The response of a streaming method. tonic sees an empty stream, which [`install_body`] replaces.
+pub fn respond<T: Send + 'static>(body: Body) -> tonic::Response<BoxStream<'static, Result<T, Status>>> {
     let mut response = tonic::Response::new(stream::empty().boxed());
     response
         .extensions_mut()
@@ -50,7 +51,8 @@ pub fn install_body(mut response: http::Response<Body>) -> http::Response<Body> 
     response
 }
 
-fn encode(message: &impl Message) -> Result<Bytes, Status> {
+/// Encodes a message with its gRPC prefix.
+pub fn encode(message: &impl Message) -> Result<Bytes, Status> {
     let mut framed = BytesMut::with_capacity(PREFIX_LEN + message.encoded_len());
     framed.put_bytes(0, PREFIX_LEN);
     message.encode_raw(&mut framed);
@@ -65,7 +67,8 @@ mod tests {
     use super::*;
 
     fn body_of(messages: Vec<Result<String, Status>>) -> Body {
-        let (_, _, extensions) = respond(stream::iter(messages)).into_parts();
+        let pieces = stream::iter(messages).map(|message| encode(&message?));
+        let (_, _, extensions) = respond::<()>(body(pieces)).into_parts();
         let mut response = http::Response::new(Body::empty());
         *response.extensions_mut() = extensions;
         install_body(response).into_body()

@@ -1,12 +1,13 @@
 //! The History service: who changed a key and when, and which revision was current at a time.
 
+use futures::stream::BoxStream;
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::history_server::History as Service;
 use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
 use pontoon_proto::pb::pontoon::client::{
-    FollowRequest, ListHistoryRequest, ListHistoryResponse, RevisionAtRequest, RevisionAtResponse, Stamp,
-    SummarizeRequest, SummarizeResponse,
+    FollowRequest, FollowResponse, ListHistoryRequest, ListHistoryResponse, RevisionAtRequest,
+    RevisionAtResponse, Stamp, SummarizeRequest, SummarizeResponse,
 };
 use pontoon_store::state::auth::{Access, Auth, Principal};
 use pontoon_store::state::{ReadError, ReadSize, Reader};
@@ -84,7 +85,7 @@ impl VisibleAuthors {
 
 #[tonic::async_trait]
 impl Service for Api {
-    type FollowStream = history_follow::Responses;
+    type FollowStream = BoxStream<'static, Result<FollowResponse, Status>>;
 
     async fn follow(
         &self,

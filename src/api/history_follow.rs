@@ -7,22 +7,22 @@
 //! A partitioned member would look idle. The stream therefore passes the read barrier every second, and ends
 //! if that fails. Each pass also lets the archiver record until when it is complete.
 
-use std::pin::Pin;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
-use pontoon_proto::pb::pontoon::client::{Change, FollowRequest, FollowResponse, StreamStart};
+use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, StreamStart};
 use pontoon_store::state::ChangeCursor;
-use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::body::Body;
 use tonic::{Status, Streaming};
 
 use super::stall_timeout::MAX_STALL;
-use super::{header, read_error, status};
+use super::{encoded_stream, header, read_error, status};
 use crate::admission::{Permit, Resource};
 use crate::server::Server;
 use crate::server::auth::Credentials;
@@ -34,14 +34,12 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Long enough for an election.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub type Responses = Pin<Box<dyn Stream<Item = Result<FollowResponse, Status>> + Send>>;
-
 /// Validates the first request, and starts the task that sends the changes. The task ends with the stream.
 pub async fn start(
     server: Server,
     credentials: Credentials,
     mut requests: Streaming<FollowRequest>,
-) -> Result<Responses, Status> {
+) -> Result<Body, Status> {
     let first = timeout(MAX_STALL, requests.message())
         .await
         .map_err(|_| stalled())??;
@@ -57,6 +55,7 @@ pub async fn start(
     let cursor = ChangeCursor::new(server.reader().clone(), first.from_revision).map_err(status)?;
     acknowledge(&server, first);
 
+    let ticket = credentials.ticket.clone();
     let (to, responses) = mpsc::channel(1);
     // The error has its own channel, as the queue of a stalled client is full.
     let (end, error) = oneshot::channel();
@@ -72,30 +71,41 @@ pub async fn start(
             let _ = end.send(error);
         }
     });
-    let responses = ReceiverStream::new(responses).map(|(response, _memory)| Ok(response));
+    let responses = ReceiverStream::new(responses).map(move |(message, memory)| {
+        // If the memory were released here, the connection might not get it back, which would end the stream.
+        ticket.hold_piece(Some(memory));
+        Ok(message)
+    });
     let error = futures::stream::once(error).filter_map(|error| std::future::ready(error.ok().map(Err)));
-    Ok(Box::pin(responses.chain(error)))
+    Ok(encoded_stream::body(responses.chain(error)))
 }
 
 async fn send_changes(
     server: &Server,
     credentials: &Credentials,
     mut cursor: ChangeCursor,
-    to: &mpsc::Sender<(FollowResponse, Permit)>,
+    to: &mpsc::Sender<(Bytes, Permit)>,
 ) -> Result<(), Status> {
-    // A response is read only once the queue has room, so that a stalled stream holds only one.
-    let await_room = async || match timeout(MAX_STALL, to.reserve()).await {
-        Ok(Ok(room)) => Ok(room),
-        _ => Err(stalled()),
+    let ticket = &credentials.ticket;
+    // A response is read only once the client is ready for it, so that a slow stream holds only one.
+    let await_room = async || {
+        let room = to
+            .reserve()
+            .and_then(|room| ticket.wait_for_client().map(|()| Ok(room)));
+        timeout(MAX_STALL, room)
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(stalled)
     };
     let finish = async |mut response: FollowResponse, mut memory: Permit| {
-        // Small changes take several times their encoded size as structs.
-        let structs = response.changes.capacity() * size_of::<Change>();
-        memory.shrink_to((response.encoded_len() + structs) as u64);
         // The caller may have lost the root role since the stream started.
         server.permit_root(credentials).await.map_err(status)?;
         response.header = Some(header(server, server.reader().revision()));
-        Ok::<_, Status>((response, memory))
+        // The permit is settled only after the last copy, which the pool would otherwise not expect.
+        let message = encoded_stream::encode(&response)?;
+        memory.shrink_to(message.len() as u64);
+        Ok::<_, Status>((message, memory))
     };
     let metrics = server.metrics();
     let archived = metrics
@@ -110,7 +120,6 @@ async fn send_changes(
         locations: metrics.archives.locations().into_iter().collect(),
         ..StreamStart::default()
     };
-    let ticket = &credentials.ticket;
     let first = finish(cursor.first_response(start), ticket.account().no_memory()).await?;
     await_room().await?.send(first);
     // While it is catching up, a stream takes turns with other bulk reads.

@@ -14,7 +14,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::{AbortHandle, BoxFuture, FutureExt, abortable};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use http_body::{Body, Frame};
-use parking_lot::Mutex;
 use pontoon_proto::codec::ProtobufCodec;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::WatchRequest;
@@ -24,6 +23,7 @@ use tonic::codec::CompressionEncoding;
 use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::encoded_stream::{install_body, respond};
 use super::streamed::Streamed;
 use super::watch_pieces::in_pieces;
 use super::{credentials, header, message_size_error, status, unknown_method};
@@ -221,38 +221,25 @@ where
                 return Ok(unknown_method(request.uri().path()).into_http());
             }
             let limit = service.server.limits().request_bytes + GRPC_OVERHEAD_BYTES;
-            let responses = Mutex::default();
-            let watch = Watch {
-                service: &service,
-                responses: &responses,
-            };
             let mut grpc = Grpc::new(ProtobufCodec::default())
                 .max_decoding_message_size(limit)
                 .accept_compressed(CompressionEncoding::Gzip);
-            let response = grpc.streaming(watch, request).await;
-            Ok(match responses.into_inner() {
-                Some(responses) => response.map(|_| tonic::body::Body::new(responses)),
-                None => response,
-            })
+            Ok(install_body(grpc.streaming(Watch(&service), request).await))
         })
     }
 }
 
-/// The method as tonic calls it. The response body is returned through `responses`, as tonic would otherwise
-/// encode the messages itself.
-struct Watch<'a> {
-    service: &'a WatchServer,
-    responses: &'a Mutex<Option<WatchResponseBody>>,
-}
+/// The method as tonic calls it.
+struct Watch<'a>(&'a WatchServer);
 
 impl StreamingService<WatchRequest> for Watch<'_> {
     type Response = ();
-    type ResponseStream = stream::Empty<Result<(), Status>>;
+    type ResponseStream = BoxStream<'static, Result<(), Status>>;
     type Future = Ready<Result<Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
         let creds = credentials(&request);
-        *self.responses.lock() = Some(self.service.watch(creds, request.into_inner()));
-        ready(Ok(Response::new(stream::empty())))
+        let responses = self.0.watch(creds, request.into_inner());
+        ready(Ok(respond(tonic::body::Body::new(responses))))
     }
 }

@@ -40,7 +40,7 @@ use tonic::{Request, Response, Status};
 use self::deferred_ranges::DeferredRanges;
 use self::reply::KvReply;
 use super::streamed::{Parts, Streamed};
-use super::{Api, credentials, learner_filter, read_error, status, unexpected};
+use super::{Api, credentials, encoded_stream, learner_filter, read_error, status, unexpected};
 use crate::admission::Ticket;
 use crate::server::auth::Credentials;
 use crate::traces::{Phase, phase};
@@ -419,8 +419,8 @@ impl Service for Api {
             .await
             .map_err(|error| read_error(&self.server, error))?;
         self.server.metrics().ranges.increment();
-        let chunks = range_stream::stream(self.server.clone(), creds.ticket, chunks);
-        Ok(super::encoded_stream::respond(chunks))
+        let chunks = range_stream::messages(self.server.clone(), creds.ticket, chunks);
+        Ok(encoded_stream::respond(encoded_stream::body(chunks)))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

@@ -1,42 +1,38 @@
 //! The RangeStream method of the KV service: returns a range in chunks, all at one revision.
 //!
-//! Chunks are read as the client consumes them, on the same threads as a Range of that size.
+//! A chunk is read when the client is ready for it, on the same threads as a Range of that size.
 
-use futures::{Stream, TryStreamExt};
-use pontoon_proto::pb::etcdserverpb::RangeStreamResponse;
-use pontoon_proto::pb::mvccpb::KeyValue;
-use pontoon_store::state::{RangeChunks, ReadSize};
+use bytes::{BufMut, Bytes, BytesMut};
+use futures::Stream;
+use pontoon_proto::pb::etcdserverpb::RangeResponse;
+use pontoon_store::state::{RangeChunks, ReadSize, SLICE_BYTES};
+use pontoon_transport::grpc_frame::{PREFIX_LEN, write_length_prefix};
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 use tonic::Status;
 
-use crate::admission::{Permit, Ticket};
-use crate::api::stall_timeout::{MAX_STALL, with_stall_timeout};
+use crate::admission::Ticket;
 use crate::api::streamed::read_size;
 use crate::api::{header, read_error, status};
 use crate::server::Server;
 
-/// Starts reading the chunks, and returns them as a stream.
-pub fn stream(
+/// The number of the only field of `RangeStreamResponse`.
+const RANGE_RESPONSE: u32 = 1;
+
+/// The chunks as gRPC messages.
+pub fn messages(
     server: Server,
     ticket: Ticket,
     chunks: RangeChunks,
-) -> impl Stream<Item = Result<RangeStreamResponse, Status>> {
-    let long_work = server.long_work().clone();
+) -> impl Stream<Item = Result<Bytes, Status>> {
     let reader = ChunkReader {
         server,
-        ticket: ticket.clone(),
+        ticket,
         keys: chunks.max_keys(),
         chunks,
         bytes: 0,
     };
-    let source = futures::stream::try_unfold(reader, ChunkReader::read);
-    let (task, responses) = with_stall_timeout(source, MAX_STALL);
-    long_work.spawn(task);
-    responses.map_ok(move |(response, memory)| {
-        // If the memory were released here, the encoded chunk might not get it back, which would end the stream.
-        ticket.hold_piece(Some(memory));
-        response
-    })
+    futures::stream::try_unfold(reader, ChunkReader::read)
 }
 
 struct ChunkReader {
@@ -49,32 +45,50 @@ struct ChunkReader {
 }
 
 impl ChunkReader {
-    async fn read(mut self) -> Result<Option<((RangeStreamResponse, Permit), Self)>, Status> {
-        let mut memory = self.ticket.reserve_message().await.map_err(status)?;
+    async fn read(mut self) -> Result<Option<(Bytes, Self)>, Status> {
+        if self.chunks.is_finished() {
+            return Ok(None);
+        }
+        self.ticket.take_piece();
+        self.ticket.wait_for_client().await;
+        let memory = self.ticket.reserve_message().await.map_err(status)?;
         let size = read_size(self.keys, self.bytes);
-        let mut chunks = self.chunks;
-        let long_work = self.server.long_work().clone();
+        let (server, mut chunks) = (self.server.clone(), self.chunks);
         let next = async move {
-            let chunk = chunks.next_chunk();
+            let message = next_message(&server, &mut chunks);
             if size == ReadSize::Bulk {
-                long_work.throttle().pause_thread();
+                server.long_work().throttle().pause_thread();
             }
-            (chunk, chunks)
+            (message, chunks)
         };
         let read = self.server.long_work().read(self.ticket.account(), size, next);
-        let (chunk, chunks) = read.await.map_err(status)?;
+        let (message, chunks) = read.await.map_err(status)?;
+        let message = message?;
         self.chunks = chunks;
-        let Some(mut chunk) = chunk.map_err(|error| read_error(&self.server, error))? else {
-            return Ok(None);
-        };
-        // Only the last chunk has a header.
-        chunk.header = chunk.header.map(|given| header(&self.server, given.revision));
-        let len = chunk.encoded_len();
-        // Small keys take several times their encoded size as structs.
-        let structs = chunk.kvs.capacity() * size_of::<KeyValue>();
-        memory.shrink_to((len + structs) as u64);
-        self.bytes += len;
-        let range_response = Some(chunk);
-        Ok(Some(((RangeStreamResponse { range_response }, memory), self)))
+        self.bytes += message.len();
+        self.ticket.hold_piece(Some(memory));
+        Ok(Some((message, self)))
     }
+}
+
+fn next_message(server: &Server, chunks: &mut RangeChunks) -> Result<Bytes, Status> {
+    let mut kvs = BytesMut::with_capacity(2 * SLICE_BYTES);
+    let rest = chunks.next_chunk(&mut kvs);
+    let mut rest = rest.map_err(|error| read_error(server, error))?;
+    rest.header = rest.header.map(|given| header(server, given.revision));
+    frame(&rest, &kvs)
+}
+
+/// Copies the chunk into a buffer without spare capacity, because the account pays only for a message's length.
+fn frame(rest: &RangeResponse, kvs: &[u8]) -> Result<Bytes, Status> {
+    let len = rest.encoded_len() + kvs.len();
+    let head_len = PREFIX_LEN + key_len(RANGE_RESPONSE) + encoded_len_varint(len as u64);
+    let mut framed = BytesMut::with_capacity(head_len + len);
+    framed.put_bytes(0, PREFIX_LEN);
+    encode_key(RANGE_RESPONSE, WireType::LengthDelimited, &mut framed);
+    encode_varint(len as u64, &mut framed);
+    rest.encode_raw(&mut framed);
+    framed.put_slice(kvs);
+    write_length_prefix(&mut framed)?;
+    Ok(framed.freeze())
 }

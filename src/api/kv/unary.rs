@@ -11,13 +11,13 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures::{FutureExt, Stream, StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use pontoon_proto::message;
-use pontoon_transport::grpc_frame::{PREFIX_LEN, error_trailers, ok_trailers, write_length_prefix};
+use pontoon_transport::grpc_frame::{PREFIX_LEN, ok_trailers, write_length_prefix};
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::{CompressionEncoding, DecodeBuf, Decoder};
@@ -27,7 +27,7 @@ use tonic::{Status, Streaming};
 use super::reply::KvReply;
 use super::txn_memory;
 use crate::admission::Ticket;
-use crate::api::{Api, ResponseFuture, credentials_in, status};
+use crate::api::{Api, ResponseFuture, credentials_in, encoded_stream, status};
 
 /// The size of an HTTP/2 frame. Decoding a request of this size takes little memory.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
@@ -173,7 +173,7 @@ impl Decoder for Undecoded {
 fn into_http(reply: Result<KvReply, Status>, encoding: Encoding) -> Response<Body> {
     let body = match reply {
         Err(status) => return status.into_http(),
-        Ok(KvReply::Streamed(streamed)) => streamed_body(streamed.pieces()),
+        Ok(KvReply::Streamed(streamed)) => encoded_stream::body(streamed.pieces()),
         Ok(KvReply::Whole(framed)) => {
             let may_compress = encoding.has_gzip_response && framed.len() <= MAX_COMPRESSED_BYTES;
             let compressed = may_compress.then(|| compress(&framed)).flatten();
@@ -199,19 +199,6 @@ fn compress(framed: &[u8]) -> Option<Bytes> {
     write_length_prefix(&mut compressed).ok()?;
     compressed[0] = 1;
     Some(compressed.into())
-}
-
-/// The pieces of a message, and then the status of the call.
-fn streamed_body(pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
-    let frames = stream::unfold(Some(pieces.boxed()), |pieces| async move {
-        let mut pieces = pieces?;
-        Some(match pieces.next().await {
-            Some(Ok(piece)) => (Frame::data(piece), Some(pieces)),
-            Some(Err(status)) => (Frame::trailers(error_trailers(&status)), None),
-            None => (Frame::trailers(ok_trailers()), None),
-        })
-    });
-    Body::new(StreamBody::new(frames.fuse().map(Ok::<_, Status>)))
 }
 
 #[cfg(test)]

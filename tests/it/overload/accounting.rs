@@ -50,8 +50,8 @@ async fn events_of_a_large_delete_stay_within_the_change_feed() {
 
 #[test(multi_thread)]
 #[ignore = "slow"]
-async fn stalled_range_streams_are_charged_for_their_decoded_keys() {
-    const STREAMS: u64 = 8;
+async fn stalled_range_streams_are_charged_for_their_chunks() {
+    const STREAMS: u64 = 64;
     let cluster = member_with_small_keys().await;
     let member = &cluster.members[0];
     fill(&cluster.client(0), "data/more/", 2 * KEYS, 1).await;
@@ -73,7 +73,7 @@ async fn stalled_range_streams_are_charged_for_their_decoded_keys() {
     // A stream that still reads holds more than it has allocated.
     let stalled = wait_for(2 * PATIENCE, "the streams to stall", || async {
         let charged = used("memory").await;
-        let has_begun = charged > STREAMS * (256 << 10);
+        let has_begun = charged > STREAMS * (64 << 10);
         let is_stalled = has_begun && used("bulk_reads").await == 0 && used("memory").await == charged;
         is_stalled.then_some(charged)
     });

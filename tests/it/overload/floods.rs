@@ -242,6 +242,27 @@ async fn streams_that_are_read_keep_no_sent_messages() {
     };
     let outcomes = site.withstand(streams.run(site.url(0))).await;
     assert_eq!(outcomes.get("ok"), Some(&400), "{outcomes:?}");
+    assert!(site.peak_mib() < 128, "the member read ahead of its clients");
+    site.await_permits_returned().await;
+}
+
+/// Each revision is larger than a response.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn many_archivers_catch_up_within_memory() {
+    let site = Site::with_memory(1, 256, 1024, 1280).await;
+    fill(&site.cluster.client(0), "data/", 200, 20_000).await;
+    let follow = FollowRequest {
+        from_revision: 2,
+        ..FollowRequest::default()
+    };
+    let streams = Flood {
+        connections: 9,
+        limit: Duration::from_secs(25),
+        ..Flood::of(400, Call::grpc("/pontoon.client.History/Follow", &[follow]))
+    };
+    assert_eq!(site.withstand(streams.run(site.url(0))).await, NONE_ENDED);
+    assert!(site.peak_mib() < 128, "the member read ahead of its clients");
     site.await_permits_returned().await;
 }
 

@@ -104,6 +104,10 @@ impl Site {
         }
     }
 
+    pub fn peak_mib(&self) -> u64 {
+        self.peak.get() >> 20
+    }
+
     pub fn size(&self) -> usize {
         self.cluster.members.len()
     }
@@ -172,7 +176,7 @@ impl Site {
             never = self.monitor() => never,
             result = bystander.work_during(floods) => result,
         };
-        println!("anonymous memory peaked at {} MiB", self.peak.get() >> 20);
+        println!("anonymous memory peaked at {} MiB", self.peak_mib());
         result
     }
 

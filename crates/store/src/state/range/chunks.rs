@@ -5,7 +5,6 @@ use bytes::BytesMut;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
-use prost::Message;
 
 use super::cursor::RangeCursor;
 use super::read_size::MAX_LONG_KEYS;
@@ -13,9 +12,6 @@ use super::{ReadError, has_filter, order, revision_of};
 use crate::mvcc::{KeyRange, ReadBudget, Revision, SLICE_BYTES, Versions};
 use crate::state::Reader;
 use crate::state::outcome::header;
-
-/// Target size of a chunk in bytes. The last slice of a chunk may exceed it.
-const CHUNK_BYTES: usize = 3 * SLICE_BYTES;
 
 /// Whether a range can be streamed, which requires key order and no filters.
 pub fn is_in_key_order(request: &RangeRequest) -> bool {
@@ -60,28 +56,30 @@ impl RangeChunks {
         count.min(self.cursor.as_ref().map_or(0, RangeCursor::max_keys))
     }
 
-    /// Returns the next chunk. The last chunk carries the count, `more`, and a header with only the revision.
-    pub fn next_chunk(&mut self) -> Result<Option<RangeResponse>, ReadError> {
-        if self.is_finished {
-            return Ok(None);
-        }
+    /// Whether the last chunk has been returned.
+    pub fn is_finished(&self) -> bool {
+        self.is_finished
+    }
+
+    /// Appends about [`SLICE_BYTES`] of key-value pairs to the empty `kvs`, as that field of a `RangeResponse`, and
+    /// returns the chunk's other fields. The last chunk has the count, `more`, and a header with only the revision.
+    pub fn next_chunk(&mut self, kvs: &mut BytesMut) -> Result<RangeResponse, ReadError> {
         let view = self.reader.view();
         if self.at < view.compacted() {
             return Err(Error::Compacted.into());
         }
-        let mut kvs = BytesMut::new();
         while let Some(cursor) = self.cursor.as_mut().filter(|cursor| !cursor.is_done())
-            && kvs.len() < CHUNK_BYTES
+            && kvs.len() < SLICE_BYTES / 2
         {
-            cursor.encode_next(self.reader.view(), &mut kvs)?;
+            cursor.encode_next(self.reader.view(), kvs)?;
         }
-        let mut chunk = RangeResponse::decode(kvs.freeze()).expect("the cursor has encoded the chunk");
+        let mut chunk = RangeResponse::default();
         if self.cursor.as_ref().is_none_or(RangeCursor::is_done) {
             self.is_finished = true;
             chunk.header = header(self.revision);
             chunk.count = view.count(&self.keys, self.at) as i64;
             chunk.more = self.cursor.as_ref().is_some_and(RangeCursor::more);
         }
-        Ok(Some(chunk))
+        Ok(chunk)
     }
 }

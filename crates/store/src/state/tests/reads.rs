@@ -1,5 +1,7 @@
 //! Tests of read size classes, and of the data that reads pin.
 
+use prost::Message;
+
 use super::*;
 use crate::state::{RangeCursor, ReadBudget, SLICE_BYTES, View, range_upto};
 
@@ -161,7 +163,12 @@ fn streamed_range_pins_no_view_between_chunks() {
         ..RangeRequest::default()
     };
     let mut chunks = reader.range_chunks(&range).unwrap();
-    assert_eq!(chunks.next_chunk().unwrap().map(|chunk| chunk.kvs.len()), Some(1));
+    let mut next_kvs = || {
+        let mut kvs = bytes::BytesMut::new();
+        chunks.next_chunk(&mut kvs)?;
+        Ok(RangeResponse::decode(kvs).unwrap().kvs)
+    };
+    assert_eq!(next_kvs().unwrap().len(), 1);
     assert_eq!(reader.open_views(), 0);
     applied(&mut member, vec![put(0)]);
     let compact = |revision| {
@@ -171,15 +178,9 @@ fn streamed_range_pins_no_view_between_chunks() {
         })
     };
     applied(&mut member, vec![compact(5)]);
-    assert!(
-        chunks.next_chunk().is_ok(),
-        "the stream's revision is still readable"
-    );
+    assert!(next_kvs().is_ok(), "the stream's revision is still readable");
     applied(&mut member, vec![compact(6)]);
-    assert!(matches!(
-        chunks.next_chunk(),
-        Err(ReadError::Refused(Error::Compacted))
-    ));
+    assert!(matches!(next_kvs(), Err(ReadError::Refused(Error::Compacted))));
 }
 
 /// Returns a member with `count` values of `size` bytes, and a range request for all of them.
