@@ -31,8 +31,8 @@
 //! # Memory bounds
 //!
 //! Entries are cached in memory until they are on disk. After that the newest entries stay cached, up to
-//! `cache_bytes`. The data that is not on disk yet is bounded by the server's limit on proposals in flight,
-//! and on followers by openraft's pipeline.
+//! `cache_bytes`. The log does not bound the data that is not on disk yet. The server does, through the log's
+//! backlog.
 //!
 //! # Files
 //!
