@@ -26,6 +26,9 @@ const MAX_NAME_CHARS: usize = 64;
 /// How long a request waits for memory.
 pub const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
 const LONG_POLL: Duration = Duration::from_millis(1);
+/// The most that one read or poll counts toward its client's turns. Its duration includes any wait for the store's
+/// lock or for a core, and a flood of short reads would take seconds to catch up with such a wait.
+const MAX_WEIGHED_TIME: Duration = Duration::from_millis(10);
 /// The queue grants only shared memory, so a waiting demand also retries the reserve, with this backoff.
 const FIRST_RETRY: Duration = Duration::from_millis(10);
 const MAX_RETRY: Duration = Duration::from_millis(500);
@@ -283,9 +286,7 @@ impl Account {
     pub async fn run_connection(&self, connection: impl Future<Output = ()>) {
         let mut connection = pin!(connection);
         while let Some(took) = poll_fn(|cx| self.poll_connection(connection.as_mut(), cx)).await {
-            let _turn = self
-                .acquire(Resource::BusyConnections, 1, took.as_micros() as u64)
-                .await;
+            let _turn = self.acquire(Resource::BusyConnections, 1, weight_of(took)).await;
             tokio::task::yield_now().await;
         }
     }
@@ -376,6 +377,10 @@ impl Account {
     }
 }
 
+fn weight_of(took: Duration) -> u64 {
+    took.min(MAX_WEIGHED_TIME).as_micros() as u64
+}
+
 fn hash(client: &str) -> u64 {
     foldhash::quality::FixedState::default().hash_one(client)
 }
@@ -435,8 +440,8 @@ impl ReadSlot {
     /// read would never use up its turn.
     pub fn release(self, took: Duration) {
         let account = &self.account;
-        let micros = took.as_micros() as u64;
-        account.tally().read_us.add(micros);
+        account.tally().read_us.add(took.as_micros() as u64);
+        let micros = weight_of(took);
         account.0.read_time.store(micros, Relaxed);
         let excess = micros.saturating_sub(self.weight);
         account.pool(self.threads).charge(account.owner(), excess);

@@ -204,6 +204,34 @@ async fn long_reads_on_new_connections_use_up_their_clients_turn() {
     assert_eq!(long_reads.get(), 1);
 }
 
+#[test]
+async fn read_that_was_held_up_costs_its_client_few_turns() {
+    let admission = Arc::<Admission>::default();
+    admission.pool(Resource::Reads).set_capacity(1);
+    let [bystander, flood] = ["bystander", "flood"].map(|name| Account::open(&admission, name));
+    let short_reads = Cell::new(0);
+    let read_repeatedly = |_| async {
+        loop {
+            let slot = flood.read_slot(Resource::Reads).await.unwrap();
+            tokio::task::yield_now().await;
+            slot.release(Duration::from_millis(1));
+            short_reads.set(short_reads.get() + 1);
+        }
+    };
+    let read_twice = async {
+        for took in [500, 1] {
+            let slot = bystander.read_slot(Resource::Reads).await.unwrap();
+            slot.release(Duration::from_millis(took));
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = futures::future::join_all((0..8).map(read_repeatedly)) => {}
+        () = read_twice => {}
+    }
+    assert!(short_reads.get() < 30, "{} reads went first", short_reads.get());
+}
+
 const MB: u64 = 1_000_000;
 
 thread_local! {
