@@ -5,6 +5,7 @@ mod budget;
 mod commands;
 mod determinism;
 mod effect;
+mod follow;
 mod reads;
 mod scripts;
 mod usage;
