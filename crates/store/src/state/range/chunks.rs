@@ -13,6 +13,9 @@ use crate::mvcc::{KeyRange, ReadBudget, Revision, SLICE_BYTES, Versions};
 use crate::state::Reader;
 use crate::state::outcome::header;
 
+/// A chunk ends at this size. A full slice is only about [`SLICE_BYTES`] long, and must not be followed by another.
+const MIN_CHUNK_BYTES: usize = SLICE_BYTES / 2;
+
 /// Whether a range can be streamed, which requires key order and no filters.
 pub fn is_in_key_order(request: &RangeRequest) -> bool {
     order(request) == (SortOrder::Ascend, SortTarget::Key) && !has_filter(request)
@@ -69,7 +72,7 @@ impl RangeChunks {
             return Err(Error::Compacted.into());
         }
         while let Some(cursor) = self.cursor.as_mut().filter(|cursor| !cursor.is_done())
-            && kvs.len() < SLICE_BYTES / 2
+            && kvs.len() < MIN_CHUNK_BYTES
         {
             cursor.encode_next(self.reader.view(), kvs)?;
         }
