@@ -55,7 +55,7 @@ pub struct Demand {
 /// What a demand is for, which determines how much of the reserve it may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// A connection or a watch, which would never return it.
+    /// A connection, a watch or another stream, which might never return it.
     Lasting,
     Request,
     /// A request that holds memory already, and frees it only by finishing.

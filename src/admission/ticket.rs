@@ -123,7 +123,7 @@ impl Ticket {
     /// Waits for the memory to read the next message of a stream. The caller encodes the message, and then
     /// [holds](Self::hold_piece) the permit for it.
     pub async fn reserve_message(&self) -> Result<Permit, Error> {
-        // A stream holds more than its permit shows, so it would overdraw the reserve many times over.
+        // A stream can last for hours, so many of them would keep the reserve from short requests.
         let demand = Demand::new(Need::Lasting, MESSAGE_BYTES);
         self.account().memory_within(MAX_PIECE_WAIT, demand).await
     }
