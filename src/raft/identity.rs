@@ -174,7 +174,8 @@ impl Identity {
     }
 }
 
-/// Whether a request was refused because it reached another member than its target.
+/// Whether a request was refused because it reached another member than its target. Members of 0.4.0 send
+/// the same code for other refusals, so only the message identifies this one.
 pub fn is_misdirected(status: &Status) -> bool {
     status.code() == tonic::Code::FailedPrecondition && status.message().starts_with(MISDIRECTED)
 }

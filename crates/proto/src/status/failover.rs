@@ -280,6 +280,7 @@ impl<'a> History<'a> {
     }
 
     /// Whether the leader's process was gone before it responded again. A paused one keeps its connections.
+    /// Journals, including those of earlier releases, record the cause of a failed link only as text.
     fn has_died(&self, leader: Id, at: u64) -> bool {
         let is_closed = |why: &str| {
             ["refused", "reset", "closed"]
