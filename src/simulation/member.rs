@@ -239,11 +239,17 @@ impl Member {
     /// Simulates a power loss. Some or all of the unsynced writes are lost.
     pub fn cut_power(&mut self, rng: &mut StdRng) {
         if self.process.is_some() {
-            self.disk = self.disk.after_power_cut(rng);
+            let is_trusted = is_injected(InjectedBug::StateTrusted);
+            // That bug shows only if the value files survive, because a torn one causes a rebuild in any case.
+            self.disk = if is_trusted {
+                self.disk.after_kill()
+            } else {
+                self.disk.after_power_cut(rng)
+            };
             self.trees = self.trees.after_power_cut(rng);
             self.end_process();
             let marker = self.path("running");
-            if marker.exists() && !is_injected(InjectedBug::StateTrusted) {
+            if marker.exists() && !is_trusted {
                 std::fs::write(marker, "another boot id").unwrap();
             }
         }

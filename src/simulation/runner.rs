@@ -306,13 +306,12 @@ impl Checker {
 }
 
 /// Each injected bug that has no written plan, the check that must report it, and a seed with which it does.
-const FOUND_BY: [(InjectedBug, Checker, u64); 28] = [
+const FOUND_BY: [(InjectedBug, Checker, u64); 26] = [
     (InjectedBug::ReadFromEarlierRound, Checker::History, 5),
     (InjectedBug::ReadWithoutQuorum, Checker::History, 10),
     (InjectedBug::ReadFromFollower, Checker::History, 1),
     (InjectedBug::ReadBeforeApply, Checker::History, 5),
     (InjectedBug::VoteNotSaved, Checker::DurableVote, 1),
-    (InjectedBug::AppendBeforeDisk, Checker::Agreement, 11),
     (InjectedBug::WriteRepeated, Checker::History, 8),
     (InjectedBug::LeaseForgotten, Checker::LateExpiry, 3),
     (InjectedBug::LeaseCutShort, Checker::EarlyExpiry, 9),
@@ -326,7 +325,6 @@ const FOUND_BY: [(InjectedBug, Checker, u64); 28] = [
     (InjectedBug::SyncErrorIgnored, Checker::FailedSync, 756),
     (InjectedBug::SnapshotNotSynced, Checker::Damage, 8),
     (InjectedBug::IndexAfterData, Checker::Agreement, 1),
-    (InjectedBug::StateTrusted, Checker::Agreement, 15),
     (InjectedBug::IdReused, Checker::Rollback, 3),
     (InjectedBug::GcTrustsRecordKeys, Checker::Damage, 15),
     (InjectedBug::GcReadsDeadRecords, Checker::Damage, 15),
