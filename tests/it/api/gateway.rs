@@ -191,12 +191,13 @@ async fn json_responses_match_etcd() {
         let own = post(ours, path, body).await;
         let kind = |answer: &Answer| answer.header("content-type").map(ToString::to_string);
         assert_eq!(kind(&own), kind(&real), "{path} {body}");
-        for name in [
-            "access-control-allow-origin",
-            "access-control-allow-methods",
-            "access-control-allow-headers",
+        for (name, extension) in [
+            ("access-control-allow-origin", ""),
+            ("access-control-allow-methods", ""),
+            ("access-control-allow-headers", ", pontoon-label"),
         ] {
-            assert_eq!(own.header(name), real.header(name), "{path} {body}");
+            let expected = real.header(name).map(|value| format!("{value}{extension}"));
+            assert_eq!(own.header(name), expected.as_deref(), "{path} {body}");
         }
         assert_eq!(
             comparable(path, own.status, &own.body),
