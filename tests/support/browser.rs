@@ -112,12 +112,17 @@ impl Browser {
 
     /// Waits until a script returns a truthy value, and returns that value.
     pub async fn wait(&self, what: &str, script: &str) -> Value {
-        wait_for(PATIENCE, what, || async {
+        let found = wait_for(2 * PATIENCE, what, || async {
             let found = self.run(script).await;
             let is_truthy = !matches!(found, Value::Null | Value::Bool(false)) && found != "" && found != 0;
             is_truthy.then_some(found)
-        })
-        .await
+        });
+        // This limit expires first, so that the failure can include the page's text.
+        if let Ok(found) = tokio::time::timeout(PATIENCE, found).await {
+            return found;
+        }
+        let text = self.run("return document.body.innerText").await;
+        panic!("timed out after {PATIENCE:?} waiting for {what}, on a page that shows {text}");
     }
 
     async fn element(&self, selector: &str) -> String {
