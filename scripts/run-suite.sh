@@ -44,7 +44,7 @@ unit) run --lib --skip simulation::runner:: --skip simulation::script:: ;;
     grep -qxF -e "$*" <(suites) || fail "there is no suite \"$*\": choose one of $(suites | xargs)"
     select_tests --test=it "^$1::"
     # Each of these tests needs the whole machine, and would spend its time limit waiting for the others.
-    exclusive='^(overload|storage::memory::cgroup)::'
+    exclusive='^(overload::|storage::memory::cgroup::|operations::page::page_shows_a_failover)'
     mapfile -t serial < <(printf '%s\n' "${tests[@]}" | grep -E "$exclusive")
     mapfile -t parallel < <(printf '%s\n' "${tests[@]}" | grep -Ev "$exclusive")
     status=0

@@ -32,7 +32,7 @@ const LOOK_BACK_MS = 20_000;
 export class Canary {
   constructor(gateway) {
     this.gateway = gateway;
-    /** Oldest first: {at, done, state, term, interval, lane}, in local time. */
+    /** Oldest first: {at, done, state, term, prefix, interval, lane}, in local time. */
     this.writes = [];
     /** By client URL: {url, lane, isBusy, hasWorked, retryAt, usedAt}. */
     this.targets = new Map();
@@ -121,6 +121,7 @@ export class Canary {
       const { header } = await this.gateway.call("/v3/kv/put", put, signal, target.url);
       write.done = localTime();
       write.term = Number(header.raft_term);
+      write.prefix = prefix;
       write.state = write.done - write.at < SLOW_MS ? "good" : "slow";
       target.hasWorked = true;
       this.workingUrl = target.url;
@@ -151,15 +152,28 @@ export class Canary {
     return this.writes.slice(this.writes.findLastIndex((write) => write.at < time) + 1);
   }
 
-  /** The longest gap between acknowledgements, from the local time `from` until the first one in `term`, as
-   * {from, to, usual}. `usual` is the average gap before it. Null if the canary was not writing throughout,
-   * or if writes have not resumed. */
-  gap(from, term) {
+  /** The writes around a failover, as {writes, acks, first, last}. `acks[first]` is the last one before the local
+   * time `from`, and `acks[last]` the first one in `term`. Null if either is missing. `noticed` is the local time
+   * at which a member noticed the failure. */
+  around(from, term, noticed) {
     const writes = this.since(from - LOOK_BACK_MS);
     const acks = writes.filter((write) => write.term).sort((a, b) => a.done - b.done);
-    const first = acks.findLastIndex((ack) => ack.done <= from);
+    // `from` may be the leader's last message, which precedes the acknowledgement of its last write.
+    if (!(acks[0]?.term < term || acks[0]?.done <= noticed)) return null;
+    const before = acks.findLastIndex((ack) => ack.done <= from);
+    const first = Math.max(0, before);
     const last = acks.findIndex((ack) => ack.term >= term && ack.at > from);
-    if (first < 0 || last <= first) return null;
+    return last > first ? { writes, acks, first, last } : null;
+  }
+
+  /** Whether `check` covers the writes from before that failover, which an expired lease has deleted otherwise. */
+  canCheck({ acks, first }) {
+    return acks[first].prefix === this.prefix;
+  }
+
+  /** The longest gap between acknowledgements during that failover, as {from, to, usual}. `usual` is the average
+   * gap before it. Null if the canary was not writing throughout, as when the browser stalls. */
+  gap({ writes, acks, first, last }) {
     const during = writes.filter((write) => write.at >= acks[first].at && write.at <= acks[last].at);
     if (during.some((write, at) => write.at - during[at - 1]?.at > 2 * WRITE_TIMEOUT_MS)) return null;
     const gaps = acks

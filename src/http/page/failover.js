@@ -47,8 +47,10 @@ export class Failover {
     }
     const measured = this.measured;
     // The start may still move as late records arrive. The last result outlives the canary's history.
-    measured.gap = canary.gap(failover.at - model.skew, term) ?? measured.gap;
-    if (measured.gap) measured.checking ??= this.check(canary, measured);
+    const around = canary.around(failover.at - model.skew, term, failover.noticed_at - model.skew);
+    if (!around) return measured;
+    measured.gap = canary.gap(around) ?? measured.gap;
+    if (canary.canCheck(around)) measured.checking ??= this.check(canary, measured);
     return measured;
   }
 

@@ -154,6 +154,44 @@ async fn scenarios_lose_no_writes_on_the_page_of_node3() {
 
 #[test(multi_thread)]
 #[ignore = "needs Chromium"]
+async fn failover_is_checked_after_a_single_write_or_a_stall_of_the_browser() {
+    let cluster = Cluster::start(1).await;
+    let browser = Browser::open(LAPTOP.0, LAPTOP.1).await;
+    browser.go(&cluster.members[0].client_url).await;
+    // The leader's last message is at 100 ms. Its loss is noticed at 1100 ms, and writes resume in term 2.
+    for (at, done, term, prefix, resumed, expected) in [
+        (90, 110, 1, "own", 1200, json!({"gap": 1100, "checks": true})),
+        (90, 1150, 1, "own", 1200, json!({"gap": 60, "checks": true})),
+        (90, 110, 2, "own", 1200, json!({"gap": 1100, "checks": true})),
+        (900, 1150, 2, "own", 1200, json!(null)),
+        (80, 90, 1, "own", 5000, json!({"gap": null, "checks": true})),
+        (
+            80,
+            90,
+            1,
+            "expired",
+            99_000,
+            json!({"gap": null, "checks": false}),
+        ),
+    ] {
+        let writes = json!([
+            {"at": at, "done": done, "term": term, "prefix": prefix},
+            {"at": resumed, "done": resumed + 10, "term": 2, "prefix": "own"},
+        ]);
+        let script = format!(
+            "return import('/ui/canary.js').then(({{Canary}}) => {{
+                const canary = Object.assign(new Canary(), {{writes: {writes}, prefix: 'own'}});
+                const around = canary.around(100, 2, 1100);
+                const gap = around && canary.gap(around);
+                return around && {{gap: gap && gap.to - gap.from, checks: canary.canCheck(around)}};
+            }})"
+        );
+        assert_eq!(browser.run(&script).await, expected, "{writes}");
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
 async fn failover_is_replayed_by_keyboard_after_the_old_leader_restarted() {
     let _machine = machine().await;
     let browser = Browser::open(LAPTOP.0, LAPTOP.1).await;
