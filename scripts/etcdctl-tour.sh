@@ -98,7 +98,6 @@ lease() {
     local id
     id=$(etcdctl --endpoints "$endpoints" lease grant 1000 | awk '{print $2}')
     ctl lease grant 500
-    ctl lease grant 0 -w json
     # One key: etcd lists them in no order.
     ctl put l/1 x --lease "$id"
     for form in simple json fields; do
@@ -107,6 +106,7 @@ lease() {
     done
     ctl get l/1 -w fields
     ctl lease list | grep -v ID
+    ctl lease grant 0 -w json
     ctl lease revoke "$id"
     ctl get l/ --prefix
     ctl lease revoke "$id"
