@@ -41,7 +41,7 @@ lint-docs:
 
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:
-    shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-image-swap,check-readme-compose,run-suite,setup,test-programs}.sh \
+    shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-image-swap,check-readme-compose,install-crates,run-suite,setup,test-programs}.sh \
         tests/kubernetes/{forward-api-server,kubeadm/shim/systemctl}
     actionlint
     ruff check --extend-exclude 'bench/**/test_*' bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
@@ -82,7 +82,7 @@ test-deploy: build
     target/tools/python/bin/python tests/kubernetes/test_render.py
 
 # Package the crates, install the server from them, and run a cluster
-test-crates:
+test-crates: crates
     scripts/check-crates.sh
 
 # Test the Debian package and the container images
@@ -211,6 +211,10 @@ packages:
     mv target/debug/pontoon target/pontoon-static
     cargo test --locked --no-run --quiet
     DPKG_DEB_COMPRESSOR_LEVEL=0 scripts/package.py --binary target/pontoon-static --output target/packages
+
+[private]
+crates:
+    scripts/install-crates.sh
 
 [private]
 clients:
