@@ -1,6 +1,8 @@
 # shellcheck shell=bash
 # Runs named steps, in sequence or concurrently, and reports them in one table. A failed step stops no other step.
 
+launcher=()
+
 # begin DIRECTORY [COMMIT]: starts a run that keeps each step's log and result in DIRECTORY. If the previous run named
 # the same commit, the steps that passed in it do not run again.
 begin() {
@@ -30,7 +32,8 @@ step() {
     record "$name" unfinished "$started" -
     echo "... $name: $*"
     # Bash starts background commands with SIGINT ignored, and the tests' children would inherit that.
-    timeout --kill-after=30 "${step_timeout:-45m}" env --default-signal "$@" </dev/null >"$steps/${name// /-}.log" 2>&1 &
+    "${launcher[@]}" timeout --kill-after=30 "${step_timeout:-45m}" env --default-signal "$@" \
+        </dev/null >"$steps/${name// /-}.log" 2>&1 &
     echo $! >"$steps/$name.pid"
     wait $! || status=$?
     # A test that exceeded its time limit may have left processes, which would slow the next step.
@@ -57,6 +60,14 @@ step_after() {
         passed "$needed" || { skip "$2" "needs $needed" && return; }
     done
     step "${@:2}"
+}
+
+# Gives the following steps of this sequence only the CPU time that all other processes leave unused.
+use_idle_time() {
+    # With autogroup scheduling, Linux shares the CPUs between sessions first, so the session needs a low priority too.
+    # shellcheck disable=SC2016
+    launcher=(setsid chrt --idle 0 sh -c '[ ! -w /proc/self/autogroup ] || echo 19 >/proc/self/autogroup; exec "$@"' -)
+    step_timeout=170m
 }
 
 # Waits for the given background sequences. One that died has not run all its steps, which fails the run.

@@ -28,8 +28,12 @@ expect 130 'a unfinished' 'step a sh -c "kill $$"; step b true'
 # A sequence that outlived the run would keep the pipe open until it had run its second step.
 bash -c "source steps.sh; begin $work/steps; (step a sh -c \"kill \$\$; sleep 60\"; step b true) & wait" | cat >/dev/null || true
 [ ! -e "$work/steps/b.result" ] || { echo "a step started after the interruption" && exit 1; }
-expect 0 'a passed' "step a flock $work/held sh -c 'sleep 60 &'"
-flock --timeout 30 "$work/held" true || { echo "a process outlived its step" && exit 1; }
+for priority in : use_idle_time; do
+    expect 0 'a passed' "$priority; step a flock $work/held sh -c 'sleep 60 &'"
+    flock --timeout 30 "$work/held" true || { echo "a process outlived its step" && exit 1; }
+done
+# shellcheck disable=SC2016
+expect 1 'a FAILED b passed' 'step a sh -c "chrt -p \$\$ | grep IDLE"; use_idle_time; step b sh -c "chrt -p \$\$ | grep IDLE"'
 commit=1 expect 1 'a passed b FAILED c skipped' 'step a true; step b false; step_after b c true'
 commit=1 expect 1 'a passed b passed c FAILED' 'step a false; step b true; step_after "a b" c false'
 commit=1 expect 0 'a passed b passed c passed' 'step a false; step b false; step c true'

@@ -8,9 +8,12 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+# The tests of faults come first, because their failures matter most.
 suites() {
-    echo unit
-    sed -n '/^mod support;/!s/^mod \(.*\);/\1/p' tests/it/main.rs
+    {
+        printf '%s\n' unit faults cluster migration overload
+        sed -n '/^mod support;/!s/^mod \(.*\);/\1/p' tests/it/main.rs
+    } | awk '!seen[$0]++'
 }
 
 fail() {
