@@ -1,6 +1,7 @@
 //! TLS for clients and between members.
 
 mod admission;
+mod command_line;
 mod differential;
 mod handshakes;
 mod legacy_certificates;

@@ -181,12 +181,6 @@ impl GlobalOptions {
             ("cert", &self.cert),
             ("key", &self.key_file),
         ];
-        if let Some((name, _)) = options.iter().find(|(_, value)| value.as_deref() == Some("")) {
-            // Usually an unset variable. Ignoring the option could send plaintext.
-            return Err(CommandError::bad_arguments(format!(
-                "empty string is passed to --{name} option"
-            )));
-        }
         let [ca, cert, key] = options.map(|(_, value)| PathBuf::from(or_empty(value)));
         let files = Files {
             ca,
@@ -195,10 +189,19 @@ impl GlobalOptions {
             ..Files::default()
         };
         let skip_verify = self.insecure_skip_tls_verify;
+        let is_etcdctl = Program::current().is_etcds();
         let use_tls = files != Files::default()
-            || (skip_verify && !Program::current().is_etcds())
+            || (skip_verify && !is_etcdctl)
             || self.insecure_transport == Some(false)
             || endpoints.iter().any(|endpoint| is_encrypted(endpoint));
+        // An empty option overrides the environment, except in etcdctl. It may also come from an unset shell
+        // variable, so it must not select plaintext.
+        let empty = options.iter().find(|(_, value)| value.as_deref() == Some(""));
+        if let Some((name, _)) = empty.filter(|_| is_etcdctl || !use_tls) {
+            return Err(CommandError::bad_arguments(format!(
+                "empty string is passed to --{name} option"
+            )));
+        }
         tls(files, skip_verify, use_tls)
     }
 
