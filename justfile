@@ -37,7 +37,7 @@ lint-features:
 
 # Check the API documentation
 lint-docs:
-    RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
+    RUSTDOCFLAGS="-D warnings" cargo doc --locked --keep-going --no-deps --document-private-items
 
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:

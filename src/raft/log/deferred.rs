@@ -3,7 +3,7 @@
 //! openraft collects all newly committed entries before it applies the first. A new leader, or a follower
 //! whose commit index jumps, would hold its whole backlog in memory. The log therefore returns placeholders,
 //! which hold only a log id, and the state machine
-//! [loads](crate::raft::apply::entry_loader) the entries one read at a time:
+//! loads the entries one read at a time, in `apply/entry_loader.rs`:
 //!
 //! ```text
 //!   log ── placeholders 1..900 ──► openraft ── with responders ──► state machine

@@ -1,4 +1,4 @@
-//! Collects the changes of the selected keys, as input for the [`rule`](super::rule).
+//! Collects the changes of the selected keys, as input for the [`rule`].
 //!
 //! The keys come from the history. A comparison of two states would miss a key that one author created and another
 //! deleted. One pass reads all changes without their values. Only a key that an earlier undo has written needs a
