@@ -3,7 +3,7 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pontoon::pb::etcdserverpb::DeleteRangeRequest;
 use pontoon::pb::mvccpb::KeyValue;
@@ -345,7 +345,16 @@ async fn waiter_keeps_its_position_in_a_pause_and_leaves_at_a_shutdown() {
     assert!(!stopped.is_finished(), "the lock has two holders");
 
     let mut third = elsewhere(other, 0xc);
-    cluster.terminate(leader).await;
+    let survivor = cluster.client(other);
+    let began = Instant::now();
+    let deletion = wait_for(PATIENCE, "the deletion of job/c", || async {
+        (keys(&mut survivor.clone()).await == ["job/b"]).then(|| began.elapsed())
+    });
+    let (_, grace) = tokio::join!(cluster.terminate(leader), deletion);
+    assert!(
+        grace >= Duration::from_millis(500),
+        "the waiter had {grace:?} to retry"
+    );
     let status = ended(stopped).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
     let in_queue = keys(&mut cluster.client(other)).await;

@@ -27,6 +27,8 @@ use crate::support::rpc::put_request;
 use crate::support::{from_env, stressed};
 
 const SECONDS: u64 = 20;
+/// Marks the rolling restarts in the history. A waiter that retries late may then lose its position.
+const IS_RESTARTING: &str = "restarting";
 /// Writes while holding the lock, with each write fenced by the lock key.
 const SCRIPT: &str = r#"for write in 1 2 3; do
 printf 'c("%s") > "0"\n\nput log/job %s\n\n\n' "$ETCD_LOCK_KEY" "$ETCD_LOCK_KEY" |
@@ -77,10 +79,12 @@ async fn inject_fault(cluster: &mut Cluster, rng: &mut StdRng) {
             cluster.restart(member).await;
         }
         _ => {
+            cluster.client(0).put(IS_RESTARTING, "true").await.unwrap();
             for member in 0..3 {
                 cluster.terminate(member).await;
                 cluster.restart(member).await;
             }
+            cluster.client(0).put(IS_RESTARTING, "false").await.unwrap();
         }
     }
     cluster.await_ready().await;
@@ -97,13 +101,16 @@ async fn history(client: &Client) -> LockHistory {
     client.put(end).await.unwrap();
     let mut watch = client.watch(everything).await.unwrap();
     let mut history = LockHistory::default();
+    let mut is_restarting = false;
     loop {
         let response = tokio::time::timeout(PATIENCE, watch.next()).await.unwrap();
         for event in response.unwrap().events {
-            if event.kv.as_ref().is_some_and(|kv| kv.key == "end") {
-                return history;
+            match &event.kv {
+                Some(kv) if kv.key == "end" => return history,
+                Some(kv) if kv.key == IS_RESTARTING => is_restarting = kv.value == "true",
+                _ if is_restarting => history.add_during_shutdown(&event),
+                _ => history.add(&event),
             }
-            history.add(&event);
         }
     }
 }
