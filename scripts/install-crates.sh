@@ -35,7 +35,7 @@ for crate in "${libraries[@]}"; do
 done
 # In the server, a library could rely on a feature that only another crate enables.
 for crate in "${libraries[@]}"; do
-    cargo check --manifest-path "$crate-$version/Cargo.toml" "${patches[@]}"
+    cargo check --manifest-path "$crate-$version/Cargo.toml" "${patches[@]}" --config profile.dev.debug=false
 done
 cargo update --manifest-path "pontoon-$version/Cargo.toml" "${patches[@]}" --workspace
 cargo install --path "pontoon-$version" "${patches[@]}" --locked --debug --root "$output"
