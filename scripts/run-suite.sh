@@ -45,6 +45,11 @@ unit) run --lib --skip simulation::runner:: --skip simulation::script:: ;;
     ;;
 *)
     grep -qxF -e "$*" <(suites) || fail "there is no suite \"$*\": choose one of $(suites | xargs)"
+    # On two slow cores, unoptimized members need longer than the time limits to work off a flood.
+    if [[ $1 = overload && -z ${PONTOON_OVERLOAD_BINARY-} ]]; then
+        scripts/test-programs.sh optimized
+        export PONTOON_OVERLOAD_BINARY=$PWD/target/programs/pontoon-optimized
+    fi
     select_tests --test=it "^$1::"
     # Each of these tests needs the whole machine, and would spend its time limit waiting for the others.
     exclusive='^(overload::|storage::memory::cgroup::|operations::page::page_shows_a_failover)'

@@ -3,9 +3,11 @@
 #
 #   scripts/test-programs.sh clients           target/programs/{over-rust,over-go,python}, from tests/clients
 #   scripts/test-programs.sh previous COMMIT   target/programs/pontoon-previous, from Git history
+#   scripts/test-programs.sh optimized         target/programs/pontoon-optimized, from this tree
 #
-# Each program is a link into a cache outside the clone, $XDG_CACHE_HOME/pontoon or ~/.cache/pontoon. Entries are named
-# after their inputs, so the cache can be shared between clones, and deleted between runs.
+# Except for the last, each program is a link into a cache outside the clone, $XDG_CACHE_HOME/pontoon or
+# ~/.cache/pontoon. Entries are named after their inputs, so the cache can be shared between clones, and deleted between
+# runs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/pontoon
@@ -69,6 +71,18 @@ previous_release() {
     fi
 }
 
+# A variant of the `dev` profile keeps the debug assertions, and reuses the dependencies. Like the previous release, it
+# removes target/debug/pontoon until the next build.
+optimized_server() {
+    local options=() package
+    for package in pontoon{,-proto,-store,-transport}; do
+        options+=("--config=profile.dev.package.$package."{opt-level=1,debug=false})
+    done
+    cargo build --locked --bin pontoon "${options[@]}"
+    cp --remove-destination target/debug/pontoon "$1"
+    rm target/debug/pontoon
+}
+
 case "${1:-} $#" in
 "clients 1")
     cached python python_client "${python_libraries[*]} $(python3 -c 'import sys; print(sys.executable, sys.version)')"
@@ -80,8 +94,9 @@ case "${1:-} $#" in
         { echo "commit $2 is not in this clone: run git fetch --unshallow" >&2 && exit 1; }
     cached pontoon-previous previous_release "$commit"
     ;;
+"optimized 1") optimized_server target/programs/pontoon-optimized ;;
 *)
-    echo "usage: $0 clients | previous COMMIT" >&2
+    echo "usage: $0 clients | previous COMMIT | optimized" >&2
     exit 2
     ;;
 esac
