@@ -26,6 +26,8 @@ pub struct WatchStream {
     responses: Streaming<WatchResponse>,
     /// Responses that arrived while waiting for a create response.
     early: VecDeque<WatchResponse>,
+    /// The time limit for each response.
+    pub patience: Duration,
 }
 
 impl WatchStream {
@@ -67,6 +69,7 @@ impl WatchStream {
             requests: Some(requests),
             responses,
             early: VecDeque::new(),
+            patience: PATIENCE,
         })
     }
 
@@ -125,9 +128,10 @@ impl WatchStream {
     }
 
     async fn receive(&mut self) -> Result<WatchResponse, Status> {
-        let next = tokio::time::timeout(PATIENCE, self.responses.message()).await;
+        let patience = self.patience;
+        let next = tokio::time::timeout(patience, self.responses.message()).await;
         let next =
-            next.unwrap_or_else(|_| panic!("timed out after {PATIENCE:?} waiting for a watch response"));
+            next.unwrap_or_else(|_| panic!("timed out after {patience:?} waiting for a watch response"));
         next?.ok_or_else(|| Status::ok("the stream has ended"))
     }
 
