@@ -41,7 +41,7 @@ async fn empty_tls_option_overrides_the_environment_but_never_sends_plaintext() 
 
     for option in ["--cacert", "--cert", "--key"] {
         let output = put(address, &[], &[option, ""]);
-        let refusal = format!("empty string is passed to {option} option");
+        let refusal = format!("empty string is passed to {option} option: name a file");
         assert!(output.contains(&refusal), "{output}");
     }
 }

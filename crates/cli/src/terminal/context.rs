@@ -198,8 +198,13 @@ impl GlobalOptions {
         // variable, so it must not select plaintext.
         let empty = options.iter().find(|(_, value)| value.as_deref() == Some(""));
         if let Some((name, _)) = empty.filter(|_| is_etcdctl || !use_tls) {
+            let remedy = if is_etcdctl {
+                ""
+            } else {
+                ": name a file, or use an https:// endpoint"
+            };
             return Err(CommandError::bad_arguments(format!(
-                "empty string is passed to --{name} option"
+                "empty string is passed to --{name} option{remedy}"
             )));
         }
         tls(files, skip_verify, use_tls)
