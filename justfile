@@ -41,7 +41,7 @@ lint-docs:
 
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:
-    shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-image-swap,check-readme-compose,install-crates,run-suite,setup,test-programs}.sh \
+    shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-image-swap,check-readme-compose,copy-dependencies,install-crates,run-suite,setup,test-programs}.sh \
         tests/kubernetes/{forward-api-server,kubeadm/shim/systemctl}
     actionlint
     ruff check --extend-exclude 'bench/**/test_*' bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
@@ -215,6 +215,10 @@ packages:
 [private]
 crates:
     scripts/install-crates.sh
+
+[private]
+overload-server:
+    scripts/test-programs.sh optimized
 
 [private]
 clients:

@@ -11,14 +11,8 @@ output=$PWD/target/crates
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Start from the dependencies that were compiled for the tests.
 rm -rf "$output"
-mkdir -p "$output/debug"
-if [ -d target/debug/.fingerprint ]; then
-    # Cargo's own lock keeps other builds out during the copy.
-    flock target/debug/.cargo-lock tar -C target/debug --exclude '*pontoon*' --exclude 'it-*' -c .fingerprint build deps |
-        tar -C "$output/debug" -x
-fi
+scripts/copy-dependencies.sh "$output"
 export CARGO_TARGET_DIR=$output CARGO_INCREMENTAL=0
 
 # Cargo's verification would compile each library with its dependencies, and the server a second time.

@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 # The tests of faults come first, because their failures matter most.
 suites() {
     {
-        printf '%s\n' unit faults cluster migration overload
+        printf '%s\n' unit faults cluster migration
         sed -n '/^mod support;/!s/^mod \(.*\);/\1/p' tests/it/main.rs
     } | awk '!seen[$0]++'
 }

@@ -71,16 +71,15 @@ previous_release() {
     fi
 }
 
-# A variant of the `dev` profile keeps the debug assertions, and reuses the dependencies. Like the previous release, it
-# removes target/debug/pontoon until the next build.
+# A variant of the `dev` profile keeps the debug assertions, and reuses the dependencies.
 optimized_server() {
-    local options=() package
+    local options=() package directory=target/optimized
+    [ -d "$directory" ] || scripts/copy-dependencies.sh "$directory"
     for package in pontoon{,-proto,-store,-transport}; do
         options+=("--config=profile.dev.package.$package."{opt-level=1,debug=false})
     done
-    cargo build --locked --bin pontoon "${options[@]}"
-    cp --remove-destination target/debug/pontoon "$1"
-    rm target/debug/pontoon
+    cargo build --locked --bin pontoon --target-dir "$directory" "${options[@]}"
+    ln -sf "$PWD/$directory/debug/pontoon" "$1"
 }
 
 case "${1:-} $#" in

@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# Copies the third-party dependencies that were compiled for the tests into another Cargo target directory, so that a
+# build there neither repeats them nor locks the tests out of target/debug.
+#
+#   scripts/copy-dependencies.sh DIRECTORY
+set -euo pipefail
+mkdir -p "${1:?usage: $0 DIRECTORY}/debug"
+source=$(dirname "$0")/../target/debug
+[ -d "$source/.fingerprint" ] || exit 0
+# Cargo's own lock keeps other builds out during the copy.
+flock "$source/.cargo-lock" tar -C "$source" --exclude '*pontoon*' --exclude 'it-*' -c .fingerprint build deps |
+    tar -C "$1/debug" -x
