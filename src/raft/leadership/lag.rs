@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::Local;
 use crate::raft::Timing;
+use crate::raft::entry::LeaderId;
 
 /// Commit indexes that are remembered. With more, the lag is far beyond every limit.
 const MAX_PENDING: usize = 256;
@@ -26,8 +27,10 @@ pub struct Lags {
     unapplied: VecDeque<(u64, Instant)>,
     /// The index that a quorum has, and since when later entries have waited.
     uncommitted: Option<(u64, Instant)>,
-    /// The number of large frames, and when it last changed.
-    large_frames: (u64, Option<Instant>),
+    /// The leader, and the number of large frames from it.
+    large_frames: (Option<LeaderId>, u64),
+    /// When the last of those frames arrived.
+    received_at: Option<Instant>,
 }
 
 impl Lags {
@@ -49,10 +52,12 @@ impl Lags {
         });
         self.commit = age(self.uncommitted.as_ref());
 
-        if local.large_frames != self.large_frames.0 {
-            self.large_frames = (local.large_frames, Some(now));
+        // Each leader has its own count, so the count also changes with the leader.
+        let (leader, frames) = std::mem::replace(&mut self.large_frames, (local.leader, local.large_frames));
+        if leader == local.leader && frames != local.large_frames {
+            self.received_at = Some(now);
         }
-        self.is_receiving = self.large_frames.1.is_some_and(|at| now < at + timing.patience());
+        self.is_receiving = self.received_at.is_some_and(|at| now < at + timing.patience());
         self.log_peak.update(now, local.log_lag, timing.patience());
         self.apply_peak.update(now, self.apply, timing.patience());
     }
@@ -79,16 +84,39 @@ impl RecentPeak {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::entry::leader_id;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const TIMING: Timing = Timing {
+        heartbeat: Duration::from_millis(100),
+        election: SECOND,
+    };
+
+    #[test]
+    fn change_of_leader_does_not_count_as_a_large_frame() {
+        let start = Instant::now();
+        let mut lags = Lags::default();
+        for (second, leader, large_frames, is_receiving) in [
+            (0, Some(leader_id(1, 1)), 0, false),
+            (2, Some(leader_id(1, 1)), 7, true),
+            (4, Some(leader_id(1, 1)), 7, false),
+            (6, None, 0, false),
+            (8, Some(leader_id(2, 2)), 3, false),
+            (10, Some(leader_id(2, 2)), 4, true),
+        ] {
+            let local = Local {
+                leader,
+                large_frames,
+                ..Local::default()
+            };
+            lags.update(start + second * SECOND, TIMING, &local, 0);
+            assert_eq!(lags.is_receiving, is_receiving, "after {second} s");
+        }
+    }
 
     #[test]
     fn apply_lag_is_the_age_of_the_oldest_unapplied_commit() {
         let start = Instant::now();
-        let timing = Timing {
-            heartbeat: SECOND / 10,
-            election: SECOND,
-        };
         let mut lags = Lags::default();
         for (second, committed, applied, lag) in [
             (0, 10, 10, 0),
@@ -101,7 +129,7 @@ mod tests {
                 applied,
                 ..Local::default()
             };
-            lags.update(start + second * SECOND, timing, &local, committed);
+            lags.update(start + second * SECOND, TIMING, &local, committed);
             assert_eq!(lags.apply, lag * SECOND, "after {second} s");
         }
     }
