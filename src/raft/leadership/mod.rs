@@ -108,6 +108,8 @@ pub enum Event {
     LeaderRequest(LeaderId),
     /// The target of a leadership transfer is this candidate.
     Transfer(LeaderId, TransferStage),
+    /// This member granted a pre-vote for this term.
+    PreVoteGranted(u64),
     /// The result of [`Action::RequestPreVote`]; `None` if the request failed.
     PreVoteResponse(u64, Option<VoteResponse<Types>>),
     /// Something happened on the link to this peer.
@@ -149,6 +151,8 @@ pub struct Machine {
     contact: Option<(LeaderId, Instant)>,
     /// The last candidate that was the target of a transfer.
     successor: Option<(LeaderId, TransferStage)>,
+    /// The last term for which this member granted a pre-vote.
+    pre_voted_term: Option<u64>,
     started_at: Instant,
     polled_at: Instant,
     probed_at: Instant,
@@ -179,6 +183,7 @@ impl Machine {
             links: BTreeMap::new(),
             contact: None,
             successor: None,
+            pre_voted_term: None,
             started_at: now,
             polled_at: now,
             probed_at: now,
@@ -211,6 +216,7 @@ impl Machine {
                 return self.state.leader != Leader::Established(leader);
             }
             Event::Transfer(candidate, stage) => self.successor = Some((candidate, stage)),
+            Event::PreVoteGranted(term) => self.pre_voted_term = Some(term),
             Event::PreVoteResponse(voter, response) => {
                 if let Some(pre_vote) = &mut self.pre_vote {
                     pre_vote.record(now, self.timing, voter, response);

@@ -1,7 +1,8 @@
 //! Runs the scripts in `testscripts/` on one machine for each member.
 //!
-//! Raft and the network are stand-ins: messages arrive at once or never, and votes are on disk at once. The
-//! simulator covers the real ones. Members are numbered from 1, and times are in milliseconds.
+//! Raft and the network are stand-ins: messages arrive at once or never, and votes are on disk at once,
+//! except that a candidate needs `vote_sync`. The simulator covers the real ones. Members are numbered from
+//! 1, and times are in milliseconds.
 //!
 //! | command | |
 //! |---|---|
@@ -13,7 +14,7 @@
 //! | `pause M`, `resume M` | `resume` also restarts a member that has crashed |
 //! | `block A B`, `partition A B`, `heal` | drops the connections that A dials to B, or both directions |
 //! | `reset A B` | closes the connections between two members, which reconnect after `for=` |
-//! | `set M …` | `log_lag=`, `priority=`, `last=` (log index), `lossy`, `small_mtu`, `cannot_connect`, … |
+//! | `set M …` | `log_lag=`, `priority=`, `last=` (log index), `vote_sync=`, `lossy`, `small_mtu`, … |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,6 +54,10 @@ struct Member {
     is_receiving: bool,
     /// The next transfer to it fails.
     misses_transfer: bool,
+    /// How long it needs to save its own vote, before it requests those of the others.
+    vote_sync_ms: u32,
+    /// When that vote is on disk.
+    vote_synced_at_ms: Option<u32>,
 }
 
 #[derive(Default)]
@@ -139,6 +144,8 @@ impl World {
                 is_unreachable: false,
                 is_receiving: false,
                 misses_transfer: false,
+                vote_sync_ms: 0,
+                vote_synced_at_ms: None,
             };
             self.members.insert(id, member);
             self.vote(id, leader_id(1, 1), true);
@@ -155,6 +162,7 @@ impl World {
         local.log_lag = args.option("log_lag").map_or(local.log_lag, |ms: u32| ms * MS);
         local.priority = args.option("priority").unwrap_or(local.priority);
         local.last_log_id = (args.option("last").map(|index| new_log_id(1, 1, index))).or(local.last_log_id);
+        member.vote_sync_ms = args.option("vote_sync").unwrap_or(member.vote_sync_ms);
         member.is_lossy |= args.flag("lossy");
         member.has_small_mtu |= args.flag("small_mtu");
         member.cannot_connect |= args.flag("cannot_connect");
@@ -273,6 +281,7 @@ impl World {
         let is_leader = committed && voted_for.node_id == id;
         local.may_campaign = local.is_voter(id) && !is_leader;
         local.quorum_ack = None;
+        member.vote_synced_at_ms = None;
         member.next_poll = None;
     }
 
@@ -289,6 +298,10 @@ impl World {
         }
         let now = self.now();
         for id in ids {
+            let member = &self.members[&id];
+            if member.vote_synced_at_ms == Some(self.elapsed_ms) {
+                self.request_votes(member.local.voted_for.unwrap(), false);
+            }
             while self.members[&id].is_running && self.members[&id].next_poll.is_none_or(|at| at <= now) {
                 self.poll(id);
             }
@@ -383,7 +396,7 @@ impl World {
         for action in actions {
             match action {
                 Action::RequestPreVote(voter) => {
-                    let response = self.can_dial(id, voter).then(|| self.respond(voter, id, false));
+                    let response = self.can_dial(id, voter).then(|| self.pre_vote(voter, id));
                     self.deliver(id, Event::PreVoteResponse(voter, response));
                 }
                 Action::Probe => self.send_probes(id),
@@ -403,18 +416,40 @@ impl World {
         }
     }
 
-    fn respond(&self, voter: u64, candidate: u64, is_transfer: bool) -> VoteResponse<crate::raft::Types> {
+    fn pre_vote(&mut self, voter: u64, candidate: u64) -> VoteResponse<crate::raft::Types> {
         let (Member { machine, local, .. }, now) = (&self.members[&voter], self.now());
-        let is_granted = (is_transfer || machine.support(now).until <= now)
-            && self.members[&candidate].local.last_log_id >= local.last_log_id;
-        VoteResponse::new(local.vote_write.unwrap().vote, local.last_log_id, is_granted)
+        let candidate = &self.members[&candidate].local;
+        let is_granted = machine.support(now).until <= now && candidate.last_log_id >= local.last_log_id;
+        let response = VoteResponse::new(local.vote_write.unwrap().vote, local.last_log_id, is_granted);
+        if is_granted {
+            let term = candidate.voted_for.unwrap().term + 1;
+            self.deliver(voter, Event::PreVoteGranted(term));
+        }
+        response
     }
 
     fn campaign(&mut self, id: u64, is_transfer: bool) {
+        let member = &self.members[&id];
+        let candidate = leader_id(member.local.voted_for.unwrap().term + 1, id);
+        if is_transfer || member.vote_sync_ms == 0 {
+            return self.request_votes(candidate, is_transfer);
+        }
+        let synced_at_ms = self.elapsed_ms + member.vote_sync_ms;
+        self.vote(id, candidate, false);
+        let member = self.member(id);
+        member.local.vote_write.as_mut().unwrap().synced = None;
+        member.vote_synced_at_ms = Some(synced_at_ms);
+    }
+
+    fn request_votes(&mut self, candidate: LeaderId, is_transfer: bool) {
+        let id = candidate.node_id;
         let local = self.members[&id].local.clone();
-        let candidate = leader_id(local.voted_for.unwrap().term + 1, id);
-        let grants =
-            |voter: &u64| self.can_dial(id, *voter) && self.respond(*voter, id, is_transfer).vote_granted;
+        let grants = |voter: &u64| {
+            let member = &self.members[voter];
+            self.can_dial(id, *voter)
+                && (is_transfer || !member.machine.refuses_vote(self.now(), candidate.term))
+                && local.last_log_id >= member.local.last_log_id
+        };
         let voters: BTreeSet<u64> = self.others(id).filter(grants).chain([id]).collect();
         let has_won = is_quorum(&local.voters, &voters);
         for voter in voters.into_iter().filter(|voter| local.is_voter(*voter)) {

@@ -67,6 +67,16 @@ impl Machine {
         }
     }
 
+    /// Whether this member refuses a vote in `term` because it supports its leader.
+    ///
+    /// Support can return between a pre-vote and the vote, while the candidate saves its new term. But that
+    /// term deposes the leader in any case. A refusal would only waste the election, and an unhealthy leader
+    /// could win the next one with its longer log. So a granted pre-vote is binding.
+    pub fn refuses_vote(&self, now: Instant, term: u64) -> bool {
+        let support = self.support(now);
+        support.leader.is_some() && support.until > now && self.pre_voted_term != Some(term)
+    }
+
     /// The support for `leader`. Silence alone does not end it before `at_least`.
     pub(super) fn support_for(&self, now: Instant, leader: LeaderId, at_least: Instant) -> Support {
         let timing = self.timing;

@@ -22,20 +22,24 @@ pub(in crate::raft) enum VoteKind {
 }
 
 impl Replica {
-    /// Handles a vote request. A pre-vote changes nothing, so it does not wait for openraft or the disk.
+    /// Handles a vote request. A pre-vote does not change the vote, so it waits for neither openraft nor the
+    /// disk.
     pub(in crate::raft) async fn handle_vote(
         &self,
         request: &VoteRequest<Types>,
         kind: VoteKind,
     ) -> Result<VoteResponse<Types>, Status> {
         self.health().handle(Event::Observed(Box::new(self.observe())));
-        let now = Instant::now();
-        let support = self.health().read(|machine| machine.support(now));
+        let (now, term) = (Instant::now(), request.vote.leader_id.term);
         let mut response = self.vote_refusal()?;
         if kind == VoteKind::PreVote {
+            let support = self.health().read(|machine| machine.support(now));
             response.vote_granted = support.until <= now
                 && request.last_log_id >= response.last_log_id
                 && request.vote >= response.vote;
+            if response.vote_granted {
+                self.health().handle(Event::PreVoteGranted(term));
+            }
             return Ok(response);
         }
         if kind == VoteKind::Transfer {
@@ -46,7 +50,7 @@ impl Replica {
             };
             self.health()
                 .handle(Event::Transfer(request.vote.leader_id, stage));
-        } else if support.leader.is_some() && support.until > now {
+        } else if self.health().read(|machine| machine.refuses_vote(now, term)) {
             return Ok(response);
         }
         let response = vote_despite_lease(self.raft(), request.clone()).await?;
