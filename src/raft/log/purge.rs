@@ -69,6 +69,11 @@ impl Constraints {
             MAX_SCALED_BYTES.min(self.state_bytes / 8)
         }
     }
+
+    /// The most log that is retained for members that are catching up.
+    fn max_log_bytes(&self, budget: DiskBudget) -> u64 {
+        budget.max_log_bytes(if self.is_disk_low { 0 } else { self.state_bytes })
+    }
 }
 
 /// A decision to purge.
@@ -87,6 +92,8 @@ struct Contents {
     first: u64,
     /// Index of the oldest entry to retain.
     kept_from: u64,
+    /// Index of the oldest entry within [`Constraints::max_log_bytes`].
+    capped_from: u64,
     /// The size of all entries, and of the entries to retain, in bytes.
     bytes: u64,
     kept_bytes: u64,
@@ -114,6 +121,7 @@ pub fn decide(wal: &Wal, needs: Constraints, limits: Limits, budget: DiskBudget)
     let contents = Contents {
         first: wal.state().first,
         kept_from,
+        capped_from: wal.newest_segments(needs.max_log_bytes(budget)).0,
         bytes: wal.entry_bytes(),
         kept_bytes,
     };
@@ -122,10 +130,13 @@ pub fn decide(wal: &Wal, needs: Constraints, limits: Limits, budget: DiskBudget)
 
 impl Contents {
     fn decide(&self, needs: Constraints, limits: Limits, budget: DiskBudget) -> Option<Purge> {
-        let state_bytes = if needs.is_disk_low { 0 } else { needs.state_bytes };
-        let is_forced = self.bytes > budget.max_log_bytes(state_bytes);
-        let is_waiting = !is_forced && !is_injected(InjectedBug::LogPurgedInTransit);
-        let needed_after = needs.needed_after.filter(|_| is_waiting).unwrap_or(u64::MAX);
+        let is_forced = self.bytes > needs.max_log_bytes(budget);
+        // The cap drops as soon as the disk is low. A member that lags only slightly keeps its entries even
+        // then, because its own disk is probably too full for a snapshot.
+        let is_retained = |after: &u64| {
+            (!is_forced || after + 1 >= self.capped_from) && !is_injected(InjectedBug::LogPurgedInTransit)
+        };
+        let needed_after = needs.needed_after.filter(is_retained).unwrap_or(u64::MAX);
         let upto = self
             .kept_from
             .checked_sub(1)?
@@ -150,6 +161,7 @@ mod tests {
         Contents {
             first: 100,
             kept_from,
+            capped_from: kept_from / 2,
             bytes: bytes * MIB,
             kept_bytes: kept_bytes * MIB,
         }
@@ -205,6 +217,23 @@ mod tests {
             ..needs
         };
         assert_eq!(purge(log(10_000, 193, 4), low_disk), Some((9999, true)));
+    }
+
+    #[test]
+    fn forced_purge_retains_the_entries_of_a_member_within_the_cap() {
+        for is_disk_low in [false, true] {
+            let purge_with_member_at = |index| {
+                let needs = Constraints {
+                    needed_after: Some(index),
+                    is_disk_low,
+                    ..covered(20_000)
+                };
+                purge(log(10_000, 400, 4), needs)
+            };
+            assert_eq!(purge_with_member_at(9990), Some((9990, true)));
+            assert_eq!(purge_with_member_at(4999), Some((4999, true)));
+            assert_eq!(purge_with_member_at(4998), Some((9999, true)));
+        }
     }
 
     #[test]
