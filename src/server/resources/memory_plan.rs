@@ -34,8 +34,9 @@ const DELETE_FACTOR: u64 = 3;
 const MARGIN: Fraction = Fraction(1, 10);
 const MAX_DEFAULT_CACHES: Fraction = Fraction(1, 4);
 const MAX_BUFFERS: Fraction = Fraction(3, 16);
-/// A member that catches up fills all three stages, which then take the share of the buffers.
-const MAX_STAGE: Fraction = Fraction(1, 16);
+/// A member that catches up fills all three stages. They take half the share of the buffers, because it also
+/// holds the entries that it is receiving, reading and writing.
+const MAX_STAGE: Fraction = Fraction(1, 32);
 /// Caches allocate only as they fill, so oversized ones must not leave a small store without memory.
 const MIN_POOL: Fraction = Fraction(1, 4);
 /// The share of the pool for the footprint. Deletes use the rest until a compaction.
