@@ -2,6 +2,7 @@
 
 mod connections;
 mod crash_detection;
+mod pre_vote;
 mod transfer;
 mod unhealthy_leader;
 mod unhealthy_machine;
