@@ -3,6 +3,7 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::hash::BuildHasher;
+use std::mem::take;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -19,7 +20,7 @@ use tokio::time::Instant;
 use super::eviction::Sample;
 use super::fair_queue::{Demand, Grant, LAST, Owner, SMALL_COST};
 use super::tally::Tally;
-use super::{Admission, Permit, Pool, Resource};
+use super::{Admission, Permit, Pool, Resource, long_polls};
 
 /// The name is stored with every version, so it is truncated to X.509's limit for a common name.
 const MAX_NAME_CHARS: usize = 64;
@@ -283,28 +284,50 @@ impl Account {
     ///
     /// The runtime polls connections in order, so hundreds of busy ones would delay each step of another
     /// client's request by seconds. After a long poll, a connection therefore waits for its client's turn.
+    /// [`long_polls`] limits the polls that precede such a wait.
     pub async fn run_connection(&self, connection: impl Future<Output = ()>) {
         let mut connection = pin!(connection);
-        while let Some(took) = poll_fn(|cx| self.poll_connection(connection.as_mut(), cx)).await {
-            let _turn = self.acquire(Resource::BusyConnections, 1, weight_of(took)).await;
-            tokio::task::yield_now().await;
+        let mut has_turn = false;
+        loop {
+            let poll =
+                |cx: &mut Context<'_>| self.poll_connection(connection.as_mut(), take(&mut has_turn), cx);
+            match poll_fn(poll).await {
+                Polled::Ended => return,
+                Polled::Deferred => tokio::task::yield_now().await,
+                Polled::Long(took) => {
+                    let _turn = self.acquire(Resource::BusyConnections, 1, weight_of(took)).await;
+                    tokio::task::yield_now().await;
+                    has_turn = true;
+                }
+            }
         }
     }
 
-    /// Resolves to the duration of a long poll, or to `None` at the end of the connection.
+    /// Is pending if the poll was short, and the connection is still open.
     fn poll_connection(
         &self,
         connection: Pin<&mut impl Future>,
+        has_turn: bool,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Duration>> {
+    ) -> Poll<Polled> {
         self.0.connection.register(cx.waker());
-        let began = Instant::now();
-        if self.0.is_evicted.load(Relaxed) || connection.poll(cx).is_ready() {
-            return Poll::Ready(None);
+        if self.0.is_evicted.load(Relaxed) {
+            return Poll::Ready(Polled::Ended);
         }
-        match began.elapsed() {
-            took if took >= LONG_POLL => Poll::Ready(Some(took)),
-            _ => Poll::Pending,
+        let client = self.owner().client;
+        if !has_turn && long_polls::is_at_limit(client) {
+            return Poll::Ready(Polled::Deferred);
+        }
+        let began = Instant::now();
+        let polled = connection.poll(cx);
+        let took = began.elapsed();
+        if !has_turn && took >= LONG_POLL {
+            long_polls::record(client, took.min(MAX_WEIGHED_TIME));
+        }
+        match polled {
+            Poll::Ready(_) => Poll::Ready(Polled::Ended),
+            Poll::Pending if took >= LONG_POLL => Poll::Ready(Polled::Long(took)),
+            Poll::Pending => Poll::Pending,
         }
     }
 
@@ -375,6 +398,14 @@ impl Account {
     fn held_memory(&self) -> u64 {
         self.0.held[Resource::Memory as usize].load(Relaxed)
     }
+}
+
+/// The outcome of an attempt to poll a connection.
+enum Polled {
+    Ended,
+    /// The connection was not polled, because its client is at the limit for this pass of the thread.
+    Deferred,
+    Long(Duration),
 }
 
 fn weight_of(took: Duration) -> u64 {

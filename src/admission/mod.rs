@@ -23,6 +23,7 @@ mod account;
 mod budget;
 mod eviction;
 mod fair_queue;
+mod long_polls;
 mod monitor;
 mod pool;
 mod tally;

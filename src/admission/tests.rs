@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -374,4 +375,35 @@ async fn response_builds_a_piece_only_when_its_client_has_read_the_earlier_ones(
     assert_eq!(used(), MB / 2);
     drop(ticket);
     assert_eq!(used(), 0);
+}
+
+#[test]
+async fn connections_that_become_ready_together_do_not_delay_another_client() {
+    const CONNECTIONS: u64 = 20;
+    for stays_open in [false, true] {
+        let admission = Arc::<Admission>::default();
+        admission.pool(Resource::BusyConnections).set_capacity(1);
+        let long_polls = Arc::new(AtomicU64::new(0));
+        let mut flood = Vec::new();
+        for _ in 0..CONNECTIONS {
+            let (account, long_polls) = (Account::open(&admission, "flood"), long_polls.clone());
+            let connection = async move {
+                // This stands in for the work of a poll.
+                std::thread::sleep(Duration::from_millis(10));
+                long_polls.fetch_add(1, Relaxed);
+                if stays_open {
+                    tokio::task::yield_now().await;
+                }
+            };
+            flood.push(tokio::spawn(
+                async move { account.run_connection(connection).await },
+            ));
+        }
+        let (other, earlier) = (Account::open(&admission, "other"), long_polls.clone());
+        let request = async move { assert_eq!(earlier.load(Relaxed), 3, "stays open: {stays_open}") };
+        let served = tokio::spawn(async move { other.run_connection(request).await });
+        served.await.unwrap();
+        futures::future::try_join_all(flood).await.unwrap();
+        assert_eq!(long_polls.load(Relaxed), CONNECTIONS);
+    }
 }
