@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use super::page_driver::opacities;
 use crate::support::browser::Browser;
 use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
@@ -57,9 +58,10 @@ fn choose(selector: &str, value: &str) -> String {
 }
 
 /// A script that returns the share of the close-up's width that is shaded as the pause.
-const SHADED_SHARE: &str = "const canvas = document.getElementById('close-up'); \
-    const row = canvas.getContext('2d').getImageData(0, 0, canvas.width, 1).data; \
-    return row.filter((alpha, at) => at % 4 === 3 && alpha > 30 && alpha < 42).length / canvas.width";
+fn shaded_share() -> String {
+    let row = opacities("close-up", "0");
+    format!("const row = {row}; return row.filter(alpha => alpha > 30 && alpha < 42).length / row.length")
+}
 
 /// For a screenshot, lets the timeline fill without polling, which would disturb what the page measures.
 async fn let_page_run(seconds: u64) {
@@ -195,7 +197,7 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     assert_eq!(browser.run(&includes("failover", "of 0 checked")).await, false);
     // However short the failover was, it takes up a good part of the close-up.
     wait_for(PATIENCE, "the close-up to fit the pause", || async {
-        let share = browser.run(SHADED_SHARE).await.as_f64()?;
+        let share = browser.run(&shaded_share()).await.as_f64()?;
         (share > 0.1 && share < 0.6).then_some(())
     })
     .await;
@@ -493,7 +495,7 @@ async fn saved_incident_is_replayed_on_another_cluster() {
             && failover.contains(") crashed."),
         "{failover}"
     );
-    let share = browser.run(SHADED_SHARE).await;
+    let share = browser.run(&shaded_share()).await;
     assert!(
         share.as_f64().is_some_and(|share| share > 0.02 && share < 0.6),
         "{share}"

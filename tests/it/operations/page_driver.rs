@@ -10,6 +10,21 @@ use crate::support::rpc::enable_auth;
 /// WebDriver's code for this key.
 pub const ENTER: &str = "\u{e007}";
 
+/// A JavaScript expression for the opacities, from 0 to 255, in one row of a canvas. `y` may use `height`.
+///
+/// It reads a copy, because Chromium logs a warning if a canvas is read repeatedly.
+pub fn opacities(canvas: &str, y: &str) -> String {
+    format!(
+        "(() => {{
+           const canvas = document.getElementById('{canvas}'), {{width, height}} = canvas;
+           if (!width || !height) return [];
+           const copy = new OffscreenCanvas(width, height).getContext('2d');
+           copy.drawImage(canvas, 0, 0);
+           return copy.getImageData(0, {y}, width, 1).data.filter((_, at) => at % 4 === 3);
+         }})()"
+    )
+}
+
 /// The page, and a second client of the same member.
 pub struct Page {
     pub browser: Browser,

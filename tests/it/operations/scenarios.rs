@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::page_driver::ENTER;
+use super::page_driver::{ENTER, opacities};
 use crate::support::browser::Browser;
 use crate::support::cli::pontoon;
 use crate::support::cluster::{Cluster, PATIENCE, machine};
@@ -38,11 +38,8 @@ async fn play(browser: &Browser, scenario: &str) {
 /// A script that returns whether a row of pixels has a solid bar, which is wider than a grid line or a
 /// symbol. `y` is an expression that may use `height`. The labels on the left are skipped.
 fn has_bar(canvas: &str, y: &str) -> String {
-    format!(
-        "const canvas = document.getElementById('{canvas}'), {{width, height}} = canvas;
-         const row = canvas.getContext('2d').getImageData(74, {y}, width - 74, 1).data;
-         return /(255,){{16}}/.test(row.filter((_, at) => at % 4 === 3).join())"
-    )
+    let row = opacities(canvas, y);
+    format!("return /(255,){{16}}/.test({row}.slice(74).join())")
 }
 
 /// Loads a member's page from scratch, and shows the last ten seconds.
