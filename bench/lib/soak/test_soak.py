@@ -36,28 +36,41 @@ RUN = {
 }
 
 
-def member(mib, files):
-    own = int(mib * (1 << 20))
-    return {"VmRSS": 2 * own, "RssAnon": own, "RssShmem": 0, "disk": 500 << 20, "open_files": files, "threads": 12}
+def member(mib, files, disk_mib):
+    own, disk = int(mib * (1 << 20)), int(disk_mib * (1 << 20))
+    return {"VmRSS": 2 * own, "RssAnon": own, "RssShmem": 0, "disk": disk, "open_files": files, "threads": 12}
 
 
-def window(number, mib=200.0, files=70, p99=4.0, errors=None, not_started=0, phase=soak.SOAK):
-    """The one that ends so many minutes after the beginning. The last of its three samples is an outlier."""
+def window(
+    number,
+    mib=200.0,
+    files=70,
+    disk=(500, 500, 500),
+    p99=4.0,
+    cpu=55.0,
+    slowness=1.0,
+    errors=None,
+    not_started=0,
+    phase=soak.SOAK,
+):
+    """The one that ends so many minutes after the beginning. The last of its three memory samples is an outlier.
+    `slowness` is the machine's, and multiplies every duration."""
     at_s = 60.0 * number
-    members = lambda factor: {name: member(mib * factor, files) for name in ("m1", "m2", "m3")}
+    members = lambda factor, disk_mib: {name: member(mib * factor, files, disk_mib) for name in ("m1", "m2", "m3")}
     return {
         "phase": phase,
         "at_s": at_s,
         "compactions": number // 2,
-        "samples": [{"at_s": at_s, "members": members(factor)} for factor in (1, 1, 7)],
+        "samples": [{"at_s": at_s, "members": members(*sample)} for sample in zip((1, 1, 7), disk)],
         "report": {
             "ops_per_s": 10_000.0,
             "operations": 600_000,
             "missed": 0,
             "not_started": not_started,
             "errors": errors or {},
-            "latency_ms": {"p50": 1.25, "p99": p99, "p99_9": 9.0, "max": 30.0 + number},
-            "servers": {"cpu_us_per_op": 55.0},
+            "latency_ms": {"p50": 1.25 * slowness, "p99": p99 * slowness, "p99_9": 9.0 * slowness, "max": 30.0 + number},
+            "servers": {"cpu_us_per_op": cpu * slowness},
+            "client_cpu_us_per_op": 8.0 * slowness,
         },
     }
 
@@ -128,6 +141,34 @@ class Script(unittest.TestCase):
         self.assertEqual((code, "**drifts**" in self.row(text, "p99,")), (1, True))
         code, text = self.run_with(windows, "--markdown", "--drifts", "30")
         self.assertEqual((code, "**" in text), (0, False))
+
+    def test_machine_that_slows_down_does_not_fail_the_run(self):
+        code, text = self.run_with(hour(slowness=lambda hours: 1 + 0.3 * hours), "--markdown")
+        self.assertEqual((code, "| steady |" in self.row(text, "CPU")), (0, True))
+
+    def test_drift_fails_the_run_whether_the_machine_slows_down_or_speeds_up(self):
+        for change in (-0.3, 0, 0.3):
+            windows = hour(
+                cpu=lambda hours: 55 * (1 + 0.12 * hours),
+                p99=lambda hours: 4 * (1 + 0.12 * hours),
+                slowness=lambda hours: 1 + change * hours,
+            )
+            code, text = self.run_with(windows, "--markdown")
+            with self.subTest(change=change):
+                self.assertEqual(code, 1)
+                self.assertIn("**drifts**", self.row(text, "CPU"))
+                self.assertIn("**drifts**", self.row(text, "p99,"))
+
+    def test_disk_usage_that_changes_shape_below_its_peak_passes(self):
+        code, text = self.run_with(hour(disk=lambda hours: (200, 220 + 40 * hours, 280)), "--markdown")
+        self.assertEqual((code, "| steady |" in self.row(text, "peak disk")), (0, True))
+
+    def test_disk_leak_fails_the_run(self):
+        whole = lambda hours: [mib + 16 * hours for mib in (200, 240, 280)]
+        only_peaks = lambda hours: (200, 240, 280 + 16 * hours)
+        for disk in (whole, only_peaks):
+            code, text = self.run_with(hour(disk=disk), "--markdown")
+            self.assertEqual((code, "**grows**" in self.row(text, "peak disk")), (1, True))
 
     def test_noise_neither_fails_the_run_nor_passes_for_steadiness(self):
         runs = [random.Random(seed) for seed in range(20)]
