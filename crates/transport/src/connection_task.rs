@@ -25,6 +25,8 @@ use super::deferred_flush::FlushHandle;
 
 /// After this many rounds the task yields, even if there is more to do.
 const MAX_ROUNDS: usize = 4;
+/// A closed connection drops this many requests between two yields, which takes less than a millisecond.
+const DROPS_PER_TURN: usize = 128;
 
 type Request = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -101,7 +103,7 @@ impl Wake for ConnectionWaker {
     }
 }
 
-/// Polls a connection and its requests until the connection ends. Unfinished requests are then dropped.
+/// Polls a connection and its requests until the connection ends.
 pub struct ConnectionTask<C, S> {
     connection: Pin<Box<C>>,
     flush_handle: FlushHandle<S>,
@@ -134,6 +136,17 @@ impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
         self.connection.as_mut()
     }
 
+    /// Drops the connection, and then its unfinished requests. It yields meanwhile, as there can be very many.
+    pub async fn close(self) {
+        drop((self.connection, self.flush_handle));
+        for (count, request) in (1..).zip(self.running) {
+            drop(request);
+            if count % DROPS_PER_TURN == 0 {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
     /// Polls all requests that are ready. Their number is bounded, so tokio's cooperative budget is not
     /// needed.
     fn poll_running(&mut self, cx: &mut Context<'_>) {
@@ -149,19 +162,22 @@ impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
         }
     }
 
-    fn take_new_requests(&mut self) {
+    /// Returns whether there were any.
+    fn take_new_requests(&mut self) -> bool {
         let new_requests = std::mem::take(&mut *self.new_requests.lock());
-        if !new_requests.is_empty() {
+        let has_any = !new_requests.is_empty();
+        if has_any {
             self.running.extend(new_requests);
             self.task_waker.is_ready.store(true, Ordering::SeqCst);
         }
+        has_any
     }
 
     fn poll_rounds(&mut self, task: &Waker, connection_cx: &mut Context<'_>) -> Poll<C::Output> {
         self.task_waker.task.register(task);
         let waker = Waker::from(self.task_waker.clone());
         let cx = &mut Context::from_waker(&waker);
-        for _ in 0..MAX_ROUNDS {
+        for round in 1..=MAX_ROUNDS {
             self.task_waker.is_asleep.store(false, Ordering::SeqCst);
             self.poll_running(cx);
             if self.connection_waker.is_woken.swap(false, Ordering::SeqCst)
@@ -169,13 +185,19 @@ impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
             {
                 return Poll::Ready(outcome);
             }
-            self.take_new_requests();
+            let has_new_requests = self.take_new_requests();
             // A concurrent waker either is seen by the load below, or sees that the task is asleep.
             self.task_waker.is_asleep.store(true, Ordering::SeqCst);
             if !self.task_waker.is_ready.load(Ordering::SeqCst) {
                 return Poll::Pending;
             }
-            if self.flush_handle.is_turn_over() {
+            let is_turn_over = self.flush_handle.is_turn_over();
+            // A request acquires its memory when it is first polled, and the next turn may be far off.
+            if has_new_requests && (is_turn_over || round == MAX_ROUNDS) {
+                self.task_waker.is_asleep.store(false, Ordering::SeqCst);
+                self.poll_running(cx);
+            }
+            if is_turn_over {
                 yield_to_io(task);
                 return Poll::Pending;
             }
@@ -213,6 +235,7 @@ impl<C: Future, S: AsyncWrite + Unpin> Future for ConnectionTask<C, S> {
 mod tests {
     use std::sync::atomic::AtomicUsize;
 
+    use futures::FutureExt;
     use hyper::rt::Executor;
 
     use super::*;
@@ -264,6 +287,36 @@ mod tests {
         );
         let mut cx = Context::from_waker(Waker::noop());
         assert_eq!(Pin::new(&mut task).poll(&mut cx), Poll::Ready(REQUESTS));
+    }
+
+    #[test]
+    fn new_requests_are_polled_before_the_task_yields() {
+        let new_requests = InlineExecutor::default();
+        let (executor, unpolled) = (new_requests.clone(), Arc::new(()));
+        let connection = std::future::poll_fn(|cx| {
+            let request = unpolled.clone();
+            executor.execute(async move { drop(request) });
+            cx.waker().wake_by_ref();
+            Poll::<()>::Pending
+        });
+        let mut task = ConnectionTask::new(connection, new_requests, flush_handle());
+        assert!((&mut task).now_or_never().is_none());
+        assert_eq!(Arc::strong_count(&unpolled), 1);
+    }
+
+    #[test]
+    fn closed_connection_drops_its_requests_in_turns() {
+        let (new_requests, open) = (InlineExecutor::default(), Arc::new(()));
+        for request in std::iter::repeat_n(open.clone(), DROPS_PER_TURN + 1) {
+            new_requests.execute(std::future::pending().map(move |()| drop(request)));
+        }
+        let mut task = ConnectionTask::new(std::future::pending::<()>(), new_requests, flush_handle());
+        assert!((&mut task).now_or_never().is_none());
+        let mut closing = Box::pin(task.close());
+        assert!((&mut closing).now_or_never().is_none());
+        assert_eq!(Arc::strong_count(&open), 2);
+        assert!(closing.now_or_never().is_some());
+        assert_eq!(Arc::strong_count(&open), 1);
     }
 
     /// Counts how often a task is woken.
