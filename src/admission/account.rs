@@ -3,30 +3,27 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::hash::BuildHasher;
-use std::mem::take;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::ClientActivity;
-use tokio::time::Instant;
 
 use super::eviction::Sample;
-use super::fair_queue::{Demand, Grant, LAST, Owner, SMALL_COST};
+use super::fair_queue::{Demand, Grant, LAST, Need, Owner, SMALL_COST};
 use super::tally::Tally;
-use super::{Admission, Permit, Pool, Resource, long_polls};
+use super::{Admission, Permit, Pool, Resource, busy};
 
 /// The name is stored with every version, so it is truncated to X.509's limit for a common name.
 const MAX_NAME_CHARS: usize = 64;
 /// How long a request waits for memory.
 pub const MAX_MEMORY_WAIT: Duration = Duration::from_secs(10);
-const LONG_POLL: Duration = Duration::from_millis(1);
 /// The most that one read or poll counts toward its client's turns. Its duration includes any wait for the store's
 /// lock or for a core, and a flood of short reads would take seconds to catch up with such a wait.
 const MAX_WEIGHED_TIME: Duration = Duration::from_millis(10);
@@ -61,6 +58,8 @@ struct Inner {
     moved: AtomicU64,
     /// The duration of the latest read, in microseconds.
     read_time: AtomicU64,
+    /// The calls of [`Account::record_burst`] in the current poll.
+    bursts: AtomicU32,
     tally: Tally,
     is_evicted: AtomicBool,
     connection: AtomicWaker,
@@ -87,6 +86,7 @@ impl Account {
             transfers: AtomicU64::default(),
             moved: AtomicU64::default(),
             read_time: AtomicU64::default(),
+            bursts: AtomicU32::default(),
             tally: Tally::default(),
             is_evicted: AtomicBool::default(),
             connection: AtomicWaker::new(),
@@ -169,14 +169,18 @@ impl Account {
         if !permit.try_add(demand) {
             // Boxed, because most callers never wait.
             let grant = Box::pin(tokio::time::timeout(limit, self.wait_for_memory(demand))).await;
-            permit.add(
-                grant
-                    .ok()
-                    .flatten()
-                    .ok_or_else(|| self.refuse(Resource::Memory))?,
-            );
+            permit.add(grant.ok().flatten().ok_or_else(|| self.refuse_memory(demand))?);
         }
         Ok(permit)
+    }
+
+    fn refuse_memory(&self, demand: Demand) -> Error {
+        // Such a request is refused only if its client has used up its share of the reserve.
+        let is_flood = demand.need == Need::Request && demand.cost <= SMALL_COST;
+        if is_flood && self.pool(Resource::Memory).is_critical() {
+            self.evict("memory is nearly exhausted, and its client has too many concurrent requests");
+        }
+        self.refuse(Resource::Memory)
     }
 
     async fn wait_for_memory(&self, demand: Demand) -> Option<Grant> {
@@ -237,6 +241,15 @@ impl Account {
         }
     }
 
+    /// Records that the connection had more requests than it may read at once.
+    pub fn record_burst(&self) {
+        self.0.bursts.fetch_add(1, Relaxed);
+    }
+
+    pub(super) fn take_bursts(&self) -> u32 {
+        self.0.bursts.swap(0, Relaxed)
+    }
+
     /// The memory of the requests that the connection's streams have buffered. The connection pays for it before
     /// it reads more.
     pub fn unread(&self) -> &AtomicU64 {
@@ -280,55 +293,21 @@ impl Account {
         Transfer(self.clone())
     }
 
-    /// Runs the connection, and drops it if it is evicted.
-    ///
-    /// The runtime polls connections in order, so hundreds of busy ones would delay each step of another
-    /// client's request by seconds. After a long poll, a connection therefore waits for its client's turn.
-    /// [`long_polls`] limits the polls that precede such a wait.
+    /// Runs the connection in its client's [turns](busy), and drops it at once if it is evicted.
     pub async fn run_connection(&self, connection: impl Future<Output = ()>) {
-        let mut connection = pin!(connection);
-        let mut has_turn = false;
-        loop {
-            let poll =
-                |cx: &mut Context<'_>| self.poll_connection(connection.as_mut(), take(&mut has_turn), cx);
-            match poll_fn(poll).await {
-                Polled::Ended => return,
-                Polled::Deferred => tokio::task::yield_now().await,
-                Polled::Long(took) => {
-                    let _turn = self.acquire(Resource::BusyConnections, 1, weight_of(took)).await;
-                    tokio::task::yield_now().await;
-                    has_turn = true;
-                }
+        let connection = pin!(connection);
+        let mut connection = pin!(busy::run_in_turns(self, connection));
+        let is_evicted = || self.0.is_evicted.load(Relaxed);
+        poll_fn(|cx| {
+            self.0.connection.register(cx.waker());
+            // Its own poll can evict it, and hundreds of others may allocate before its next one.
+            if is_evicted() || connection.as_mut().poll(cx).is_ready() || is_evicted() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
             }
-        }
-    }
-
-    /// Is pending if the poll was short, and the connection is still open.
-    fn poll_connection(
-        &self,
-        connection: Pin<&mut impl Future>,
-        has_turn: bool,
-        cx: &mut Context<'_>,
-    ) -> Poll<Polled> {
-        self.0.connection.register(cx.waker());
-        if self.0.is_evicted.load(Relaxed) {
-            return Poll::Ready(Polled::Ended);
-        }
-        let client = self.owner().client;
-        if !has_turn && long_polls::is_at_limit(client) {
-            return Poll::Ready(Polled::Deferred);
-        }
-        let began = Instant::now();
-        let polled = connection.poll(cx);
-        let took = began.elapsed();
-        if !has_turn && took >= LONG_POLL {
-            long_polls::record(client, took.min(MAX_WEIGHED_TIME));
-        }
-        match polled {
-            Poll::Ready(_) => Poll::Ready(Polled::Ended),
-            Poll::Pending if took >= LONG_POLL => Poll::Ready(Polled::Long(took)),
-            Poll::Pending => Poll::Pending,
-        }
+        })
+        .await;
     }
 
     /// Closes the connection. Returns whether it was still open.
@@ -400,15 +379,7 @@ impl Account {
     }
 }
 
-/// The outcome of an attempt to poll a connection.
-enum Polled {
-    Ended,
-    /// The connection was not polled, because its client is at the limit for this pass of the thread.
-    Deferred,
-    Long(Duration),
-}
-
-fn weight_of(took: Duration) -> u64 {
+pub(super) fn weight_of(took: Duration) -> u64 {
     took.min(MAX_WEIGHED_TIME).as_micros() as u64
 }
 

@@ -14,6 +14,9 @@ const SAFE_PERCENT: u64 = 70;
 const WAIT_PERCENT: u64 = 76;
 /// Above this share, waiting requests are refused. The reserve and the slack fit between here and 90%.
 const EXHAUSTED_PERCENT: u64 = 82;
+/// Above this share, a connection that floods the member is closed. Each one grows a little even if all its requests
+/// are refused, and there can be thousands.
+const CRITICAL_PERCENT: u64 = 85;
 const RESERVE_PERCENT: u64 = 6;
 const SLACK_PERCENT: u64 = 1;
 const MIN_POOL_PERCENT: u64 = 12;
@@ -45,6 +48,10 @@ impl Budget {
     /// How much the process may grow between two measurements.
     pub(super) fn step(&self) -> u64 {
         self.percent(SLACK_PERCENT)
+    }
+
+    pub(super) fn is_critical(&self, resident: Option<u64>) -> bool {
+        resident > Some(self.percent(CRITICAL_PERCENT))
     }
 
     /// `resident` is `None` if the platform does not report it.

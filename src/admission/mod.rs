@@ -12,7 +12,8 @@
 //! 2. It pauses reading from connections whose buffers it cannot pay for.
 //! 3. Requests wait, except small ones, which have a reserve.
 //! 4. New connections and watches, which cannot use the reserve, are refused after their wait.
-//! 5. It closes connections of the client that holds the most ([`eviction`]).
+//! 5. It closes connections of the client that holds the most ([`eviction`]), and finally those of a client
+//!    whose small requests are refused.
 //!
 //! Every wait for memory has a time limit. A request acquires memory before a thread or the write window. A
 //! response waits for one piece at a time, and its earlier pieces are freed without its help.
@@ -21,9 +22,9 @@
 
 mod account;
 mod budget;
+mod busy;
 mod eviction;
 mod fair_queue;
-mod long_polls;
 mod monitor;
 mod pool;
 mod tally;

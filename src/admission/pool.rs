@@ -32,6 +32,8 @@ struct State {
     denied: u64,
     /// Set if the limits follow the memory of the process.
     gauge: Option<Gauge>,
+    /// See [`Budget::is_critical`].
+    is_critical: bool,
     totals: PoolStats,
     refusal_warning: Warning,
 }
@@ -111,6 +113,10 @@ impl Pool {
 
     pub(super) fn is_short(&self) -> bool {
         self.is_short.load(Relaxed)
+    }
+
+    pub(super) fn is_critical(&self) -> bool {
+        self.lock().is_critical
     }
 
     pub fn stats(&self) -> PoolStats {
@@ -239,7 +245,9 @@ impl State {
         gauge.unmeasured += bytes;
         if gauge.unmeasured > gauge.budget.step() {
             gauge.unmeasured = 0;
-            self.queue.limits = gauge.budget.limits((gauge.resident)(), self.queue.used());
+            let resident = (gauge.resident)();
+            self.queue.limits = gauge.budget.limits(resident, self.queue.used());
+            self.is_critical = gauge.budget.is_critical(resident);
         }
     }
 }

@@ -341,6 +341,23 @@ async fn floods_leave_room_for_the_connection_of_a_probe() {
 }
 
 #[test(start_paused)]
+async fn refusal_closes_a_connection_only_for_a_small_request_at_a_critical_level() {
+    for (resident, demand, evictions) in [
+        (86, Demand::of(Ticket::BASE_BYTES), 1),
+        (84, Demand::of(Ticket::BASE_BYTES), 0),
+        (86, Demand::of(MB), 0),
+        (86, Demand::new(Need::Lasting, Ticket::BASE_BYTES), 0),
+    ] {
+        RESIDENT.set(resident * MB);
+        let (admission, first, _) = two_clients().await;
+        let acquire = || first.try_acquire(Resource::Memory, Ticket::BASE_BYTES);
+        let _held = Vec::from_iter(std::iter::from_fn(acquire));
+        assert_eq!(first.memory(demand).await.unwrap_err(), Error::TooManyRequests);
+        assert_eq!(admission.evictions.get(), evictions, "{resident}%, {demand:?}");
+    }
+}
+
+#[test(start_paused)]
 async fn idle_holder_of_all_memory_is_evicted_for_another_client() {
     let (admission, first, second) = two_clients().await;
     fill(first, 76 * MB);
@@ -400,10 +417,43 @@ async fn connections_that_become_ready_together_do_not_delay_another_client() {
             ));
         }
         let (other, earlier) = (Account::open(&admission, "other"), long_polls.clone());
-        let request = async move { assert_eq!(earlier.load(Relaxed), 3, "stays open: {stays_open}") };
+        // Three polls reach the limit for a pass, and one more has a turn.
+        let request = async move { assert!(earlier.load(Relaxed) <= 4, "stays open: {stays_open}") };
         let served = tokio::spawn(async move { other.run_connection(request).await });
         served.await.unwrap();
         futures::future::try_join_all(flood).await.unwrap();
         assert_eq!(long_polls.load(Relaxed), CONNECTIONS);
     }
+}
+
+/// Time is paused, so only their bursts make the polls long.
+#[test(start_paused)]
+async fn connections_that_wake_themselves_do_not_delay_io() {
+    let admission = Arc::<Admission>::default();
+    admission.pool(Resource::BusyConnections).set_capacity(1);
+    let (near, far) = tokio::net::UnixStream::pair().unwrap();
+    near.writable().await.unwrap();
+    let (near, polls) = (Arc::new(near), Arc::new(AtomicU64::new(0)));
+    // Once all connections have had their first poll, they take turns.
+    let sent_at = 1000;
+    for _ in 0..400 {
+        let (account, near, polls) = (Account::open(&admission, "flood"), near.clone(), polls.clone());
+        tokio::spawn(async move {
+            let connection = std::future::poll_fn(|cx| {
+                (0..4).for_each(|_| account.record_burst());
+                if polls.fetch_add(1, Relaxed) == sent_at {
+                    near.try_write(b"request").unwrap();
+                }
+                cx.waker().wake_by_ref();
+                std::task::Poll::Pending
+            });
+            account.run_connection(connection).await;
+        });
+    }
+    let other = tokio::spawn(async move {
+        far.readable().await.unwrap();
+        polls.load(Relaxed) - sent_at
+    });
+    let delay = other.await.unwrap();
+    assert!(delay <= 3, "{delay} polls came first");
 }
