@@ -6,7 +6,7 @@
 //!
 //! Every request acquires its memory before it is read ([`request_body`], [`read_ahead`]).
 
-mod read_ahead;
+pub mod read_ahead;
 pub mod request_body;
 mod slow_request;
 

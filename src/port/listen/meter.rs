@@ -3,8 +3,11 @@
 //! h2 buffers a header block that spans several frames until its last frame. A client that stops in the middle
 //! holds that memory like any other stalled sender, and can be evicted for it.
 //!
-//! Two buffers never shrink, so a connection pays for them until it closes. h2 queues all frames of a burst
-//! before any request reads one, and hyper grows the read buffer of HTTP/1 for a long head or body.
+//! h2 reads for as long as there is data, and a request takes a hundred times the size of its frames. So reading
+//! also pauses after a few new requests, until they have run and have acquired their own memory.
+//!
+//! Some buffers never shrink, so a connection pays for them until it closes. h2 queues all frames and streams of a
+//! burst before any request runs, and hyper grows the read buffer of HTTP/1 for a long head or body.
 
 use std::io;
 use std::pin::Pin;
@@ -12,14 +15,18 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::{Buf, Bytes};
+use futures::FutureExt;
+use futures::channel::oneshot;
+use pontoon_transport::connection_task::spawn_inline;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::authority::{FRAME_HEADER_LEN, HEADERS, PREFACE};
-use crate::admission::{Account, MAX_MEMORY_WAIT, Need, Permit, Transfer};
+use super::protocol::CONNECTION_WINDOW_BYTES;
+use super::scanner::{Burst, Scanner};
+use crate::admission::{Account, MAX_MEMORY_WAIT, Need, Permit, Ticket, Transfer};
+use crate::grpc::read_ahead::MAX_BUFFERED_BYTES;
 
-const CONTINUATION: u8 = 9;
-const END_HEADERS: u8 = 0x4;
 /// The memory for each byte of a block: a buffer that grows by doubling, and the decoded fields.
 const EXPANSION: u64 = 4;
 /// The queue of h2 for each frame of a burst: a slot, and another in case a new stream misses one turn.
@@ -38,13 +45,24 @@ pub(super) struct Meter<S> {
     inner: S,
     account: Account,
     scanner: Scanner,
+    /// The rest of a read that had too many requests for one burst.
+    withheld: Bytes,
+    /// Completes when the requests have run after a burst.
+    burst_end: Option<oneshot::Receiver<()>>,
+    /// Whether the last write had to wait. h2 writes until then, or until it has nothing left.
+    is_write_blocked: bool,
+    /// The memory of the requests that have begun since h2 last had nothing left to write, less what it has written.
+    /// A response without a body, such as an error, stays in its queue after the request has released its memory.
+    backlog_bytes: u64,
+    /// What has arrived since a stream's read-ahead buffer may have filled up. h2 then holds the rest of its window.
+    overflow_bytes: u64,
     /// Set while a header block is unfinished.
     block: Option<Transfer>,
     /// The bytes that an HTTP/1 client has sent since the last write to it.
     request_bytes: usize,
     /// The memory of that block, or of hyper's read buffer.
     buffer_bytes: u64,
-    /// Covers `buffer_bytes`, and the unread requests of streams.
+    /// Covers `buffer_bytes`, the backlog, the overflow, and the unread requests of streams.
     buffers: Permit,
     /// Covers the largest burst.
     frames: Permit,
@@ -61,6 +79,11 @@ impl<S> Meter<S> {
             frames: account.no_memory(),
             account,
             scanner: Scanner::default(),
+            withheld: Bytes::new(),
+            burst_end: None,
+            is_write_blocked: false,
+            backlog_bytes: 0,
+            overflow_bytes: 0,
             block: None,
             request_bytes: 0,
             buffer_bytes: 0,
@@ -68,16 +91,35 @@ impl<S> Meter<S> {
         }
     }
 
-    /// Is ready once the connection may read more.
-    fn poll_paid(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let burst = self.scanner.burst / FRAME_STEP * FRAME_STEP * FRAME_BYTES;
-        if !self.frames.try_grow_to(Need::Lasting, burst) {
-            // End the burst, so that the requests consume its frames.
-            self.scanner.burst = 0;
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
+    /// Ends a burst that is too large, so that the requests consume its frames. Is ready once they have.
+    fn poll_burst(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let burst = self.scanner.burst;
+        let bytes = burst.frames / FRAME_STEP * FRAME_STEP * FRAME_BYTES;
+        if !self.frames.try_grow_to(Need::Lasting, bytes) || burst.is_full() {
+            self.scanner.burst = Burst::default();
+            self.account.record_burst();
+            // One pending read would not end it, because hyper reads again after each request that it accepts.
+            let (ended, burst_end) = oneshot::channel();
+            spawn_inline(async move { drop(ended) });
+            self.burst_end = Some(burst_end);
         }
-        let needed = self.buffer_bytes + self.account.unread().load(Relaxed);
+        if let Some(burst_end) = &mut self.burst_end {
+            let _ = ready!(burst_end.poll_unpin(cx));
+            self.burst_end = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Is ready once the connection has paid for its buffers.
+    fn poll_paid(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.is_write_blocked {
+            self.backlog_bytes = 0;
+        }
+        let unread = self.account.unread().load(Relaxed);
+        if unread < MAX_BUFFERED_BYTES as u64 {
+            self.overflow_bytes = 0;
+        }
+        let needed = self.buffer_bytes + self.backlog_bytes + self.overflow_bytes + unread;
         self.buffers.shrink_to(needed);
         // An HTTP/1 request may hold the memory of its body, which it can only free by reading on.
         if self.scanner.is_http1
@@ -102,16 +144,22 @@ impl<S> Meter<S> {
         Poll::Ready(Ok(()))
     }
 
-    fn record(&mut self, received: &[u8]) {
+    /// Returns how many of the bytes belong to the current burst.
+    fn record(&mut self, data: &[u8]) -> usize {
+        let earlier_requests = self.scanner.burst.requests;
+        let received = &data[..self.scanner.scan(data)];
         self.account.record_received(received.len() as u64);
-        let block_bytes = self.scanner.scan(received);
+        self.backlog_bytes += (self.scanner.burst.requests - earlier_requests) * Ticket::BASE_BYTES;
+        self.overflow_bytes =
+            (self.overflow_bytes + received.len() as u64).min(CONNECTION_WINDOW_BYTES.into());
         if self.scanner.is_http1 {
             self.request_bytes = self.request_bytes.saturating_add(received.len());
             if self.request_bytes > SMALL_HTTP1_BYTES {
                 self.buffer_bytes = HTTP1_BUFFER_BYTES;
             }
-            return;
+            return received.len();
         }
+        let block_bytes = self.scanner.block_bytes;
         self.buffer_bytes = block_bytes * EXPANSION;
         if block_bytes == 0 {
             self.block = None;
@@ -119,70 +167,7 @@ impl<S> Meter<S> {
             let transfer = self.block.get_or_insert_with(|| self.account.start_transfer());
             transfer.advance(received.len());
         }
-    }
-}
-
-/// Follows the frames of a connection (RFC 9113 §4.1).
-#[derive(Default)]
-struct Scanner {
-    /// How much of the preface has matched.
-    preface_len: usize,
-    is_http1: bool,
-    /// The start of a frame header that was split between two reads.
-    header: Vec<u8>,
-    /// The rest of the current frame's payload.
-    left: usize,
-    /// The payloads of the current block's frames, except for its last one.
-    block_bytes: u64,
-    /// Whether another frame of the block must follow the current one.
-    is_continued: bool,
-    /// The frames since the last read that had to wait.
-    burst: u64,
-}
-
-impl Scanner {
-    /// Returns the size of the block that is unfinished after `data`, or 0 if there is none.
-    fn scan(&mut self, mut data: &[u8]) -> u64 {
-        if self.preface_len < PREFACE.len() {
-            let rest = &PREFACE[self.preface_len..];
-            let count = rest.len().min(data.len());
-            self.is_http1 |= rest[..count] != data[..count];
-            self.preface_len += count;
-            data = &data[count..];
-        }
-        if self.is_http1 {
-            return 0;
-        }
-        while let Some(rest) = data.get(self.left..) {
-            data = rest;
-            self.left = 0;
-            if !self.is_continued {
-                self.block_bytes = 0;
-            }
-            let Some([high, middle, low, kind, flags, ..]) = self.next_header(&mut data) else {
-                return self.block_bytes;
-            };
-            self.burst += 1;
-            self.left = u32::from_be_bytes([0, high, middle, low]) as usize;
-            self.is_continued = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
-            if self.is_continued {
-                self.block_bytes += self.left as u64;
-            }
-        }
-        self.left -= data.len();
-        self.block_bytes
-    }
-
-    fn next_header(&mut self, data: &mut &[u8]) -> Option<[u8; FRAME_HEADER_LEN]> {
-        let (part, rest) = data.split_at(data.len().min(FRAME_HEADER_LEN - self.header.len()));
-        *data = rest;
-        if let Ok(whole) = part.try_into() {
-            return Some(whole);
-        }
-        self.header.extend_from_slice(part);
-        let whole = *self.header.first_chunk()?;
-        self.header.clear();
-        Some(whole)
+        received.len()
     }
 }
 
@@ -192,7 +177,19 @@ impl<S: AsyncRead + Unpin> AsyncRead for Meter<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        ready!(self.poll_burst(cx));
         ready!(self.poll_paid(cx))?;
+        if !self.withheld.is_empty() {
+            let mut withheld = std::mem::take(&mut self.withheld);
+            let count = self.record(&withheld[..withheld.len().min(buf.remaining())]);
+            buf.put_slice(&withheld[..count]);
+            withheld.advance(count);
+            // An empty buffer would keep its allocation.
+            if !withheld.is_empty() {
+                self.withheld = withheld;
+            }
+            return Poll::Ready(Ok(()));
+        }
         let before = buf.filled().len();
         let polled = if self.account.is_memory_short() && !self.scanner.is_http1 {
             let len = buf.remaining().min(self.scanner.left + SHORT_READ_BYTES);
@@ -205,18 +202,23 @@ impl<S: AsyncRead + Unpin> AsyncRead for Meter<S> {
             Pin::new(&mut self.inner).poll_read(cx, buf)
         };
         if polled?.is_pending() {
-            self.scanner.burst = 0;
+            self.scanner.burst = Burst::default();
             return Poll::Pending;
         }
-        self.record(&buf.filled()[before..]);
+        let end = before + self.record(&buf.filled()[before..]);
+        self.withheld = Bytes::copy_from_slice(&buf.filled()[end..]);
+        buf.set_filled(end);
         Poll::Ready(Ok(()))
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Meter<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let count = ready!(Pin::new(&mut self.inner).poll_write(cx, buf))?;
+        let polled = Pin::new(&mut self.inner).poll_write(cx, buf);
+        self.is_write_blocked = polled.is_pending();
+        let count = ready!(polled)?;
         self.request_bytes = 0;
+        self.backlog_bytes = self.backlog_bytes.saturating_sub(count as u64);
         self.account.tally().sent_bytes.add(count as u64);
         Poll::Ready(Ok(count))
     }
@@ -227,43 +229,5 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Meter<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_shutdown(cx)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn frame(kind: u8, flags: u8, length: u8) -> Vec<u8> {
-        [
-            vec![0, 0, length, kind, flags, 0, 0, 0, 1],
-            vec![HEADERS; length.into()],
-        ]
-        .concat()
-    }
-
-    #[test]
-    fn block_counts_until_its_last_byte_however_it_is_split() {
-        let frames = [
-            PREFACE.to_vec(),
-            frame(HEADERS, END_HEADERS, 50),
-            frame(0, 0, 0),
-            frame(HEADERS, 0, 20),
-            frame(CONTINUATION, 0, 30),
-            frame(CONTINUATION, END_HEADERS, 5),
-        ]
-        .concat();
-        let (most, last) = frames.split_at(frames.len() - 1);
-        for size in 1..=most.len() {
-            let mut scanner = Scanner::default();
-            assert_eq!(most.chunks(size).fold(0, |_, read| scanner.scan(read)), 50);
-            assert_eq!(scanner.scan(last), 0);
-        }
-    }
-
-    #[test]
-    fn http1_is_not_scanned() {
-        let request = [vec![b'P'; PREFACE.len()], frame(HEADERS, 0, 20)].concat();
-        assert_eq!(Scanner::default().scan(&request), 0);
     }
 }

@@ -21,6 +21,7 @@ pub mod grpc_only;
 mod handshake;
 mod meter;
 mod protocol;
+mod scanner;
 mod socket;
 mod warnings;
 
@@ -380,11 +381,15 @@ async fn admit_connection<B>(
         service,
         stopping,
     ));
-    tokio::select! {
-        biased;
-        () = refused => {}
-        () = account.run_connection(serving) => {}
-    }
+    // The memory remains a promise until the connection's first poll allocates it, which may wait for a turn.
+    let connection = async {
+        tokio::select! {
+            biased;
+            () = refused => {}
+            () = serving => {}
+        }
+    };
+    account.run_connection(connection).await;
 }
 
 /// Serves a connection until it closes.
@@ -419,7 +424,7 @@ async fn serve_connection<B>(
         }
     };
     // From here on the stream flushes itself.
-    drop(task);
+    task.close().await;
     match (outcome, after_upgrade.take()) {
         (Err(error), _) => tracing::debug!(error, "connection closed with an error"),
         (Ok(()), None) => {}

@@ -16,6 +16,8 @@ use super::IDLE_TIMEOUT;
 use crate::config::Connections;
 use crate::grpc::request_body::STREAM_WINDOW_BYTES;
 
+/// h2 buffers at most this much of all bodies that are not being read.
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// The maximum size of an HTTP/1 request head, in bytes.
 const MAX_HTTP1_HEAD_BYTES: usize = 64 << 10;
 /// How long an HTTP/1 connection may be idle between requests.
@@ -45,7 +47,7 @@ pub(super) fn builder(connections: Connections, executor: InlineExecutor) -> aut
         // gRPC does not need a `Date` header. `http` adds it to plain HTTP responses.
         .auto_date_header(false)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(8 << 20)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(connections.max_streams)
         .max_pending_accept_reset_streams(MAX_CANCELED_UNACCEPTED)
         .max_local_error_reset_streams(MAX_STREAM_ERRORS)
