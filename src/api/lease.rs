@@ -36,7 +36,13 @@ fn read_ahead(
     let (error_tx, error) = oneshot::channel();
     spawn_inline(async move {
         let read = async {
+            let mut count = 0;
             while let Some(request) = requests.message().await? {
+                // Megabytes of them may be buffered, and other connections share this thread.
+                count = (count + 1) % MAX_CONCURRENT_RENEWALS;
+                if count == 0 {
+                    tokio::task::yield_now().await;
+                }
                 backlog.add().await;
                 if ids.send(request.id).await.is_err() {
                     break;
