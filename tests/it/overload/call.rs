@@ -71,6 +71,14 @@ impl Call {
         }
     }
 
+    /// Joins the messages, so that each frame has many of them.
+    pub fn packed(self) -> Call {
+        Call {
+            messages: vec![self.messages.concat().into()],
+            ..self
+        }
+    }
+
     pub fn bytes(&self) -> usize {
         self.messages.iter().map(Bytes::len).sum()
     }

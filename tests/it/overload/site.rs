@@ -202,7 +202,8 @@ impl Site {
         .await;
     }
 
-    async fn monitor(&self) -> ! {
+    /// Panics once a member is near its memory limit, or out of disk space.
+    pub async fn monitor(&self) -> ! {
         loop {
             for member in &self.cluster.members {
                 let name = &member.name;

@@ -11,27 +11,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::overload::call::Call;
 use crate::overload::connection::{Dialer, Socket};
+use crate::overload::http2::{
+    ACK, CONNECTION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS,
+    WINDOW_UPDATE, call_headers, frame, header,
+};
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEAD_BYTES: usize = 9;
 const MESSAGE_HEAD_BYTES: usize = 5;
-
-// Frame types.
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
-const PING: u8 = 6;
-const GOAWAY: u8 = 7;
-const WINDOW_UPDATE: u8 = 8;
-
-// Flags.
-const ACK: u8 = 1;
-const END_STREAM: u8 = 1;
-const END_HEADERS: u8 = 4;
-
-// Stream IDs.
-const CONNECTION: u32 = 0;
+/// The ID of the only stream.
 const STREAM: u32 = 1;
 
 /// The flow control windows grow by this much at the start, and whenever that much was received.
@@ -50,14 +37,7 @@ impl WatchConnection {
     /// Returns when the watch is created.
     pub async fn open(dialer: &Dialer, request: WatchCreateRequest) -> Result<WatchConnection> {
         let call = Call::watch(request);
-        let mut headers = [
-            header(":method", b"POST"),
-            header(":scheme", b"http"),
-            header(":authority", b"localhost"),
-            header(":path", call.path.as_bytes()),
-            header("content-type", b"application/grpc"),
-        ]
-        .concat();
+        let mut headers = call_headers(&call.path);
         if let Some(token) = &dialer.token {
             headers.extend(header("token", token.as_bytes()));
         }
@@ -142,26 +122,9 @@ impl WatchConnection {
     }
 }
 
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = (payload.len() as u32).to_be_bytes();
-    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
 fn credit() -> Vec<u8> {
     let increment = (CREDIT_BYTES as u32).to_be_bytes();
     [CONNECTION, STREAM]
         .map(|stream| frame(WINDOW_UPDATE, 0, stream, &increment))
         .concat()
-}
-
-/// An HPACK literal without indexing or Huffman coding.
-fn header(name: &str, value: &[u8]) -> Vec<u8> {
-    assert!(value.len() < 127, "the length of {name} needs more than one byte");
-    [
-        &[0, name.len() as u8],
-        name.as_bytes(),
-        &[value.len() as u8],
-        value,
-    ]
-    .concat()
 }
