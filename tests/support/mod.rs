@@ -10,6 +10,7 @@ pub mod files;
 pub mod generate;
 pub mod history;
 pub mod http;
+pub mod http2;
 pub mod leases;
 pub mod linearize;
 pub mod locks;

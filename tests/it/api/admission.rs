@@ -16,6 +16,9 @@ use tonic::{Code, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::{self, Http};
+use crate::support::http2::{
+    CONNECTION, CONTINUATION, GOAWAY, HEADERS, PREFACE, RST_STREAM, SETTINGS, frame,
+};
 use crate::support::leases::Leases;
 use crate::support::process::{free_port, wait_for};
 use crate::support::rpc::{channel, everything, op, put_request};
@@ -270,12 +273,6 @@ async fn member_runs_with_a_short_purge_delay() {
     assert!(variables.any(|variable| variable == b"MIMALLOC_PURGE_DELAY=100"));
 }
 
-const HEADERS: u8 = 1;
-const RESET: u8 = 3;
-const SETTINGS: u8 = 4;
-const GOAWAY: u8 = 7;
-const CONTINUATION: u8 = 9;
-
 /// Opens an HTTP/2 connection, and sends these frames together with its preface.
 async fn send_frames(cluster: &Cluster, frames: &[u8]) -> TcpStream {
     send_frames_to(
@@ -287,19 +284,9 @@ async fn send_frames(cluster: &Cluster, frames: &[u8]) -> TcpStream {
 
 async fn send_frames_to(address: &str, frames: &[u8]) -> TcpStream {
     let mut socket = TcpStream::connect(address).await.unwrap();
-    let sent = [
-        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-        &frame(SETTINGS, 0, 0, &[])[..],
-        frames,
-    ];
+    let sent = [PREFACE, &frame(SETTINGS, 0, CONNECTION, &[]), frames];
     socket.write_all(&sent.concat()).await.unwrap();
     socket
-}
-
-/// An HTTP/2 frame (RFC 9113, section 4.1).
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = (payload.len() as u32).to_be_bytes();
-    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
 #[test(multi_thread)]
@@ -312,7 +299,7 @@ async fn canceled_requests_do_not_close_their_connection() {
     let mut sent = Vec::new();
     for stream in (1..LAST).step_by(2) {
         sent.extend(get(stream));
-        sent.extend(frame(RESET, 0, stream, &[0, 0, 0, 8]));
+        sent.extend(frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]));
     }
     sent.extend(get(LAST));
     let mut socket = send_frames(&cluster, &sent).await;

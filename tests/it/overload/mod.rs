@@ -13,7 +13,6 @@ mod dataset;
 mod flood;
 mod floods;
 mod generator;
-mod http2;
 mod leases;
 mod list;
 mod ordinary;

@@ -12,11 +12,11 @@ use tokio::time::{sleep, timeout};
 use super::call::Call;
 use super::connection::Dialer;
 use super::flood::{Flood, on_own_runtime};
-use super::http2::{
-    CONNECTION, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, call_headers, frame,
-};
 use super::site::Site;
 use crate::support::cluster::PATIENCE;
+use crate::support::http2::{
+    CONNECTION, DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, call_headers, frame,
+};
 use crate::support::leases::Leases;
 use crate::support::process::wait_for;
 

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::overload::call::Call;
 use crate::overload::connection::{Dialer, Socket};
-use crate::overload::http2::{
+use crate::support::http2::{
     ACK, CONNECTION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS,
     WINDOW_UPDATE, call_headers, frame, header,
 };
