@@ -25,7 +25,7 @@ use super::deferred_flush::FlushHandle;
 
 /// After this many rounds the task yields, even if there is more to do.
 const MAX_ROUNDS: usize = 4;
-/// A closed connection drops this many requests between two yields, which takes less than a millisecond.
+/// A closed connection drops this many requests between two yields, so that other connections keep their turns.
 const DROPS_PER_TURN: usize = 128;
 
 type Request = Pin<Box<dyn Future<Output = ()> + Send>>;
