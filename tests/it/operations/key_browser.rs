@@ -59,6 +59,7 @@ async fn key_browser_shows_history_and_restores_versions() {
     leases_are_not_restored(&page).await;
     markup_stays_text(&mut page).await;
     binary_and_large_values_are_preserved(&page).await;
+    status_line_does_not_move_the_tree(&page).await;
     folder_is_paged_and_searched(&page).await;
 
     let status = page.call("/v3/maintenance/status", json!({})).await;
@@ -253,6 +254,17 @@ async fn binary_and_large_values_are_preserved(page: &Page) {
     page.click("#confirm-ok").await;
     page.shows("#edit-says", "restored revision").await;
     assert!(page.value("raw/large").await == lines("old").as_bytes());
+}
+
+/// The line is filled after the tree is drawn, when the user may be about to click a row.
+async fn status_line_does_not_move_the_tree(page: &Page) {
+    let script = "const top = (text) => { \
+            document.getElementById('keys-says').textContent = text; \
+            return document.getElementById('keys').getBoundingClientRect().top; \
+        }; \
+        return Math.abs(top('') - top('2 keys'))";
+    let moved = page.browser.run(script).await.as_f64().unwrap();
+    assert!(moved < 1.0, "the tree moved by {moved} pixels");
 }
 
 async fn folder_is_paged_and_searched(page: &Page) {
