@@ -9,8 +9,9 @@ use pontoon::pb::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleGrantPermissionRequest, PutRequest, RequestOp, TxnRequest,
 };
 use prost::Message;
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -105,12 +106,18 @@ async fn stall(cluster: &Cluster, connections: usize, request: &str) -> Vec<Http
 #[ignore = "timing"]
 async fn unread_responses_are_evicted_when_their_memory_is_needed() {
     let cluster = small_member(10).await;
-    let _stalled = stall(
-        &cluster,
-        60,
-        "GET /kv/k?prefix HTTP/1.1\r\nHost: localhost\r\n\r\n",
-    )
-    .await;
+    let address = cluster.members[0].client_url.trim_start_matches("http://");
+    let request = async |_| {
+        let socket = TcpSocket::new_v4().unwrap();
+        // With loopback's large segments, the kernel buffers about 3 MiB of each response. The connections
+        // take turns, so none would stall until the member had encoded that much for all of them.
+        SockRef::from(&socket).set_tcp_mss(1460).unwrap();
+        let mut stream = socket.connect(address.parse().unwrap()).await.unwrap();
+        let list = b"GET /kv/k?prefix HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        stream.write_all(list).await.unwrap();
+        stream
+    };
+    let _stalled = join_all((0..60).map(request)).await;
     await_eviction(&cluster).await;
 }
 
