@@ -57,6 +57,8 @@ unit) run --lib --skip simulation::runner:: --skip simulation::script:: ;;
     mapfile -t parallel < <(printf '%s\n' "${tests[@]}" | grep -Ev "$exclusive")
     status=0
     [ ${#parallel[@]} = 0 ] || run --test=it --exact "${parallel[@]}" || status=$?
+    # On two slow cores, filling a member's memory and replaying its log takes almost the default five minutes.
+    [ "$1" != storage ] || export PONTOON_TEST_TIMEOUT=${PONTOON_TEST_TIMEOUT:-600}
     [ ${#serial[@]} = 0 ] || run --test=it --test-threads=1 --exact "${serial[@]}" || status=$?
     exit $status
     ;;

@@ -128,14 +128,14 @@ async fn await_probe_reply(cluster: &Cluster, member: usize, peer: usize) {
 }
 
 async fn assert_equal_hashes(cluster: &Cluster) {
-    let mut hashes = Vec::new();
-    for (number, member) in cluster.members.iter().enumerate() {
-        count(cluster, number).await;
-        let hash = MaintenanceClient::new(channel(&member.client_url))
+    let hash = async |member: usize| {
+        count(cluster, member).await;
+        let response = MaintenanceClient::new(channel(&cluster.members[member].client_url))
             .hash_kv(HashKvRequest::default())
             .await;
-        hashes.push(hash.unwrap().into_inner().hash);
-    }
+        response.unwrap().into_inner().hash
+    };
+    let hashes = join_all((0..cluster.members.len()).map(hash)).await;
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
 }
 
