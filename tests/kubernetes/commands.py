@@ -20,7 +20,10 @@ class Failure(Exception):
 def run(*command: str | Path, stdin: str = "") -> str:
     """Returns the program's output, or raises `Failure` with its error message."""
     words = [str(word) for word in command]
-    done = subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=600)
+    try:
+        done = subprocess.run(words, input=stdin, capture_output=True, text=True, timeout=600)
+    except subprocess.TimeoutExpired as expired:
+        raise Failure(f"`{' '.join(words)}` did not finish within {expired.timeout} s") from None
     if done.returncode != 0:
         raise Failure(f"`{' '.join(words)}` exited with {done.returncode}: {done.stderr or done.stdout}".strip())
     return done.stdout
