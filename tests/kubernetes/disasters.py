@@ -9,7 +9,7 @@ from pathlib import Path
 import images
 from cluster import STATE
 from commands import CHART, ROOT, Failure, expect, run, wait_for
-from release import Release, get, kubectl
+from release import Release, delete_pods, get, kubectl
 
 # The last release, and its binary from `just previous-release`.
 PREVIOUS_COMMIT = "6b56e55"
@@ -19,7 +19,7 @@ PREVIOUS_BINARY = ROOT / "target/programs/pontoon-previous"
 def lose_volumes(*pods: str) -> None:
     """Simulates failed machines, whose pods cannot wait for each other."""
     kubectl("delete", "persistentvolumeclaim", *(f"data-{pod}" for pod in pods), "--wait=false")
-    kubectl("delete", "pod", *pods, "--grace-period=1")
+    delete_pods(pods, "--grace-period=1")
 
 
 def await_log(pod: str, pattern: str) -> str:
@@ -44,7 +44,7 @@ def recover_as_advised(release: Release, pod: str) -> None:
     value = await_log(pod, r"set the chart value recover=(\S+)")
     expect_no_ready_pod(release)
     release.upgrade({"recover": value})
-    kubectl("delete", "pod", *release.pods(), "--ignore-not-found")
+    delete_pods(release.pods(), "--ignore-not-found")
     release.wait_until_healthy()
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from commands import expect, wait_for
-from release import Release, kubectl
+from release import Release, delete_pods, kubectl
 from writer import Writer
 
 
@@ -83,7 +83,7 @@ def perform(release: Release, step: Step) -> None:
     elif step.victim:
         if step.action == Action.DELETE_VOLUME:
             kubectl("delete", "persistentvolumeclaim", f"data-{victim}", "--wait=false")
-        kubectl("delete", "pod", victim)
+        delete_pods([victim])
     else:
         if step.action == Action.SCALE_VOTERS_TWICE:
             (detour,) = set(SIZES) - {release.values["voters"], step.voters}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,17 @@ def kubectl(*arguments: str, stdin: str = "") -> str:
 
 def get(*arguments: str) -> Any:
     return json.loads(kubectl("get", *arguments, "--output=json"))
+
+
+def delete_pods(names: Collection[str], *flags: str) -> None:
+    """Returns when the pods are gone, even if a StatefulSet has already replaced them."""
+
+    def is_terminating(pod: Any) -> bool:
+        return pod["metadata"]["name"] in names and "deletionTimestamp" in pod["metadata"]
+
+    # kubectl 1.34 can mistake the replacement for the deleted pod, and wait forever (kubernetes/kubernetes#135562).
+    kubectl("delete", "pod", *names, "--wait=false", *flags)
+    wait_for(f"{', '.join(names)} to stop", lambda: not any(map(is_terminating, get("pods")["items"])))
 
 
 def create_namespace() -> None:

@@ -12,7 +12,7 @@ import certificates
 from cluster import API_SERVER_ENV, NODE_ADDRESS, STATE, start
 from commands import CHART, ROOT, Failure, expect, run, wait_for
 from disasters import await_log, lose_volumes
-from release import NAMESPACE, Release, kubectl
+from release import NAMESPACE, Release, delete_pods, kubectl
 
 # The last release that had plain manifests.
 MANIFESTS_COMMIT = "9576542"
@@ -116,7 +116,7 @@ def secured_store_is_archived_and_restored() -> None:
     restored.pontoon("put", "key", "newer")
     kubectl("delete", "secret", "s3", "archive-key")
     kubectl("delete", "persistentvolumeclaim", f"data-{restored.name}-0", "--wait=false")
-    kubectl("delete", "pod", f"{restored.name}-0")
+    delete_pods([f"{restored.name}-0"])
     restored.wait_until_healthy()
     restored.expect_value("key", "newer")
     restored.uninstall()
