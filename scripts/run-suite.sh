@@ -53,6 +53,7 @@ unit) run --lib --skip simulation::runner:: --skip simulation::script:: ;;
     select_tests --test=it "^$1::"
     # Each of these tests needs the whole machine, and would spend its time limit waiting for the others.
     exclusive='^(overload::|storage::memory::cgroup::|operations::page::page_shows_a_failover)'
+    exclusive+='|^compat::drop_in::commands::many_command_lines'
     mapfile -t serial < <(printf '%s\n' "${tests[@]}" | grep -E "$exclusive")
     mapfile -t parallel < <(printf '%s\n' "${tests[@]}" | grep -Ev "$exclusive")
     status=0
