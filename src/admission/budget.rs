@@ -3,6 +3,9 @@
 //! The pool may grow by whatever the process has left below 76% of its limit. Memory that is *promised*, which
 //! means granted but not allocated yet, counts as used. An estimate that is too high therefore harms no client.
 //!
+//! The exception is memory for requests that are still *arriving*. Their clients have announced its size, and send it
+//! whatever else the member holds. It counts toward exhaustion, so that waiting requests cannot fill it first.
+//!
 //! The allocator does not return all freed memory to the kernel, so the pool has a minimum size. Grants
 //! within the minimum rely on estimates alone, so it shrinks once the process has exhausted its memory.
 
@@ -54,8 +57,8 @@ impl Budget {
         resident > Some(self.percent(CRITICAL_PERCENT))
     }
 
-    /// `resident` is `None` if the platform does not report it.
-    pub(super) fn limits(&self, resident: Option<u64>, granted: Grant) -> Limits {
+    /// `resident` is `None` if the platform does not report it. `arriving` is part of what `granted` has promised.
+    pub(super) fn limits(&self, resident: Option<u64>, granted: Grant, arriving: u64) -> Limits {
         let Some(resident) = resident else {
             return Limits::of(self.planned.min(UNLIMITED));
         };
@@ -63,7 +66,8 @@ impl Budget {
         let target = self
             .percent(WAIT_PERCENT)
             .min(self.limit.saturating_sub(self.entry));
-        let is_exhausted = resident > self.percent(SAFE_PERCENT) && used > self.percent(EXHAUSTED_PERCENT);
+        let is_exhausted =
+            resident + arriving > self.percent(SAFE_PERCENT) && used > self.percent(EXHAUSTED_PERCENT);
         let (minimum, slack) = if is_exhausted {
             (MIN_EXHAUSTED_POOL_PERCENT, self.percent(SLACK_PERCENT))
         } else {
@@ -106,7 +110,7 @@ mod tests {
             reserved: 0,
             promised,
         };
-        BUDGET.limits(Some(resident), granted)
+        BUDGET.limits(Some(resident), granted, 0)
     }
 
     #[test]
@@ -122,6 +126,19 @@ mod tests {
     fn promised_memory_makes_demands_wait_but_refuses_none() {
         let limits = limits(100, 800, 800);
         assert!(limits.shared < 800 && limits.slack == UNLIMITED);
+    }
+
+    #[test]
+    fn waiting_requests_cannot_fill_the_memory_of_arriving_ones() {
+        for (resident, arriving) in (0..=1000).flat_map(|resident| (0..=760).map(move |n| (resident, n))) {
+            let granted = Grant {
+                shared: arriving,
+                reserved: 0,
+                promised: arriving,
+            };
+            let is_bounded = BUDGET.limits(Some(resident), granted, arriving).slack != UNLIMITED;
+            assert_eq!(is_bounded, resident + arriving > 820, "{resident} + {arriving}");
+        }
     }
 
     #[test]

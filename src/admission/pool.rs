@@ -32,6 +32,8 @@ struct State {
     denied: u64,
     /// Set if the limits follow the memory of the process.
     gauge: Option<Gauge>,
+    /// The memory that is promised to requests whose clients are still sending them.
+    arriving: u64,
     /// See [`Budget::is_critical`].
     is_critical: bool,
     totals: PoolStats,
@@ -166,6 +168,12 @@ impl Pool {
         self.wake(&mut state);
     }
 
+    /// Replaces one request's part of the memory that is arriving.
+    pub(super) fn update_arriving(&self, before: u64, after: u64) {
+        let mut state = self.lock();
+        state.arriving = state.arriving + after - before;
+    }
+
     /// Waits in the queue. Returns `None` if the demand is dropped from it.
     pub(super) async fn wait(&self, owner: Owner, demand: Demand) -> Option<Grant> {
         let (sender, grant) = oneshot::channel();
@@ -246,7 +254,7 @@ impl State {
         if gauge.unmeasured > gauge.budget.step() {
             gauge.unmeasured = 0;
             let resident = (gauge.resident)();
-            self.queue.limits = gauge.budget.limits(resident, self.queue.used());
+            self.queue.limits = gauge.budget.limits(resident, self.queue.used(), self.arriving);
             self.is_critical = gauge.budget.is_critical(resident);
         }
     }
@@ -292,6 +300,10 @@ impl Permit {
 
     pub fn amount(&self) -> u64 {
         self.grant.total()
+    }
+
+    pub(super) fn promised(&self) -> u64 {
+        self.grant.promised
     }
 
     pub fn is_from_reserve(&self) -> bool {

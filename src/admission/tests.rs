@@ -282,6 +282,35 @@ fn fill(account: Account, bytes: u64) {
 }
 
 #[test(start_paused)]
+async fn arriving_request_counts_toward_exhaustion_until_it_arrives_or_ends() {
+    for is_abandoned in [false, true] {
+        RESIDENT.set(0);
+        let (_, sender, other) = two_clients().await;
+        let response = other.memory(Demand::of(25 * MB)).await.unwrap();
+        let is_exhausted_at = async |resident| {
+            RESIDENT.set(resident);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            other.overdraw(20 * MB).is_err()
+        };
+        let ticket = Ticket::new(sender);
+        assert!(ticket.try_add(Demand::of(50 * MB).promise(true)));
+        // The client may announce more than was granted.
+        ticket.settle_except(4000 * MB);
+        assert!(!is_exhausted_at(15 * MB).await);
+        assert!(is_exhausted_at(25 * MB).await);
+        ticket.settle_except(40 * MB);
+        assert!(!is_exhausted_at(25 * MB).await);
+        if is_abandoned {
+            drop(ticket);
+        } else {
+            ticket.settle_except(0);
+        }
+        assert!(!is_exhausted_at(65 * MB).await);
+        drop(response);
+    }
+}
+
+#[test(start_paused)]
 async fn estimates_may_exceed_the_limit_but_promises_may_not() {
     let (_, first, second) = two_clients().await;
     let estimates = Vec::from_iter((0..50).map(|_| first.try_acquire(Resource::Memory, 10 * MB)));

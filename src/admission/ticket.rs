@@ -10,7 +10,7 @@ use pontoon_proto::error::Error;
 use tokio::sync::Notify;
 
 use super::fair_queue::{SMALL_COST, UNLIMITED};
-use super::{Account, Demand, Need, Permit, Transfer};
+use super::{Account, Demand, Need, Permit, Resource, Transfer};
 use crate::traces::RequestSummary;
 
 /// A response builds its next piece once the client has no more than this left to read.
@@ -28,6 +28,8 @@ pub struct Ticket(Arc<Inner>);
 struct Inner {
     account: Account,
     request: Mutex<Permit>,
+    /// The part of `request` that is for data which the client has yet to send.
+    arriving: AtomicU64,
     response: Mutex<Option<Permit>>,
     /// The memory that covers pieces of the response in advance.
     prepaid: AtomicU64,
@@ -50,6 +52,7 @@ impl Ticket {
         account.tally().requests.add(1);
         Ticket(Arc::new(Inner {
             request: Mutex::new(account.no_memory()),
+            arriving: AtomicU64::default(),
             account,
             response: Mutex::default(),
             prepaid: AtomicU64::default(),
@@ -88,9 +91,11 @@ impl Ticket {
         Ok(())
     }
 
-    /// Records that all but `bytes` of the request's memory is allocated.
+    /// Records that the request's memory is allocated, except for `bytes` that are for data which is still arriving.
     pub fn settle_except(&self, bytes: u64) {
-        self.0.request.lock().settle_except(bytes);
+        let mut request = self.0.request.lock();
+        request.settle_except(bytes);
+        self.0.set_arriving(request.promised());
     }
 
     /// Holds the memory of the response, instead of that of any earlier one.
@@ -227,6 +232,21 @@ impl Ticket {
             permit.merge(self.account().overdraw(bytes - permit.amount())?);
         }
         Ok(permit)
+    }
+}
+
+impl Inner {
+    fn set_arriving(&self, bytes: u64) {
+        let before = self.arriving.swap(bytes, Relaxed);
+        self.account.pool(Resource::Memory).update_arriving(before, bytes);
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if *self.arriving.get_mut() > 0 {
+            self.set_arriving(0);
+        }
     }
 }
 
