@@ -14,6 +14,7 @@
 //! time the record was written.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use memchr::memmem;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"PONTOON\x01";
 const SYNC_MAGIC: &[u8; 8] = b"\xf0durable";
@@ -188,9 +189,9 @@ pub struct FoundSync {
 /// Returns the sync records whose payload is at or after the offset `from` in a segment, skipping over any
 /// corrupt data.
 fn sync_records(segment: &[u8], number: u64, log: u64, from: u64) -> impl Iterator<Item = FoundSync> {
-    let windows = segment.windows(SYNC_MAGIC.len()).enumerate().skip(from as usize);
-    let payloads = windows.filter(|(_, window)| window[0] == SYNC_MAGIC[0] && *window == SYNC_MAGIC);
-    payloads.filter_map(move |(payload_at, _)| {
+    let from = segment.len().min(from as usize);
+    memmem::find_iter(&segment[from..], SYNC_MAGIC).filter_map(move |found| {
+        let payload_at = from + found;
         let sync = parse_sync(&segment[payload_at..])?;
         let start = payload_at.checked_sub(RECORD_HEADER_LEN)?;
         let at = LogPosition {
@@ -332,6 +333,22 @@ mod tests {
         assert_eq!(durable_mark_after(&out, 3, 78, 10), None, "wrong log id");
         assert_eq!(durable_mark_after(&out, 4, 77, 10), None, "wrong segment");
         assert_eq!(durable_mark_after(&out[1..], 3, 77, 10), None, "wrong offset");
+    }
+
+    #[test]
+    fn sync_record_is_found_from_any_offset_up_to_its_payload() {
+        // Whole and partial magic numbers precede the record, which ends the segment.
+        for offset in 0..100 {
+            let mut out = BytesMut::from_iter(SYNC_MAGIC.iter().cycle().take(offset as usize));
+            let at = LogPosition { segment: 3, offset };
+            Record::Sync(at).encode(&mut out, 5, 77, at);
+            let end = out.len() as u64;
+            for from in 0..end + 2 {
+                let found = next_sync_record(&out, 3, 77, from).map(|sync| (sync.offset, sync.end));
+                let expected = (from <= offset + RECORD_HEADER_LEN as u64).then_some((offset, end));
+                assert_eq!(found, expected, "searching from {from}");
+            }
+        }
     }
 
     #[test]
