@@ -45,6 +45,20 @@ fn damage_entry(cluster: &Cluster, member: usize, number: usize) {
     flip_bit_of(&segments, value(number).as_bytes()).unwrap();
 }
 
+/// Damages an entry, as if the member had been killed before it wrote another batch.
+fn damage_last_entry(cluster: &Cluster, member: usize, number: usize) {
+    const RECORD_HEADER_LEN: usize = 9;
+    let find = |bytes: &[u8], needle: &[u8]| bytes.windows(needle.len()).position(|found| found == needle);
+    let segment = cluster.members[member].own_path("wal/0000000000000001.wal");
+    let mut bytes = std::fs::read(&segment).unwrap();
+    let entry = find(&bytes, value(number).as_bytes()).unwrap();
+    if let Some(sync_payload) = find(&bytes[entry..], b"\xf0durable") {
+        bytes[entry + sync_payload - RECORD_HEADER_LEN..].fill(0);
+    }
+    std::fs::write(segment, bytes).unwrap();
+    damage_entry(cluster, member, number);
+}
+
 fn remove_state(cluster: &Cluster, member: usize) {
     std::fs::remove_dir_all(cluster.members[member].own_path("state")).unwrap();
 }
@@ -133,6 +147,44 @@ async fn member_that_lost_the_end_of_its_log_waits_for_a_leader() {
     cluster.spawn(1);
     assert_has_all_keys(&cluster, 0..3).await;
     assert!(cluster.client(1).get("acknowledged").await.unwrap().is_some());
+}
+
+/// As above, but the damage could be mistaken for a torn write.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn member_with_a_damaged_last_entry_waits_for_a_leader() {
+    let mut cluster = start(3).await;
+    cluster.kill(2);
+    cluster.await_serving(0).await;
+    cluster.client(0).put("acknowledged", &value(KEYS)).await.unwrap();
+    cluster.kill(0);
+    cluster.kill(1);
+    damage_last_entry(&cluster, 1, KEYS);
+    cluster.spawn(2);
+    let error = failed_start(&mut cluster, 1).await;
+    assert!(error.contains("must have a leader"), "{error}");
+
+    cluster.spawn(0);
+    cluster.spawn(1);
+    assert_has_all_keys(&cluster, 0..3).await;
+    assert!(cluster.client(1).get("acknowledged").await.unwrap().is_some());
+}
+
+#[test]
+#[ignore = "gate"]
+async fn single_member_with_a_damaged_last_entry_starts_only_after_recover() {
+    let mut cluster = start(1).await;
+    cluster.client(0).put("acknowledged", &value(KEYS)).await.unwrap();
+    cluster.kill(0);
+    damage_last_entry(&cluster, 0, KEYS);
+    remove_state(&cluster, 0);
+    let error = failed_start(&mut cluster, 0).await;
+    assert!(error.contains("pontoon recover"), "{error}");
+
+    let report = recover(&cluster, &[]);
+    assert!(report.contains("destroyed:    any entries from "), "{report}");
+    cluster.spawn(0);
+    assert_has_all_keys(&cluster, [0]).await;
 }
 
 #[test]

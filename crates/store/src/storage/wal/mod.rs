@@ -16,11 +16,14 @@
 //!   is past the damage proves corruption. Recovery searches for such records.
 //! * A segment is created only when everything before it is on disk. So damage in any segment except the last
 //!   is corruption.
+//! * A crash leaves zeros in the record that it tears. So a damaged entry without them is corruption, even in
+//!   the last batch.
 //! * When the log becomes idle, a standalone sync record soon covers the last batch.
 //! * A clean shutdown writes the end of the log to the `closed` file. Recovery then detects every flipped
 //!   bit.
 //!
-//! One case is undecidable: damage to the last batch before a crash, if no sync record covers that batch yet.
+//! One case is undecidable: damage that zeroes the end of the log, or that coincides with zeros in a batch which no
+//! sync record covers yet.
 //!
 //! # I/O errors
 //!
@@ -47,6 +50,7 @@
 //! | `closed_file` | the clean-shutdown marker |
 //! | `vote_file` | the second copy of the vote |
 //! | `recovery` | log recovery at startup |
+//! | `torn_write` | distinguishes a torn write from damage in the last batch |
 //! | `scrub` | finds damage while the log is open |
 //! | `salvage` | reads and replaces a corrupt log |
 
@@ -62,6 +66,7 @@ mod scrub;
 mod segment_files;
 #[cfg(test)]
 mod tests;
+mod torn_write;
 mod vote_file;
 
 use std::io;

@@ -27,6 +27,14 @@ pub const RECORD_HEADER_LEN: usize = 9;
 pub const ENTRY_OVERHEAD: usize = RECORD_HEADER_LEN + 8;
 const SYNC_PAYLOAD: usize = 52;
 
+// The kinds of records.
+const SYNC: u8 = 1;
+const VOTE: u8 = 2;
+const ENTRY: u8 = 3;
+const TRUNCATE: u8 = 4;
+const PURGE: u8 = 5;
+const COMMITTED: u8 = 6;
+
 /// A position in the log: segment number, and offset in its file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
@@ -51,12 +59,12 @@ pub enum Record {
 impl Record {
     fn kind(&self) -> u8 {
         match self {
-            Record::Sync(_) => 1,
-            Record::Vote(_) => 2,
-            Record::Entry(..) => 3,
-            Record::Truncate(_) => 4,
-            Record::Purge(..) => 5,
-            Record::Committed(_) => 6,
+            Record::Sync(_) => SYNC,
+            Record::Vote(_) => VOTE,
+            Record::Entry(..) => ENTRY,
+            Record::Truncate(_) => TRUNCATE,
+            Record::Purge(..) => PURGE,
+            Record::Committed(_) => COMMITTED,
         }
     }
 
@@ -97,14 +105,9 @@ impl Record {
     /// Decodes the record at the start of `bytes`. Returns the record, its length and the next CRC of the
     /// chain.
     pub fn decode(bytes: &Bytes, chain: u32) -> Result<(Record, usize, u32), &'static str> {
-        if bytes.len() < RECORD_HEADER_LEN {
-            return Err("a record is truncated");
-        }
-        let mut header = &bytes[..RECORD_HEADER_LEN];
-        let crc = header.get_u32_le();
-        let length = header.get_u32_le() as usize;
-        let kind = header.get_u8();
-        let end = RECORD_HEADER_LEN + length;
+        let header = RecordHeader::decode(bytes).ok_or("a record is truncated")?;
+        let RecordHeader { crc, kind, .. } = header;
+        let end = header.record_len();
         if bytes.len() < end {
             return Err("a record is longer than its segment");
         }
@@ -116,24 +119,78 @@ impl Record {
     }
 }
 
+/// The start of a record, before it is verified.
+#[derive(Debug, Clone, Copy)]
+pub struct RecordHeader {
+    crc: u32,
+    length: u32,
+    kind: u8,
+}
+
+impl RecordHeader {
+    pub fn decode(mut bytes: &[u8]) -> Option<RecordHeader> {
+        Some(RecordHeader {
+            crc: bytes.try_get_u32_le().ok()?,
+            length: bytes.try_get_u32_le().ok()?,
+            kind: bytes.try_get_u8().ok()?,
+        })
+    }
+
+    /// The length of the record, header included.
+    pub fn record_len(self) -> usize {
+        RECORD_HEADER_LEN + self.length as usize
+    }
+
+    pub fn is_absent(self) -> bool {
+        self.kind == 0
+    }
+
+    pub fn is_entry(self) -> bool {
+        self.kind == ENTRY
+    }
+
+    pub fn is_committed(self) -> bool {
+        self.kind == COMMITTED
+    }
+
+    /// The headers that differ from this one in one bit of the length or the kind.
+    pub fn with_one_flipped_bit(self) -> impl Iterator<Item = RecordHeader> {
+        let lengths = (0..u32::BITS).map(move |bit| (self.length ^ (1 << bit), self.kind));
+        let kinds = (0..u8::BITS).map(move |bit| (self.length, self.kind ^ (1 << bit)));
+        lengths
+            .chain(kinds)
+            .map(move |(length, kind)| RecordHeader { length, kind, ..self })
+    }
+
+    /// Whether the record at the start of `bytes` would be valid with this header.
+    pub fn verifies(self, bytes: &[u8], chain: u32) -> bool {
+        bytes
+            .get(RECORD_HEADER_LEN..self.record_len())
+            .is_some_and(|payload| {
+                let parts = [&self.length.to_le_bytes(), &[self.kind][..], payload];
+                parts.into_iter().fold(chain, crc32c::crc32c_append) == self.crc
+            })
+    }
+}
+
 fn parse(kind: u8, mut payload: Bytes) -> Option<Record> {
     Some(match kind {
-        1 => Record::Sync(parse_sync(&payload)?.durable),
-        2 => Record::Vote(payload),
-        3 | 5 => {
+        SYNC => Record::Sync(parse_sync(&payload)?.durable),
+        VOTE => Record::Vote(payload),
+        ENTRY | PURGE => {
             let index = payload.try_get_u64_le().ok()?;
-            if kind == 3 {
+            if kind == ENTRY {
                 Record::Entry(index, payload)
             } else {
                 Record::Purge(index, payload)
             }
         }
-        4 => {
+        TRUNCATE => {
             let is_some = payload.try_get_u8().ok()? != 0;
             let after = payload.try_get_u64_le().ok()?;
             Record::Truncate(is_some.then_some(after))
         }
-        6 => Record::Committed(payload),
+        COMMITTED => Record::Committed(payload),
         _ => return None,
     })
 }

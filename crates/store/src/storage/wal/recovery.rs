@@ -16,6 +16,7 @@ use super::record::{
 use super::segment_files::{
     BackgroundJob, create_zero_filled, parse_segment_name, read_file, read_whole, segment_name,
 };
+use super::torn_write::may_truncate;
 use super::vote_file::{VoteCopy, VoteFile};
 use super::{Shared, WalError, WalOptions};
 use crate::injected_bugs::{InjectedBug, is_injected};
@@ -203,7 +204,7 @@ impl Replay {
         };
         let (end, chain, covered) = self.read_records(&segment, header.chain)?;
         self.index.extents.entry(number).or_default().end = end;
-        self.clear_torn_end(&segment, &*file, end)?;
+        self.clear_torn_end(&segment, &*file, end, chain)?;
         if is_last && self.closed.is_none() {
             // The previous process may have exited after a failed sync. Linux then marks the lost pages as
             // clean and serves them from memory, so another sync would succeed without writing them. Write
@@ -269,7 +270,7 @@ impl Replay {
             let (record, length, next) = match Record::decode(&rest, chain) {
                 Ok(read) => read,
                 Err(what) => {
-                    self.check_torn(segment, offset as u64, what)?;
+                    self.check_torn(segment, offset as u64, chain, what)?;
                     return Ok((offset as u64, chain, covered));
                 }
             };
@@ -288,8 +289,8 @@ impl Replay {
         }
     }
 
-    /// Accepts damage as a torn tail only if it can be part of a batch that was never acknowledged.
-    fn check_torn(&self, segment: &Segment, offset: u64, what: &str) -> Result<(), WalError> {
+    /// Accepts an invalid record as the end of the log only if that loses nothing that was acknowledged.
+    fn check_torn(&self, segment: &Segment, offset: u64, chain: u32, what: &str) -> Result<(), WalError> {
         let position = LogPosition {
             segment: segment.number,
             offset,
@@ -299,19 +300,26 @@ impl Replay {
         if is_injected(InjectedBug::DamageIsEnd) {
             return Ok(());
         }
-        if !segment.is_last || self.closed.is_some() || covered {
+        let is_durable = !segment.is_last || self.closed.is_some() || covered;
+        if is_durable || !may_truncate(&segment.bytes, offset as usize, chain) {
             return Err(self.corrupt(&segment_name(segment.number), offset, what));
         }
         Ok(())
     }
 
     /// Checks that only zeros or torn data follow the end of the log, and zeroes any torn data.
-    fn clear_torn_end(&self, segment: &Segment, file: &dyn File, end: u64) -> Result<(), WalError> {
+    fn clear_torn_end(
+        &self,
+        segment: &Segment,
+        file: &dyn File,
+        end: u64,
+        chain: u32,
+    ) -> Result<(), WalError> {
         let rest = &segment.bytes[end as usize..];
         let Some(last) = rest.iter().rposition(|byte| *byte != 0) else {
             return Ok(());
         };
-        self.check_torn(segment, end, "there are bytes beyond the log's end")?;
+        self.check_torn(segment, end, chain, "there are bytes beyond the log's end")?;
         tracing::warn!(
             segment = segment.number,
             offset = end,

@@ -26,6 +26,7 @@ use super::record::{HEADER_LEN, LogPosition, Record, SegmentHeader, next_sync_re
 use super::segment_files::{
     create_zero_filled, parse_segment_name, read_file, read_whole, remove_segments, segment_name,
 };
+use super::torn_write::may_truncate;
 use super::vote_file::VoteCopy;
 use super::{WalError, WalOptions};
 use crate::storage::Sizes;
@@ -267,7 +268,7 @@ struct Scan {
     /// The position after the last readable record of the last segment, and the checksum chain there.
     end: LogPosition,
     chain: Option<u32>,
-    /// Whether the last segment has its full length and continues the chain.
+    /// Whether the last segment has its full length, continues the chain, and has no damage at its end.
     is_last_segment_whole: bool,
     before: Option<Index>,
     between: Vec<Index>,
@@ -322,7 +323,7 @@ impl Scan {
                 self.chain = Some(next);
                 continue;
             }
-            // Without a later sync record, this is the end of the segment or a torn write.
+            // Without a later sync record, nothing after this offset can be read.
             let Some(sync) = next_sync_record(bytes, number, self.log, offset) else {
                 break;
             };
@@ -333,7 +334,10 @@ impl Scan {
             self.chain = Some(sync.chain);
         }
         self.is_last_segment_whole = (continues || offset > HEADER_LEN)
-            && header.is_none_or(|header| header.size <= bytes.len() as u64);
+            && header.is_none_or(|header| header.size <= bytes.len() as u64)
+            && self
+                .chain
+                .is_some_and(|chain| may_truncate(bytes, offset as usize, chain));
         self.end = LogPosition {
             segment: number,
             offset,

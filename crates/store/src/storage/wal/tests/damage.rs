@@ -1,7 +1,10 @@
 //! Scrubbing and salvage.
 
+use std::ops::Range;
+
 use super::*;
-use crate::storage::wal::{Part, Replacement, Salvage};
+use crate::storage::wal::record::Record;
+use crate::storage::wal::{LogPosition, Part, Replacement, Salvage};
 
 fn salvage(fs: &SimFs) -> Salvage {
     Salvage::read(Arc::new(fs.clone()), &dir(), options()).unwrap()
@@ -159,6 +162,64 @@ fn missing_last_segment_is_detected_after_a_crash() {
     assert!(matches!(recover(disk.clone()), Err(WalError::Corrupt(_))));
     let salvage = salvage(&SimFs::with(disk));
     assert!(salvage.is_vote_known && !salvage.is_end_known);
+}
+
+/// The disk of a process that was killed as soon as `entry` was acknowledged, and the offsets of that batch.
+fn killed_log(earlier_bytes: usize, entry: &[u8]) -> (Disk, Range<usize>) {
+    let fs = SimFs::default();
+    let wal = open(&fs);
+    wal.append(vec![(0, vec![1; earlier_bytes].into())], Box::new(|_| {}));
+    wait_durable(&wal);
+    let (sender, receiver) = channel();
+    let disk = fs.clone();
+    let done = Box::new(move |_| sender.send(disk.disk()).unwrap());
+    wal.append(vec![(1, Bytes::copy_from_slice(entry))], done);
+    let disk = receiver.recv().unwrap();
+    let location = wal.shared.lock().slot(1).unwrap().location.unwrap();
+    let start = location.offset as usize;
+    let sync_len = Record::Sync(LogPosition::default()).len();
+    (disk, start - sync_len..start + location.length as usize)
+}
+
+fn assert_end_is_lost(disk: Disk, damage: &str) {
+    assert!(
+        matches!(recover(disk.clone()), Err(WalError::Corrupt(_))),
+        "{damage}"
+    );
+    let salvage = salvage(&SimFs::with(disk));
+    assert!(
+        !salvage.is_end_known || salvage.after.range().end == 2,
+        "{damage}"
+    );
+}
+
+#[test]
+fn flipped_bit_in_the_last_batch_is_not_a_torn_write() {
+    // The first entry moves the batch across the boundary of a sector.
+    for earlier_bytes in (200..340).step_by(20) {
+        for entry in [&[7; 40][..], b"ends with a zero\0"] {
+            let (disk, batch) = killed_log(earlier_bytes, entry);
+            let (file, _) = last_segment(&disk);
+            for bit in batch.start * 8..batch.end * 8 {
+                assert_end_is_lost(flip(&disk, file, bit), &format!("bit {bit} of {batch:?}"));
+            }
+        }
+    }
+}
+
+#[test]
+fn garbage_in_the_last_batch_is_not_a_torn_write() {
+    let (disk, batch) = killed_log(100, &[7; 1000]);
+    let (file, intact) = last_segment(&disk);
+    for seed in 0..200 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let from = rng.random_range(batch.clone());
+        let mut bytes = intact.to_vec();
+        rng.fill(&mut bytes[from..from + 512]);
+        let mut damaged = disk.clone();
+        damaged.files.insert(file, Arc::new(bytes));
+        assert_end_is_lost(damaged, &format!("seed {seed}"));
+    }
 }
 
 #[test]
