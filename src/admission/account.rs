@@ -220,10 +220,10 @@ impl Account {
         }
     }
 
-    /// Charges memory that is allocated already. If memory is exhausted, the caller must free it.
-    pub fn overdraw(&self, bytes: u64) -> Result<Permit, Error> {
+    /// Charges memory that cannot wait, out of turn. If memory is exhausted, the caller must free it.
+    pub fn overdraw(&self, demand: Demand) -> Result<Permit, Error> {
         let mut permit = self.no_memory();
-        let grant = self.pool(Resource::Memory).try_overdraw(self.owner(), bytes);
+        let grant = self.pool(Resource::Memory).try_overdraw(self.owner(), demand);
         permit.add(grant.ok_or_else(|| self.refuse(Resource::Memory))?);
         Ok(permit)
     }

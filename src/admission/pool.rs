@@ -153,10 +153,10 @@ impl Pool {
         grant
     }
 
-    pub(super) fn try_overdraw(&self, owner: Owner, cost: u64) -> Option<Grant> {
+    pub(super) fn try_overdraw(&self, owner: Owner, demand: Demand) -> Option<Grant> {
         let mut state = self.lock();
-        state.grow(cost);
-        let grant = state.queue.try_overdraw(owner, Demand::of(cost));
+        state.grow(demand.cost);
+        let grant = state.queue.try_overdraw(owner, demand);
         self.wake(&mut state);
         grant
     }

@@ -290,7 +290,7 @@ async fn arriving_request_counts_toward_exhaustion_until_it_arrives_or_ends() {
         let is_exhausted_at = async |resident| {
             RESIDENT.set(resident);
             tokio::time::sleep(Duration::from_secs(1)).await;
-            other.overdraw(20 * MB).is_err()
+            other.overdraw(Demand::of(20 * MB)).is_err()
         };
         let ticket = Ticket::new(sender);
         assert!(ticket.try_add(Demand::of(50 * MB).promise(true)));

@@ -85,8 +85,8 @@ impl Ticket {
     }
 
     /// Adds memory for the request out of turn. See [`Account::overdraw`].
-    pub fn overdraw(&self, bytes: u64) -> Result<(), Error> {
-        let permit = self.account().overdraw(bytes)?;
+    pub fn overdraw(&self, demand: Demand) -> Result<(), Error> {
+        let permit = self.account().overdraw(demand)?;
         self.0.request.lock().merge(permit);
         Ok(())
     }
@@ -229,7 +229,7 @@ impl Ticket {
         let mut permit = self.take_piece().unwrap_or_else(|| self.account().no_memory());
         permit.shrink_to(bytes);
         if permit.amount() < bytes {
-            permit.merge(self.account().overdraw(bytes - permit.amount())?);
+            permit.merge(self.account().overdraw(Demand::of(bytes - permit.amount()))?);
         }
         Ok(permit)
     }

@@ -131,16 +131,21 @@ impl RequestBody {
         let held = self.covered;
         let head = std::mem::take(&mut self.head_bytes);
         let mut demand = self.grow_to(size, head);
-        if demand.cost == 0 || self.ticket.try_add(demand) {
+        let is_large = self.is_upload && self.scanner.unannounced > SMALL_UPLOAD_BYTES;
+        let may_wait = !is_large || held <= SMALL_UPLOAD_BYTES;
+        if demand.cost == 0
+            || self.ticket.try_add(demand)
+            || (!may_wait && self.ticket.overdraw(demand).is_ok())
+        {
             self.is_promised |= demand.cost > 0 && demand.is_promise;
             self.settle();
             return data;
         }
-        if self.is_upload && self.scanner.unannounced > SMALL_UPLOAD_BYTES {
-            if held > SMALL_UPLOAD_BYTES {
-                self.is_refused = self.ticket.overdraw(demand.cost).is_err();
-                return data.filter(|_| !self.is_refused);
-            }
+        if !may_wait {
+            self.is_refused = true;
+            return None;
+        }
+        if is_large {
             demand = self.grow_to(self.messages.max_bytes, demand.cost);
         }
         let parked = head + self.max_unread(data.is_some()) + data.as_ref().map_or(0, Bytes::len) as u64;

@@ -18,7 +18,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
 
-use crate::admission::{Permit, Ticket};
+use crate::admission::{Demand, Permit, Ticket};
 use crate::api::status;
 use crate::grpc::{CountedBody, Grpc};
 use crate::server::runtimes::LongWork;
@@ -240,7 +240,7 @@ impl Responses {
     async fn reserve_conversion(&mut self) -> Result<Option<Permit>, Error> {
         let len = self.frame.len();
         if !self.ticket.try_reserve_piece(len) {
-            let _frame = self.ticket.account().overdraw(len as u64)?;
+            let _frame = self.ticket.account().overdraw(Demand::of(len as u64))?;
             self.ticket.reserve_piece(len).await?;
         }
         Ok(self.ticket.take_piece())

@@ -24,7 +24,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::protocol::CONNECTION_WINDOW_BYTES;
 use super::scanner::{Burst, Scanner};
-use crate::admission::{Account, MAX_MEMORY_WAIT, Need, Permit, Ticket, Transfer};
+use crate::admission::{Account, Demand, MAX_MEMORY_WAIT, Need, Permit, Ticket, Transfer};
 use crate::grpc::read_ahead::MAX_BUFFERED_BYTES;
 
 /// The memory for each byte of a block: a buffer that grows by doubling, and the decoded fields.
@@ -125,7 +125,7 @@ impl<S> Meter<S> {
         if self.scanner.is_http1
             && self.pause.is_none()
             && needed > self.buffers.amount()
-            && let Ok(buffer) = self.account.overdraw(needed - self.buffers.amount())
+            && let Ok(buffer) = self.account.overdraw(Demand::of(needed - self.buffers.amount()))
         {
             self.buffers.merge(buffer);
         }
