@@ -5,13 +5,14 @@
 //!
 //! The exception is memory for requests that are still *arriving*. Their clients have announced its size, and send it
 //! whatever else the member holds. It counts toward exhaustion, so that waiting requests cannot fill it first.
+//! Slow clients can hold it for minutes. While uploads hold most of the pool, they must therefore leave some *headroom*.
 //!
 //! The allocator does not return all freed memory to the kernel, so the pool has a minimum size. Grants
 //! within the minimum rely on estimates alone, so it shrinks once the process has exhausted its memory.
 
 use super::fair_queue::{Grant, Limits, UNLIMITED};
 
-/// Below this share of the limit, nothing is refused before it has waited.
+/// Below this share of the limit, which counts arriving requests, nothing is refused before it has waited.
 const SAFE_PERCENT: u64 = 70;
 /// Above this share, demands wait.
 const WAIT_PERCENT: u64 = 76;
@@ -26,6 +27,8 @@ const MIN_POOL_PERCENT: u64 = 12;
 const MIN_EXHAUSTED_POOL_PERCENT: u64 = 4;
 /// The caches shrink while the pool has less than this free.
 const CACHE_HEADROOM_PERCENT: u64 = WAIT_PERCENT - SAFE_PERCENT;
+/// With more, uploads would wait below the safe share.
+const UPLOAD_HEADROOM_PERCENT: u64 = WAIT_PERCENT - SAFE_PERCENT;
 
 /// The memory of a member, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -36,6 +39,15 @@ pub struct Budget {
     pub caches: u64,
     /// What applying one entry may take.
     pub entry: u64,
+}
+
+/// The memory of requests that their clients are still sending.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Uploads {
+    /// All that the large ones hold.
+    pub held: u64,
+    /// What is promised for data that has not arrived.
+    pub arriving: u64,
 }
 
 impl Budget {
@@ -57,8 +69,8 @@ impl Budget {
         resident > Some(self.percent(CRITICAL_PERCENT))
     }
 
-    /// `resident` is `None` if the platform does not report it. `arriving` is part of what `granted` has promised.
-    pub(super) fn limits(&self, resident: Option<u64>, granted: Grant, arriving: u64) -> Limits {
+    /// `resident` is `None` if the platform does not report it. `uploads` are part of what is `granted`.
+    pub(super) fn limits(&self, resident: Option<u64>, granted: Grant, uploads: Uploads) -> Limits {
         let Some(resident) = resident else {
             return Limits::of(self.planned.min(UNLIMITED));
         };
@@ -66,16 +78,24 @@ impl Budget {
         let target = self
             .percent(WAIT_PERCENT)
             .min(self.limit.saturating_sub(self.entry));
-        let is_exhausted =
-            resident + arriving > self.percent(SAFE_PERCENT) && used > self.percent(EXHAUSTED_PERCENT);
+        let is_exhausted = resident + uploads.arriving > self.percent(SAFE_PERCENT)
+            && used > self.percent(EXHAUSTED_PERCENT);
         let (minimum, slack) = if is_exhausted {
             (MIN_EXHAUSTED_POOL_PERCENT, self.percent(SLACK_PERCENT))
         } else {
             (MIN_POOL_PERCENT, UNLIMITED)
         };
         let minimum = self.planned.min(self.percent(minimum));
+        let available = (granted.shared + target).saturating_sub(used).max(minimum);
+        // Headroom is granted out of turn, so it would let any other flood pass the queue.
+        let headroom = if 2 * uploads.held > granted.shared {
+            self.percent(UPLOAD_HEADROOM_PERCENT).min(available - minimum)
+        } else {
+            0
+        };
         Limits {
-            shared: (granted.shared + target).saturating_sub(used).max(minimum),
+            shared: available - headroom,
+            headroom,
             reserve: self.percent(RESERVE_PERCENT),
             slack,
         }
@@ -110,7 +130,7 @@ mod tests {
             reserved: 0,
             promised,
         };
-        BUDGET.limits(Some(resident), granted, 0)
+        BUDGET.limits(Some(resident), granted, Uploads::default())
     }
 
     #[test]
@@ -136,8 +156,26 @@ mod tests {
                 reserved: 0,
                 promised: arriving,
             };
-            let is_bounded = BUDGET.limits(Some(resident), granted, arriving).slack != UNLIMITED;
+            let uploads = Uploads {
+                held: arriving,
+                arriving,
+            };
+            let is_bounded = BUDGET.limits(Some(resident), granted, uploads).slack != UNLIMITED;
             assert_eq!(is_bounded, resident + arriving > 820, "{resident} + {arriving}");
+        }
+    }
+
+    #[test]
+    fn uploads_leave_headroom_only_while_they_hold_most_of_the_pool() {
+        for (held, arriving) in (0..=600).flat_map(|held| [(held, held), (held, held / 10)]) {
+            let granted = Grant {
+                shared: 600,
+                reserved: 0,
+                promised: arriving,
+            };
+            let limits = BUDGET.limits(Some(700 - arriving), granted, Uploads { held, arriving });
+            let expected = if held > 300 { (600, 60) } else { (660, 0) };
+            assert_eq!((limits.shared, limits.headroom), expected, "{arriving} of {held}");
         }
     }
 

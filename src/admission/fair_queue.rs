@@ -8,6 +8,9 @@
 //! flood therefore takes only a fraction of the rest. (Switches share their buffers this way: Choudhury and
 //! Hahne, "Dynamic queue length thresholds", 1998.)
 //!
+//! **Headroom** keeps slow uploads from blocking everything else. While there is any, all demands except large uploads
+//! may use it out of turn.
+//!
 //! **The queue is bounded** by what its demands occupy while they wait, but always has room for one. When it is
 //! full, it drops the newest demand of the heaviest connection of the heaviest client.
 //!
@@ -50,6 +53,8 @@ pub struct Demand {
     pub need: Need,
     /// Whether the memory is allocated only some time after it is granted.
     pub is_promise: bool,
+    /// Whether it is for a message that its client is still sending, which may take minutes.
+    pub is_arriving: bool,
 }
 
 /// What a demand is for, which determines how much of the reserve it may use.
@@ -74,6 +79,7 @@ impl Demand {
             parked: 0,
             need,
             is_promise: false,
+            is_arriving: false,
         }
     }
 
@@ -84,13 +90,19 @@ impl Demand {
     pub fn promise(self, is_promise: bool) -> Demand {
         Demand { is_promise, ..self }
     }
+
+    pub fn arriving(self, is_arriving: bool) -> Demand {
+        Demand { is_arriving, ..self }.promise(is_arriving)
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Limits {
     pub shared: u64,
+    /// How far demands other than large uploads may exceed the shared part.
+    pub headroom: u64,
     pub reserve: u64,
-    /// How much waiting demands may occupy, and how far an overdraft may exceed the shared part.
+    /// How much waiting demands may occupy, and how far an overdraft may exceed the headroom.
     pub slack: u64,
 }
 
@@ -98,6 +110,7 @@ impl Limits {
     pub fn of(capacity: u64) -> Limits {
         Limits {
             shared: capacity - RESERVE.of(capacity),
+            headroom: 0,
             reserve: RESERVE.of(capacity),
             slack: SLACK.of(capacity),
         }
@@ -191,12 +204,15 @@ impl FairQueue {
         if self.fits(demand.cost) && (self.clients.is_empty() || self.take_turn(owner, demand)) {
             return Some(self.grant(demand, 0));
         }
+        if self.fits_headroom(demand) {
+            return Some(self.grant(demand, 0));
+        }
         self.try_reserve(owner, demand)
     }
 
-    /// Grants what is in use already, out of turn.
+    /// Grants a demand that cannot wait, out of turn.
     pub fn try_overdraw(&mut self, owner: Owner, demand: Demand) -> Option<Grant> {
-        if self.used.shared + demand.cost <= self.limits.shared + self.limits.slack {
+        if self.used.shared + demand.cost <= self.limits.shared + self.limits.headroom + self.limits.slack {
             return Some(self.grant(demand, 0));
         }
         self.try_reserve(owner, demand)
@@ -259,6 +275,12 @@ impl FairQueue {
 
     fn fits(&self, cost: u64) -> bool {
         self.used.shared + cost <= self.limits.shared
+    }
+
+    fn fits_headroom(&self, demand: Demand) -> bool {
+        let is_large_upload = demand.is_arriving && demand.cost > SMALL_COST;
+        let Limits { shared, headroom, .. } = self.limits;
+        headroom > 0 && !is_large_upload && self.used.shared + demand.cost <= shared + headroom
     }
 
     fn grant(&mut self, demand: Demand, reserved: u64) -> Grant {

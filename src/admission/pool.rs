@@ -10,6 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::budget::Uploads;
 use super::fair_queue::{Demand, FairQueue, Grant, Limits, Need, Owner, Place, UNLIMITED};
 use super::{Account, Budget, Resource};
 use crate::tasks::log_limit::LogLimit;
@@ -32,8 +33,7 @@ struct State {
     denied: u64,
     /// Set if the limits follow the memory of the process.
     gauge: Option<Gauge>,
-    /// The memory that is promised to requests whose clients are still sending them.
-    arriving: u64,
+    uploads: Uploads,
     /// See [`Budget::is_critical`].
     is_critical: bool,
     totals: PoolStats,
@@ -123,8 +123,9 @@ impl Pool {
 
     pub fn stats(&self) -> PoolStats {
         let state = self.lock();
+        let limits = state.queue.limits;
         PoolStats {
-            capacity: state.queue.limits.shared + state.queue.limits.reserve,
+            capacity: limits.shared + limits.headroom + limits.reserve,
             used: state.queue.used().total(),
             waiting: state.waiters.len() as u64,
             ..state.totals
@@ -168,10 +169,11 @@ impl Pool {
         self.wake(&mut state);
     }
 
-    /// Replaces one request's part of the memory that is arriving.
-    pub(super) fn update_arriving(&self, before: u64, after: u64) {
-        let mut state = self.lock();
-        state.arriving = state.arriving + after - before;
+    /// Replaces one request's part of the uploads.
+    pub(super) fn update_uploads(&self, before: Uploads, after: Uploads) {
+        let total = &mut self.lock().uploads;
+        total.held = total.held + after.held - before.held;
+        total.arriving = total.arriving + after.arriving - before.arriving;
     }
 
     /// Waits in the queue. Returns `None` if the demand is dropped from it.
@@ -254,7 +256,7 @@ impl State {
         if gauge.unmeasured > gauge.budget.step() {
             gauge.unmeasured = 0;
             let resident = (gauge.resident)();
-            self.queue.limits = gauge.budget.limits(resident, self.queue.used(), self.arriving);
+            self.queue.limits = gauge.budget.limits(resident, self.queue.used(), self.uploads);
             self.is_critical = gauge.budget.is_critical(resident);
         }
     }

@@ -89,6 +89,29 @@ fn scripts() {
 }
 
 #[test]
+fn only_large_uploads_wait_while_there_is_headroom() {
+    const MIB: u64 = 1 << 20;
+    let mut queue = FairQueue::default();
+    queue.limits = Limits {
+        shared: 10 * MIB,
+        headroom: 2 * MIB,
+        reserve: 0,
+        slack: 0,
+    };
+    let upload = |cost| Demand::of(cost).arriving(true);
+    assert!(queue.try_acquire(owner_of("a1"), upload(10 * MIB)).is_some());
+    assert!(queue.try_acquire(owner_of("b1"), upload(MIB)).is_none());
+    queue.enqueue(owner_of("b1"), upload(MIB));
+
+    let watch = Demand::new(Need::Lasting, 100).arriving(true);
+    for demand in [watch, Demand::of(2 * MIB - 100)] {
+        assert!(queue.try_acquire(owner_of("c1"), demand).is_some());
+    }
+    assert!(queue.try_acquire(owner_of("c1"), watch).is_none());
+    assert!(queue.poll().is_none());
+}
+
+#[test]
 fn grants_stay_within_the_capacity_and_all_return() {
     const CAPACITY: u64 = 8000;
     for seed in 0..100 {

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use pontoon_proto::error::Error;
 use tokio::sync::Notify;
 
+use super::budget::Uploads;
 use super::fair_queue::{SMALL_COST, UNLIMITED};
 use super::{Account, Demand, Need, Permit, Resource, Transfer};
 use crate::traces::RequestSummary;
@@ -28,8 +29,8 @@ pub struct Ticket(Arc<Inner>);
 struct Inner {
     account: Account,
     request: Mutex<Permit>,
-    /// The part of `request` that is for data which the client has yet to send.
-    arriving: AtomicU64,
+    /// What `request` counts toward the pool's uploads.
+    upload: Mutex<Uploads>,
     response: Mutex<Option<Permit>>,
     /// The memory that covers pieces of the response in advance.
     prepaid: AtomicU64,
@@ -52,7 +53,7 @@ impl Ticket {
         account.tally().requests.add(1);
         Ticket(Arc::new(Inner {
             request: Mutex::new(account.no_memory()),
-            arriving: AtomicU64::default(),
+            upload: Mutex::default(),
             account,
             response: Mutex::default(),
             prepaid: AtomicU64::default(),
@@ -95,7 +96,11 @@ impl Ticket {
     pub fn settle_except(&self, bytes: u64) {
         let mut request = self.0.request.lock();
         request.settle_except(bytes);
-        self.0.set_arriving(request.promised());
+        let is_large_upload = request.promised() > 0 && request.amount() > SMALL_COST;
+        self.0.set_upload(Uploads {
+            held: if is_large_upload { request.amount() } else { 0 },
+            arriving: request.promised(),
+        });
     }
 
     /// Holds the memory of the response, instead of that of any earlier one.
@@ -236,16 +241,16 @@ impl Ticket {
 }
 
 impl Inner {
-    fn set_arriving(&self, bytes: u64) {
-        let before = self.arriving.swap(bytes, Relaxed);
-        self.account.pool(Resource::Memory).update_arriving(before, bytes);
+    fn set_upload(&self, upload: Uploads) {
+        let before = std::mem::replace(&mut *self.upload.lock(), upload);
+        self.account.pool(Resource::Memory).update_uploads(before, upload);
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if *self.arriving.get_mut() > 0 {
-            self.set_arriving(0);
+        if *self.upload.get_mut() != Uploads::default() {
+            self.set_upload(Uploads::default());
         }
     }
 }

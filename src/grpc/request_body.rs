@@ -162,7 +162,7 @@ impl RequestBody {
     fn grow_to(&mut self, size: u64, other_bytes: u64) -> Demand {
         let growth = size.min(self.messages.max_bytes).saturating_sub(self.covered);
         self.covered += growth;
-        Demand::new(self.need, other_bytes + growth * self.messages.copies).promise(self.is_incomplete())
+        Demand::new(self.need, other_bytes + growth * self.messages.copies).arriving(self.is_incomplete())
     }
 
     /// Whether more of the current message may follow.
