@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes, BytesMut};
 use pontoon_proto::error::Error;
+use pontoon_store::state::ReadSize;
 use prost_reflect::{DynamicMessage, FieldDescriptor, MessageDescriptor};
 use tonic::Status;
 
@@ -74,7 +75,7 @@ impl JsonResponses {
     }
 }
 
-/// Parses the request in `text`. A large request is parsed off the connection's task.
+/// Parses the request in `text`. A large request is parsed off the connection's task, in its client's turn.
 pub async fn parse_request(
     long_work: &LongWork,
     account: &Account,
@@ -94,9 +95,8 @@ pub async fn parse_request(
         .await
         .map_err(api::status)?;
     let of = of.clone();
-    let parsed = long_work
-        .run(async move { (from_json(&of, &text), memory) })
-        .await;
+    let parse = async move { (from_json(&of, &text), memory) };
+    let parsed = long_work.read(account, ReadSize::Long, parse).await;
     parsed.map_err(api::status)?.0
 }
 
