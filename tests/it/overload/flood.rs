@@ -21,7 +21,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::OnceCell;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_tungstenite::tungstenite::Message;
 use tonic::Status;
 
@@ -43,6 +43,8 @@ pub enum Behavior {
     Read,
     /// Cancels the call after this time.
     Cancel(Duration),
+    /// Sends this many bytes per second, and reads the whole response.
+    SlowSend(usize),
     /// Never sends the end of the last message.
     HalfSend,
     /// Never reads the body of the response, unless the call is refused.
@@ -150,6 +152,10 @@ impl Flood {
     }
 
     fn body(&self, call: &Call) -> Body {
+        if let Behavior::SlowSend(rate) = self.behavior {
+            let pieces = paced(call.messages.clone(), rate);
+            return StreamBody::new(pieces.map(|piece| Ok(Frame::data(piece))).boxed());
+        }
         let mut messages = call.messages.clone();
         let is_cut = self.behavior == Behavior::HalfSend;
         if is_cut && let Some(last) = messages.last_mut() {
@@ -183,15 +189,20 @@ impl Flood {
         let url = format!("ws://{address}{}", call.path);
         let (mut socket, _) = tokio_tungstenite::client_async(url, self.connect(address).await?).await?;
         if self.behavior == Behavior::HalfSend {
-            // The head of a text frame that is longer than the message, with a mask of zeros.
-            let length = call.messages[0].len() as u64 + (1 << 16);
-            let head = [&[0x81, 0xff][..], &length.to_be_bytes(), &[0; 4]].concat();
+            let head = text_frame_head(call.messages[0].len() + (1 << 16));
             socket.get_mut().write_all(&head).await?;
             socket.get_mut().write_all(&call.messages[0]).await?;
             return pending().await;
         }
         for message in &call.messages {
-            socket.send(Message::Text(message.clone().try_into()?)).await?;
+            let Behavior::SlowSend(rate) = self.behavior else {
+                socket.send(Message::Text(message.clone().try_into()?)).await?;
+                continue;
+            };
+            let mut pieces = paced(vec![text_frame_head(message.len()), message.clone()], rate);
+            while let Some(piece) = pieces.next().await {
+                socket.get_mut().write_all(&piece).await?;
+            }
         }
         if self.behavior == Behavior::Stall {
             return pending().await;
@@ -204,6 +215,28 @@ impl Flood {
         {}
         Ok("ok".to_string())
     }
+}
+
+/// The head of a long WebSocket text frame, with a mask of zeros.
+fn text_frame_head(length: usize) -> Bytes {
+    [&[0x81, 0xff][..], &(length as u64).to_be_bytes(), &[0; 4]]
+        .concat()
+        .into()
+}
+
+/// Divides messages into pieces that arrive at `rate` bytes per second.
+fn paced(messages: Vec<Bytes>, rate: usize) -> BoxStream<'static, Bytes> {
+    const PIECES_PER_SECOND: u32 = 20;
+    let divide = |message: &Bytes| {
+        let pieces = message.chunks(rate / PIECES_PER_SECOND as usize);
+        Vec::from_iter(pieces.map(|piece| message.slice_ref(piece)))
+    };
+    let pieces = stream::iter(Vec::from_iter(messages.iter().flat_map(divide)));
+    let delay = async |piece| {
+        sleep(Duration::from_secs(1) / PIECES_PER_SECOND).await;
+        piece
+    };
+    pieces.then(delay).boxed()
 }
 
 /// Runs a heavy client so that it does not delay the test's other clients, and so that all its connections

@@ -19,5 +19,6 @@ mod ordinary;
 mod passwords;
 mod pipelined;
 mod site;
+mod slow_uploads;
 mod streaming;
 mod watches;

@@ -1,0 +1,104 @@
+//! Uploads over slow links, which hold their memory long before they fill it.
+
+use std::time::{Duration, Instant};
+
+use futures::future::{join, join_all};
+use http::Method;
+use tokio::time::{sleep, timeout};
+
+use super::bystander::MAX_LATENCY;
+use super::call::{Call, Protocol};
+use super::flood::{Behavior, Flood, Outcomes};
+use super::site::Site;
+use crate::support::cluster::PATIENCE;
+use crate::support::process::wait_for;
+use crate::support::watcher::{WatchStream, watch};
+
+const MEMORY_MIB: u64 = 128;
+const VALUE_BYTES: usize = 1_500_000;
+
+/// Sends more than twice the member's memory in puts without a length.
+async fn withstand_puts(protocol: Protocol, method: Method, path: &str, body: String) -> Outcomes {
+    let call = Call {
+        protocol,
+        method,
+        path: path.to_string(),
+        messages: vec![body.into()],
+    };
+    let flood = Flood {
+        behavior: Behavior::SlowSend(500_000),
+        limit: Duration::from_secs(20),
+        ..Flood::of(200, call)
+    };
+    let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
+    let outcomes = site.withstand(flood.run(site.url(0))).await;
+    site.await_permits_returned().await;
+    outcomes
+}
+
+fn json_put() -> String {
+    format!(r#"{{"key":"a2V5","value":"{}"}}"#, "dnZ2".repeat(VALUE_BYTES / 3))
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn json_uploads_without_a_length_stay_within_memory() {
+    for protocol in [Protocol::Http1, Protocol::Http2] {
+        let outcomes = withstand_puts(protocol, Method::POST, "/v3/kv/put", json_put()).await;
+        assert!(outcomes.get("ok") >= Some(&5), "{outcomes:?}");
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn plain_uploads_without_a_length_stay_within_memory() {
+    let outcomes = withstand_puts(Protocol::Http1, Method::PUT, "/kv/key", "v".repeat(VALUE_BYTES)).await;
+    assert!(outcomes.get("ok") >= Some(&5), "{outcomes:?}");
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn websocket_uploads_stay_within_memory() {
+    withstand_puts(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put()).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn slow_uploads_block_neither_new_watches_nor_large_reads() {
+    const LASTING: Duration = Duration::from_secs(15);
+    let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
+    let value = "v".repeat(1_000_000);
+    site.cluster.client(0).put("large", &value).await.unwrap();
+    let upload = |client| {
+        let flood = Flood {
+            client,
+            behavior: Behavior::SlowSend(20_000),
+            limit: LASTING,
+            ..Flood::of(1, Call::put("data/0", VALUE_BYTES))
+        };
+        flood.run(site.url(0))
+    };
+    let began = Instant::now();
+    let watch_and_read = async {
+        wait_for(PATIENCE, "the uploads to fill the pool", || async {
+            let waiting = site
+                .cluster
+                .metric(0, "pontoon_admission_waiting{pool=\"memory\"}");
+            (waiting.await > 0).then_some(())
+        })
+        .await;
+        while began.elapsed() < LASTING {
+            let round = async {
+                let mut events = WatchStream::open(site.url(0)).await.unwrap();
+                assert!(!events.create(watch("large", "", 0)).await.canceled);
+                site.cluster.client(0).get("large").await.unwrap()
+            };
+            let found = timeout(MAX_LATENCY, round).await.expect("blocked by the uploads");
+            assert_eq!(found.map(|found| found.len()), Some(value.len()));
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    site.withstand(join(join_all((10..80).map(upload)), watch_and_read))
+        .await;
+    site.await_permits_returned().await;
+}
