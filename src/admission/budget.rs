@@ -27,8 +27,6 @@ const MIN_POOL_PERCENT: u64 = 12;
 const MIN_EXHAUSTED_POOL_PERCENT: u64 = 4;
 /// The caches shrink while the pool has less than this free.
 const CACHE_HEADROOM_PERCENT: u64 = WAIT_PERCENT - SAFE_PERCENT;
-/// With more, uploads would wait below the safe share.
-const UPLOAD_HEADROOM_PERCENT: u64 = WAIT_PERCENT - SAFE_PERCENT;
 
 /// The memory of a member, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -86,19 +84,30 @@ impl Budget {
             (MIN_POOL_PERCENT, UNLIMITED)
         };
         let minimum = self.planned.min(self.percent(minimum));
-        let available = (granted.shared + target).saturating_sub(used).max(minimum);
+        let pool_up_to = |ceiling: u64| (granted.shared + ceiling).saturating_sub(used).max(minimum);
         // Headroom is granted out of turn, so it would let any other flood pass the queue.
-        let headroom = if 2 * uploads.held > granted.shared {
-            self.percent(UPLOAD_HEADROOM_PERCENT).min(available - minimum)
+        let (below, above) = if 2 * uploads.held > granted.shared {
+            self.headroom(resident)
         } else {
-            0
+            (0, 0)
         };
+        let shared = pool_up_to(target.saturating_sub(below));
         Limits {
-            shared: available - headroom,
-            headroom,
+            shared,
+            headroom: pool_up_to(target + above) - shared,
             reserve: self.percent(RESERVE_PERCENT),
             slack,
         }
+    }
+
+    /// How far the headroom extends below and above the share at which demands wait. The data of waiting uploads fills
+    /// the lower part. The upper part exists only while the shortage is due to promises.
+    fn headroom(&self, resident: u64) -> (u64, u64) {
+        let unused = self.percent(SAFE_PERCENT).saturating_sub(resident);
+        (
+            self.percent(WAIT_PERCENT - SAFE_PERCENT),
+            self.percent(EXHAUSTED_PERCENT - WAIT_PERCENT).min(unused),
+        )
     }
 
     /// The next size of the caches, in percent of their full size. They halve while the pool has little `free`
@@ -174,7 +183,11 @@ mod tests {
                 promised: arriving,
             };
             let limits = BUDGET.limits(Some(700 - arriving), granted, Uploads { held, arriving });
-            let expected = if held > 300 { (600, 60) } else { (660, 0) };
+            let expected = if held > 300 {
+                (600, 60 + arriving.min(60))
+            } else {
+                (660, 0)
+            };
             assert_eq!((limits.shared, limits.headroom), expected, "{arriving} of {held}");
         }
     }
