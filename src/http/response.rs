@@ -18,8 +18,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads a whole body of at most `limit` bytes.
 pub(super) async fn read_body(body: RequestBody, limit: usize) -> Result<Bytes, Status> {
-    match tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, limit).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
+    match tokio::time::timeout(BODY_TIMEOUT, copy_body(Limited::new(body, limit))).await {
+        Ok(Ok(body)) => Ok(body),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(message::body_too_large(limit)),
         Ok(Err(error)) => Err(match Status::from_error(error) {
             refused if refused.code() == Code::ResourceExhausted => refused,
@@ -27,6 +27,15 @@ pub(super) async fn read_body(body: RequestBody, limit: usize) -> Result<Bytes, 
         }),
         Err(_) => Err(message::body_timed_out()),
     }
+}
+
+/// Copies each frame as it arrives. However small it is, a frame keeps one of hyper's read buffers alive.
+async fn copy_body<B: http_body::Body<Data = Bytes> + Unpin>(mut body: B) -> Result<Bytes, B::Error> {
+    let mut bytes = Vec::with_capacity(body.size_hint().lower() as usize);
+    while let Some(frame) = body.frame().await {
+        bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
+    }
+    Ok(bytes.into())
 }
 
 /// A response with plain text.
