@@ -212,7 +212,11 @@ impl FairQueue {
 
     /// Grants a demand that cannot wait, out of turn.
     pub fn try_overdraw(&mut self, owner: Owner, demand: Demand) -> Option<Grant> {
-        if self.used.shared + demand.cost <= self.limits.shared + self.limits.headroom + self.limits.slack {
+        let Limits { headroom, slack, .. } = self.limits;
+        // The largest uploads would fill the headroom, and then exhaust the memory.
+        let is_excluded = headroom > 0 && demand.is_arriving && demand.cost >= NEWCOMER_COST;
+        let excess = if is_excluded { 0 } else { headroom + slack };
+        if self.used.shared + demand.cost <= self.limits.shared + excess {
             return Some(self.grant(demand, 0));
         }
         self.try_reserve(owner, demand)

@@ -25,6 +25,9 @@ use crate::api::status;
 
 /// The most that DEFLATE can compress.
 const MAX_COMPRESSION_RATIO: u64 = 1032;
+/// A message is received, and then encoded again. Even if the first copy is freed at once, the allocator may not reuse
+/// it for the second.
+const COPIES: u64 = 2;
 /// hyper reads at most this much of an HTTP/1 body in advance. The rest stays in the kernel.
 const HTTP1_READ_AHEAD: u64 = 16 << 10;
 /// The most that an upload without a length may have received when it waits.
@@ -32,14 +35,12 @@ const SMALL_UPLOAD_BYTES: u64 = 16 << 10;
 /// h2 buffers at most this much of a body that is not being read.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
-/// How a body is divided into messages, and what they cost.
+/// How a body is divided into messages.
 #[derive(Debug, Clone, Copy)]
 pub struct Messages {
     pub is_grpc: bool,
     /// The service rejects larger ones.
     pub max_bytes: u64,
-    /// How many copies of a message exist while it is processed.
-    pub copies: u64,
 }
 
 pub struct RequestBody {
@@ -162,7 +163,7 @@ impl RequestBody {
     fn grow_to(&mut self, size: u64, other_bytes: u64) -> Demand {
         let growth = size.min(self.messages.max_bytes).saturating_sub(self.covered);
         self.covered += growth;
-        Demand::new(self.need, other_bytes + growth * self.messages.copies).arriving(self.is_incomplete())
+        Demand::new(self.need, other_bytes + growth * COPIES).arriving(self.is_incomplete())
     }
 
     /// Whether more of the current message may follow.
@@ -176,8 +177,11 @@ impl RequestBody {
             return;
         }
         self.is_promised = self.is_incomplete();
-        let missing = self.scanner.left.max(self.covered.min(self.scanner.unannounced));
-        let later_copies = self.covered * (self.messages.copies - 1);
+        let missing = match self.scanner.unannounced {
+            0 => self.scanner.left,
+            received => self.covered.saturating_sub(received),
+        };
+        let later_copies = self.covered * (COPIES - 1);
         self.ticket.settle_except(if self.is_promised {
             missing + later_copies
         } else {

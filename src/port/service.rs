@@ -47,16 +47,9 @@ impl PortService {
         let Some(grpc) = self.grpc.as_ref().filter(|_| is_grpc(&request)) else {
             return self.http.clone().call(request, ticket);
         };
-        // With authentication, a write keeps its request, in case it must be proposed again.
-        let copies = if self.server.reader().is_auth_enabled() {
-            2
-        } else {
-            1
-        };
         let messages = Messages {
             is_grpc: true,
             max_bytes: api::message_limit(&self.server) as u64,
-            copies,
         };
         grpc.clone().call(RequestBody::wrap(request, ticket, messages))
     }
