@@ -222,10 +222,15 @@ impl Account {
 
     /// Charges memory that cannot wait, out of turn. If memory is exhausted, the caller must free it.
     pub fn overdraw(&self, demand: Demand) -> Result<Permit, Error> {
+        self.try_overdraw(demand)
+            .ok_or_else(|| self.refuse(Resource::Memory))
+    }
+
+    /// Like [`overdraw`](Self::overdraw), for a caller that tries again instead of refusing a request.
+    pub fn try_overdraw(&self, demand: Demand) -> Option<Permit> {
         let mut permit = self.no_memory();
-        let grant = self.pool(Resource::Memory).try_overdraw(self.owner(), demand);
-        permit.add(grant.ok_or_else(|| self.refuse(Resource::Memory))?);
-        Ok(permit)
+        permit.add(self.pool(Resource::Memory).try_overdraw(self.owner(), demand)?);
+        Some(permit)
     }
 
     /// Whether demands for shared memory have to wait.

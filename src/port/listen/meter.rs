@@ -8,6 +8,9 @@
 //!
 //! Some buffers never shrink, so a connection pays for them until it closes. h2 queues all frames and streams of a
 //! burst before any request runs, and hyper grows the read buffer of HTTP/1 for a long head or body.
+//!
+//! h2 also grows its read buffer for a large frame, even if the request is refused. A thousand connections would
+//! do that together after memory is exhausted, so they pay for it while memory is short.
 
 use std::io;
 use std::pin::Pin;
@@ -37,6 +40,10 @@ const FRAME_STEP: u64 = 32;
 const SMALL_HTTP1_BYTES: usize = 8 << 10;
 /// What the buffers of an HTTP/1 connection grow by for a larger request.
 const HTTP1_BUFFER_BYTES: u64 = 80 << 10;
+/// h2's initial read buffer holds a frame of this size.
+const SMALL_FRAME_BYTES: usize = 4 << 10;
+/// What that buffer grows by for larger frames.
+const FRAME_BUFFER_BYTES: u64 = 32 << 10;
 /// While memory is short, a read ends this far after the current frame, so that it starts only a few more.
 const SHORT_READ_BYTES: usize = 1 << 10;
 const PAUSE_RETRY: Duration = Duration::from_millis(20);
@@ -66,8 +73,20 @@ pub(super) struct Meter<S> {
     buffers: Permit,
     /// Covers the largest burst.
     frames: Permit,
+    frame_buffer: FrameBuffer,
     /// Since when reading is paused, and the next attempt to pay.
     pause: Option<(Instant, Pin<Box<Sleep>>)>,
+}
+
+/// The size of h2's read buffer.
+enum FrameBuffer {
+    Small,
+    /// A large frame has begun.
+    Growing,
+    /// The permit may be from the reserve, so it is held only until the shortage ends.
+    Large {
+        _memory: Option<Permit>,
+    },
 }
 
 impl<S> Meter<S> {
@@ -87,6 +106,7 @@ impl<S> Meter<S> {
             block: None,
             request_bytes: 0,
             buffer_bytes: 0,
+            frame_buffer: FrameBuffer::Small,
             pause: None,
         }
     }
@@ -129,7 +149,7 @@ impl<S> Meter<S> {
         {
             self.buffers.merge(buffer);
         }
-        while !self.buffers.try_grow_to(Need::Request, needed) {
+        while !(self.try_pay_frame_buffer() && self.buffers.try_grow_to(Need::Request, needed)) {
             let (since, retry) = self
                 .pause
                 .get_or_insert_with(|| (Instant::now(), Box::pin(sleep(PAUSE_RETRY))));
@@ -142,6 +162,20 @@ impl<S> Meter<S> {
         }
         self.pause = None;
         Poll::Ready(Ok(()))
+    }
+
+    fn try_pay_frame_buffer(&mut self) -> bool {
+        let memory = match self.frame_buffer {
+            FrameBuffer::Small => return true,
+            _ if !self.account.is_memory_short() => None,
+            FrameBuffer::Large { .. } => return true,
+            FrameBuffer::Growing => match self.account.try_overdraw(Demand::of(FRAME_BUFFER_BYTES)) {
+                None => return false,
+                permit => permit,
+            },
+        };
+        self.frame_buffer = FrameBuffer::Large { _memory: memory };
+        true
     }
 
     /// Returns how many of the bytes belong to the current burst.
@@ -158,6 +192,9 @@ impl<S> Meter<S> {
                 self.buffer_bytes = HTTP1_BUFFER_BYTES;
             }
             return received.len();
+        }
+        if self.scanner.left > SMALL_FRAME_BYTES && matches!(self.frame_buffer, FrameBuffer::Small) {
+            self.frame_buffer = FrameBuffer::Growing;
         }
         let block_bytes = self.scanner.block_bytes;
         self.buffer_bytes = block_bytes * EXPANSION;
@@ -229,5 +266,41 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Meter<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::admission::{Admission, Resource};
+    use crate::port::listen::authority::PREFACE;
+
+    #[test(start_paused)]
+    async fn only_a_large_frame_waits_for_its_buffer() {
+        for (frame_len, waits) in [(1000_u16, false), (16_000, true)] {
+            let admission = Arc::<Admission>::default();
+            admission.pool(Resource::Memory).set_capacity(64 << 10);
+            let all_shared = Account::open(&admission, "other").try_acquire(Resource::Memory, 56 << 10);
+            let (mut client, server) = tokio::io::duplex(1 << 10);
+            let mut meter = Meter::new(server, Account::open(&admission, "client"));
+            let mut receive = async |bytes: &[u8]| {
+                client.write_all(bytes).await.unwrap();
+                let mut buffer = [0; 100];
+                let read = timeout(Duration::from_secs(1), meter.read(&mut buffer)).await;
+                read.is_ok_and(|count| count.unwrap() > 0)
+            };
+
+            let [high, low] = frame_len.to_be_bytes();
+            let data_header = [0, high, low, 0, 0, 0, 0, 0, 1];
+            assert!(receive(&[&PREFACE[..], &data_header].concat()).await);
+            assert_eq!(receive(b"payload").await, !waits);
+            drop(all_shared.unwrap());
+            assert!(receive(b"payload").await);
+        }
     }
 }
