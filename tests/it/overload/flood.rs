@@ -11,7 +11,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use futures::future::{join_all, pending};
 use futures::stream::{self, BoxStream};
-use futures::{SinkExt, StreamExt};
+use futures::{FutureExt, SinkExt, StreamExt};
 use http::{Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
@@ -43,12 +43,36 @@ pub enum Behavior {
     Read,
     /// Cancels the call after this time.
     Cancel(Duration),
-    /// Sends this many bytes per second, and reads the whole response.
-    SlowSend(usize),
+    /// Sends the messages in pieces, and reads the whole response.
+    SlowSend(Pace),
     /// Never sends the end of the last message.
     HalfSend,
     /// Never reads the body of the response, unless the call is refused.
     Stall,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Pace {
+    pub piece_bytes: usize,
+    pub interval: Duration,
+}
+
+impl Pace {
+    pub const fn bytes_per_second(rate: usize) -> Pace {
+        Pace {
+            piece_bytes: rate / 20,
+            interval: Duration::from_millis(50),
+        }
+    }
+
+    fn divide(self, messages: &[Bytes]) -> BoxStream<'static, Bytes> {
+        let pieces = messages.iter().flat_map(|message| {
+            let pieces = message.chunks(self.piece_bytes);
+            pieces.map(|piece| message.slice_ref(piece))
+        });
+        let delay = move |piece| sleep(self.interval).map(|()| piece);
+        stream::iter(Vec::from_iter(pieces)).then(delay).boxed()
+    }
 }
 
 #[derive(Clone, PartialEq)]
@@ -152,8 +176,8 @@ impl Flood {
     }
 
     fn body(&self, call: &Call) -> Body {
-        if let Behavior::SlowSend(rate) = self.behavior {
-            let pieces = paced(call.messages.clone(), rate);
+        if let Behavior::SlowSend(pace) = self.behavior {
+            let pieces = pace.divide(&call.messages);
             return StreamBody::new(pieces.map(|piece| Ok(Frame::data(piece))).boxed());
         }
         let mut messages = call.messages.clone();
@@ -195,11 +219,11 @@ impl Flood {
             return pending().await;
         }
         for message in &call.messages {
-            let Behavior::SlowSend(rate) = self.behavior else {
+            let Behavior::SlowSend(pace) = self.behavior else {
                 socket.send(Message::Text(message.clone().try_into()?)).await?;
                 continue;
             };
-            let mut pieces = paced(vec![text_frame_head(message.len()), message.clone()], rate);
+            let mut pieces = pace.divide(&[text_frame_head(message.len()), message.clone()]);
             while let Some(piece) = pieces.next().await {
                 socket.get_mut().write_all(&piece).await?;
             }
@@ -222,21 +246,6 @@ fn text_frame_head(length: usize) -> Bytes {
     [&[0x81, 0xff][..], &(length as u64).to_be_bytes(), &[0; 4]]
         .concat()
         .into()
-}
-
-/// Divides messages into pieces that arrive at `rate` bytes per second.
-fn paced(messages: Vec<Bytes>, rate: usize) -> BoxStream<'static, Bytes> {
-    const PIECES_PER_SECOND: u32 = 20;
-    let divide = |message: &Bytes| {
-        let pieces = message.chunks(rate / PIECES_PER_SECOND as usize);
-        Vec::from_iter(pieces.map(|piece| message.slice_ref(piece)))
-    };
-    let pieces = stream::iter(Vec::from_iter(messages.iter().flat_map(divide)));
-    let delay = async |piece| {
-        sleep(Duration::from_secs(1) / PIECES_PER_SECOND).await;
-        piece
-    };
-    pieces.then(delay).boxed()
 }
 
 /// Runs a heavy client so that it does not delay the test's other clients, and so that all its connections

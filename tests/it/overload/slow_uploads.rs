@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::bystander::MAX_LATENCY;
 use super::call::{Call, Protocol};
-use super::flood::{Behavior, Flood, Outcomes};
+use super::flood::{Behavior, Flood, Outcomes, Pace};
 use super::site::Site;
 use crate::support::cluster::PATIENCE;
 use crate::support::process::wait_for;
@@ -17,23 +17,33 @@ use crate::support::watcher::{WatchStream, watch};
 const MEMORY_MIB: u64 = 128;
 const VALUE_BYTES: usize = 1_500_000;
 
-/// Sends more than twice the member's memory in puts without a length.
-async fn withstand_puts(protocol: Protocol, method: Method, path: &str, body: String) -> Outcomes {
-    let call = Call {
-        protocol,
-        method,
-        path: path.to_string(),
-        messages: vec![body.into()],
-    };
+async fn withstand(flood: Flood) -> Outcomes {
     let flood = Flood {
-        behavior: Behavior::SlowSend(500_000),
         limit: Duration::from_secs(20),
-        ..Flood::of(200, call)
+        ..flood
     };
     let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
     let outcomes = site.withstand(flood.run(site.url(0))).await;
     site.await_permits_returned().await;
     outcomes
+}
+
+fn http_call(protocol: Protocol, method: Method, path: &str, body: String) -> Call {
+    Call {
+        protocol,
+        method,
+        path: path.to_string(),
+        messages: vec![body.into()],
+    }
+}
+
+/// Sends more than twice the member's memory in puts without a length.
+async fn withstand_puts(protocol: Protocol, method: Method, path: &str, body: String) -> Outcomes {
+    withstand(Flood {
+        behavior: Behavior::SlowSend(Pace::bytes_per_second(500_000)),
+        ..Flood::of(200, http_call(protocol, method, path, body))
+    })
+    .await
 }
 
 fn json_put() -> String {
@@ -64,6 +74,33 @@ async fn websocket_uploads_stay_within_memory() {
 
 #[test(multi_thread)]
 #[ignore = "needs root"]
+async fn uploads_in_tiny_pieces_take_only_their_own_size() {
+    let call = http_call(Protocol::Http1, Method::PUT, "/kv/key", "v".repeat(30_000));
+    let pace = Pace {
+        piece_bytes: 10,
+        interval: Duration::from_millis(1),
+    };
+    let outcomes = withstand(Flood {
+        behavior: Behavior::SlowSend(pace),
+        ..Flood::of(20, call)
+    })
+    .await;
+    assert_eq!(outcomes.get("ok"), Some(&20), "{outcomes:?}");
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn puts_that_complete_together_stay_within_memory() {
+    let outcomes = withstand(Flood {
+        behavior: Behavior::SlowSend(Pace::bytes_per_second(20_000)),
+        ..Flood::of(600, Call::put("data/0", 100_000))
+    })
+    .await;
+    assert!(outcomes.get("ok") >= Some(&100), "{outcomes:?}");
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
 async fn slow_uploads_block_neither_new_watches_nor_large_reads() {
     const LASTING: Duration = Duration::from_secs(15);
     let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
@@ -72,7 +109,7 @@ async fn slow_uploads_block_neither_new_watches_nor_large_reads() {
     let upload = |client| {
         let flood = Flood {
             client,
-            behavior: Behavior::SlowSend(20_000),
+            behavior: Behavior::SlowSend(Pace::bytes_per_second(20_000)),
             limit: LASTING,
             ..Flood::of(1, Call::put("data/0", VALUE_BYTES))
         };
