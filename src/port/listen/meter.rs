@@ -297,7 +297,7 @@ mod tests {
 
             let [high, low] = frame_len.to_be_bytes();
             let data_header = [0, high, low, 0, 0, 0, 0, 0, 1];
-            assert!(receive(&[&PREFACE[..], &data_header].concat()).await);
+            assert!(receive(&[PREFACE, &data_header].concat()).await);
             assert_eq!(receive(b"payload").await, !waits);
             drop(all_shared.unwrap());
             assert!(receive(b"payload").await);
