@@ -53,14 +53,16 @@ async fn list(cluster: &Cluster) -> Result<usize, Status> {
     Ok(kv(cluster).range(everything()).await?.into_inner().kvs.len())
 }
 
-/// Creates watches, which must all succeed, until that has taken the memory of a stalled connection.
+/// Adds watches, which must all succeed, until they have taken the memory of a stalled connection.
 async fn await_eviction(cluster: &Cluster) {
-    wait_for(PATIENCE, "a connection to be closed", || async {
+    let key = "k".repeat(20_000);
+    // They stay open, because a single watch fits into the headroom that uploads leave.
+    let mut streams = Vec::new();
+    while cluster.metric(0, EVICTIONS).await == 0 {
         let mut stream = WatchStream::open(&cluster.members[0].client_url).await.unwrap();
-        assert!(!stream.create(watch("k", "", 0)).await.canceled);
-        (cluster.metric(0, EVICTIONS).await > 0).then_some(())
-    })
-    .await;
+        assert!(!stream.create(watch(&key, "", 0)).await.canceled);
+        streams.push(stream);
+    }
     cluster.await_logged(0, "other connections need its memory").await;
 }
 
