@@ -28,6 +28,8 @@ use crate::support::watcher::{WatchStream, watch};
 const MIB: usize = 1 << 20;
 const SMALL_MEMORY: &[&str] = &["--memory-limit=64MiB"];
 const USED: &str = r#"pontoon_admission_used{pool="memory"}"#;
+const WAITING: &str = r#"pontoon_admission_waiting{pool="memory"}"#;
+const REFUSALS: &str = r#"pontoon_admission_refusals_total{pool="memory"}"#;
 const WAITS: &str = r#"pontoon_admission_waits_total{pool="memory"}"#;
 const EVICTIONS: &str = "pontoon_admission_evictions_total";
 
@@ -94,16 +96,6 @@ async fn concurrent_lists_wait_for_memory_and_succeed() {
     await_used(&cluster, |used| used < MIB).await;
 }
 
-/// Sends the same bytes on many connections, and reads nothing.
-async fn stall(cluster: &Cluster, connections: usize, request: &str) -> Vec<Http> {
-    let send = |_| async {
-        let mut client = Http::connect(&cluster.members[0].client_url).await;
-        client.send(request).await;
-        client
-    };
-    join_all((0..connections).map(send)).await
-}
-
 #[test(multi_thread)]
 #[ignore = "timing"]
 async fn unread_responses_are_evicted_when_their_memory_is_needed() {
@@ -136,6 +128,26 @@ async fn concurrent_gateway_gets_of_a_large_value_stay_within_memory() {
     assert_peak_within_limit(&cluster);
 }
 
+/// Starts uploads of 1 MiB until one does not fit. They take turns, because concurrent chunked uploads can all be
+/// refused midway, and would then hold too little to be evicted.
+async fn fill_with_uploads(cluster: &Cluster, request: &str) -> Vec<Http> {
+    let mut uploads = Vec::new();
+    let mut is_full = false;
+    while !is_full {
+        let mut client = Http::connect(&cluster.members[0].client_url).await;
+        client.send(request).await;
+        uploads.push(client);
+        // A request is charged twice its size.
+        let charged = uploads.len() * 2 * MIB;
+        is_full = wait_for(PATIENCE, "the upload to get memory, or not to fit", || async {
+            let is_full = cluster.metric(0, WAITING).await + cluster.metric(0, REFUSALS).await > 0;
+            (is_full || cluster.metric(0, USED).await as usize >= charged).then_some(is_full)
+        })
+        .await;
+    }
+    uploads
+}
+
 #[test(multi_thread)]
 #[ignore = "timing"]
 async fn half_sent_requests_are_evicted_when_their_memory_is_needed() {
@@ -146,12 +158,8 @@ async fn half_sent_requests_are_evicted_when_their_memory_is_needed() {
     );
     for rest in [length, chunked] {
         let cluster = small_member(0).await;
-        let _stalled = stall(
-            &cluster,
-            30,
-            &format!("PUT /kv/x HTTP/1.1\r\nHost: localhost\r\n{rest}"),
-        )
-        .await;
+        let request = format!("PUT /kv/x HTTP/1.1\r\nHost: localhost\r\n{rest}");
+        let _stalled = fill_with_uploads(&cluster, &request).await;
         await_eviction(&cluster).await;
     }
 }
