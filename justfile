@@ -208,6 +208,7 @@ build:
 [private]
 packages:
     cargo rustc --locked -p pontoon --bin pontoon -- -C target-feature=+crt-static -C strip=symbols
+    rm -f target/pontoon-static
     mv target/debug/pontoon target/pontoon-static
     cargo test --locked --no-run --quiet
     DPKG_DEB_COMPRESSOR_LEVEL=0 scripts/package.py --binary target/pontoon-static --output target/packages
