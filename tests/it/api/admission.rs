@@ -128,8 +128,8 @@ async fn concurrent_gateway_gets_of_a_large_value_stay_within_memory() {
     assert_peak_within_limit(&cluster);
 }
 
-/// Starts uploads of 1 MiB until one does not fit. They take turns, because concurrent chunked uploads can all be
-/// refused midway, and would then hold too little to be evicted.
+/// Starts uploads of 1 MiB, one at a time, until one does not fit. If chunked uploads start together, so many can be
+/// refused midway that the rest hold too little memory to be evicted.
 async fn fill_with_uploads(cluster: &Cluster, request: &str) -> Vec<Http> {
     let mut uploads = Vec::new();
     let mut is_full = false;
