@@ -44,10 +44,15 @@ impl Ledger {
     pub fn check(&mut self, now: Duration, member: usize, replica: &Replica) -> Result<(), String> {
         let mut seen = self.seen.get(&member).copied().unwrap_or_default();
         let applied = *replica.applied().borrow();
-        for index in seen.index + 1..=applied {
-            self.check_entry(member, index, replica)?;
+        let last_entry = replica.log().last_log_id().map_err(|error| error.to_string())?;
+        // A received snapshot replaces the state before the log is purged. In between, the log ends before the
+        // state, and may hold uncommitted entries that the member has never applied.
+        if last_entry.is_some_and(|last| last.index >= applied) {
+            for index in seen.index + 1..=applied {
+                self.check_entry(member, index, replica)?;
+            }
+            seen.index = seen.index.max(applied);
         }
-        seen.index = seen.index.max(applied);
         seen.revision = self.check_revisions(now, member, seen.revision, replica)?;
         self.seen.insert(member, seen);
         Ok(())
