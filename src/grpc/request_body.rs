@@ -171,6 +171,14 @@ impl RequestBody {
         self.scanner.left > 0 || self.scanner.unannounced > 0
     }
 
+    /// Whether an upload that has ended lacks HTTP/2's `END_STREAM`. hyper reports a reset with `NO_ERROR` as the
+    /// normal end of the body, even before its `Content-Length`. A gRPC message has its own length instead.
+    fn is_aborted_upload(&self) -> bool {
+        self.is_upload
+            && !self.is_http1
+            && matches!(&self.body, Source::Direct(body) if !body.is_end_stream())
+    }
+
     /// The data that has arrived must not count both as promised and as resident.
     fn settle(&mut self) {
         if !self.is_promised {
@@ -273,6 +281,9 @@ impl Body for RequestBody {
                     continue;
                 }
                 Poll::Pending => return Poll::Pending,
+                Poll::Ready(None) if self.is_aborted_upload() => {
+                    return Poll::Ready(Some(Err(Status::cancelled("the client reset the stream"))));
+                }
                 Poll::Ready(None) => {
                     self.scanner.unannounced = 0;
                     self.settle();

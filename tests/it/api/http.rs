@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use jiff::Timestamp;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -588,4 +589,59 @@ async fn kv_watch_ends_after_its_error() {
     http.ask("GET", "/kv/w?watch&rev=2", &[], b"").await;
     let lines = http.answer().await.unwrap().text();
     assert_eq!(lines, "3\tERROR\thistory before revision 3 is compacted\n");
+}
+
+/// Starts a request with an open body.
+async fn start_http2(
+    client: &h2::client::SendRequest<Bytes>,
+    request: http::request::Builder,
+) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
+    let mut client = client.clone().ready().await.unwrap();
+    client.send_request(request.body(()).unwrap(), false).unwrap()
+}
+
+/// Puts a value on the same connection, and ends its body with trailers. Once it has been acknowledged, the
+/// member has also read the small frames that were sent earlier.
+async fn put_with_trailers(client: &h2::client::SendRequest<Bytes>, url: &str, value: &'static str) {
+    let (response, mut body) = start_http2(client, http::Request::put(url)).await;
+    body.send_data(value.into(), false).unwrap();
+    body.send_trailers(http::HeaderMap::new()).unwrap();
+    assert!(response.await.unwrap().status().is_success());
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn aborted_http2_upload_stores_nothing() {
+    let cluster = Cluster::start(1).await;
+    let url = &cluster.members[0].client_url;
+    let socket = TcpStream::connect(url.trim_start_matches("http://")).await;
+    let (client, connection) = h2::client::handshake(socket.unwrap()).await.unwrap();
+    tokio::spawn(connection);
+    let other = format!("{url}/kv/other");
+    put_with_trailers(&client, &format!("{url}/kv/k"), "old").await;
+
+    let uploads = [
+        ("PUT", "/kv/k", ""),
+        ("PUT", "/kv/k", "partial"),
+        ("POST", "/v3/kv/put", r#"{"key":"aw==","value":"bmV3"}"#),
+    ];
+    for (method, path, sent) in uploads {
+        for reason in [h2::Reason::NO_ERROR, h2::Reason::CANCEL] {
+            for length in [None, Some(100)] {
+                let mut request = http::Request::builder()
+                    .method(method)
+                    .uri(format!("{url}{path}"));
+                if let Some(length) = length {
+                    request = request.header("content-length", length);
+                }
+                let (_response, mut body) = start_http2(&client, request).await;
+                body.send_data(sent.into(), false).unwrap();
+                put_with_trailers(&client, &other, "before the reset").await;
+                body.send_reset(reason);
+                put_with_trailers(&client, &other, "after the reset").await;
+                let value = get(url, "/kv/k").await.text();
+                assert_eq!(value, "old", "{path} {sent:?} {reason:?} {length:?}");
+            }
+        }
+    }
 }
