@@ -282,22 +282,35 @@ async fn limited_user_starts_at_a_readable_prefix_and_logs_out() {
 #[test(multi_thread)]
 #[ignore = "needs Chromium"]
 async fn raft_view_keeps_applied_entries_without_a_quorum() {
+    const ROWS: usize = 12;
     let _machine = machine().await;
     let mut cluster = Cluster::start_with(3, &[FAST_LOGINS]).await;
     // A leader would have the others' positions from its match indexes.
     move_leader(&cluster, 1).await;
     // The first member polls the others only while it serves such a request.
     http::get(&cluster.members[0].client_url, "/ui/state").await;
+    // One more poll can follow the request. Whenever it runs, this member has none of the entries below.
+    cluster.kill(2);
     for _ in 0..20 {
         cluster.client(0).put(&"key/".repeat(20), "v").await.unwrap();
     }
     let page = Page::start(&cluster, &[]).await;
     cluster.kill(1);
-    cluster.kill(2);
     page.visit("raft").await;
     page.shows("#head-leader", "none").await;
-    page.has("#log td:nth-child(3) .m3", 12).await;
-    page.has("#log .unknown", 24).await;
+    page.has("#log td:nth-child(3) .m3", ROWS).await;
+    page.has("#log td:nth-child(5) .unknown", ROWS).await;
+
+    // The former leader's entries are unknown after the last one that it reported as applied.
+    let state = http::get(&page.url, "/ui/state").await.json();
+    let applied = |member: usize| {
+        let mut members = state["members"].as_array().unwrap().iter();
+        let reported = members.find(|one| one["name"] == cluster.members[member].name.as_str());
+        reported.unwrap()["figures"]["applied"].as_u64().unwrap() as usize
+    };
+    let unknown = ROWS.min(applied(0) - applied(1));
+    page.has("#log td:nth-child(4) .unknown", unknown).await;
+    page.has("#log td:nth-child(4) .m3", ROWS - unknown).await;
     page.pictures("no-quorum").await;
     page.browser.resize(400, 2000).await;
     let fits = "return [...document.querySelectorAll('#view-raft :is(section, .scroll, .member)')] \
