@@ -1,0 +1,1 @@
+"""The rows of the sweep. Each group starts its own members, and its rows share their data."""
