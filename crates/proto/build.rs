@@ -48,6 +48,7 @@ const CLIENT_PACKAGES: [&str; 4] = ["etcdserverpb", "v3lockpb", "v3electionpb", 
 fn method_enum(descriptors: &protox::prost_reflect::DescriptorPool) -> String {
     let mut variants = String::new();
     let mut paths = String::new();
+    let mut streaming = Vec::new();
     let services = descriptors.services();
     for service in services.filter(|service| CLIENT_PACKAGES.contains(&service.package_name())) {
         for method in service.methods() {
@@ -57,11 +58,11 @@ fn method_enum(descriptors: &protox::prost_reflect::DescriptorPool) -> String {
                 _ => format!("{}{}", service.name(), method.name()),
             };
             variants += &format!("    {variant},\n");
-            paths += &format!(
-                "    (\"/{}/{}\", Method::{variant}),\n",
-                service.full_name(),
-                method.name()
-            );
+            let path = format!("/{}/{}", service.full_name(), method.name());
+            paths += &format!("    ({path:?}, Method::{variant}),\n");
+            if method.is_server_streaming() {
+                streaming.push(path);
+            }
         }
     }
     format!(
@@ -69,6 +70,8 @@ fn method_enum(descriptors: &protox::prost_reflect::DescriptorPool) -> String {
          #[derive(Debug, Clone, Copy, PartialEq, Eq)]\n\
          pub enum Method {{\n{variants}}}\n\n\
          /// Each method with its gRPC path.\n\
-         pub const METHODS: &[(&str, Method)] = &[\n{paths}];\n"
+         pub const METHODS: &[(&str, Method)] = &[\n{paths}];\n\n\
+         /// The gRPC paths of the methods that return a stream of responses.\n\
+         pub const STREAMING_PATHS: &[&str] = &{streaming:?};\n"
     )
 }

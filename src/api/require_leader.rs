@@ -1,13 +1,15 @@
 //! Enforces the request metadata `hasleader: true`.
 //!
 //! Such requests are rejected while this member has no leader. An open stream is closed once the leader has
-//! been lost for a while ([`Leader::Lost`]), so that the client can continue on another member.
+//! been lost for a while ([`Leader::Lost`]), so that the client can continue on another member. A unary response is
+//! never ended that way: the error means that a write was not applied, and a response proves that it was.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use http::{HeaderName, Request, Response};
 use pontoon_proto::error::Error;
+use pontoon_proto::pb::STREAMING_PATHS;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
@@ -70,6 +72,9 @@ where
         if !self.replica.health().has_leader() {
             let refusal = status(Error::NoLeader).into_http();
             return Box::pin(std::future::ready(Ok(refusal)));
+        }
+        if !STREAMING_PATHS.contains(&request.uri().path()) {
+            return self.inner.call(request);
         }
         let lost = self
             .replica
