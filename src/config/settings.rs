@@ -346,7 +346,7 @@ pub const SETTINGS: &[Setting] = &[
     served(
         "bulk-read-cpu-percent",
         Integer(1, 100),
-        "12",
+        "100",
         "Percentage of total CPU time that reads of more than 10,000 keys or 16 MiB may use while other \
          requests are running; 100: no limit",
     ),
