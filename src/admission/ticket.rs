@@ -18,8 +18,6 @@ use crate::traces::RequestSummary;
 const MAX_UNSENT_BYTES: u64 = 256 << 10;
 /// How long a response waits for the memory of a piece. Other responses free theirs at the pace of their links.
 const MAX_PIECE_WAIT: Duration = Duration::from_secs(60);
-/// A message of about 1 MiB, while it is read: small keys take several times their size as structs.
-const MESSAGE_BYTES: u64 = 4 << 20;
 
 /// Holds a request's memory until the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -130,11 +128,11 @@ impl Ticket {
         self.account().memory(Demand::new(need, bytes)).await
     }
 
-    /// Waits for the memory to read the next message of a stream. The caller encodes the message, and then
+    /// Waits for the memory of the next message of a stream. The caller encodes the message, and then
     /// [holds](Self::hold_piece) the permit for it.
-    pub async fn reserve_message(&self) -> Result<Permit, Error> {
+    pub async fn reserve_message(&self, bytes: usize) -> Result<Permit, Error> {
         // A stream can last for hours, so many of them would keep the reserve from short requests.
-        let demand = Demand::new(Need::Lasting, MESSAGE_BYTES);
+        let demand = Demand::new(Need::Lasting, bytes as u64);
         self.account().memory_within(MAX_PIECE_WAIT, demand).await
     }
 

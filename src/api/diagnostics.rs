@@ -7,19 +7,13 @@ use pontoon_proto::pb::pontoon::client::{
 use pontoon_store::state::{ReadSize, UsageScan};
 use tonic::{Request, Response, Status};
 
-use super::{Api, credentials, header, read_error, status};
-use crate::fraction::Fraction;
+use super::{Api, credentials, header, status};
 use crate::metrics::archives::alias;
 use crate::server::activity;
 
 const MAX_CHILDREN: u32 = 1000;
-/// The memory of a scan, which then holds its response. More memory means fewer passes over the store.
-const MIN_SCAN_BYTES: u64 = 4 << 20;
-const MAX_SCAN_BYTES: u64 = 256 << 20;
-/// Within those bounds, a scan gets this multiple of the store's footprint, up to a share of what its
-/// client may hold.
-const SCAN_FACTOR: u64 = 4;
-const MAX_SCAN: Fraction = Fraction(1, 4);
+/// The memory of a scan, which then holds its response.
+const SCAN_BYTES: u64 = 2 << 20;
 
 #[tonic::async_trait]
 impl Service for Api {
@@ -50,9 +44,7 @@ impl Service for Api {
         } else {
             limit.min(MAX_CHILDREN)
         };
-        let wanted = (SCAN_FACTOR * server.reader().footprint()).min(MAX_SCAN.of(account.max_memory()));
-        let bytes = wanted.clamp(MIN_SCAN_BYTES, MAX_SCAN_BYTES);
-        let mut memory = credentials.ticket.reserve(bytes).await.map_err(status)?;
+        let mut memory = credentials.ticket.reserve(SCAN_BYTES).await.map_err(status)?;
 
         server.barrier().wait_linearizable().await.map_err(status)?;
         server.reader().check_readable().map_err(status)?;
@@ -68,8 +60,7 @@ impl Service for Api {
             .readable_ranges(&caller.principal(), &prefix)
             .map_err(status)?;
 
-        let mut scan = UsageScan::new(view, prefix.len(), ranges, limit as usize, bytes as usize)
-            .by_next_byte(by_next_byte);
+        let mut scan = UsageScan::new(view, prefix.len(), ranges, limit as usize).by_next_byte(by_next_byte);
         // Each step takes a turn, so that other reads pass, and a canceled call stops.
         loop {
             let step = async move { (scan.step(), scan, memory) };
@@ -79,9 +70,9 @@ impl Service for Api {
                 .read(account, ReadSize::Long, step)
                 .await
                 .map_err(status)?;
-            if let Some(mut response) = result.map_err(|error| read_error(server, error.into()))? {
+            if let Some(mut response) = result {
                 response.header = Some(header(server, scan.revision()));
-                memory.shrink_to(MIN_SCAN_BYTES);
+                memory.settle();
                 credentials.ticket.hold_response(memory);
                 return Ok(Response::new(response));
             }

@@ -31,6 +31,8 @@ use crate::server::runtimes::bulk_throttle::timed;
 /// The pause after the stream has caught up. Polling batches the changes, and costs writes nothing.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The memory of a response without a large value, while it is read and encoded.
+const RESPONSE_BYTES: usize = 1 << 20;
 /// Long enough for an election.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -104,6 +106,11 @@ async fn send_changes(
         response.header = Some(header(server, server.reader().revision()));
         // The permit is settled only after the last copy, which the pool would otherwise not expect.
         let message = encoded_stream::encode(&response)?;
+        if message.len() > RESPONSE_BYTES {
+            // Streams that wait for more memory must not keep it from each other.
+            drop(memory);
+            memory = ticket.reserve_message(message.len()).await.map_err(status)?;
+        }
         memory.shrink_to(message.len() as u64);
         Ok::<_, Status>((message, memory))
     };
@@ -138,7 +145,7 @@ async fn send_changes(
         let newest = server.reader().revision();
         let account = ticket.account();
         let (memory, slot) = if cursor.position() < newest {
-            let memory = ticket.reserve_message().await.map_err(status)?;
+            let memory = ticket.reserve_message(RESPONSE_BYTES).await.map_err(status)?;
             let slot = account.read_slot(threads).await.map_err(status)?;
             (memory, Some(slot))
         } else {
@@ -150,6 +157,7 @@ async fn send_changes(
             threads = Resource::BulkReads;
             // Within the slot, or many streams would run up a debt that every bulk read has to wait for.
             server.long_work().throttle().pause_task(took).await;
+            tokio::task::yield_now().await;
         }
         if let Some(slot) = slot {
             slot.release(took);

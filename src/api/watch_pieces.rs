@@ -121,15 +121,21 @@ async fn add_stored(
 }
 
 impl Cursor for EventCursor {
-    fn encode_next(&mut self, view: View, out: &mut BytesMut) -> Result<(), ReadError> {
-        EventCursor::encode_next(self, &view, out)
+    fn encode_next(&mut self, view: &mut View, out: &mut BytesMut) -> Result<(), ReadError> {
+        EventCursor::encode_next(self, view, out)
+    }
+
+    /// The piece is cached for the second pass.
+    fn measure_next(&mut self, view: &mut View) -> Result<usize, ReadError> {
+        let mut piece = BytesMut::new();
+        EventCursor::encode_next(self, view, &mut piece).map(|()| piece.len())
     }
 
     fn is_done(&self) -> bool {
-        self.is_done
+        EventCursor::is_done(self)
     }
 
     fn keys(&self) -> usize {
-        self.examined
+        self.count as usize
     }
 }

@@ -134,8 +134,13 @@ impl Ledger {
 
     /// Checks that all members record the same history, whatever their own clocks show.
     fn check_stamps(&mut self, member: usize, view: &View, first: i64) -> Result<(), String> {
-        for version in view.intact_versions_after(Revision::end_of(first.max(1) - 1)) {
-            let version = version.map_err(|error| error.to_string())?;
+        let mut versions = Vec::new();
+        let scanned = view.scan_entries(Revision::end_of(first.max(1) - 1), &mut |entry| {
+            versions.push(entry.into_version()?);
+            Ok(std::ops::ControlFlow::Continue(()))
+        });
+        scanned.map_err(|error| error.to_string())?;
+        for version in versions {
             let revision = version.revision.main;
             let known = self
                 .stamps

@@ -14,7 +14,7 @@ use pontoon_proto::pb::etcdserverpb::response_op::Response;
 use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse};
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_store::state::{
-    RangeCursor, ReadBudget, ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs, range_upto,
+    RangeCursor, ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs, range_upto,
 };
 use prost::Message;
 use prost::encoding::{WireType, decode_varint, encode_key};
@@ -189,7 +189,7 @@ impl<'a> PendingReads<'a> {
     }
 
     /// Reads the key-value pairs into the response if they are few, and there is memory. Otherwise the response
-    /// gets a placeholder for each of the returned cursors. Either needs the returned permit.
+    /// gets a placeholder for each of the returned cursors. The returned permit covers either.
     pub async fn read(
         mut self,
         server: &Server,
@@ -210,7 +210,7 @@ impl<'a> PendingReads<'a> {
         let pin = Pin::new(server.reader().clone(), self.pinned, oldest);
         let cursor = |read: &PendingRead<'_>| RangeCursor::new(read.request.clone(), read.upto, read.count);
         let mut cursors = Vec::from_iter(self.reads.iter().map(cursor));
-        let memory = prepare(server, ticket, &pin, &mut cursors).await?;
+        let memory = sort(server, ticket, &pin, &mut cursors).await?;
         let mut stored = Vec::new();
         for (read, cursor) in self.reads.iter_mut().zip(cursors) {
             let is_prev_kvs = read.more.is_none();
@@ -219,7 +219,7 @@ impl<'a> PendingReads<'a> {
             read.fill(vec![KeyValue::default()], end.cursor.more());
             stored.push(measured);
         }
-        Ok((stored, Some(memory)))
+        Ok((stored, memory))
     }
 
     async fn read_in_one_pass(&mut self, server: &Server, ticket: &Ticket) -> Result<Permit, ReadError> {
@@ -229,10 +229,7 @@ impl<'a> PendingReads<'a> {
         } else {
             ReadSize::Long
         };
-        let mut view = self
-            .pinned
-            .extended()
-            .with_budget(server.long_work().budget(size));
+        let mut view = self.pinned.extended().with_budget(size.budget());
         let requests = Vec::from_iter(self.reads.iter().map(|read| (read.request.clone(), read.upto)));
         let account = ticket.account().clone();
         let read_all = async move {
@@ -255,47 +252,41 @@ impl<'a> PendingReads<'a> {
     }
 }
 
-/// Reserves the memory of all cursors at once, so that none waits for more, and sorts those that need it.
-async fn prepare(
+/// Sorts the cursors that need it. Their memory is reserved at once, so that none waits for more.
+async fn sort(
     server: &Server,
     ticket: &Ticket,
     pin: &Arc<Pin>,
     cursors: &mut [RangeCursor],
-) -> Result<Permit, ReadError> {
-    // The sorts run one after another.
-    let mut sort_bytes = 0;
+) -> Result<Option<Permit>, ReadError> {
+    let long_work = server.long_work();
+    let mut sorts = Vec::new();
     for cursor in cursors.iter_mut().filter(|cursor| cursor.needs_sort()) {
-        let mut input_bytes = 0;
-        if let Some(input) = cursor.sort_input() {
-            let input = Pairs {
-                cursor: input,
-                is_prev_kvs: false,
-            };
-            let (measured, end) = measure(server, ticket.account(), pin, input).await?;
-            cursor.limit_to(&end.cursor);
-            input_bytes = measured.len as u64;
-        }
-        sort_bytes = sort_bytes.max(input_bytes + cursor.sort_bytes());
+        let class = read_size(cursor.max_keys(), 0);
+        let pin = pin.clone();
+        let unsorted = cursor.clone();
+        let measure = async move { unsorted.sort_size(pin.view()?) };
+        sorts.push((cursor, long_work.read(ticket.account(), class, measure).await??));
     }
-    let kept: u64 = cursors.iter().map(RangeCursor::memory_bytes).sum();
-    let mut memory = ticket.reserve(kept + sort_bytes).await?;
-    for cursor in cursors.iter_mut().filter(|cursor| cursor.needs_sort()) {
-        let size = read_size(cursor.max_keys(), sort_bytes as usize);
-        let budget = ReadBudget {
-            pause: server.long_work().budget(size).pause,
-            ..ReadBudget::default()
-        };
+    let kept_bytes: u64 = sorts.iter().map(|(_, size)| size.kept_bytes).sum();
+    // The sorts run one after another.
+    let Some(scratch_bytes) = sorts.iter().map(|(_, size)| size.scratch_bytes).max() else {
+        return Ok(None);
+    };
+    let mut memory = ticket.reserve(kept_bytes + scratch_bytes).await?;
+    for (cursor, size) in sorts {
+        let class = read_size(cursor.max_keys(), size.loaded_bytes);
         let pin = pin.clone();
         let mut sorted = cursor.clone();
         // The permit moves along, because the sort continues if the request is canceled.
         let sort = async move {
-            sorted.sort(pin.view()?.with_budget(budget))?;
+            sorted.sort(pin.view()?, size)?;
             Ok::<_, ReadError>((sorted, memory))
         };
-        (*cursor, memory) = server.long_work().read(ticket.account(), size, sort).await??;
+        (*cursor, memory) = long_work.read(ticket.account(), class, sort).await??;
     }
-    memory.shrink_to(kept);
-    Ok(memory)
+    memory.shrink_to(kept_bytes);
+    Ok(Some(memory))
 }
 
 /// The `kvs` of a range, or the `prev_kvs` of a delete.
@@ -306,7 +297,7 @@ struct Pairs {
 }
 
 impl Cursor for Pairs {
-    fn encode_next(&mut self, view: View, out: &mut BytesMut) -> Result<(), ReadError> {
+    fn encode_next(&mut self, view: &mut View, out: &mut BytesMut) -> Result<(), ReadError> {
         let mut at = out.len();
         self.cursor.encode_next(view, out)?;
         // The two fields differ only in their number, which takes one byte.
@@ -317,6 +308,10 @@ impl Cursor for Pairs {
             at = out.len() - rest.len() + len as usize;
         }
         Ok(())
+    }
+
+    fn measure_next(&mut self, view: &mut View) -> Result<usize, ReadError> {
+        self.cursor.measure_next(view)
     }
 
     fn is_done(&self) -> bool {

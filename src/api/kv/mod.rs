@@ -116,11 +116,7 @@ impl Api {
     async fn try_read<T>(&self, read: &Read, size: ReadSize, run: Run<T>) -> Result<Counted<T>, Error> {
         let run = |reader: &Reader| {
             let _phase = phase(Phase::Read);
-            Ok(run(
-                self,
-                read,
-                &reader.with_budget(self.server.long_work().budget(size)),
-            ))
+            Ok(run(self, read, &reader.with_budget(size.budget())))
         };
         let permit = |auth: &Auth, principal: &Principal<'_>| read.permit(auth, principal);
         self.server.read_as(&read.creds, permit, run).await

@@ -2,13 +2,13 @@
 //!
 //! A chunk is read when the client is ready for it, on the same threads as a Range of that size.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::Stream;
-use pontoon_proto::pb::etcdserverpb::RangeResponse;
-use pontoon_store::state::{RangeChunks, ReadSize, SLICE_BYTES};
+use pontoon_proto::error::Error;
+use pontoon_store::state::{RangeChunks, ReadError};
 use pontoon_transport::grpc_frame::{PREFIX_LEN, write_length_prefix};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
+use prost::encoding::{WireType, encode_key, encode_varint};
 use tonic::Status;
 
 use crate::admission::Ticket;
@@ -18,6 +18,8 @@ use crate::server::Server;
 
 /// The number of the only field of `RangeStreamResponse`.
 const RANGE_RESPONSE: u32 = 1;
+/// The room for the prefix and for all fields other than the key-value pairs.
+const HEAD_BYTES: usize = 96;
 
 /// The chunks as gRPC messages.
 pub fn messages(
@@ -51,44 +53,50 @@ impl ChunkReader {
         }
         self.ticket.take_piece();
         self.ticket.wait_for_client().await;
-        let memory = self.ticket.reserve_message().await.map_err(status)?;
-        let size = read_size(self.keys, self.bytes);
-        let (server, mut chunks) = (self.server.clone(), self.chunks);
-        let next = async move {
-            let message = next_message(&server, &mut chunks);
-            if size == ReadSize::Bulk {
-                server.long_work().throttle().pause_thread();
-            }
-            (message, chunks)
-        };
-        let read = self.server.long_work().read(self.ticket.account(), size, next);
-        let (message, chunks) = read.await.map_err(status)?;
-        let message = message?;
-        self.chunks = chunks;
+        let len;
+        (self, len) = self.step(|this| this.chunks.prepare()).await?;
+        let memory = self
+            .ticket
+            .reserve_message(HEAD_BYTES + len)
+            .await
+            .map_err(status)?;
+        let message;
+        (self, message) = self.step(move |this| this.next_message(len)).await?;
         self.bytes += message.len();
         self.ticket.hold_piece(Some(memory));
         Ok(Some((message, self)))
     }
-}
 
-fn next_message(server: &Server, chunks: &mut RangeChunks) -> Result<Bytes, Status> {
-    let mut kvs = BytesMut::with_capacity(2 * SLICE_BYTES);
-    let rest = chunks.next_chunk(&mut kvs);
-    let mut rest = rest.map_err(|error| read_error(server, error))?;
-    rest.header = rest.header.map(|given| header(server, given.revision));
-    frame(&rest, &kvs)
-}
+    /// Runs one step on the threads for a read of this size.
+    async fn step<T: Send + 'static>(
+        mut self,
+        step: impl FnOnce(&mut Self) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<(Self, T), Status> {
+        let server = self.server.clone();
+        let account = self.ticket.account().clone();
+        let size = read_size(self.keys, self.bytes);
+        let work = async move { step(&mut self).map(|result| (self, result)) };
+        let result = server
+            .long_work()
+            .read(&account, size, work)
+            .await
+            .map_err(status)?;
+        result.map_err(|error| read_error(&server, error))
+    }
 
-/// Copies the chunk into a buffer without spare capacity, because the account pays only for a message's length.
-fn frame(rest: &RangeResponse, kvs: &[u8]) -> Result<Bytes, Status> {
-    let len = rest.encoded_len() + kvs.len();
-    let head_len = PREFIX_LEN + key_len(RANGE_RESPONSE) + encoded_len_varint(len as u64);
-    let mut framed = BytesMut::with_capacity(head_len + len);
-    framed.put_bytes(0, PREFIX_LEN);
-    encode_key(RANGE_RESPONSE, WireType::LengthDelimited, &mut framed);
-    encode_varint(len as u64, &mut framed);
-    rest.encode_raw(&mut framed);
-    framed.put_slice(kvs);
-    write_length_prefix(&mut framed)?;
-    Ok(framed.freeze())
+    /// Reads a chunk whose key-value pairs take `len` bytes directly into its message.
+    fn next_message(&mut self, len: usize) -> Result<Bytes, ReadError> {
+        let mut framed = BytesMut::with_capacity(HEAD_BYTES + len);
+        framed.put_bytes(0, HEAD_BYTES);
+        let mut rest = self.chunks.next_chunk(&mut framed)?;
+        rest.header = rest.header.map(|given| header(&self.server, given.revision));
+        let mut head = vec![0; PREFIX_LEN];
+        encode_key(RANGE_RESPONSE, WireType::LengthDelimited, &mut head);
+        encode_varint((rest.encoded_len() + framed.len() - HEAD_BYTES) as u64, &mut head);
+        rest.encode_raw(&mut head);
+        framed.advance(HEAD_BYTES - head.len());
+        framed[..head.len()].copy_from_slice(&head);
+        write_length_prefix(&mut framed).map_err(|_| Error::ResponseTooLarge)?;
+        Ok(framed.freeze())
+    }
 }

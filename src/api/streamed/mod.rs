@@ -1,11 +1,13 @@
 //! Sends a large message in pieces, without holding it in memory.
 //!
 //! gRPC needs the length of a message before its first byte. Versions are immutable, so a [`Cursor`] over them runs
-//! twice: once to [`measure`] them, and once as the client reads. A message is a list of [`Parts`], each of them
-//! either encoded already or such a cursor. It then needs memory for two or three pieces, whatever its size.
+//! twice: once to [`measure`] them, and once as the client reads. For a range, the first pass needs only the index. A
+//! message is a list of [`Parts`], each of them either encoded already or such a cursor. It then needs memory for two
+//! or three pieces, whatever its size.
 //!
 //! Both passes run in short steps on the threads for long reads, where clients take turns. A failure in the second
-//! pass ends the call with an error before the message is complete.
+//! pass ends the call before the message is complete, and Go clients then report only an unexpected EOF. So that pass
+//! waits for the repair of a damaged value.
 
 mod pin;
 
@@ -17,10 +19,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::{Stream, TryStreamExt, stream};
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
-use pontoon_store::state::{ReadBudget, ReadError, ReadSize, SLICE_BYTES, View};
+use pontoon_store::state::{PIECE_BYTES, ReadError, ReadSize, SLICE_BYTES, View};
 use pontoon_transport::grpc_frame::{PREFIX_LEN, write_prefix_before};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
+use tokio::time::Instant;
 use tonic::Status;
 
 pub use self::pin::Pin;
@@ -28,13 +31,14 @@ use super::{read_error, status};
 use crate::admission::{Account, Permit, Ticket};
 use crate::server::Server;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
+use crate::server::watches::REPAIR_POLL_INTERVAL;
 
-/// A step ends after the slice that exceeds [`SLICE_BYTES`], so this is the size of most pieces.
-const PIECE_BYTES: usize = 2 * SLICE_BYTES;
 /// An encoded part of this size is sent without copying it.
 pub const SHARED_BYTES: usize = 32 << 10;
-/// The number of pieces that are measured in one turn.
-const MEASURED_PER_TURN: usize = 8;
+/// A turn of the first pass ends with the step that exceeds this time.
+const MEASURING_TURN: Duration = Duration::from_millis(1);
+/// How long a piece waits for a repair. Most repairs take less than a second.
+const MAX_REPAIR_WAIT: Duration = Duration::from_secs(10);
 /// The approximate time to write [`SLICE_BYTES`] to a connection. The write happens elsewhere, so it is not
 /// measured.
 const SEND_TIME: Duration = Duration::from_micros(100);
@@ -43,8 +47,11 @@ const DECODED_COPIES: u64 = 4;
 
 /// Encodes stored versions. Two copies of a cursor must produce the same bytes.
 pub trait Cursor: Send + 'static {
-    /// Appends the next piece, which may be empty, within the budget of the view.
-    fn encode_next(&mut self, view: View, out: &mut BytesMut) -> Result<(), ReadError>;
+    /// Appends the next piece, which may be empty. After an error, the cursor is at the same piece.
+    fn encode_next(&mut self, view: &mut View, out: &mut BytesMut) -> Result<(), ReadError>;
+
+    /// Skips the next piece, and returns its length.
+    fn measure_next(&mut self, view: &mut View) -> Result<usize, ReadError>;
 
     fn is_done(&self) -> bool;
 
@@ -71,14 +78,6 @@ pub fn read_size(keys: usize, bytes: usize) -> ReadSize {
     }
 }
 
-fn piece_budget(server: &Server, size: ReadSize) -> ReadBudget {
-    ReadBudget {
-        max_bytes: Some(SLICE_BYTES as u64),
-        max_keys: None,
-        ..server.long_work().budget(size)
-    }
-}
-
 /// Runs a copy of a cursor to its end, and also returns that copy.
 pub async fn measure<C: Cursor + Clone>(
     server: &Server,
@@ -95,16 +94,13 @@ pub async fn measure<C: Cursor + Clone>(
     };
     while !cursor.is_done() {
         let size = measured.size;
-        let budget = piece_budget(server, size);
         let turn = async move {
-            let mut piece = BytesMut::new();
-            for _ in 0..MEASURED_PER_TURN {
-                if !cursor.is_done() {
-                    piece.clear();
-                    cursor.encode_next(measured.pin.view()?.with_budget(budget.clone()), &mut piece)?;
-                    measured.len += piece.len();
-                    measured.largest_piece = measured.largest_piece.max(piece.len());
-                }
+            let began = Instant::now();
+            let mut view = measured.pin.view()?;
+            while !cursor.is_done() && began.elapsed() < MEASURING_TURN {
+                let len = cursor.measure_next(&mut view)?;
+                measured.len += len;
+                measured.largest_piece = measured.largest_piece.max(len);
             }
             Ok::<_, ReadError>((measured, cursor))
         };
@@ -269,14 +265,30 @@ impl Streamed {
     ) -> Result<BytesMut, ReadError> {
         let long_work = self.server.long_work();
         let size = measured.size;
-        let budget = piece_budget(&self.server, size);
         let before = piece.len();
-        let step = async move {
-            let view = measured.pin.view()?.with_budget(budget);
-            measured.cursor.encode_next(view, &mut piece)?;
-            Ok::<_, ReadError>((measured, piece))
-        };
-        (measured, piece) = long_work.read(self.ticket.account(), size, step).await??;
+        let deadline = Instant::now() + MAX_REPAIR_WAIT;
+        let mut is_last_attempt = false;
+        loop {
+            let step = async move {
+                let view = measured.pin.view().map_err(ReadError::from);
+                let result = view.and_then(|mut view| measured.cursor.encode_next(&mut view, &mut piece));
+                (result, measured, piece)
+            };
+            let result;
+            (result, measured, piece) = long_work.read(self.ticket.account(), size, step).await?;
+            let Err(error) = result else { break };
+            let is_damage = matches!(
+                error,
+                ReadError::Refused(Error::Repairing | Error::VersionDamaged)
+            );
+            if !is_damage || is_last_attempt || Instant::now() >= deadline {
+                return Err(error);
+            }
+            // A repair may have ended since the read, so one more attempt follows the end.
+            is_last_attempt = !self.server.reader().store().is_repairing();
+            piece.truncate(before);
+            tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+        }
         let left = measured.len.checked_sub(piece.len() - before);
         let Some(left) = left.filter(|left| *left == 0 || !measured.cursor.is_done()) else {
             tracing::error!("aborted a response whose length changed between two reads of the same versions");

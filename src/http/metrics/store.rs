@@ -85,6 +85,7 @@ fn caches(page: &mut MetricsText, server: &Server) {
         ("recent", store.recent),
         ("pairs", store.pairs),
         ("ranges", store.ranges),
+        ("events", store.events),
     ] {
         page.sample(name, &[("cache", cache)], bytes);
     }

@@ -1,15 +1,14 @@
-//! Limits bulk reads to a share of the CPU while the member has other requests to serve.
+//! Limits bulk reads to a share of the CPU while the member has other requests to serve, if
+//! `--bulk-read-cpu-percent` is set.
 //!
-//! A dedicated thread is not enough on a machine with few cores. A put wakes a dozen threads along its path,
-//! and each one that finds no idle core waits several milliseconds for another thread's time slice to end.
-//! Bulk work therefore runs in short slices, each followed by a pause. The limit covers reading, converting
-//! and sending, across all clients.
+//! A put wakes a dozen threads along its path, and each one that finds no idle core waits for another thread's time
+//! slice to end. With a limit, each slice of bulk work is therefore followed by a pause. The limit covers reading,
+//! converting and sending, across all clients.
 //!
 //! The throttle is a token bucket: budget that went unused in the last [`BURST_WINDOW`] may be spent at once.
 //! An occasional list request therefore never pauses, and neither does any number of them on an otherwise
 //! idle member.
 
-use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -26,8 +25,8 @@ const BUSY_FOR: Duration = Duration::from_millis(100);
 const MIN_PAUSE: Duration = Duration::from_micros(200);
 
 pub struct BulkThrottle {
-    /// The budget for bulk work, in percent of one core.
-    share: u32,
+    /// The budget for bulk work, in percent of one core. `None` means no limit.
+    share: Option<u32>,
     pauses: Counter,
     /// Whether a non-bulk request has arrived since the last slice.
     has_others: AtomicBool,
@@ -45,7 +44,7 @@ impl BulkThrottle {
     pub fn new(cores: usize, percent: u32) -> BulkThrottle {
         let now = Instant::now();
         BulkThrottle {
-            share: cores as u32 * percent,
+            share: (percent < 100).then_some(cores as u32 * percent),
             pauses: Counter::default(),
             has_others: AtomicBool::new(false),
             bucket: Mutex::new(Bucket {
@@ -68,32 +67,21 @@ impl BulkThrottle {
         }
     }
 
-    /// Charges a slice of the current task, and pauses if the budget is exhausted. Always yields to other
-    /// tasks.
+    /// Charges a slice of the current task, and pauses if the budget is exhausted.
     pub async fn pause_task(&self, slice: Duration) {
-        match self.pause_after(slice, Instant::now()) {
-            Some(pause) => tokio::time::sleep(pause).await,
-            None => tokio::task::yield_now().await,
-        }
-    }
-
-    /// Charges the CPU time that this thread has used since the last call, and sleeps if the budget is
-    /// exhausted. Only for threads that do nothing but bulk work.
-    pub fn pause_thread(&self) {
-        thread_local!(static CHARGED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
-        let used = thread_cpu_time();
-        if let Some(pause) = self.pause_after(used.saturating_sub(CHARGED.replace(used)), Instant::now()) {
-            std::thread::sleep(pause);
+        if let Some(pause) = self.pause_after(slice, Instant::now()) {
+            tokio::time::sleep(pause).await;
         }
     }
 
     fn pause_after(&self, slice: Duration, now: Instant) -> Option<Duration> {
+        let share = self.share?;
         let mut bucket = self.bucket.lock();
         if self.has_others.swap(false, Ordering::Relaxed) {
             bucket.busy_until = now + BUSY_FOR;
         }
         let full_at_if_empty = now + BURST_WINDOW;
-        bucket.full_at = bucket.full_at.max(now) + slice * 100 / self.share;
+        bucket.full_at = bucket.full_at.max(now) + slice * 100 / share;
         if bucket.busy_until <= now {
             bucket.full_at = bucket.full_at.min(full_at_if_empty);
         }
@@ -163,6 +151,13 @@ mod tests {
             reader.now += BUSY_FOR;
             assert_eq!(reader.percent(1000, false), 100);
         }
+    }
+
+    #[test]
+    fn default_share_never_pauses() {
+        let throttle = BulkThrottle::new(1, 100);
+        throttle.note_other_request();
+        assert_eq!(throttle.pause_after(10 * BURST_WINDOW, Instant::now()), None);
     }
 
     #[test]

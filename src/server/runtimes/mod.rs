@@ -12,7 +12,7 @@
 //! | [`LongWork`] | long reads, and the conversion of their results | bulk reads |
 //! | `LongWork`'s bulk runtime | bulk reads, which cover a large part of the store ([`ReadSize`]) | |
 //!
-//! Bulk reads also pause, so that other work finds an idle core ([`bulk_throttle`]).
+//! Bulk reads get half of the cores, and an operator can limit them further ([`bulk_throttle`]).
 //!
 //! Of the peer requests, only Raft's own run on the consensus runtime;
 //! [`PeerService`](crate::raft::peer_service::PeerService) hands off the others. The TLS handshakes of peer
@@ -20,13 +20,15 @@
 
 pub mod bulk_throttle;
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::num::NonZero;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use pontoon_proto::error::Error;
-use pontoon_store::state::{ReadBudget, ReadSize};
+use pontoon_store::state::ReadSize;
 use pontoon_store::threads;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
@@ -136,7 +138,8 @@ impl LongWork {
         admission
             .pool(Resource::BulkReads)
             .set_capacity(bulk_threads as u64);
-        admission.pool(Resource::Hashes).set_capacity(bulk_threads as u64);
+        // A checksum of the store takes as much memory as a cache.
+        admission.pool(Resource::Hashes).set_capacity(1);
         admission
             .pool(Resource::BusyConnections)
             .set_capacity(cores as u64);
@@ -168,25 +171,18 @@ impl LongWork {
             ReadSize::Bulk => (&self.bulk, Resource::BulkReads),
         };
         let slot = account.read_slot(threads).await?;
-        let timed = async move {
+        let throttle = (size == ReadSize::Bulk).then(|| self.throttle.clone());
+        let in_slot = async move {
             let began = Instant::now();
-            let result = read.await;
+            let result = match throttle {
+                // The pause is within the slot, so that it also holds back the other bulk reads.
+                Some(throttle) => throttled(&throttle, read).await,
+                None => read.await,
+            };
             slot.release(began.elapsed());
             result
         };
-        runtime.run(timed).await
-    }
-
-    /// The budget for a read of this size class, when it is run by [`read`](Self::read).
-    pub fn budget(&self, size: ReadSize) -> ReadBudget {
-        ReadBudget {
-            max_bytes: Some(size.max_bytes()),
-            max_keys: size.max_keys(),
-            pause: (size == ReadSize::Bulk).then(|| {
-                let throttle = self.throttle.clone();
-                Arc::new(move || throttle.pause_thread()) as _
-            }),
-        }
+        runtime.run(in_slot).await
     }
 
     /// Runs one slice of the work on a response of `len` bytes. If that is bulk work, a pause follows.
@@ -212,10 +208,23 @@ impl LongWork {
     }
 }
 
+/// Runs bulk work, and then pauses for the CPU time that it has used.
+async fn throttled<T>(throttle: &BulkThrottle, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    let mut used = Duration::ZERO;
+    let result = poll_fn(|cx| {
+        let (poll, took) = timed(|| work.as_mut().poll(cx));
+        used += took;
+        poll
+    })
+    .await;
+    throttle.pause_task(used).await;
+    result
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
-    use std::time::Duration;
 
     use futures::FutureExt;
     use parking_lot::RwLock;

@@ -6,14 +6,15 @@
 //! no watcher data.
 //!
 //! **Its memory is bounded,** although the number of events times the number of watchers is not. It ends at
-//! the next revision once it has enough. If a single revision is too large, it [defers](Deferred) the
-//! watchers that need the most, and completes the revision for the others.
+//! the next revision once it has enough, and before a revision that does not fit. If that is its first revision, it
+//! [defers](Deferred) the watchers that need the most, and completes the revision for the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
+use pontoon_store::mvcc::{SLICE_BYTES, has_previous};
 use pontoon_store::storage;
 use smallvec::SmallVec;
 
@@ -113,10 +114,10 @@ struct Match {
 /// A watcher that gets no events from a fan-out, as they did not fit.
 #[derive(Debug, Clone, Copy)]
 pub struct Deferred {
-    /// The revision of its first event.
-    pub first: i64,
-    /// The revision that did not fit, if it is large for this watcher alone.
-    pub large: Option<i64>,
+    /// The revision that did not fit. The watcher has no earlier events in the fan-out.
+    pub revision: i64,
+    /// Whether the revision is large for this watcher alone, so that its stream should read it in pieces.
+    pub is_large: bool,
 }
 
 /// Packs events for all matching watchers.
@@ -167,6 +168,11 @@ impl FanOut {
             });
         }
         events.len()
+    }
+
+    /// Whether the selected events have any watcher.
+    pub fn has_matches(&self) -> bool {
+        !self.matches.is_empty()
     }
 
     /// Blocks the watchers of an event whose version is damaged.
@@ -224,6 +230,11 @@ impl FanOut {
             }
             self.event_bytes += encoded.size();
             while self.size() > MAX_BYTES {
+                if self.deliveries[0].revision < self.revision {
+                    self.deliveries
+                        .retain(|delivery| delivery.revision < self.revision);
+                    return Ok(Some(self.revision));
+                }
                 self.defer_heaviest();
             }
         }
@@ -240,16 +251,15 @@ impl FanOut {
     fn defer_heaviest(&mut self) {
         let mut totals = BTreeMap::new();
         for delivery in &self.deliveries {
-            let (bytes, _) = totals.entry(delivery.watcher).or_insert((0, delivery.revision));
-            *bytes += DELIVERY_BYTES + delivery.event.len();
+            *totals.entry(delivery.watcher).or_insert(0) += DELIVERY_BYTES + delivery.event.len();
         }
         let mut totals = Vec::from_iter(totals);
-        totals.sort_by_key(|(_, (bytes, _))| *bytes);
-        let light = totals.partition_point(|(_, (bytes, _))| *bytes <= ENOUGH_BYTES);
-        let kept = if light < totals.len() { light } else { light / 2 };
-        for (watcher, (bytes, first)) in totals.drain(kept..) {
-            let large = (bytes > ENOUGH_BYTES).then_some(self.revision);
-            self.deferred.insert(watcher, Deferred { first, large });
+        totals.sort_by_key(|(_, bytes)| *bytes);
+        let light = totals.partition_point(|(_, bytes)| *bytes <= SLICE_BYTES);
+        let is_large = light < totals.len();
+        let revision = self.revision;
+        for (watcher, _) in totals.drain(if is_large { light } else { light / 2 }..) {
+            self.deferred.insert(watcher, Deferred { revision, is_large });
         }
         self.deliveries
             .retain(|delivery| !self.deferred.contains_key(&delivery.watcher));
@@ -262,11 +272,6 @@ impl FanOut {
     pub fn finish(self) -> BatchesByWatcher {
         group_by_watcher(self.deliveries)
     }
-}
-
-/// A newly created key has no previous value, even if it was deleted in the same revision.
-pub fn has_previous(kv: &KeyValue) -> bool {
-    kv.create_revision != kv.mod_revision
 }
 
 /// Groups by watcher, each group in the order of events. The input is mostly sorted already.

@@ -15,6 +15,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use pontoon_store::mvcc::KeyRange;
 
 /// The keys of a watcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,11 +40,9 @@ impl Keys {
         }
     }
 
-    pub fn contains(&self, key: &Bytes) -> bool {
-        match self {
-            Keys::One(one) => one == key,
-            Keys::Span(start, end) => start <= key && end.as_ref().is_none_or(|end| key < end),
-        }
+    pub fn to_key_range(&self) -> KeyRange {
+        let (key, range_end) = self.as_range();
+        KeyRange::new(key, &range_end)
     }
 
     /// Converts back to a request's key and range end.

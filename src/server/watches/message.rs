@@ -7,6 +7,7 @@ use std::cell::OnceCell;
 use bytes::{BufMut, Bytes, BytesMut};
 use pontoon_proto::pb::etcdserverpb::{ResponseHeader, WatchResponse};
 use pontoon_proto::pb::mvccpb::Event;
+use pontoon_store::mvcc::EVENTS_FIELD;
 use prost::Message as _;
 use prost::encoding::{WireType, bool, encode_key, encode_varint, encoded_len_varint, int64, message};
 use smallvec::SmallVec;
@@ -17,7 +18,6 @@ use super::stored::StoredEvents;
 const HEADER: u32 = 1;
 const WATCH_ID: u32 = 2;
 const FRAGMENT: u32 = 7;
-pub const EVENTS: u32 = 11;
 /// The approximate memory use of a message, excluding its events.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// The approximate memory use of an event, excluding its encoding.
@@ -285,7 +285,7 @@ impl<'a> EncodedEvent<'a> {
 fn encode_event(event: &Event) -> Bytes {
     let length = event.encoded_len();
     let mut out = BytesMut::with_capacity(1 + encoded_len_varint(length as u64) + length);
-    encode_key(EVENTS, WireType::LengthDelimited, &mut out);
+    encode_key(EVENTS_FIELD, WireType::LengthDelimited, &mut out);
     encode_varint(length as u64, &mut out);
     event.encode_raw(&mut out);
     out.freeze()

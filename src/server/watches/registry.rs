@@ -270,16 +270,23 @@ impl Registry {
     /// Makes a synced watcher unsynced, and queues it to catch up. Does nothing to an unsynced one, which the
     /// caller must queue again.
     pub fn mark_unsynced(&mut self, number: u64) {
+        if self.stop_live_delivery(number) {
+            self.unsynced.push_back(number);
+        }
+    }
+
+    /// Returns whether the watcher was synced.
+    fn stop_live_delivery(&mut self, number: u64) -> bool {
         let Some(watcher) = self.watchers.get_mut(&number).filter(|watcher| watcher.is_synced) else {
-            return;
+            return false;
         };
         watcher.is_synced = false;
         watcher.waiting_since = self.turn;
         self.synced.remove(&watcher.keys, number);
-        self.unsynced.push_back(number);
         if let Some(stream) = self.streams.get_mut(&watcher.stream) {
             stream.unsynced += 1;
         }
+        true
     }
 
     /// Queues a watcher that a fan-out has deferred.
@@ -287,11 +294,12 @@ impl Registry {
         let Some(watcher) = self.watchers.get_mut(&number) else {
             return;
         };
-        watcher.filter.next = deferred.first;
-        match deferred.large {
-            _ if watcher.is_synced => self.mark_unsynced(number),
-            Some(revision) => self.queue_stored(number, revision),
-            None => self.unsynced.push_back(number),
+        watcher.filter.next = deferred.revision;
+        self.stop_live_delivery(number);
+        if deferred.is_large {
+            self.queue_stored(number, deferred.revision);
+        } else {
+            self.unsynced.push_back(number);
         }
     }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::watch_create_request::FilterType;
 use pontoon_proto::pb::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
     WatchResponse,
@@ -304,6 +305,14 @@ fn watcher_replays_history_then_receives_live_events() {
     assert_eq!(client.received(), ["0 +a=5 @6"]);
 }
 
+/// Such a watcher reads the history of its keys, but its queue never fills.
+fn without_puts(request: WatchCreateRequest) -> WatchCreateRequest {
+    WatchCreateRequest {
+        filters: vec![FilterType::Noput.into()],
+        ..request
+    }
+}
+
 #[test]
 fn nearly_synced_watcher_does_not_wait_for_lagging_one() {
     let mut world = World::new();
@@ -316,7 +325,7 @@ fn nearly_synced_watcher_does_not_wait_for_lagging_one() {
     world.persister.save().unwrap();
     let far = world.open();
     let near = world.open();
-    world.create(&far, watch("c", "", 2));
+    world.create(&far, without_puts(watch("a", "", 2)));
     world.create(&near, watch("b", "", last));
     for _ in 0..2 {
         assert!(world.hub.catch_up(world.now).unwrap(), "some watchers lag");
@@ -330,12 +339,12 @@ fn resumed_watchers_share_one_sweep_of_the_history() {
     for _ in 0..200 {
         world.put("busy", &"long".repeat(25_000));
     }
-    world.put("quiet", "1");
+    world.delete("busy");
     world.deliver_all();
     world.persister.save().unwrap();
     let reads_for = |watchers: i64| {
         let client = world.open();
-        (0..watchers).for_each(|n| world.create(&client, watch("quiet", "", 2 + n * 111 % 199)));
+        (0..watchers).for_each(|n| world.create(&client, without_puts(watch("busy", "", 2 + n * 111 % 199))));
         client.take();
         let reads = (0..)
             .take_while(|_| world.hub.catch_up(world.now).unwrap())

@@ -61,6 +61,8 @@ pub struct CacheUsage {
     pub pairs: usize,
     /// Encoded segments of long ranges.
     pub ranges: usize,
+    /// Encoded pieces of large revisions, which equal watchers share.
+    pub events: usize,
 }
 
 impl Store {
@@ -70,10 +72,12 @@ impl Store {
         let recent = self.read().recent.bytes();
         let pairs = self.cache().bytes();
         let ranges = self.encoded_ranges().bytes();
+        let events = self.event_pieces.bytes();
         CacheUsage {
             recent,
             pairs,
             ranges,
+            events,
         }
     }
 
@@ -88,6 +92,8 @@ impl Store {
             // The items are freed after the locks are released.
             let _pairs = self.cache().set_limit(pairs);
             let _ranges = self.encoded_ranges().set_limit(ranges);
+            // Pieces are useful only briefly, so they keep their limit, and the unread ones are evicted instead.
+            self.event_pieces.age();
         }
     }
 
@@ -96,6 +102,7 @@ impl Store {
     pub fn age_caches(&self) {
         self.misses.store(self.effective_misses() / 2, Relaxed);
         self.shrink_caches(usize::MAX);
+        self.event_pieces.age();
     }
 
     /// Records that a read needed the engine.
@@ -142,7 +149,7 @@ impl Store {
         self.cache_limit(self.options.cache_bytes).saturating_add(empty)
     }
 
-    fn cache_limit(&self, configured: usize) -> usize {
+    pub(super) fn cache_limit(&self, configured: usize) -> usize {
         configured.saturating_mul(self.cache_percent.load(Relaxed)) / 100
     }
 }
@@ -154,7 +161,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::mvcc::{Revision, Versions};
+    use crate::mvcc::{KeyRange, PairHandle, Versions};
     use crate::storage::MemoryEngine;
 
     const MIB: usize = 1 << 20;
@@ -169,9 +176,8 @@ mod tests {
         Store::open(Arc::new(MemoryEngine::default()), options).unwrap().0
     }
 
-    /// Writes and saves about 12 MiB, and returns the revisions.
-    fn write_keys(store: &Arc<Store>) -> Vec<Revision> {
-        let first = store.view().revision + 1;
+    /// Writes and saves about 12 MiB, and returns the handles.
+    fn write_keys(store: &Arc<Store>) -> Vec<PairHandle> {
         for key in 0..KEYS {
             let mut write = store.write();
             write.put(key.to_string().into(), Bytes::from_static(&[0; 8 << 10]), 0);
@@ -179,11 +185,18 @@ mod tests {
         }
         store.publish(Bytes::new());
         store.persister().save().unwrap();
-        Vec::from_iter((first..first + KEYS).map(|main| Revision { main, sub: 0 }))
+        let mut handles = Vec::new();
+        let all = KeyRange::new(&"0".into(), &"a".into());
+        store.view().find(&all, i64::MAX, &mut |key, meta| {
+            handles.push(meta.handle(key.len()))
+        });
+        handles
     }
 
-    fn read(store: &Arc<Store>, revisions: &[Revision]) {
-        store.view().load_each(revisions, &mut |_| ()).unwrap();
+    fn read(store: &Arc<Store>, handles: &[PairHandle]) {
+        handles
+            .iter()
+            .for_each(|handle| drop(store.view().load(*handle).unwrap()));
     }
 
     #[test]

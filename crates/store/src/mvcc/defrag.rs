@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::stored_versions::StoredVersions;
 use super::{Persister, Store};
 use crate::storage::{Batch, Engine, Result, keys};
 
@@ -27,7 +28,7 @@ const SLICE_KEYS: usize = (4 << 20) / Batch::CHANGE_OVERHEAD;
 
 /// A copy in progress.
 pub(super) struct DefragCopy {
-    to: Arc<dyn Engine>,
+    pub(super) to: Arc<StoredVersions>,
     /// The next key to copy.
     next_key: Bytes,
     bytes_before: u64,
@@ -37,7 +38,7 @@ pub(super) struct DefragCopy {
 impl Drop for DefragCopy {
     fn drop(&mut self) {
         if !self.is_complete {
-            self.to.discard();
+            self.to.engine.discard();
         }
     }
 }
@@ -56,7 +57,7 @@ fn is_meta(key: &[u8]) -> bool {
 impl DefragCopy {
     /// Mirrors a batch for the old engine to the copy.
     pub(super) fn mirror(&self, batch: &Batch) -> Result<()> {
-        self.to.commit(batch.excluding(is_meta))
+        self.to.engine.commit(batch.excluding(is_meta))
     }
 
     /// Copies the next slice. Returns `true` when nothing is left.
@@ -75,7 +76,7 @@ impl DefragCopy {
                 break;
             }
         }
-        self.to.commit(batch)?;
+        self.to.engine.commit(batch)?;
         match last {
             Some(last) => {
                 self.next_key = successor(&last);
@@ -103,7 +104,7 @@ impl Persister {
     pub fn defragment(&self, to: Arc<dyn Engine>) -> Result<()> {
         let bytes_before = self.store.size_on_disk()?;
         *self.defrag() = Some(DefragCopy {
-            to,
+            to: Arc::new(StoredVersions::new(to)),
             next_key: Bytes::new(),
             bytes_before,
             is_complete: false,
@@ -127,7 +128,7 @@ impl Persister {
         replace_engine(&self.store, copy)?;
         let done = DefragResult {
             before: copy.bytes_before,
-            after: copy.to.size_on_disk()?,
+            after: copy.to.engine.size_on_disk()?,
         };
         *defrag = None;
         Ok(Some(done))
@@ -146,11 +147,11 @@ fn replace_engine(store: &Store, copy: &mut DefragCopy) -> Result<()> {
             meta.put(Bytes::from_static(key), value);
         }
     }
-    copy.to.flush()?;
-    copy.to.commit(meta)?;
-    copy.to.flush()?;
+    copy.to.engine.flush()?;
+    copy.to.engine.commit(meta)?;
+    copy.to.engine.flush()?;
     copy.is_complete = true;
-    store.set_engine(copy.to.clone());
+    store.set_stored(copy.to.clone());
     // The old engine's files are removed when its last reader finishes.
     old.discard();
     Ok(())

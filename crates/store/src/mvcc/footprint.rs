@@ -1,6 +1,6 @@
 //! The footprint: an estimate of the memory that grows with the stored data.
 //!
-//! It covers the index, the keys of leases, and the unversioned records, but not the caches, which have their
+//! It covers the index, the locations of versions, the keys of leases, and the unversioned records, but not the caches, which have their
 //! own limits. Each structure keeps a running total. The footprint depends on how far a member has collected
 //! garbage, so it must never affect the result of a command.
 
@@ -58,7 +58,7 @@ impl CompactedTombstones {
 impl Store {
     /// The footprint of the published state, in bytes. Takes no lock.
     pub fn footprint(&self) -> u64 {
-        self.footprint.load(Ordering::Relaxed)
+        self.footprint.load(Ordering::Relaxed) + self.stored.load().footprint() as u64
     }
 
     pub(super) fn publish_footprint(&self, inner: &Inner) {

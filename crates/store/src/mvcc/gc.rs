@@ -241,14 +241,7 @@ impl Persister {
         if survey.step(&self.store.read().index, keys) {
             return Some(GcTask::Survey(survey));
         }
-        // The engine records a failed read, which starts a repair.
-        let size_of = |revision| {
-            let version = self.store.load_version(revision);
-            version.map_or(0, |version| {
-                (version.kv.key.len() + version.kv.value.len()) as u64
-            })
-        };
-        if survey.is_worthwhile(self.store.logical_bytes(), size_of) {
+        if survey.is_worthwhile(self.store.logical_bytes()) {
             return Some(GcTask::collect(survey.compacted));
         }
         self.store.lock().gc_deferred = survey.compacted;
@@ -364,6 +357,10 @@ impl Persister {
         }
         if !batch.is_empty() {
             self.commit(batch)?;
+        }
+        self.store.stored().forget(&removed[start..next]);
+        if let Some(copy) = &*self.defrag() {
+            copy.to.forget(&removed[start..next]);
         }
         let mut inner = self.store.lock();
         inner.bytes = inner.bytes.saturating_sub(freed);

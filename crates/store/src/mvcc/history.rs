@@ -133,8 +133,6 @@ impl View {
                     break;
                 }
             }
-            drop(inner);
-            self.end_slice(0);
         }
     }
 
@@ -188,14 +186,12 @@ impl View {
 
     /// The time of a main revision that is not older than the compacted one.
     pub fn time_of(&self, main: i64) -> Result<Option<i64>> {
-        let versions = self
-            .versions_after(Revision::end_of(main - 1), 1)?
-            .unwrap_or_default();
-        // The initial revision has no versions, and neither has one that a restore skipped.
-        let first = versions
-            .into_iter()
-            .next()
-            .filter(|entry| entry.revision().main == main);
+        let mut first = None;
+        self.scan_entries(Revision::end_of(main - 1), &mut |entry| {
+            // The initial revision has no versions, and neither has one that a restore skipped.
+            first = Some(entry).filter(|entry| entry.revision().main == main);
+            Ok(ControlFlow::Break(()))
+        })?;
         let stamp = first
             .map(Entry::into_version)
             .transpose()?

@@ -8,7 +8,7 @@ use super::index::Bounds;
 use super::index::split_key::SplitKey;
 
 /// The keys that a request selects, following etcd's conventions.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct KeyRange {
     start: Bound<Bytes>,
     end: Bound<Bytes>,
@@ -31,7 +31,16 @@ impl KeyRange {
 
     pub fn contains(&self, key: &Bytes) -> bool {
         use std::ops::RangeBounds;
-        (self.start.clone(), self.end.clone()).contains(key)
+        RangeBounds::<Bytes>::contains(&(self.start.as_ref(), self.end.as_ref()), key)
+    }
+
+    /// The bytes of both bounds.
+    pub(super) fn size(&self) -> usize {
+        let len = |bound: &Bound<Bytes>| match bound {
+            Bound::Included(key) | Bound::Excluded(key) => key.len(),
+            Bound::Unbounded => 0,
+        };
+        len(&self.start) + len(&self.end)
     }
 
     /// Returns the key if the range selects a single key.
@@ -57,7 +66,7 @@ impl KeyRange {
     }
 
     /// The part of the range from a key on.
-    pub(super) fn rest_from(&self, key: Bytes) -> KeyRange {
+    pub(crate) fn rest_from(&self, key: Bytes) -> KeyRange {
         KeyRange {
             start: Bound::Included(key),
             end: self.end.clone(),

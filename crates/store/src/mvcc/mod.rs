@@ -24,13 +24,15 @@
 //! | [`versions`] | versions and their values: recent ones in memory, the rest in the engine; caches |
 //! | `lease_index` | lease → its keys |
 //! | `write`, `write_budget` | the changes of one command, and a limit on its work |
-//! | `view`, `changes`, `version_reader` | reads at a revision, events for watches, loading of values |
+//! | `view` | reads at a revision |
+//! | `version_reader`, `stored_versions` | loading of values: from memory, and from the engine |
+//! | `changes`, `event_pieces` | events for watches; the encoded pieces of a large revision |
 //! | `history` | the versions of a range, with their stamps; the revision at a time |
-//! | `read_budget` | limits on the work of one read, and how a read is sliced |
+//! | `read_budget` | limits on the work of one read |
 //! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
 //! | `gc_survey` | whether a garbage collection is worth its cost |
 //! | `footprint` | an estimate of the memory that grows with the data |
-//! | `digest` | a running checksum of the current state |
+//! | `digest`, `hash` | a running checksum of the current state; the checksum of all versions |
 //! | [`repair`] | finds damaged blocks, and restores their versions from copies |
 //! | `snapshot` | export and restore of the whole store as a stream of records |
 //!
@@ -41,9 +43,11 @@ mod caches;
 mod changes;
 mod defrag;
 mod digest;
+mod event_pieces;
 mod footprint;
 mod gc;
 mod gc_survey;
+mod hash;
 mod history;
 pub(crate) mod index;
 mod key_range;
@@ -57,6 +61,7 @@ mod revision_set;
 #[cfg(test)]
 mod scripts;
 mod snapshot;
+mod stored_versions;
 mod usage;
 mod version_reader;
 pub(crate) mod versions;
@@ -75,10 +80,12 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use pontoon_proto::pb::mvccpb::KeyValue;
 
 pub use self::caches::{CacheUsage, Options};
-pub use self::changes::Changes;
+pub use self::changes::{Changes, Interest, StoredEvent, has_previous};
 pub use self::defrag::DefragResult;
 pub use self::digest::DIGEST_VERSION;
 use self::digest::Terms;
+use self::event_pieces::PieceCache;
+pub use self::event_pieces::{EVENTS_FIELD, EventPiece, EventSelection};
 use self::footprint::CompactedTombstones;
 pub use self::footprint::RECORD_BYTES;
 pub use self::gc::GcPace;
@@ -98,12 +105,13 @@ pub use self::snapshot::{
     SnapshotRecord, SnapshotSource, StoredRecord, snapshot_records, unversioned_record, with_raft_meta,
     without_checksums,
 };
+use self::stored_versions::StoredVersions;
 pub use self::usage::UsageScan;
 use self::versions::cache::ClockCache;
 use self::versions::checksums::Checksums;
 use self::versions::encoded_range_cache::EncodedSegment;
 pub use self::versions::entry::{Entry, Placeholder};
-pub use self::versions::pair::encode_in_range;
+pub use self::versions::pair::{Pair, PairHandle, encode_in_range};
 use self::versions::recent_versions::RecentVersions;
 pub use self::versions::stamp::EncodedStamp;
 pub use self::versions::version::Version;
@@ -157,9 +165,9 @@ pub trait Versions {
         0
     }
 
-    /// Calls `visit` with the key-value pair of each of `revisions`, in the same order. The revisions must
-    /// come from `find`.
-    fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()>;
+    /// Calls `visit` with the key-value pair of each handle, in the same order. The handles must be those of
+    /// versions that `find` has visited.
+    fn load_each(&self, handles: &[PairHandle], visit: &mut dyn FnMut(Pair<'_>)) -> Result<()>;
 
     /// Charges bytes that the read has copied from the index. Fails if they exceed its budget.
     fn spend_bytes(&self, _bytes: usize) -> Result<()> {
@@ -172,10 +180,10 @@ pub trait Versions {
         None
     }
 
-    /// Loads the key-value pair of a revision returned by `find`.
-    fn load(&self, revision: Revision) -> Result<KeyValue> {
+    /// Loads the key-value pair of a version that `find` has visited.
+    fn load(&self, handle: PairHandle) -> Result<KeyValue> {
         let mut found = KeyValue::default();
-        self.load_each(&[revision], &mut |pair| found = pair.clone())?;
+        self.load_each(&[handle], &mut |pair| found = pair.to_key_value())?;
         Ok(found)
     }
 }
@@ -184,12 +192,13 @@ pub trait Versions {
 pub struct Store {
     inner: RwLock<Inner>,
     /// Replaced when a defragmentation completes.
-    engine: ArcSwap<Arc<dyn Engine>>,
+    stored: ArcSwap<StoredVersions>,
     options: Options,
     /// See [`Store::footprint`].
     footprint: AtomicU64,
     cache: Mutex<ClockCache<KeyValue>>,
     encoded_ranges: Mutex<ClockCache<EncodedSegment>>,
+    event_pieces: PieceCache,
     /// See [`Store::set_cache_percent`].
     cache_percent: AtomicUsize,
     /// Reads of the engine, which set the size of the recent versions.
@@ -375,15 +384,19 @@ impl Store {
     }
 
     fn engine(&self) -> Arc<dyn Engine> {
-        Arc::clone(&self.engine.load())
+        self.stored.load().engine.clone()
     }
 
-    fn set_engine(&self, engine: Arc<dyn Engine>) {
+    fn stored(&self) -> Arc<StoredVersions> {
+        self.stored.load_full()
+    }
+
+    fn set_stored(&self, stored: Arc<StoredVersions>) {
         let is_discarded = self.is_discarded.lock();
         if *is_discarded {
-            engine.discard();
+            stored.engine.discard();
         }
-        self.engine.store(Arc::new(engine));
+        self.stored.store(stored);
     }
 
     /// Makes all persisted data durable.

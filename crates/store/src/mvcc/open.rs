@@ -1,7 +1,7 @@
 //! Opens a store: rebuilds its index from the engine's blocks.
 //!
-//! All versions are read once, in revision order. Their values stay in the engine, and their metadata goes
-//! into the index. Opening also verifies that the versions are in order and that none is newer than the
+//! All versions are read once, in revision order. Their values stay in the engine, their metadata goes
+//! into the index, and their positions are recorded. Opening also verifies that the versions are in order and that none is newer than the
 //! revision in the store's metadata.
 
 use std::collections::BTreeMap;
@@ -13,10 +13,12 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::digest::Terms;
+use super::event_pieces::PieceCache;
 use super::index::builder::IndexBuilder;
 use super::index::key_versions::KeyVersions;
 use super::lease_index::LeaseKeyIndex;
 use super::persist::decode_store_meta;
+use super::stored_versions::StoredVersions;
 use super::versions::block::{Block, EntryRef};
 use super::versions::cache::ClockCache;
 use super::versions::encoded_range_cache;
@@ -30,20 +32,22 @@ impl Store {
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> Result<(Arc<Store>, Option<Bytes>)> {
         let mut inner = Inner::new(&options.sizes);
         let raft_meta = engine.get(keys::RAFT_META)?;
+        let stored = StoredVersions::new(engine);
         if let Some(raft_meta) = &raft_meta {
-            load_engine(&*engine, raft_meta, &options.sizes, &mut inner)?;
+            load_engine(&stored, raft_meta, &options.sizes, &mut inner)?;
         }
-        Ok((Store::from_parts(inner, engine, options), raft_meta))
+        Ok((Store::from_parts(inner, stored, options), raft_meta))
     }
 
-    fn from_parts(inner: Inner, engine: Arc<dyn Engine>, options: Options) -> Arc<Store> {
+    fn from_parts(inner: Inner, stored: StoredVersions, options: Options) -> Arc<Store> {
         let pair_bytes = options.cache_bytes.saturating_add(options.recent_bytes);
         Arc::new(Store {
             footprint: inner.footprint().into(),
             inner: RwLock::new(inner),
-            engine: ArcSwap::from_pointee(engine),
+            stored: ArcSwap::from_pointee(stored),
             cache: Mutex::new(ClockCache::for_pairs(pair_bytes)),
             encoded_ranges: Mutex::new(encoded_range_cache::cache(options.encoded_range_bytes)),
+            event_pieces: PieceCache::new(&options),
             cache_percent: 100.into(),
             misses: 0.into(),
             options,
@@ -57,7 +61,8 @@ impl Store {
     }
 }
 
-fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, sizes: &Sizes, inner: &mut Inner) -> Result<()> {
+fn load_engine(stored: &StoredVersions, raft_meta: &Bytes, sizes: &Sizes, inner: &mut Inner) -> Result<()> {
+    let engine = &stored.engine;
     let store_meta = engine
         .get(keys::STORE_META)?
         .ok_or_else(|| corrupt("the store's metadata is missing"))?;
@@ -72,11 +77,15 @@ fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, sizes: &Sizes, inner: &mu
     };
     let mut builder = IndexBuilder::new(sizes);
     let progress = Progress::start("building the index", engine.usage().live_bytes());
-    for block in engine.scan(keys::blocks()) {
-        let (_, bytes) = block?;
+    for found in engine.scan_with_pointers(keys::blocks()) {
+        let ((_, bytes), pointer) = found?;
         progress.advance(bytes.len());
-        for entry in Block::parse(bytes)?.refs() {
+        let block = Block::parse(bytes)?;
+        for entry in block.refs() {
             index_version(inner, &mut builder, &entry?)?;
+        }
+        if let Some(pointer) = pointer {
+            stored.locate(&block, pointer);
         }
     }
     inner.index = builder.build();

@@ -87,12 +87,10 @@ impl Runner {
         let at = args.option("at").unwrap_or(view.revision());
         let (key, end) = args.key_range();
         let mut found = Vec::new();
-        view.find(&KeyRange::new(&key, &end), at, &mut |_, meta| {
-            found.push(meta.revision)
+        view.find(&KeyRange::new(&key, &end), at, &mut |key, meta| {
+            found.push(meta.handle(key.len()))
         });
-        let pairs = found
-            .iter()
-            .map(|revision| format_kv(&view.load(*revision).unwrap()));
+        let pairs = found.iter().map(|handle| format_kv(&view.load(*handle).unwrap()));
         outline(format!("get at {at}: count={}", found.len()), pairs)
     }
 

@@ -1,24 +1,19 @@
 //! Measures the children of a prefix: the keys that share their next path segment, or their next byte.
 //!
-//! The index has no value sizes, and reading values in key order would load a block for each version. So the
-//! scan lists a batch of versions from the index, sorts it by revision, and loads each block once per batch.
-//! Children arrive in key order, so only the largest ones need to be kept.
+//! The index has all sizes, so the scan reads no values. Children arrive in key order, so only the largest ones
+//! need to be kept.
 
-use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::client::{KeyUsage, UsageResponse};
 
-use super::version_reader::{BlockReader, VERSIONS_PER_LOCK};
 use super::view::KEYS_PER_LOCK;
-use super::{KeyRange, Revision, View};
-use crate::storage::{Error, Result};
+use super::{KeyRange, Revision, VersionMeta, View};
 
 const MAX_NAME_BYTES: usize = 1024;
 /// The work of one step, which takes a few milliseconds.
 const LOCKS_PER_STEP: usize = 32;
-const BYTES_PER_STEP: u64 = 8 << 20;
 
 pub struct UsageScan {
     view: View,
@@ -27,7 +22,6 @@ pub struct UsageScan {
     /// The versions of the first remaining key are listed up to this revision.
     listed_until: Option<Revision>,
     batch: Batch,
-    max_batch_bytes: usize,
     limit: usize,
     largest: Vec<KeyUsage>,
     total: KeyUsage,
@@ -39,29 +33,13 @@ struct Batch {
     prefix_len: usize,
     by_next_byte: bool,
     children: Vec<KeyUsage>,
-    /// The values whose sizes are missing from `children`.
-    values: Vec<Value>,
-    /// Whether the batch is complete, and `values` is sorted with the oldest last.
-    is_sorted: bool,
     bytes: usize,
-}
-
-struct Value {
-    revision: Revision,
-    child: u32,
-    is_live: bool,
 }
 
 impl UsageScan {
     /// `ranges` are in order, and their keys share a prefix of `prefix_len` bytes. The scan returns at most
-    /// `limit` children, and uses about `memory` bytes.
-    pub fn new(
-        view: View,
-        prefix_len: usize,
-        ranges: Vec<KeyRange>,
-        limit: usize,
-        memory: usize,
-    ) -> UsageScan {
+    /// `limit` children.
+    pub fn new(view: View, prefix_len: usize, ranges: Vec<KeyRange>, limit: usize) -> UsageScan {
         UsageScan {
             view,
             ranges: ranges.into(),
@@ -70,8 +48,6 @@ impl UsageScan {
                 prefix_len,
                 ..Batch::default()
             },
-            // Vectors grow by doubling.
-            max_batch_bytes: memory / 2,
             limit,
             largest: Vec::new(),
             total: KeyUsage::default(),
@@ -90,39 +66,22 @@ impl UsageScan {
     }
 
     /// Does a bounded amount of work. Returns the result after the last step.
-    pub fn step(&mut self) -> Result<Option<UsageResponse>> {
-        if !self.batch.is_sorted {
-            self.list();
-            return Ok(None);
-        }
-        self.measure()?;
-        if !self.batch.values.is_empty() {
-            return Ok(None);
-        }
-        self.finish_batch();
-        Ok(self.ranges.is_empty().then(|| UsageResponse {
-            header: None,
-            omitted: self.child_count - self.largest.len() as u64,
-            children: std::mem::take(&mut self.largest),
-            total: Some(self.total.clone()),
-        }))
-    }
-
-    fn list(&mut self) {
+    pub fn step(&mut self) -> Option<UsageResponse> {
         for _ in 0..LOCKS_PER_STEP {
-            if let Some(range) = self.ranges.pop_front()
+            if self.batch.bytes < self.view.store.sizes().usage_batch_bytes
+                && let Some(range) = self.ranges.pop_front()
                 && let Some(rest) = self.list_slice(&range)
             {
                 self.ranges.push_front(rest);
             }
-            if self.ranges.is_empty() || self.batch.bytes >= self.max_batch_bytes {
-                self.batch
-                    .values
-                    .sort_unstable_by_key(|value| Reverse(value.revision));
-                self.batch.is_sorted = true;
-                return;
-            }
         }
+        self.finish_batch();
+        self.ranges.is_empty().then(|| UsageResponse {
+            header: None,
+            omitted: self.child_count - self.largest.len() as u64,
+            children: std::mem::take(&mut self.largest),
+            total: Some(self.total.clone()),
+        })
     }
 
     /// Adds the first versions of a range to the batch, and returns the rest of the range.
@@ -140,8 +99,7 @@ impl UsageScan {
                 let end = readable.partition_point(|meta| meta.revision.main <= self.view.revision);
                 let stop = end.min(start + room);
                 for (at, meta) in readable.iter().enumerate().take(stop).skip(start) {
-                    let value = (!meta.is_tombstone()).then_some(meta.revision);
-                    self.batch.add(&key, value, at + 1 == end);
+                    self.batch.add(&key, meta, at + 1 == end);
                 }
                 room -= (stop - start).max(1);
                 self.listed_until = (stop < end).then(|| readable[stop - 1].revision);
@@ -151,38 +109,6 @@ impl UsageScan {
             }
         }
         None
-    }
-
-    fn measure(&mut self) -> Result<()> {
-        let store = &self.view.store;
-        let engine = store.engine();
-        let mut blocks = BlockReader::new(&*engine);
-        let mut loaded = 0;
-        for _ in 0..LOCKS_PER_STEP * VERSIONS_PER_LOCK {
-            let Some(value) = self.batch.values.pop_if(|_| loaded < BYTES_PER_STEP) else {
-                break;
-            };
-            let in_memory = store
-                .read()
-                .recent
-                .get(value.revision)
-                .map(|version| version.kv.value.len());
-            let bytes = match in_memory.map_or_else(|| Ok(blocks.find(value.revision)?.kv.value.len()), Ok) {
-                Ok(bytes) => bytes as u64,
-                Err(Error::DamagedVersion(_)) => 0,
-                // A defragmentation has replaced the engine, and the old one lacks the newest versions.
-                Err(_) if !std::sync::Arc::ptr_eq(&engine, &store.engine()) => {
-                    self.batch.values.push(value);
-                    break;
-                }
-                Err(error) => return Err(error),
-            };
-            let child = &mut self.batch.children[value.child as usize];
-            child.retained_bytes += bytes;
-            child.live_bytes += if value.is_live { bytes } else { 0 };
-            loaded += bytes;
-        }
-        Ok(())
     }
 
     fn finish_batch(&mut self) {
@@ -209,8 +135,7 @@ impl UsageScan {
 }
 
 impl Batch {
-    /// Adds a version. `value` is its revision, unless it is a tombstone.
-    fn add(&mut self, key: &[u8], value: Option<Revision>, is_newest: bool) {
+    fn add(&mut self, key: &[u8], meta: &VersionMeta, is_newest: bool) {
         let rest = &key[self.prefix_len..key.len().min(self.prefix_len + MAX_NAME_BYTES)];
         let name = match self.children.last_mut() {
             Some(child) if self.by_next_byte && child.name.first() == rest.first() => {
@@ -234,17 +159,11 @@ impl Batch {
         let at = self.children.len() - 1;
         let child = &mut self.children[at];
         child.versions += 1;
-        child.retained_bytes += key.len() as u64;
-        let Some(revision) = value else { return };
-        if is_newest {
+        let bytes = key.len() as u64 + u64::from(meta.value_len);
+        child.retained_bytes += bytes;
+        if is_newest && !meta.is_tombstone() {
             child.keys += 1;
-            child.live_bytes += key.len() as u64;
+            child.live_bytes += bytes;
         }
-        self.bytes += size_of::<Value>();
-        self.values.push(Value {
-            revision,
-            child: at as u32,
-            is_live: is_newest,
-        });
     }
 }

@@ -1,34 +1,31 @@
 //! Loads the key-value pairs of versions, trying these sources in order:
 //!
 //! ```text
-//! recent versions, in memory  ──►  cache  ──►  a block of the engine
+//! recent versions, in memory  ──►  cache  ──►  a direct read of the value file  ──►  the whole block
 //! ```
 //!
-//! Versions are loaded in batches. This needs few lock acquisitions, and reads each block only once for keys
-//! that were written together. Key-value pairs are passed by reference, so that a response can be encoded
-//! without copying them first.
+//! Versions are loaded in slices, which need few lock acquisitions. A visitor only borrows each [`Pair`]. It can
+//! therefore encode a response without an intermediate copy, and cannot retain a buffer that others share.
 
-use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::ops::Deref;
 
+use bytes::{Bytes, BytesMut};
 use pontoon_proto::pb::mvccpb::KeyValue;
 use smallvec::SmallVec;
 
-use super::versions::block::Block;
+use super::stored_versions::BlockReader;
+use super::versions::cache::compact_copy;
+use super::versions::pair::{self, Pair, PairHandle};
 use super::versions::version::Version;
-use super::{Inner, Revision, Store};
-use crate::storage::{Engine, Error, Result, keys};
+use super::{Inner, Revision, SLICE_BYTES, Store};
+use crate::storage::Result;
 
 /// Versions looked up per lock acquisition, so that a large range does not block the writer.
 pub(super) const VERSIONS_PER_LOCK: usize = 200;
 
-/// A read of more versions than this is treated as a scan. It bypasses the cache, where it would only evict
-/// entries that other reads need.
-const MAX_CACHED_READ: usize = 10_000;
-
-/// The maximum size of the key-value pairs that are read from the engine before they are visited.
-const MAX_READ_AHEAD_BYTES: usize = 2 << 20;
+/// A larger read of several versions would only evict entries that other reads need.
+const MAX_CACHED_BYTES: usize = 32 << 10;
 
 /// Versions that are looked up and prefetched before the first of them is visited.
 const PREFETCHED: usize = 16;
@@ -37,8 +34,8 @@ const PREFETCHED: usize = 16;
 const CACHE_LINE: usize = 64;
 const PREFETCHED_LINES: usize = 16;
 
-/// Key-value pairs read from the engine.
-type Loaded = BTreeMap<Revision, KeyValue>;
+/// The encoded pairs that were read from the engine, at the positions of their handles.
+type Loaded = SmallVec<[Option<Bytes>; 1]>;
 /// The results of looking up versions in memory.
 type LookedUp<'a> = SmallVec<[Option<&'a Version>; PREFETCHED]>;
 
@@ -50,44 +47,39 @@ pub(super) enum Caching {
 }
 
 impl Caching {
-    pub(super) fn of(revisions: &[Revision]) -> Caching {
-        if revisions.len() > MAX_CACHED_READ {
-            Caching::Bypass
-        } else {
+    pub(super) fn of(handles: &[PairHandle]) -> Caching {
+        if handles.len() == 1 || pair::total_len(handles) <= MAX_CACHED_BYTES {
             Caching::Fill
+        } else {
+            Caching::Bypass
         }
     }
 }
 
 impl Store {
-    /// Calls `visit` with the key-value pair of each of `revisions`, in order. `lock` provides access to the
-    /// in-memory versions, through either a read lock or the lock that the writer already holds.
+    /// Calls `visit` with the key-value pair of each handle, in order. `lock` provides access to the in-memory
+    /// versions, through either a read lock or the lock that the writer already holds.
     pub(super) fn load_each<G: Deref<Target = Inner>>(
         &self,
         lock: impl Fn() -> G,
-        mut revisions: &[Revision],
+        mut handles: &[PairHandle],
         caching: Caching,
-        visit: &mut dyn FnMut(&KeyValue),
+        visit: &mut dyn FnMut(Pair<'_>),
     ) -> Result<()> {
-        let mut loaded = Loaded::new();
-        while !revisions.is_empty() {
-            let (next, rest) = revisions.split_at(revisions.len().min(VERSIONS_PER_LOCK));
-            let visited = self.visit_in_memory(&lock(), next, &mut loaded, visit);
-            if visited == next.len() {
-                revisions = rest;
-                continue;
+        while !handles.is_empty() {
+            let mut slice = first_slice(handles);
+            let inner = lock();
+            let mut visited = self.visit_in_memory(&inner, slice, &[], visit);
+            if visited < slice.len() {
+                slice = &slice[visited..];
+                let missing = self.missing(&inner, slice);
+                drop(inner);
+                // A version is evicted from memory only after it is persisted, so the engine has it.
+                let loaded = self.read_stored(slice, &missing, caching)?;
+                // This stops early if another version was evicted meanwhile.
+                visited += self.visit_in_memory(&lock(), slice, &loaded, visit);
             }
-            revisions = &revisions[visited..];
-            // A version is evicted from memory only after it is persisted, so the engine has it.
-            let missing = self.missing(&lock(), &next[visited..]);
-            loaded = self.read_blocks(missing)?;
-            self.record_misses(loaded.len());
-            if caching == Caching::Fill {
-                let mut cache = self.cache();
-                loaded
-                    .iter()
-                    .for_each(|(revision, pair)| cache.insert_pair(*revision, pair));
-            }
+            handles = &handles[visited..];
         }
         Ok(())
     }
@@ -97,32 +89,32 @@ impl Store {
     pub(super) fn load_from_memory(
         &self,
         inner: &Inner,
-        revisions: &[Revision],
-        visit: &mut dyn FnMut(&KeyValue),
+        handles: &[PairHandle],
+        visit: &mut dyn FnMut(Pair<'_>),
     ) -> bool {
-        self.visit_in_memory(inner, revisions, &mut Loaded::new(), visit) == revisions.len()
+        self.visit_in_memory(inner, handles, &[], visit) == handles.len()
     }
 
     /// Visits versions up to the first that is not in memory. Returns the number visited.
     fn visit_in_memory(
         &self,
         inner: &Inner,
-        revisions: &[Revision],
-        loaded: &mut Loaded,
-        visit: &mut dyn FnMut(&KeyValue),
+        handles: &[PairHandle],
+        loaded: &[Option<Bytes>],
+        visit: &mut dyn FnMut(Pair<'_>),
     ) -> usize {
         let mut cache = None;
         let mut visited = 0;
-        for group in revisions.chunks(PREFETCHED) {
-            let found: LookedUp<'_> = group.iter().map(|revision| inner.recent.get(*revision)).collect();
+        for group in handles.chunks(PREFETCHED) {
+            let found: LookedUp<'_> = group.iter().map(|it| inner.recent.get(it.revision)).collect();
             prefetch(&found);
-            for (revision, found) in group.iter().zip(found) {
+            for (handle, found) in group.iter().zip(found) {
                 if let Some(version) = found {
-                    visit(&version.kv);
-                } else if let Some(pair) = loaded.remove(revision) {
-                    visit(&pair);
-                } else if let Some(pair) = cache.get_or_insert_with(|| self.cache()).get(*revision) {
-                    visit(pair);
+                    visit(Pair::Decoded(&version.kv));
+                } else if let Some(Some(encoded)) = loaded.get(visited) {
+                    visit(Pair::Encoded(encoded));
+                } else if let Some(pair) = cache.get_or_insert_with(|| self.cache()).get(handle.revision) {
+                    visit(Pair::Decoded(pair));
                 } else {
                     return visited;
                 }
@@ -132,44 +124,68 @@ impl Store {
         visited
     }
 
-    /// Returns the revisions to read from the engine, always including the first.
-    fn missing(&self, inner: &Inner, revisions: &[Revision]) -> Vec<Revision> {
+    /// Returns the positions of the versions to read from the engine, always including the first.
+    fn missing(&self, inner: &Inner, handles: &[PairHandle]) -> Vec<usize> {
         let cache = self.cache();
-        let mut missing: Vec<Revision> = revisions.iter().take(1).copied().collect();
-        let later = revisions.iter().skip(1);
-        missing.extend(
-            later.filter(|revision| inner.recent.get(**revision).is_none() && !cache.contains(**revision)),
-        );
-        missing
+        let is_missing = |revision| inner.recent.get(revision).is_none() && !cache.contains(revision);
+        let later = (1..handles.len()).filter(|at| is_missing(handles[*at].revision));
+        std::iter::once(0).chain(later).collect()
     }
 
-    /// Reads the first revision, and as many of the others as [`MAX_READ_AHEAD_BYTES`] allows.
-    fn read_blocks(&self, mut revisions: Vec<Revision>) -> Result<Loaded> {
-        let first = revisions.first().copied();
-        // Sort so that versions in the same block are adjacent.
-        revisions.sort_unstable();
-        let engine = self.engine();
-        let mut blocks = BlockReader::new(&*engine);
-        let mut loaded = Vec::with_capacity(revisions.len());
-        let mut bytes = 0;
-        for revision in revisions {
-            if bytes < MAX_READ_AHEAD_BYTES || Some(revision) == first {
-                let pair = blocks.find(revision)?.kv;
-                bytes += pair.key.len() + pair.value.len();
-                loaded.push((revision, pair));
+    fn read_stored(&self, handles: &[PairHandle], missing: &[usize], caching: Caching) -> Result<Loaded> {
+        self.record_misses(missing.len());
+        let stored = self.stored();
+        let mut loaded = Loaded::from_elem(None, handles.len());
+        stored.read_direct(handles, missing, 0, &mut |at, verified| {
+            loaded[at] = Some(verified.buffer.slice_ref(verified.encoded));
+        });
+
+        let mut failed = Vec::from_iter(missing.iter().copied().filter(|at| loaded[*at].is_none()));
+        // Versions in the same block become adjacent.
+        failed.sort_unstable_by_key(|at| handles[*at].revision);
+        let mut blocks = BlockReader::new(&*stored.engine);
+        for at in failed {
+            let mut encoded = BytesMut::with_capacity(handles[at].len as usize);
+            pair::encode(&blocks.find(handles[at].revision)?.kv, &mut encoded);
+            loaded[at] = Some(encoded.freeze());
+        }
+
+        if caching == Caching::Fill {
+            for (handle, encoded) in handles.iter().zip(&loaded) {
+                if let Some(encoded) = encoded {
+                    let pair = Pair::Encoded(encoded).to_key_value();
+                    self.cache().insert_pair(handle.revision, pair);
+                }
             }
         }
-        Ok(loaded.into_iter().collect())
+        Ok(loaded)
     }
 
-    /// Loads a whole version without caching it, for history and for scans that read everything once.
+    /// Loads a whole version with its stamp, without caching it.
     pub(super) fn load_version(&self, revision: Revision) -> Result<Version> {
-        if let Some(version) = self.read().recent.copy(revision) {
-            return Ok(version);
-        }
-        self.record_misses(1);
-        BlockReader::new(&*self.engine()).find(revision)
+        let in_memory = self.read().recent.copy(revision);
+        let mut version = match in_memory {
+            Some(version) if !version.tombstone => return Ok(version),
+            Some(tombstone) => tombstone,
+            None => {
+                self.record_misses(1);
+                BlockReader::new(&*self.engine()).find(revision)?
+            }
+        };
+        // The caller may keep it, which must not retain its block.
+        version.kv = compact_copy(&version.kv);
+        Ok(version)
     }
+}
+
+/// The leading handles that are loaded together: at least one, and otherwise at most [`SLICE_BYTES`].
+fn first_slice(handles: &[PairHandle]) -> &[PairHandle] {
+    let mut bytes = 0;
+    let fitting = handles.iter().take(VERSIONS_PER_LOCK).take_while(|handle| {
+        bytes += handle.len as usize;
+        bytes <= SLICE_BYTES
+    });
+    &handles[..fitting.count().max(1)]
 }
 
 /// Prefetches key-value pairs into the CPU cache. A range read spends most of its time waiting for memory,
@@ -188,36 +204,4 @@ fn prefetch(found: &LookedUp<'_>) {
         within.chain(key.first()).chain(value.last())
     });
     black_box(lines.fold(0, |sum, byte| sum ^ byte));
-}
-
-/// Reads versions from the engine's blocks, and caches the most recent block.
-pub(super) struct BlockReader<'a> {
-    engine: &'a dyn Engine,
-    last: Option<Block>,
-}
-
-impl<'a> BlockReader<'a> {
-    pub fn new(engine: &'a dyn Engine) -> BlockReader<'a> {
-        BlockReader { engine, last: None }
-    }
-
-    /// Returns the version at `revision`, which must exist.
-    pub fn find(&mut self, revision: Revision) -> Result<Version> {
-        if let Some(block) = &self.last
-            && let Some(version) = block.find(revision)?
-        {
-            return Ok(version);
-        }
-        let missing = || {
-            let Revision { main, sub } = revision;
-            Error::Corrupt(format!("no version at revision {main}.{sub}"))
-        };
-        let first = keys::blocks().start;
-        let last = keys::block(revision.main, revision.sub);
-        let (_, bytes) = self.engine.floor(&first, &last)?.ok_or_else(missing)?;
-        let block = Block::parse(bytes)?;
-        let version = block.find(revision)?.ok_or_else(missing)?;
-        self.last = Some(block);
-        Ok(version)
-    }
 }

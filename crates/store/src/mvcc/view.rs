@@ -4,19 +4,14 @@
 //! store's lock is held for a bounded number of keys at a time, never for a whole range.
 
 use std::fmt;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use pontoon_proto::pb::mvccpb::KeyValue;
 
-use super::index::key_versions::VersionMeta;
-use super::index::split_key::Key;
-use super::read_budget::{SLICE_BYTES, in_slices};
 use super::revision_set::RevisionSet;
-use super::version_reader::{Caching, VERSIONS_PER_LOCK};
-use super::versions::pair;
+use super::version_reader::Caching;
+use super::versions::pair::{self, Pair, PairHandle};
 use super::{KeyRange, KeyVisitor, ReadBudget, Revision, Store, Versions};
 use crate::storage::{Error, Result};
 
@@ -121,8 +116,6 @@ impl Versions for View {
                 Some(last) => rest = rest.rest_after(last),
                 None => return,
             }
-            drop(inner);
-            self.end_slice(0);
         }
     }
 
@@ -138,8 +131,6 @@ impl Versions for View {
             total += count;
             let Some(last) = last else { break };
             rest = rest.rest_after(last);
-            drop(inner);
-            self.end_slice(0);
         }
         total
     }
@@ -164,49 +155,17 @@ impl Versions for View {
         }
     }
 
-    fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()> {
-        let caching = if self.is_bulk() {
-            Caching::Bypass
-        } else {
-            Caching::of(revisions)
-        };
-        in_slices(revisions, VERSIONS_PER_LOCK, |slice| {
-            // A slice is far too large if its values are much larger than the earlier ones.
-            let max_bytes = self.bytes_left()?.saturating_add(SLICE_BYTES);
-            let mut bytes = 0;
-            let mut visited = 0;
-            self.store
-                .load_each(|| self.store.read(), slice, caching, &mut |pair| {
-                    if bytes <= max_bytes {
-                        bytes += pair::max_encoded_len(pair);
-                        visited += 1;
-                        visit(pair);
-                    }
-                })?;
-            self.end_slice(bytes);
-            (visited == slice.len()).then_some(bytes).ok_or(Error::OverBudget)
-        })
-    }
-
-    fn load(&self, revision: Revision) -> Result<KeyValue> {
-        self.bytes_left()?;
-        let caching = if self.is_bulk() {
-            Caching::Bypass
-        } else {
-            Caching::Fill
-        };
-        let mut found = KeyValue::default();
-        self.store
-            .load_each(|| self.store.read(), &[revision], caching, &mut |pair| {
-                found = pair.clone()
-            })?;
-        self.end_slice(pair::max_encoded_len(&found));
-        Ok(found)
+    fn load_each(&self, handles: &[PairHandle], visit: &mut dyn FnMut(Pair<'_>)) -> Result<()> {
+        self.spend_pairs(handles)?;
+        self.load_as(Caching::of(handles), handles, visit)
     }
 
     fn spend_bytes(&self, bytes: usize) -> Result<()> {
-        self.loaded_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.bytes_left().map(drop)
+        let total = self.loaded_bytes.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
+        if self.budget.max_bytes.is_some_and(|max| total > max) {
+            return Err(Error::OverBudget);
+        }
+        Ok(())
     }
 }
 
@@ -228,24 +187,52 @@ impl View {
         (Revision::end_of(self.compacted)..=Revision::end_of(self.revision)).contains(&change)
     }
 
-    pub(super) fn is_bulk(&self) -> bool {
-        self.budget.pause.is_some()
-    }
-
-    /// How many more bytes the read may load. Fails if it has exceeded its budget.
-    pub(super) fn bytes_left(&self) -> Result<usize> {
-        let max = self.budget.max_bytes.unwrap_or(u64::MAX);
-        let left = max.checked_sub(self.loaded_bytes.load(Ordering::Relaxed));
-        Ok(usize::try_from(left.ok_or(Error::OverBudget)?).unwrap_or(usize::MAX))
-    }
-
-    /// Charges a slice to the budget, and pauses a bulk read. The caller must not hold a lock.
-    pub(super) fn end_slice(&self, loaded_bytes: usize) {
-        self.loaded_bytes
-            .fetch_add(loaded_bytes as u64, Ordering::Relaxed);
-        if let Some(pause) = &self.budget.pause {
-            pause();
+    /// Charges key-value pairs to the budget, before they are loaded.
+    pub(super) fn spend_pairs(&self, handles: &[PairHandle]) -> Result<()> {
+        if let Some((last, others)) = handles.split_last() {
+            self.spend_bytes(pair::total_len(others))?;
+            self.loaded_bytes
+                .fetch_add(last.field_len() as u64, Ordering::Relaxed);
         }
+        Ok(())
+    }
+
+    /// Loads key-value pairs without charging them.
+    pub(super) fn load_as(
+        &self,
+        caching: Caching,
+        handles: &[PairHandle],
+        visit: &mut dyn FnMut(Pair<'_>),
+    ) -> Result<()> {
+        self.store
+            .load_each(|| self.store.read(), handles, caching, visit)
+    }
+
+    /// Loads key-value pairs that are unlikely to be read again, without charging them.
+    pub fn load_uncached(&self, handles: &[PairHandle], visit: &mut dyn FnMut(Pair<'_>)) -> Result<()> {
+        self.load_as(Caching::Bypass, handles, visit)
+    }
+
+    /// The handle of a key's version at a main revision, if the key existed then.
+    pub fn handle_at(&self, key: &[u8], main: i64) -> Option<PairHandle> {
+        let meta = self
+            .store
+            .read()
+            .index
+            .get(key)?
+            .upto(self.upto.min(Revision::end_of(main)))?;
+        Some(meta.handle(key.len()))
+    }
+
+    /// Fails if a version is known to be damaged, and cannot be read. It reads no other version.
+    pub fn check_known_damage(&self, handles: &[PairHandle]) -> Result<()> {
+        let inner = self.store.read();
+        let suspects = handles
+            .iter()
+            .filter(|handle| inner.damage.affects(handle.revision));
+        let suspects = Vec::from_iter(suspects.copied());
+        drop(inner);
+        self.load_uncached(&suspects, &mut |_| ())
     }
 
     /// Returns a view that covers all revisions of this view and those published since.
@@ -266,62 +253,5 @@ impl View {
     pub(super) fn oldest_readable(&self) -> RevisionSet {
         let all_keys = KeyRange::new(&Bytes::new(), &Bytes::from_static(&[0]));
         RevisionSet::collect(|add| self.find(&all_keys, self.compacted, &mut |_, meta| add(meta.revision)))
-    }
-
-    /// Computes a checksum of everything that is readable at `main`: keys, values and earlier versions.
-    /// Members with the same compacted revision get the same checksum, regardless of how far each has
-    /// collected garbage. Scans in slices, like [`View::try_find`].
-    pub fn hash(&self, main: i64) -> Result<u32> {
-        let mut crc = 0;
-        let mut after = None;
-        loop {
-            let slice = self.readable_after(after, main);
-            for (key, meta) in &slice {
-                crc = self.hash_version(crc, key, meta)?;
-            }
-            match slice.into_iter().last() {
-                Some((key, meta)) => after = Some((key, meta.revision)),
-                None => return Ok(crc),
-            }
-        }
-    }
-
-    /// Returns the next slice of versions for `hash`, ordered by key and then by revision, starting after
-    /// `after`. A single key may have more versions than fit in a slice.
-    fn readable_after(&self, after: Option<(Key, Revision)>, main: i64) -> Vec<(Key, VersionMeta)> {
-        let start = match &after {
-            Some((key, _)) => Bound::Included(&key[..]),
-            None => Bound::Unbounded,
-        };
-        let inner = self.store.read();
-        let mut slice = Vec::new();
-        for (key, versions) in inner.index.range((start, Bound::Unbounded)) {
-            versions.readable_since(self.compacted, |readable| {
-                let from = match &after {
-                    Some((last, revision)) if key.equals(last) => {
-                        readable.partition_point(|meta| meta.revision <= *revision)
-                    }
-                    _ => 0,
-                };
-                let to = readable
-                    .partition_point(|meta| meta.revision.main <= main)
-                    .max(from);
-                let rest = readable[from..to].iter().take(KEYS_PER_LOCK - slice.len());
-                slice.extend(rest.map(|meta| (key.to_key(), *meta)));
-            });
-            if slice.len() == KEYS_PER_LOCK {
-                break;
-            }
-        }
-        slice
-    }
-
-    fn hash_version(&self, crc: u32, key: &[u8], meta: &VersionMeta) -> Result<u32> {
-        let value = if meta.is_tombstone() {
-            Bytes::new()
-        } else {
-            self.store.load_version(meta.revision)?.kv.value
-        };
-        Ok(meta.add_to_checksum(crc, key, &value))
     }
 }

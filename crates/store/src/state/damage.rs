@@ -12,7 +12,7 @@ use pontoon_proto::pb::etcdserverpb::{Compare, PutRequest, TxnRequest};
 use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::Reader;
-use crate::mvcc::KeyRange;
+use crate::mvcc::{KeyRange, Versions};
 
 impl Reader {
     /// The error for a request that needs a damaged version. Clients retry it only during a repair.
@@ -64,8 +64,9 @@ impl Reader {
         if !range_end.is_empty() {
             return self.store().has_damaged_value(&KeyRange::new(key, range_end));
         }
-        let current = self.view().prev_kv(key, i64::MAX);
-        current.is_err_and(|error| error.is_repairable())
+        let view = self.view();
+        let current = view.handle_at(key, i64::MAX);
+        current.is_some_and(|handle| view.load(handle).is_err_and(|error| error.is_repairable()))
     }
 }
 

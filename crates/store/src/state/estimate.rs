@@ -23,7 +23,8 @@ use crate::storage::keys;
 const MAX_RANGE_KEYS: usize = 2_000_000;
 /// The keys of a lease are counted one by one.
 const MAX_LEASE_KEYS: usize = 100_000;
-/// The size of a value is known only by reading it. A quick estimate reads as many as a small get would.
+/// An estimate loads values into the cache, so that apply does not wait for the disk. A quick estimate loads as many
+/// as a small get would.
 const QUICK_LOADS: usize = 4;
 /// A transaction that reads its own puts is charged for them only above this size.
 const SMALL_VALUE_BYTES: usize = 1 << 10;
@@ -33,7 +34,7 @@ const AUTH_COPIES: usize = 5;
 /// A stored tombstone with a typical stamp, and the part of its key that the request does not show.
 const TOMBSTONE_BYTES: u64 = 80;
 /// The average footprint of a version, without its key.
-const VERSION_FOOTPRINT: u64 = 80;
+const VERSION_FOOTPRINT: u64 = 95;
 
 /// The expected cost of a command. A transaction counts with its more expensive branch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -206,16 +207,9 @@ impl<'a> Estimator<'a> {
         }
         let view = self.reader.view();
         // Apply rejects a compacted revision.
-        let before = if revision > 0 && revision >= view.compacted() {
-            revision.saturating_add(1)
-        } else {
-            i64::MAX
-        };
-        let stored = view
-            .prev_kv(key, before)
-            .ok()
-            .flatten()
-            .map(|pair| pair.value.len());
+        let is_readable = revision > 0 && revision >= view.compacted();
+        let handle = view.handle_at(key, if is_readable { revision } else { i64::MAX });
+        let stored = handle.and_then(|handle| Some(view.load(handle).ok()?.value.len()));
         stored.max(self.own_values.get(key).copied()).unwrap_or(0) as u64
     }
 

@@ -5,6 +5,7 @@
 //! and the caller limits for how long ([`ChangeCursor::is_behind_compaction`]).
 
 use std::collections::hash_map::Entry;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use pontoon_proto::error::Error;
@@ -144,8 +145,8 @@ impl ChangeCursor {
         let mut bytes = 0;
         let mut last = Revision::end_of(0);
         let mut sent = self.sent.max(Revision::end_of(self.pin.revision()));
-        for version in self.pin.intact_versions_after(self.sent) {
-            let mut version = version?;
+        self.pin.scan_entries(self.sent, &mut |entry| {
+            let mut version = entry.into_version()?;
             let continues = version.revision.main == last.main;
             if bytes >= RESPONSE_BYTES * (1 + usize::from(continues)) {
                 response.partial = continues;
@@ -154,7 +155,7 @@ impl ChangeCursor {
                 } else {
                     Revision::end_of(version.revision.main - 1)
                 };
-                break;
+                return Ok(ControlFlow::Break(()));
             }
             bytes += version.size();
             last = version.revision;
@@ -168,7 +169,8 @@ impl ChangeCursor {
                 entry.insert(ttl);
             }
             response.changes.push(version.into_change()?);
-        }
+            Ok(ControlFlow::Continue(()))
+        })?;
         self.sent = sent;
         Ok(response)
     }

@@ -84,7 +84,7 @@ use self::outcome::ApplyError;
 pub use self::outcome::{ApplyOutcome, EntryPosition, Lease, LeaseChange, LeaseChanges, TokenChange};
 pub use self::parent::with_parent;
 pub use self::range::chunks::{RangeChunks, is_in_key_order};
-pub use self::range::cursor::RangeCursor;
+pub use self::range::cursor::{PIECE_BYTES, RangeCursor};
 pub use self::range::read_size::ReadSize;
 pub use self::range::{ReadError, range_upto};
 pub use self::reader::Reader;

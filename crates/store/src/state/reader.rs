@@ -46,7 +46,7 @@ impl Reader {
 
     /// Returns a view of the store at the current revision, which stays pinned while the view exists.
     pub fn view(&self) -> View {
-        self.current.load_full().view().with_budget(self.budget.clone())
+        self.current.load_full().view().with_budget(self.budget)
     }
 
     /// Returns the users and roles. Call this after taking the view to be authorized, so that the permissions

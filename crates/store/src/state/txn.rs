@@ -33,7 +33,7 @@ use super::lease;
 use super::outcome::{ApplyError, header};
 use super::range::{ReadError, range, revision_in_txn};
 use crate::mvcc::index::key_versions::VersionMeta;
-use crate::mvcc::{KeyRange, Revision, Versions, Write};
+use crate::mvcc::{KeyRange, PairHandle, Versions, Write};
 use crate::storage;
 
 pub fn put(
@@ -192,11 +192,11 @@ fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result
     let keys_left = source.keys_left();
     let mut count = 0;
     let mut is_match = true;
-    let mut values = SmallVec::<[Revision; 1]>::new();
-    source.try_find(&keys, source.revision(), &mut |_, meta| {
+    let mut values = SmallVec::<[PairHandle; 1]>::new();
+    source.try_find(&keys, source.revision(), &mut |key, meta| {
         count += 1;
         if is_value {
-            values.push(meta.revision);
+            values.push(meta.handle(key.len()));
         } else {
             is_match = number_matches(Some(meta));
         }
@@ -209,8 +209,8 @@ fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result
     if count == 0 {
         return Ok(!is_value && number_matches(None));
     }
-    for &revision in &values {
-        if !ordering_matches(compare, value_ordering(source, revision, compare)?) {
+    for &handle in &values {
+        if !ordering_matches(compare, value_ordering(source, handle, compare)?) {
             return Ok(false);
         }
     }
@@ -219,15 +219,15 @@ fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result
 
 fn value_ordering(
     source: &impl Versions,
-    revision: Revision,
+    handle: PairHandle,
     compare: &Compare,
 ) -> storage::Result<Ordering> {
     let expected = expected_value(compare);
     let is_equality = matches!(compare.result(), CompareResult::Equal | CompareResult::NotEqual);
-    match source.load(revision) {
+    match source.load(handle) {
         // A rebuild replays compares of values that have been damaged since.
         Err(error @ storage::Error::DamagedVersion(_)) if is_equality => {
-            let is_equal = source.had_value(revision, &expected).ok_or(error)?;
+            let is_equal = source.had_value(handle.revision, &expected).ok_or(error)?;
             Ok(if is_equal { Ordering::Equal } else { Ordering::Less })
         }
         pair => Ok(pair?.value.cmp(&expected)),

@@ -110,6 +110,10 @@ impl From<std::io::Error> for Error {
 pub type Result<T> = std::result::Result<T, Error>;
 
 pub type Pair = (Bytes, Bytes);
+/// A key-value pair, and the position of its value if that is in a value file.
+pub type PlacedPair = (Pair, Option<ValuePointer>);
+/// Receives a block of versions and its new position.
+pub type BlockObserver = Box<dyn Fn(&Bytes, ValuePointer) + Send + Sync>;
 
 /// A value returned by [`Engine::export_linked`].
 #[derive(Debug, Clone)]
@@ -166,7 +170,19 @@ pub trait Engine: Send + Sync {
 
     /// Iterates over the key-value pairs of a range, in order. Values may share a buffer, so copy any value
     /// that is kept for a long time. The iteration can continue after an error with a block key.
-    fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_>;
+    fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
+        Box::new(self.scan_with_pointers(range).map(|found| Ok(found?.0)))
+    }
+
+    /// Like [`Engine::scan`], with the position of each value that is in a value file.
+    fn scan_with_pointers(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<PlacedPair>> + '_>;
+
+    /// Calls `observer` from now on whenever a block of versions is written to a value file, or moved.
+    fn observe_blocks(&self, observer: BlockObserver);
+
+    /// Reads part of a value file. Returns `None` if the file has been removed, or if the read fails. The caller
+    /// must verify the bytes.
+    fn read_unverified(&self, file: u32, offset: u32, length: usize) -> Option<Bytes>;
 
     /// Visits the key-value pairs of a range, in order, without copying large values. The files that contain
     /// those values are hard-linked to `targets`, and exist until the links are removed. The file contents

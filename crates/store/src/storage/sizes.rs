@@ -10,7 +10,7 @@
 pub struct Sizes {
     /// Elements in a chunk of the queues of log entries and recent versions. A power of two.
     pub(crate) chunk_len: usize,
-    /// Values of at least this many bytes are stored in the value log.
+    /// Values of at least this many bytes are stored in the value log, as are all blocks of versions.
     pub(crate) large_value_bytes: usize,
     /// Approximate bytes of records per write to the value log.
     pub(crate) value_write_bytes: usize,
@@ -38,6 +38,8 @@ pub struct Sizes {
     pub(crate) defrag_slice_bytes: usize,
     /// The average number of versions in a cached segment of an encoded range.
     pub(crate) segment_versions: u64,
+    /// A step of a usage scan ends once its children take this much memory.
+    pub(crate) usage_batch_bytes: usize,
 }
 
 impl Sizes {
@@ -58,6 +60,7 @@ impl Sizes {
         min_packing_changes: 256,
         defrag_slice_bytes: 1 << 20,
         segment_versions: 32,
+        usage_batch_bytes: 256 << 10,
     };
 
     /// The sizes for tests and the simulator.
@@ -77,5 +80,6 @@ impl Sizes {
         min_packing_changes: 3,
         defrag_slice_bytes: 500,
         segment_versions: 4,
+        usage_batch_bytes: 1,
     };
 }

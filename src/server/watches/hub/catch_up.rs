@@ -1,23 +1,23 @@
 //! Reads historical events from the store, so that unsynced watchers can catch up.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use parking_lot::MutexGuard;
-use pontoon_store::mvcc::{Revision, Versions};
+use pontoon_store::mvcc::{Interest, Revision, Versions};
 use pontoon_store::storage;
 use tokio::time::Instant;
 
-use super::live::{Enqueued, mod_revision};
+use super::live::Enqueued;
 use super::{Hub, cancel_as_compacted, cancel_as_damaged};
 use crate::server::watches::fan_out::{BatchesByWatcher, Deferred, FanOut};
+use crate::server::watches::interval_tree::Keys;
 use crate::server::watches::registry::{Registry, UnsyncedGroup};
 use crate::server::watches::send_queue::Refusal;
 
 /// The amount of history that is read from the store at once, in bytes.
 const CATCH_UP_READ_BYTES: usize = 1 << 20;
-/// What an event counts toward that, excluding its key and value.
-const EVENT_BYTES: usize = 100;
 /// Live delivery is paused during the read for a watcher that is at most this many revisions behind.
 /// Otherwise the watcher might never catch up with a busy writer.
 const MAX_PAUSED_REVISIONS: i64 = 1000;
@@ -102,30 +102,34 @@ impl Hub {
         let mut bytes = 0;
         let mut revision = from;
         let mut end = None;
-        let mut events = view.events_after(Revision::end_of(from.max(1) - 1));
-        while end.is_none()
-            && deferred.len() < group.keys.len()
-            && let Some((_, event, is_damaged)) = events.next().transpose()?
-        {
+        let ranges = group.keys.values().map(Keys::to_key_range);
+        view.scan_events(Revision::end_of(from.max(1) - 1), ranges, &mut |stored| {
             pause.end_if_due();
-            let before = std::mem::replace(&mut revision, mod_revision(&event));
+            let before = std::mem::replace(&mut revision, stored.position.main);
             if revision != before && bytes >= CATCH_UP_READ_BYTES {
                 end = Some(revision);
-                break;
+                return Ok(Break(()));
             }
-            bytes += EVENT_BYTES + event.kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
-            if is_damaged {
-                fan_out.block_watchers_of(&event, &index, &filter);
-                continue;
+            bytes += stored.cost();
+            if stored.is_damaged {
+                fan_out.block_watchers_of(&stored.event, &index, &filter);
+                return Ok(Continue(Interest::Wanted));
             }
-            let event = std::slice::from_ref(&event);
+            let event = std::slice::from_ref(&stored.event);
             fan_out.select(event, &index, &filter);
-            end = fan_out.encode(event, |kv| view.prev_kv(&kv.key, kv.mod_revision))?;
+            if !fan_out.has_matches() {
+                return Ok(Continue(Interest::Unwanted));
+            }
+            end = fan_out.encode(event, |kv| view.prev_kv(kv))?;
             while let Some((number, watcher)) = fan_out.deferred.pop_first() {
                 index.remove(&group.keys[&number], number);
                 deferred.insert(number, watcher);
             }
-        }
+            if end.is_some() || deferred.len() == group.keys.len() {
+                return Ok(Break(()));
+            }
+            Ok(Continue(Interest::Wanted))
+        })?;
         Ok(CatchUpRead {
             blocked: std::mem::take(&mut fan_out.blocked),
             is_repairing: was_repairing || self.reader.store().is_repairing(),

@@ -58,7 +58,7 @@ impl Hub {
             let filter = |number| registry.watchers.get(&number).map(|watcher| &watcher.filter);
             let selected = fan_out.select(events, &registry.synced, &filter);
             drop(registry);
-            end = fan_out.encode(events, |kv| view.prev_kv(&kv.key, kv.mod_revision))?;
+            end = fan_out.encode(events, |kv| view.prev_kv(kv))?;
             events = &events[selected..];
             while fan_out.blocked.is_empty()
                 && let Some((number, deferred)) = fan_out.deferred.pop_first()
@@ -150,7 +150,7 @@ impl Enqueued {
     }
 }
 
-pub(super) fn mod_revision(event: &Event) -> i64 {
+fn mod_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 

@@ -1,7 +1,6 @@
 //! Delivery with little memory, and of revisions that exceed a fan-out.
 
 use bytes::{Buf, BytesMut};
-use pontoon_store::state::{ReadBudget, SLICE_BYTES};
 use prost::Message as _;
 
 use super::*;
@@ -71,12 +70,9 @@ impl World {
     /// Reads stored events as their stream would.
     fn read(&self, events: &StoredEvents) -> Vec<WatchResponse> {
         let mut cursor = EventCursor::new(events.clone(), EncodedHeader::new(&Default::default()));
-        let reader = self.state.reader().with_budget(ReadBudget {
-            max_bytes: Some(SLICE_BYTES as u64),
-            ..ReadBudget::default()
-        });
+        let reader = self.state.reader();
         let mut all = BytesMut::new();
-        while !cursor.is_done {
+        while !cursor.is_done() {
             let before = all.len();
             cursor.encode_next(&reader.view(), &mut all).unwrap();
             assert!(all.len() - before < 2 * MB);
@@ -135,15 +131,18 @@ fn revision_larger_than_the_pool_precedes_later_events() {
 
 #[test]
 fn light_watchers_of_a_large_revision_are_served_in_several_passes() {
-    let mut world = World::with_large_values();
-    let clients: Vec<Client> = (10..30)
-        .map(|n| world.watcher(watch(&format!("k{n}"), "", 0)))
-        .collect();
+    let mut world = World::new();
+    let keys = Vec::from_iter((100..300).map(|n| format!("k{n}")));
+    for key in &keys {
+        world.apply(Op::Put(put(key, vec![0; MB / 10])));
+    }
+    world.deliver_all();
+    let clients = Vec::from_iter(keys.iter().map(|key| world.watcher(watch(key, "", 0))));
     world.delete_all();
     world.dispatch();
-    assert!((1..20).contains(&world.hub.counts().unsynced));
+    assert!((1..200).contains(&world.hub.counts().unsynced));
     while world.hub.catch_up(world.now).unwrap() {}
-    assert!(clients.iter().flat_map(Client::events).collect::<Vec<_>>() == world.past[20..]);
+    assert!(clients.iter().flat_map(Client::events).collect::<Vec<_>>() == world.past[200..]);
 }
 
 #[test]

@@ -136,6 +136,7 @@ mod tests {
             version: 1,
             lease: 0,
             fingerprint: 0,
+            value_len: 0,
         }
     }
 

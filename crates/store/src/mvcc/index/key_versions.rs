@@ -19,7 +19,7 @@
 use pontoon_proto::pb::mvccpb::KeyValue;
 
 use crate::mvcc::revision::Revision;
-use crate::mvcc::versions::pair::KeyValueRef;
+use crate::mvcc::versions::pair::{self, KeyValueRef, PairHandle};
 
 /// A history of this many versions grows by a quarter instead of doubling.
 const LONG_HISTORY: usize = 1024;
@@ -35,8 +35,9 @@ pub struct VersionMeta {
     pub version: i64,
     /// The lease that the key is attached to, 0 for none.
     pub lease: i64,
-    /// A checksum of the whole version, for the store's digest. 0 for a tombstone.
+    /// A checksum of the whole version, which verifies reads and forms the store's digest. 0 for a tombstone.
     pub fingerprint: u32,
+    pub value_len: u32,
 }
 
 impl VersionMeta {
@@ -50,6 +51,7 @@ impl VersionMeta {
             version: pair.version,
             lease: pair.lease,
             fingerprint,
+            value_len: pair.value.len() as u32,
         }
     }
 
@@ -60,6 +62,17 @@ impl VersionMeta {
             version: 0,
             lease: 0,
             fingerprint: 0,
+            value_len: 0,
+        }
+    }
+
+    /// The handle of this version of a key that is `key_len` bytes long.
+    pub fn handle(&self, key_len: usize) -> PairHandle {
+        let numbers = [self.create_revision, self.revision.main, self.version, self.lease];
+        PairHandle {
+            revision: self.revision,
+            fingerprint: self.fingerprint,
+            len: pair::encoded_len_of(key_len, self.value_len as usize, numbers) as u32,
         }
     }
 
@@ -73,9 +86,8 @@ impl VersionMeta {
             lease,
             ..
         } = *self;
-        for number in [main, i64::from(sub), create_revision, version, lease] {
-            crc = crc32c::crc32c_append(crc, &number.to_le_bytes());
-        }
+        let numbers = [main, i64::from(sub), create_revision, version, lease];
+        crc = crc32c::crc32c_append(crc, numbers.map(i64::to_le_bytes).as_flattened());
         crc32c::crc32c_append(crc, value)
     }
 
@@ -109,12 +121,13 @@ enum Repr {
     /// A single version that has no lease and fits in these narrower fields. The enum's tag fits in their
     /// padding.
     Single {
-        main: i64,
-        /// The distance from the create revision to `main`.
+        /// The main revision in the upper 48 bits, and the sub revision in the lower 16.
+        revision: u64,
+        /// The distance from the create revision to the main revision.
         age: u32,
-        version: u32,
         fingerprint: u32,
-        sub: u16,
+        value_len: u32,
+        version: u16,
     },
     /// Any other single put.
     Boxed(Box<VersionMeta>),
@@ -138,7 +151,8 @@ impl Repr {
         }
         let single = || {
             Some(Repr::Single {
-                main: meta.revision.main,
+                revision: u64::try_from(meta.revision.main).ok()?.checked_mul(1 << 16)?
+                    | u64::from(u16::try_from(meta.revision.sub).ok()?),
                 age: meta
                     .revision
                     .main
@@ -147,7 +161,7 @@ impl Repr {
                     .ok()?,
                 version: meta.version.try_into().ok()?,
                 fingerprint: meta.fingerprint,
-                sub: meta.revision.sub.try_into().ok()?,
+                value_len: meta.value_len,
             })
         };
         let single = single().filter(|_| meta.lease == 0);
@@ -169,24 +183,26 @@ impl Repr {
 
     fn single(&self) -> Option<VersionMeta> {
         let Repr::Single {
-            main,
+            revision,
             age,
-            version,
             fingerprint,
-            sub,
+            value_len,
+            version,
         } = *self
         else {
             return None;
         };
+        let main = (revision >> 16) as i64;
         Some(VersionMeta {
             revision: Revision {
                 main,
-                sub: u32::from(sub),
+                sub: u32::from(revision as u16),
             },
             create_revision: main - i64::from(age),
             version: i64::from(version),
             lease: 0,
             fingerprint,
+            value_len,
         })
     }
 }
@@ -217,6 +233,15 @@ impl KeyVersions {
             });
         }
         versions.push(meta);
+    }
+
+    /// Replaces the version that has the same revision, if there is one.
+    pub fn replace(&mut self, meta: VersionMeta) {
+        let mut versions = self.with_versions(<[VersionMeta]>::to_vec);
+        if let Ok(at) = versions.binary_search_by_key(&meta.revision, |version| version.revision) {
+            versions[at] = meta;
+            self.0 = Repr::of_all(&versions);
+        }
     }
 
     /// Removes the newest version.
@@ -331,6 +356,7 @@ mod tests {
             version,
             lease: 0,
             fingerprint: 7,
+            value_len: 9,
         }
     }
 
@@ -387,6 +413,7 @@ mod tests {
             assert_eq!(KeyVersions::new(one).at(1), None);
         }
         assert!(!KeyVersions::new(VersionMeta::tombstone(Revision { main: 2, sub: 0 })).is_empty());
+        assert_eq!(size_of::<VersionMeta>(), 48);
         assert_eq!(size_of::<KeyVersions>(), 3 * size_of::<usize>());
     }
 }

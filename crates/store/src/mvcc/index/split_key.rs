@@ -56,7 +56,11 @@ impl<'a> SplitKey<'a> {
     }
 
     pub fn to_bytes(self) -> Bytes {
-        [self.prefix, self.rest].concat().into()
+        self.to_vec().into()
+    }
+
+    pub fn to_vec(self) -> Vec<u8> {
+        [self.prefix, self.rest].concat()
     }
 
     pub fn size(self) -> usize {

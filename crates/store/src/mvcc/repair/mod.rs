@@ -89,6 +89,11 @@ impl KnownDamage {
         self.placeholders.insert(placeholder.meta.revision, placeholder);
     }
 
+    /// Whether a version has a placeholder, or is in a block that the disk does not return.
+    pub(super) fn affects(&self, revision: Revision) -> bool {
+        self.placeholders.contains_key(&revision) || self.unreadable.versions.contains_key(&revision)
+    }
+
     pub(super) fn placeholder(&self, revision: Revision) -> Option<&Placeholder> {
         self.placeholders.get(&revision)
     }

@@ -289,10 +289,17 @@ impl Persister {
                 batch.put(key, block::encode(&entries));
                 self.commit(batch)?;
             }
-            let damage = &mut self.store.lock().damage;
-            written
-                .into_iter()
-                .for_each(|revision| damage.remove_placeholder(revision));
+            let inner = &mut *self.store.lock();
+            for revision in written {
+                if let Some(copy) = inner.damage.copies.get(&revision) {
+                    // After a restart, the index has the length of the placeholder's remains.
+                    inner.index.update(&copy.kv.key, |versions| {
+                        versions?.replace(copy.into());
+                        None
+                    });
+                }
+                inner.damage.remove_placeholder(revision);
+            }
         }
         Ok(())
     }

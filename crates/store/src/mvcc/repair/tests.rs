@@ -184,9 +184,21 @@ impl Member {
         self.store.persister().repair_step().unwrap();
     }
 
-    fn unreadable(&self) -> Vec<i64> {
+    /// Loads the pair that was put at a revision.
+    fn load(&self, main: i64) -> Result<KeyValue> {
         let view = self.store.view();
-        let fails = |main: &i64| match view.load(Revision { main: *main, sub: 0 }) {
+        let handle = view.handle_at(format!("k{main}").as_bytes(), main).unwrap();
+        let pair = view.load(handle)?;
+        assert_eq!(
+            handle.len as usize,
+            prost::Message::encoded_len(&pair),
+            "the index has the right length"
+        );
+        Ok(pair)
+    }
+
+    fn unreadable(&self) -> Vec<i64> {
+        let fails = |main: &i64| match self.load(*main) {
             Ok(pair) => {
                 assert_eq!(pair.value, format!("value {main}."));
                 false
@@ -202,7 +214,7 @@ fn open_store_isolates_damage_and_restores_it_from_a_copy() {
     let mut member = Member::new(4);
     let digest = member.store.digest();
     member.damage("value 7.", 30);
-    assert_eq!(member.unreadable(), [6, 7, 8, 9]);
+    assert_eq!(member.unreadable(), [7, 8], "their neighbors are intact");
     member.rewrite();
     assert_eq!(member.unreadable(), [7, 8]);
 
@@ -330,7 +342,7 @@ fn unopened_store_without_copies_opens_only_if_its_keys_are_intact() {
 fn adjacent_damaged_blocks_are_rewritten_in_one_step() {
     let member = Member::new(1);
     (4..12).for_each(|main| member.damage(&format!("value {main}."), 1));
-    assert!(member.store.view().load(Revision { main: 4, sub: 0 }).is_err());
+    assert!(member.load(4).is_err());
     member.store.persister().repair_step().unwrap();
     assert_eq!(member.store.placeholder_count(), 8);
 }

@@ -13,7 +13,7 @@
 //! stamp     = length varint | Stamp, protobuf
 //! ```
 //!
-//! The engine verifies each block as a whole. The [`Checksums`] are read only if that fails, to find out which
+//! The engine verifies each block as a whole. The stored [`Checksums`] are read only if that fails, to find out which
 //! versions are damaged. Releases up to 0.2.0 do not write them, and skip them because of the offsets.
 //!
 //! A [`Placeholder`] has its fingerprint and its outline in place of the stamp. A zero byte precedes its
@@ -126,6 +126,15 @@ impl EntryRef<'_> {
             Some(self.checksums.outline)
         }
     }
+}
+
+/// The position of a put in its block.
+pub struct PlacedPut {
+    pub revision: Revision,
+    /// The offset of its stamp, which its key-value pair follows.
+    pub offset: usize,
+    pub stamp_len: usize,
+    pub is_placeholder: bool,
 }
 
 /// Encodes entries, which are in revision order, as one block.
@@ -324,18 +333,40 @@ impl Block {
         (0..self.len()).map(|at| Parts::of(self.slice(at)?)?.to_ref())
     }
 
-    pub fn find(&self, revision: Revision) -> Result<Option<Version>> {
+    /// The positions of all entries other than tombstones.
+    pub fn puts(&self) -> impl Iterator<Item = PlacedPut> {
+        (0..self.len()).filter_map(|at| {
+            let parts = Parts::of(self.slice(at).ok()?).ok()?;
+            let stamp_len = parts.stamp.map_or(0, <[u8]>::len);
+            let end = 4 + self.offsets.len() + self.offset(at + 1);
+            (parts.flags & TOMBSTONE_FLAG == 0).then_some(PlacedPut {
+                revision: parts.revision,
+                offset: end - parts.pair.len() - stamp_len,
+                stamp_len,
+                is_placeholder: parts.flags & PLACEHOLDER_FLAG != 0,
+            })
+        })
+    }
+
+    /// The entries at or after a revision.
+    pub fn entries_from(&self, revision: Revision) -> Result<impl Iterator<Item = Result<Entry>> + '_> {
         let mut low = 0;
         let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
-            match Parts::of(self.slice(middle)?)?.revision.cmp(&revision) {
-                std::cmp::Ordering::Equal => return self.get(middle)?.into_version().map(Some),
-                std::cmp::Ordering::Less => low = middle + 1,
-                std::cmp::Ordering::Greater => high = middle,
+            if Parts::of(self.slice(middle)?)?.revision < revision {
+                low = middle + 1;
+            } else {
+                high = middle;
             }
         }
-        Ok(None)
+        Ok((low..self.len()).map(|at| self.get(at)))
+    }
+
+    pub fn find(&self, revision: Revision) -> Result<Option<Version>> {
+        let next = self.entries_from(revision)?.next().transpose()?;
+        let found = next.filter(|entry| entry.revision() == revision);
+        found.map(Entry::into_version).transpose()
     }
 }
 
@@ -408,6 +439,7 @@ mod tests {
             };
             let _ = block.entries().filter(Result::is_ok).count();
             let _ = block.refs().filter(Result::is_ok).count();
+            let _ = block.puts().count();
             let _ = block.find(Revision { main: 3, sub: 1 });
         });
     }

@@ -1,5 +1,5 @@
 //! A bounded cache keyed by revision. It holds key-value pairs that were read from the engine, or encoded
-//! segments of ranges ([`encoded_range_cache`](super::encoded_range_cache)).
+//! parts of responses.
 //!
 //! Versions are immutable, so entries are never invalidated. The cache is set-associative: a revision can
 //! only be in the set that its hash selects. Eviction uses the *clock* algorithm (Corbató, "A paging
@@ -16,10 +16,10 @@
 //! version, which is then rarely read again. Without that sweep, such versions would eventually fill the
 //! cache, however small the working set is.
 
-use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::pb::mvccpb::KeyValue;
 
+use super::pair::KeyValueRef;
 use crate::mvcc::revision::Revision;
 
 /// Slots in a set.
@@ -77,9 +77,9 @@ impl ClockCache<KeyValue> {
         ClockCache::new(capacity, PAIR_BYTES)
     }
 
-    /// Inserts a copy of a key-value pair, because the original may share its buffer with many others.
-    pub fn insert_pair(&mut self, revision: Revision, pair: &KeyValue) {
-        self.insert(revision, memory_size(pair), || compact_copy(pair));
+    /// Inserts a key-value pair, which must have a buffer of its own.
+    pub fn insert_pair(&mut self, revision: Revision, pair: KeyValue) {
+        self.insert(revision, memory_size(&pair), || pair);
     }
 }
 
@@ -215,16 +215,12 @@ pub fn trim<T>(cache: &Mutex<ClockCache<T>>, limit: usize) {
 
 /// Copies a key-value pair into its own buffer.
 pub fn compact_copy(pair: &KeyValue) -> KeyValue {
-    let mut bytes = BytesMut::with_capacity(pair.key.len() + pair.value.len());
-    bytes.extend_from_slice(&pair.key);
-    bytes.extend_from_slice(&pair.value);
-    let mut value: Bytes = bytes.freeze();
-    let key = value.split_to(pair.key.len());
-    KeyValue { key, value, ..*pair }
+    KeyValueRef::of(pair, &[]).to_key_value()
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
@@ -271,7 +267,7 @@ mod tests {
                     assert_eq!(*found, pair(main));
                     hits += 1;
                 }
-                None => cache.insert_pair(revision(main), &pair(main)),
+                None => cache.insert_pair(revision(main), pair(main)),
             }
             lookups += 1;
             assert_eq!(cache.bytes, cached_bytes(&cache));
@@ -283,9 +279,9 @@ mod tests {
     #[test]
     fn entries_that_are_read_are_not_evicted() {
         let mut cache = ClockCache::for_pairs(64 << 10);
-        cache.insert_pair(revision(2), &pair(2));
+        cache.insert_pair(revision(2), pair(2));
         for main in 3..5000 {
-            cache.insert_pair(revision(main), &pair(main));
+            cache.insert_pair(revision(main), pair(main));
             assert_eq!(cache.get(revision(2)), Some(&pair(2)), "after {main}");
         }
         assert_eq!(cache.get(revision(3)), None);
@@ -296,7 +292,7 @@ mod tests {
         let cache = Mutex::new(ClockCache::for_pairs(1 << 20));
         sweep(&cache, 10);
         for main in 2..100 {
-            cache.lock().insert_pair(revision(main), &pair(main));
+            cache.lock().insert_pair(revision(main), pair(main));
         }
         cache.lock().get(revision(7)).unwrap();
         sweep(&cache, usize::MAX);
@@ -313,27 +309,10 @@ mod tests {
             value: Bytes::from(vec![0; 1 << 10]),
             ..pair(2)
         };
-        cache.insert_pair(revision(2), &large);
+        cache.insert_pair(revision(2), large);
         assert!(!cache.contains(revision(2)) && cache.bytes == 0);
         let mut none = ClockCache::for_pairs(0);
-        none.insert_pair(revision(2), &pair(2));
+        none.insert_pair(revision(2), pair(2));
         assert_eq!(none.get(revision(2)), None);
-    }
-
-    #[test]
-    fn cached_pair_has_its_own_buffer() {
-        let block = Bytes::from(vec![b'x'; 4 << 10]);
-        let slice = KeyValue {
-            key: block.slice(..3),
-            value: block.slice(5..9),
-            mod_revision: 2,
-            ..KeyValue::default()
-        };
-        let mut cache = ClockCache::for_pairs(64 << 10);
-        cache.insert_pair(revision(2), &slice);
-        drop(slice);
-        assert!(block.is_unique());
-        let found = cache.get(revision(2)).unwrap();
-        assert_eq!((&found.key[..], &found.value[..]), (&b"xxx"[..], &b"xxxx"[..]));
     }
 }

@@ -19,20 +19,18 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::cache::ClockCache;
-use super::pair;
-use crate::mvcc::{Revision, SLICE_BYTES, Versions, View};
-use crate::storage::{Error, Result};
+use super::pair::{self, PairHandle};
+use crate::mvcc::View;
+use crate::mvcc::version_reader::Caching;
+use crate::storage::Result;
 
 /// Typical size of a segment in bytes.
 const SEGMENT_BYTES: usize = 4 << 10;
-/// Maximum number of bytes to reserve in advance. Unused capacity costs nothing, whereas growing the buffer
-/// copies it while the store's lock is held.
-const MAX_RESERVE: usize = 16 << 20;
 
 /// Key-value pairs encoded as the `kvs` field of a `RangeResponse`.
 #[derive(Debug)]
 pub(crate) struct EncodedSegment {
-    revisions: Box<[Revision]>,
+    handles: Box<[PairHandle]>,
     /// Reference-counted, so that it can be copied outside the lock.
     encoded: Bytes,
 }
@@ -42,108 +40,71 @@ pub(crate) fn cache(capacity: usize) -> ClockCache<EncodedSegment> {
 }
 
 impl View {
-    /// Returns the test of whether a version begins a segment.
-    fn segment_starts(&self) -> impl Fn(&Revision) -> bool + use<> {
-        let threshold = u64::MAX / self.store.sizes().segment_versions;
-        move |revision| revision.fibonacci_hash() < threshold
+    /// Appends the key-value pairs of versions that `find` has visited, in the same order, as the `kvs` field of a
+    /// `RangeResponse`. They are part of a range that has `total` keys.
+    pub fn encode(&self, handles: &[PairHandle], total: usize, out: &mut BytesMut) -> Result<()> {
+        self.spend_pairs(handles)?;
+        let len = pair::total_len(handles);
+        // Growing the buffer later would copy it while the store's lock is held.
+        out.reserve(len);
+        let expected = (len / handles.len().max(1)).saturating_mul(total);
+        if expected > self.store.options.encoded_range_bytes && total > 1 {
+            // The range is larger than the cache, so its end would evict its beginning.
+            return self.load_uncached(handles, &mut |pair| pair.encode_in_range(out));
+        }
+        let mut encoded = 0;
+        for segment in self.segments(handles) {
+            if let Some(cached) = self.cached(&handles[segment.clone()]) {
+                self.encode_uncached(&handles[encoded..=segment.start], segment.start - encoded, out)?;
+                out.put_slice(&cached);
+                encoded = segment.end;
+            }
+        }
+        self.encode_uncached(&handles[encoded..], handles.len() - encoded, out)
     }
 
-    /// Appends the key-value pairs of revisions returned by `find`, in the same order, as the `kvs` field of a
-    /// `RangeResponse`. They are part of a range that has `total` keys. Returns how many were encoded before the
-    /// view's budget was exhausted.
-    pub fn encode(&self, revisions: &[Revision], total: usize, out: &mut BytesMut) -> Result<usize> {
-        let begins_segment = self.segment_starts();
-        let mut at = 0;
-        let mut encoded = 0;
-        for segment in revisions.chunk_by(|_, next| !begins_segment(next)) {
-            let end = at + segment.len();
-            if end < revisions.len()
-                && let Some(cached) = self.cached(segment)
-            {
-                encoded = self.encode_uncached(revisions, encoded..at, total, out)?;
-                if self.bytes_left().is_err() {
-                    return Ok(encoded);
-                }
-                let typical = cached.len() / segment.len() + pair::OVERHEAD;
-                self.reserve(out, cached.len(), typical * (revisions.len() - at));
-                out.put_slice(&cached);
-                self.end_slice(cached.len());
-                encoded = end;
-            }
-            at = end;
-        }
-        self.encode_uncached(revisions, encoded..at, total, out)
+    /// The positions of the segments whose start and end are both within `handles`.
+    fn segments(&self, handles: &[PairHandle]) -> impl Iterator<Item = Range<usize>> {
+        let threshold = u64::MAX / self.store.sizes().segment_versions;
+        let mut starts =
+            (0..handles.len()).filter(move |at| handles[*at].revision.fibonacci_hash() < threshold);
+        let first = starts.next().unwrap_or(0);
+        starts.scan(first, |start, end| Some(std::mem::replace(start, end)..end))
     }
 
     /// The cached encoding of a segment.
-    fn cached(&self, segment: &[Revision]) -> Option<Bytes> {
-        let begins_segment = self.segment_starts();
-        let first = segment.first().filter(|first| begins_segment(first))?;
+    fn cached(&self, segment: &[PairHandle]) -> Option<Bytes> {
         let mut segments = self.store.encoded_ranges();
-        let entry = segments
-            .get(*first)
-            .filter(|entry| *entry.revisions == *segment)?;
-        Some(entry.encoded.clone())
+        let cached = segments.get(segment[0].revision)?;
+        (*cached.handles == *segment).then(|| cached.encoded.clone())
     }
 
-    /// Encodes `revisions[range]`, and caches the complete segments in it. Returns the position reached.
-    fn encode_uncached(
-        &self,
-        revisions: &[Revision],
-        range: Range<usize>,
-        total: usize,
-        out: &mut BytesMut,
-    ) -> Result<usize> {
-        let begins_segment = self.segment_starts();
-        let mut starts = Vec::new();
-        let mut at = range.start;
-        let loaded = self.load_each(&revisions[range], &mut |pair| {
-            if begins_segment(&revisions[at]) {
-                starts.push((at, out.len()));
-            }
-            // The key-value pairs of one range are often similar in size.
-            let size = pair::max_encoded_len(pair);
-            self.reserve(out, size, size.saturating_mul(revisions.len() - at));
-            pair::encode_in_range(pair, out);
-            at += 1;
-        });
-        match loaded {
-            Ok(()) | Err(Error::OverBudget) => {}
-            Err(error) => return Err(error),
+    /// Encodes the first `count` handles, and caches their segments. One more handle may show that the last
+    /// segment is complete.
+    fn encode_uncached(&self, handles: &[PairHandle], count: usize, out: &mut BytesMut) -> Result<()> {
+        let mut offset = out.len();
+        let loaded = &handles[..count];
+        self.load_as(Caching::of(loaded), loaded, &mut |pair| pair.encode_in_range(out))?;
+        if out.len() - offset != pair::total_len(loaded) {
+            // A repair has corrected a length since the handles were taken.
+            return Ok(());
         }
-        let expected = (out.len() / at.max(1)).saturating_mul(total);
-        if expected > self.store.options.encoded_range_bytes {
-            // The range is larger than the cache, so its end would evict its beginning.
-            return Ok(at);
-        }
-        if revisions.get(at).is_some_and(begins_segment) {
-            starts.push((at, out.len()));
-        }
-        for ends in starts.windows(2) {
-            let versions = ends[0].0..ends[1].0;
-            let bytes = ends[0].1..ends[1].1;
-            self.insert_segment(&revisions[versions], &out[bytes]);
-        }
-        Ok(at)
-    }
-
-    fn insert_segment(&self, segment: &[Revision], encoded: &[u8]) {
-        let size = size_of::<EncodedSegment>() + size_of_val(segment) + encoded.len();
-        self.store
-            .encoded_ranges()
-            .insert(segment[0], size, || EncodedSegment {
-                revisions: segment.into(),
+        let mut at = 0;
+        for segment in self.segments(handles) {
+            offset += pair::total_len(&handles[at..segment.start]);
+            at = segment.start;
+            let segment = &handles[segment];
+            let encoded = &out[offset..][..pair::total_len(segment)];
+            let size = size_of::<EncodedSegment>() + size_of_val(segment) + encoded.len();
+            let cached = || EncodedSegment {
+                handles: segment.into(),
                 encoded: Bytes::copy_from_slice(encoded),
-            });
-    }
-
-    /// Ensures that `size` more bytes fit. If the buffer must grow, it grows by the `expected` size, as far as
-    /// the budget allows.
-    fn reserve(&self, out: &mut BytesMut, size: usize, expected: usize) {
-        if out.capacity() - out.len() < size {
-            let max = self.bytes_left().unwrap_or(0).min(MAX_RESERVE) + SLICE_BYTES;
-            out.reserve(expected.min(max).max(size));
+            };
+            self.store
+                .encoded_ranges()
+                .insert(segment[0].revision, size, cached);
         }
+        Ok(())
     }
 }
 
@@ -155,7 +116,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::mvcc::{KeyRange, Options, Store};
+    use crate::mvcc::{KeyRange, Options, Store, Versions};
     use crate::storage::MemoryEngine;
 
     fn store(options: Options) -> Arc<Store> {
@@ -173,26 +134,22 @@ mod tests {
         store.publish(Bytes::new());
     }
 
-    fn find(view: &View, keys: Range<usize>, at: i64) -> Vec<Revision> {
+    fn find(view: &View, keys: Range<usize>, at: i64) -> Vec<PairHandle> {
         let mut found = Vec::new();
         let range = KeyRange::new(&key(keys.start), &key(keys.end));
-        view.find(&range, at, &mut |_, meta| found.push(meta.revision));
+        view.find(&range, at, &mut |key, meta| found.push(meta.handle(key.len())));
         found
     }
 
-    fn encoded(view: &View, revisions: &[Revision]) -> BytesMut {
+    fn encoded(view: &View, handles: &[PairHandle]) -> BytesMut {
         let mut out = BytesMut::from(&b"head"[..]);
-        let count = view.encode(revisions, revisions.len(), &mut out).unwrap();
-        assert_eq!(count, revisions.len());
+        view.encode(handles, handles.len(), &mut out).unwrap();
         out
     }
 
     /// Number of complete segments in a range, and how many of them are cached.
-    fn segments(view: &View, revisions: &[Revision]) -> (usize, usize) {
-        let begins_segment = view.segment_starts();
-        let mut segments: Vec<_> = revisions.chunk_by(|_, next| !begins_segment(next)).collect();
-        segments.pop();
-        segments.retain(|segment| begins_segment(&segment[0]));
+    fn segments(view: &View, handles: &[PairHandle]) -> (usize, usize) {
+        let segments = Vec::from_iter(view.segments(handles).map(|segment| &handles[segment]));
         let cached = segments
             .iter()
             .filter(|segment| view.cached(segment).is_some())
@@ -216,11 +173,11 @@ mod tests {
                 let view = store.view();
                 let from = rng.random_range(0..200);
                 let at = view.revision() - rng.random_range(0..5).min(view.revision() - 1);
-                let revisions = find(&view, from..rng.random_range(from..=200), at);
+                let handles = find(&view, from..rng.random_range(from..=200), at);
                 let mut expected = BytesMut::from(&b"head"[..]);
-                let encode = &mut |pair: &_| pair::encode_in_range(pair, &mut expected);
-                view.load_each(&revisions, encode).unwrap();
-                assert_eq!(encoded(&view, &revisions), expected, "seed {seed}");
+                view.load_each(&handles, &mut |pair| pair.encode_in_range(&mut expected))
+                    .unwrap();
+                assert_eq!(encoded(&view, &handles), expected, "seed {seed}");
             }
         }
     }

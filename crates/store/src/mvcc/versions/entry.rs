@@ -69,7 +69,12 @@ impl Placeholder {
 
     /// Whether `copy` is the version that was lost. The fingerprint rules out the copy of a diverged member.
     pub fn is_for(&self, copy: &Version) -> bool {
-        self.key == copy.kv.key && self.meta == VersionMeta::from(copy)
+        // A stored placeholder does not have the length of the lost value.
+        let meta = VersionMeta {
+            value_len: self.meta.value_len,
+            ..VersionMeta::from(copy)
+        };
+        self.key == copy.kv.key && self.meta == meta
     }
 }
 

@@ -1,4 +1,4 @@
-//! Protobuf encoding of a key-value pair that copies `Bytes` without cloning them.
+//! Key-value pairs: their handles, and a protobuf encoding that copies `Bytes` without cloning them.
 //!
 //! prost clones `Bytes` before it copies them. Each clone updates a reference count that is often not in the
 //! CPU cache. For a range of a thousand keys written at different times, this takes as long as the copying
@@ -9,6 +9,8 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use prost::encoding::{
     WireType, decode_key, decode_varint, encode_key, encode_varint, encoded_len_varint, int64,
 };
+
+use crate::mvcc::Revision;
 
 const KEY: u32 = 1;
 const CREATE_REVISION: u32 = 2;
@@ -21,11 +23,64 @@ const LEASE: u32 = 6;
 const KVS: u32 = 2;
 
 /// Upper bound on the encoded size of all integers, tags and lengths.
-pub const OVERHEAD: usize = 64;
+const OVERHEAD: usize = 64;
 
-/// Returns an upper bound on the encoded size of a key-value pair in a response.
-pub fn max_encoded_len(pair: &KeyValue) -> usize {
-    OVERHEAD + pair.key.len() + pair.value.len()
+/// Identifies the key-value pair of a put. It has all that is needed to measure the pair, to read it, and to
+/// verify it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PairHandle {
+    pub revision: Revision,
+    pub fingerprint: u32,
+    /// The length of the encoded pair.
+    pub len: u32,
+}
+
+impl PairHandle {
+    /// The bytes that the pair adds to a response, with its tag and its length.
+    pub fn field_len(&self) -> usize {
+        1 + encoded_len_varint(self.len.into()) + self.len as usize
+    }
+}
+
+/// The bytes that these pairs add to a response.
+pub fn total_len(handles: &[PairHandle]) -> usize {
+    handles.iter().map(PairHandle::field_len).sum()
+}
+
+/// A borrowed key-value pair, in the form in which its source has it.
+#[derive(Debug, Clone, Copy)]
+pub enum Pair<'a> {
+    Decoded(&'a KeyValue),
+    /// Verified bytes from the engine.
+    Encoded(&'a [u8]),
+}
+
+impl<'a> Pair<'a> {
+    pub fn fields(self) -> KeyValueRef<'a> {
+        match self {
+            Pair::Decoded(pair) => KeyValueRef::of(pair, &[]),
+            Pair::Encoded(encoded) => decode_ref(encoded).expect("the pair has been verified"),
+        }
+    }
+
+    /// Returns a pair that retains no other data.
+    pub fn to_key_value(self) -> KeyValue {
+        match self {
+            Pair::Decoded(pair) => pair.clone(),
+            Pair::Encoded(_) => self.fields().to_key_value(),
+        }
+    }
+
+    /// Appends the pair as one element of the `kvs` field of a `RangeResponse`.
+    pub fn encode_in_range(self, out: &mut BytesMut) {
+        match self {
+            Pair::Decoded(pair) => encode_in_range(pair, out),
+            Pair::Encoded(encoded) => {
+                append_buffered(out, |buffer| encode_length(KVS, encoded.len(), buffer));
+                out.put_slice(encoded);
+            }
+        }
+    }
 }
 
 pub fn encode(pair: &KeyValue, out: &mut BytesMut) {
@@ -74,6 +129,7 @@ pub struct KeyValueRef<'a> {
     pub value: &'a [u8],
     /// Main revision of the put that started this generation.
     pub create_revision: i64,
+    pub mod_revision: i64,
     /// Number of puts in this generation so far.
     pub version: i64,
     /// The lease that the key is attached to, 0 for none.
@@ -88,9 +144,26 @@ impl<'a> KeyValueRef<'a> {
             key: &pair.key,
             value: &pair.value,
             create_revision: pair.create_revision,
+            mod_revision: pair.mod_revision,
             version: pair.version,
             lease: pair.lease,
             stamp,
+        }
+    }
+
+    /// Copies the key and the value into one buffer of their own.
+    pub fn to_key_value(self) -> KeyValue {
+        let mut bytes = BytesMut::with_capacity(self.key.len() + self.value.len());
+        bytes.extend_from_slice(self.key);
+        bytes.extend_from_slice(self.value);
+        let mut value = bytes.freeze();
+        KeyValue {
+            key: value.split_to(self.key.len()),
+            value,
+            create_revision: self.create_revision,
+            mod_revision: self.mod_revision,
+            version: self.version,
+            lease: self.lease,
         }
     }
 }
@@ -110,7 +183,7 @@ pub fn decode_ref(mut bytes: &[u8]) -> Option<KeyValueRef<'_>> {
             (KEY, WireType::LengthDelimited) => found.key = field()?,
             (VALUE, WireType::LengthDelimited) => found.value = field()?,
             (CREATE_REVISION, WireType::Varint) => found.create_revision = number as i64,
-            (MOD_REVISION, WireType::Varint) => {}
+            (MOD_REVISION, WireType::Varint) => found.mod_revision = number as i64,
             (VERSION, WireType::Varint) => found.version = number as i64,
             (LEASE, WireType::Varint) => found.lease = number as i64,
             _ => return None,
@@ -138,8 +211,14 @@ fn encode_number(tag: u32, number: i64, out: &mut impl BufMut) {
 }
 
 fn encoded_len(pair: &KeyValue) -> usize {
+    let numbers = [pair.create_revision, pair.mod_revision, pair.version, pair.lease];
+    encoded_len_of(pair.key.len(), pair.value.len(), numbers)
+}
+
+/// The length of an encoded pair whose key and value have these lengths.
+pub fn encoded_len_of(key_len: usize, value_len: usize, numbers: [i64; 4]) -> usize {
     // Tags up to 15 take one byte.
-    let bytes = |bytes: &[u8]| match bytes.len() {
+    let bytes = |length: usize| match length {
         0 => 0,
         length => 1 + encoded_len_varint(length as u64) + length,
     };
@@ -147,8 +226,7 @@ fn encoded_len(pair: &KeyValue) -> usize {
         0 => 0,
         number => 1 + encoded_len_varint(number as u64),
     };
-    let numbers = [pair.create_revision, pair.mod_revision, pair.version, pair.lease];
-    bytes(&pair.key) + bytes(&pair.value) + numbers.into_iter().map(number).sum::<usize>()
+    bytes(key_len) + bytes(value_len) + numbers.into_iter().map(number).sum::<usize>()
 }
 
 #[cfg(test)]
@@ -182,6 +260,7 @@ mod tests {
                     key: &pair.key,
                     value: &pair.value,
                     create_revision: pair.create_revision,
+                    mod_revision: pair.mod_revision,
                     version: pair.version,
                     lease: pair.lease,
                 };

@@ -183,11 +183,16 @@ mod tests {
         store.publish("mark".into());
 
         let read = |store: &Arc<Store>| {
-            let view = store.view();
-            Vec::from_iter(
-                view.intact_versions_after(Revision::end_of(main - 1))
-                    .map(Result::unwrap),
-            )
+            let mut versions = Vec::new();
+            let mut visit = |entry: crate::mvcc::Entry| {
+                versions.push(entry.into_version()?);
+                Ok(ControlFlow::Continue(()))
+            };
+            store
+                .view()
+                .scan_entries(Revision::end_of(main - 1), &mut visit)
+                .unwrap();
+            versions
         };
         let versions = read(&store);
         assert!(versions.iter().map(|version| version.revision.sub).eq(0..25));

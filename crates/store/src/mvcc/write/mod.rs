@@ -19,7 +19,7 @@ use super::index::split_key::Key;
 use super::version_reader::Caching;
 use super::versions::cache::compact_copy;
 use super::versions::checksums::Checksums;
-use super::versions::pair::KeyValueRef;
+use super::versions::pair::{KeyValueRef, Pair, PairHandle};
 use super::versions::recent_versions::Slot;
 use super::versions::version::Version;
 use super::view::KEYS_PER_LOCK;
@@ -162,7 +162,9 @@ impl Write<'_> {
     }
 
     pub fn get(&self, key: &Bytes) -> Result<Option<KeyValue>> {
-        self.meta(key).map(|meta| self.load(meta.revision)).transpose()
+        self.meta(key)
+            .map(|meta| self.load(meta.handle(key.len())))
+            .transpose()
     }
 
     /// Whether a key was put or deleted.
@@ -362,13 +364,14 @@ impl Versions for Write<'_> {
         self.inner.damage.placeholder(damaged)?.had_value(value)
     }
 
-    fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()> {
+    fn load_each(&self, handles: &[PairHandle], visit: &mut dyn FnMut(Pair<'_>)) -> Result<()> {
         if !self.budget.is_limited() {
-            let caching = Caching::of(revisions);
-            return self.store.load_each(|| &*self.inner, revisions, caching, visit);
+            let caching = Caching::of(handles);
+            return self.store.load_each(|| &*self.inner, handles, caching, visit);
         }
-        let is_complete = self.store.load_from_memory(&self.inner, revisions, &mut |pair| {
-            self.budget.spend(pair.key.len() + pair.value.len());
+        let is_complete = self.store.load_from_memory(&self.inner, handles, &mut |pair| {
+            let KeyValueRef { key, value, .. } = pair.fields();
+            self.budget.spend(key.len() + value.len());
             visit(pair);
         });
         if !is_complete {

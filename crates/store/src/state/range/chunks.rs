@@ -9,12 +9,9 @@ use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use super::cursor::RangeCursor;
 use super::read_size::MAX_LONG_KEYS;
 use super::{ReadError, has_filter, order, revision_of};
-use crate::mvcc::{KeyRange, ReadBudget, Revision, SLICE_BYTES, Versions};
+use crate::mvcc::{KeyRange, Revision, Versions, View};
 use crate::state::Reader;
 use crate::state::outcome::header;
-
-/// A chunk ends at this size. A full slice is only about [`SLICE_BYTES`] long, and must not be followed by another.
-const MIN_CHUNK_BYTES: usize = SLICE_BYTES / 2;
 
 /// Whether a range can be streamed, which requires key order and no filters.
 pub fn is_in_key_order(request: &RangeRequest) -> bool {
@@ -46,10 +43,7 @@ impl RangeChunks {
             at,
             cursor: (!request.count_only).then(cursor),
             is_finished: false,
-            reader: reader.with_budget(ReadBudget {
-                max_bytes: Some(SLICE_BYTES as u64),
-                ..ReadBudget::default()
-            }),
+            reader,
         })
     }
 
@@ -64,17 +58,26 @@ impl RangeChunks {
         self.is_finished
     }
 
-    /// Appends about [`SLICE_BYTES`] of key-value pairs to the empty `kvs`, as that field of a `RangeResponse`, and
-    /// returns the chunk's other fields. The last chunk has the count, `more`, and a header with only the revision.
+    /// Looks up the next chunk, and returns the length of its key-value pairs.
+    pub fn prepare(&mut self) -> Result<usize, ReadError> {
+        let mut view = self.view()?;
+        self.cursor
+            .as_mut()
+            .map_or(Ok(0), |cursor| cursor.prepare(&mut view))
+    }
+
+    fn view(&self) -> Result<View, Error> {
+        Some(self.reader.view())
+            .filter(|view| self.at >= view.compacted())
+            .ok_or(Error::Compacted)
+    }
+
+    /// Appends the key-value pairs of the next chunk to `kvs`, as that field of a `RangeResponse`, and returns the
+    /// chunk's other fields. The last chunk has the count, `more`, and a header with only the revision.
     pub fn next_chunk(&mut self, kvs: &mut BytesMut) -> Result<RangeResponse, ReadError> {
-        let view = self.reader.view();
-        if self.at < view.compacted() {
-            return Err(Error::Compacted.into());
-        }
-        while let Some(cursor) = self.cursor.as_mut().filter(|cursor| !cursor.is_done())
-            && kvs.len() < MIN_CHUNK_BYTES
-        {
-            cursor.encode_next(self.reader.view(), kvs)?;
+        let mut view = self.view()?;
+        if let Some(cursor) = &mut self.cursor {
+            cursor.encode_next(&mut view, kvs)?;
         }
         let mut chunk = RangeResponse::default();
         if self.cursor.as_ref().is_none_or(RangeCursor::is_done) {

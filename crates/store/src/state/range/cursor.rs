@@ -1,26 +1,26 @@
 //! Encodes a range of any size in pieces.
 //!
-//! Versions are immutable, so two copies of a cursor produce the same bytes. A caller runs one copy to measure the
-//! response, and the other to send it. A cursor pins nothing: each step gets a view from the caller.
+//! Versions are immutable, so two copies of a cursor produce the same pieces. A caller runs one copy to measure the
+//! response, which needs only the index, and the other to send it. A cursor pins nothing: each step gets a view
+//! from the caller.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-use super::{ReadError, has_filter, is_by_value, keys_to_collect, limit, matches_filter, order, select};
+use super::sorted_keys::{SortSize, SortedKeys};
+use super::{ReadError, keys_to_collect, limit, matches_filter, order};
 use crate::mvcc::versions::pair;
-use crate::mvcc::{KeyRange, Revision, SLICE_BYTES, Versions, View};
+use crate::mvcc::{KeyRange, PairHandle, Revision, SLICE_BYTES, SplitKey, VersionMeta, Versions, View};
 
-/// The number of keys that one step looks up or encodes.
-const PAGE_KEYS: usize = 2048;
-/// The memory for sorting one key, excluding its value: its field, its revision, and the scratch space.
-const SORT_BYTES: u64 = 64;
-/// The same for descending keys: a revision, in a list that grows by doubling.
-const REVERSAL_BYTES: u64 = 32;
+/// The maximum size of a piece, unless it is a single key-value pair.
+pub const PIECE_BYTES: usize = 2 * SLICE_BYTES;
+/// The maximum number of keys that one piece visits.
+const PIECE_KEYS: usize = 2048;
 
 /// A position in a range.
 #[derive(Clone)]
@@ -30,25 +30,67 @@ pub struct RangeCursor {
     upto: Revision,
     /// The number of keys in the range, before filters and the limit.
     count: usize,
-    /// The part of the range that has not been looked up yet.
-    rest: Option<KeyRange>,
-    /// The versions that have been looked up, and how many of them are encoded.
-    page: Arc<Vec<Revision>>,
-    encoded: usize,
+    /// The keys that have not been looked up yet, if any remain.
+    rest: Option<Rest>,
+    /// The keys that have been looked up, but not returned.
+    next: Option<Piece>,
+    /// The number of keys in all pieces so far.
     selected: usize,
     more: bool,
+}
+
+#[derive(Clone)]
+enum Rest {
+    InKeyOrder(KeyRange),
+    Sorted(Arc<SortedKeys>),
+}
+
+#[derive(Clone, Default)]
+struct Piece {
+    /// Keys without their values are encoded at once, as the index has all their fields.
+    keys: BytesMut,
+    handles: Vec<PairHandle>,
+    len: usize,
+}
+
+impl Piece {
+    /// Counts a pair toward the length, unless the piece is full.
+    fn try_grow(&mut self, handle: &PairHandle) -> bool {
+        let fits = self.len == 0 || self.len + handle.field_len() <= PIECE_BYTES;
+        self.len += if fits { handle.field_len() } else { 0 };
+        fits
+    }
+
+    fn try_add_pair(&mut self, handle: PairHandle) -> bool {
+        let fits = self.try_grow(&handle);
+        self.handles.extend(fits.then_some(handle));
+        fits
+    }
+
+    fn try_add_key(&mut self, key: SplitKey<'_>, meta: &VersionMeta) -> bool {
+        let fits = self.try_grow(
+            &VersionMeta {
+                value_len: 0,
+                ..*meta
+            }
+            .handle(key.size()),
+        );
+        if fits {
+            pair::encode_in_range(&meta.without_value(&key.to_bytes()), &mut self.keys);
+        }
+        fits
+    }
 }
 
 impl RangeCursor {
     /// A cursor in key order. `count` is the result of the same request with `count_only`.
     pub fn new(request: RangeRequest, upto: Revision, count: i64) -> RangeCursor {
         RangeCursor {
-            rest: Some(KeyRange::new(&request.key, &request.range_end)),
+            rest: Some(Rest::InKeyOrder(KeyRange::new(&request.key, &request.range_end))),
             request,
             upto,
             count: count as usize,
-            page: Arc::default(),
-            encoded: 0,
+            next: None,
             selected: 0,
             more: false,
         }
@@ -65,52 +107,29 @@ impl RangeCursor {
         order(&self.request) != (SortOrder::Ascend, SortTarget::Key)
     }
 
-    /// The most memory that the cursor keeps between steps.
-    pub fn memory_bytes(&self) -> u64 {
-        let held = match limit(&self.request) {
-            _ if !self.needs_sort() => PAGE_KEYS,
-            0 => usize::MAX,
-            limit => limit,
-        };
-        (size_of::<Revision>() * self.max_keys().min(held)) as u64
-    }
-
-    /// The further memory that a sort needs while it runs, excluding the values of a sort by value.
-    pub fn sort_bytes(&self) -> u64 {
-        let is_reversal = self.request.sort_target() == SortTarget::Key;
-        self.max_keys() as u64 * if is_reversal { REVERSAL_BYTES } else { SORT_BYTES }
-    }
-
-    /// A cursor over what a sort holds in memory, if the count does not determine that. It has values only for a
-    /// sort by value.
-    pub fn sort_input(&self) -> Option<RangeCursor> {
-        let request = RangeRequest {
-            limit: self.max_keys() as i64,
-            keys_only: !is_by_value(&self.request),
-            ..self.request.clone()
-        };
-        let is_unknown = is_by_value(&self.request) || has_filter(&self.request);
-        is_unknown.then(|| RangeCursor::new(request, self.upto, self.count as i64))
-    }
-
-    /// Lowers the estimates to the keys that the finished [`sort_input`](Self::sort_input) has selected.
-    pub fn limit_to(&mut self, input: &RangeCursor) {
-        self.count = input.selected;
+    /// Measures the memory that a sort needs.
+    pub fn sort_size(&self, mut view: View) -> Result<SortSize, ReadError> {
+        view.move_to(self.upto).ok_or(Error::Compacted)?;
+        Ok(SortSize::measure(
+            &view,
+            &self.request,
+            self.upto.main,
+            self.max_keys(),
+        ))
     }
 
     /// Puts the cursor into the order of its request.
-    pub fn sort(&mut self, mut view: View) -> Result<(), ReadError> {
+    pub fn sort(&mut self, mut view: View, size: SortSize) -> Result<(), ReadError> {
         view.move_to(self.upto).ok_or(Error::Compacted)?;
-        let mut selection = select(&view, &self.request, self.upto.main)?;
-        selection.found.shrink_to_fit();
-        self.page = Arc::new(selection.found);
-        self.more = selection.more;
-        self.rest = None;
+        let sorted = SortedKeys::new(&view, &self.request, self.upto.main, size)?;
+        self.more = sorted.more;
+        self.count = sorted.len();
+        self.rest = Some(Rest::Sorted(Arc::new(sorted)));
         Ok(())
     }
 
     pub fn is_done(&self) -> bool {
-        self.rest.is_none() && self.encoded == self.page.len()
+        self.rest.is_none() && self.next.is_none()
     }
 
     /// Whether the limit truncated the range. This is known once the cursor is done.
@@ -118,60 +137,85 @@ impl RangeCursor {
         self.more
     }
 
-    /// Appends the next key-value pairs as the `kvs` field of a `RangeResponse`, until the view's budget is
-    /// exhausted. A step may append nothing.
-    pub fn encode_next(&mut self, mut view: View, out: &mut BytesMut) -> Result<(), ReadError> {
+    /// Looks up the next piece if necessary, and returns its length, which may be 0.
+    pub fn prepare(&mut self, view: &mut View) -> Result<usize, ReadError> {
         view.move_to(self.upto).ok_or(Error::Compacted)?;
-        if self.encoded == self.page.len() {
-            self.look_up(&view, out);
+        if self.next.is_none() {
+            self.next = self.rest.take().map(|rest| match rest {
+                Rest::InKeyOrder(range) => self.look_up(view, &range),
+                Rest::Sorted(sorted) => self.look_up_sorted(view, sorted),
+            });
         }
-        let page = &self.page[self.encoded..];
-        let page = &page[..page.len().min(PAGE_KEYS)];
-        if !self.request.keys_only {
-            self.encoded += view.encode(page, self.max_keys(), out)?;
-            return Ok(());
-        }
-        // A sort keeps only revisions, so the keys come from the versions.
-        let loaded = view.load_each(page, &mut |pair| {
-            let mut key = pair.clone();
-            key.value = Bytes::new();
-            pair::encode_in_range(&key, out);
-            self.encoded += 1;
-        });
-        match loaded {
-            Ok(()) | Err(crate::storage::Error::OverBudget) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        Ok(self.next.as_ref().map_or(0, |piece| piece.len))
     }
 
-    /// Finds the next page. Keys without their values are encoded at once, as the index has all their fields.
-    fn look_up(&mut self, view: &View, out: &mut BytesMut) {
-        let Some(range) = self.rest.take() else { return };
+    /// Returns the length of the next piece instead of its bytes. It fails for damage that is known already, so that
+    /// the client receives the error before the response begins.
+    pub fn measure_next(&mut self, view: &mut View) -> Result<usize, ReadError> {
+        self.prepare(view)?;
+        let piece = self.next.take().unwrap_or_default();
+        view.check_known_damage(&piece.handles)?;
+        Ok(piece.len)
+    }
+
+    /// Appends the next piece as the `kvs` field of a `RangeResponse`. After an error, the same piece can be tried
+    /// again, and the caller must discard what was appended.
+    pub fn encode_next(&mut self, view: &mut View, out: &mut BytesMut) -> Result<(), ReadError> {
+        self.prepare(view)?;
+        if let Some(piece) = &self.next {
+            out.put_slice(&piece.keys);
+            view.encode(&piece.handles, self.max_keys(), out)?;
+        }
+        self.next = None;
+        Ok(())
+    }
+
+    fn look_up(&mut self, view: &View, range: &KeyRange) -> Piece {
         let limit = limit(&self.request);
-        let mut page = Vec::new();
+        let mut piece = Piece::default();
         let mut visited = 0;
-        let max_len = out.len() + SLICE_BYTES;
-        view.try_find(&range, self.upto.main, &mut |key, meta| {
-            if matches_filter(&self.request, meta) {
-                if limit > 0 && self.selected == limit {
-                    self.more = true;
-                    return ControlFlow::Break(());
-                }
-                self.selected += 1;
+        view.try_find(range, self.upto.main, &mut |key, meta| {
+            let is_selected = matches_filter(&self.request, meta);
+            if is_selected && limit > 0 && self.selected == limit {
+                self.more = true;
+                return ControlFlow::Break(());
+            }
+            let mut try_add = || {
                 if self.request.keys_only {
-                    pair::encode_in_range(&meta.without_value(&key.to_bytes()), out);
+                    piece.try_add_key(key, meta)
                 } else {
-                    page.push(meta.revision);
+                    piece.try_add_pair(meta.handle(key.size()))
                 }
+            };
+            if visited == PIECE_KEYS || (is_selected && !try_add()) {
+                self.rest = Some(Rest::InKeyOrder(range.rest_from(key.to_bytes())));
+                return ControlFlow::Break(());
             }
+            self.selected += usize::from(is_selected);
             visited += 1;
-            if visited < PAGE_KEYS && out.len() < max_len {
-                return ControlFlow::Continue(());
-            }
-            self.rest = Some(range.rest_after(key));
-            ControlFlow::Break(())
+            ControlFlow::Continue(())
         });
-        self.page = Arc::new(page);
-        self.encoded = 0;
+        piece
+    }
+
+    fn look_up_sorted(&mut self, view: &View, sorted: Arc<SortedKeys>) -> Piece {
+        let mut piece = Piece::default();
+        let end = sorted.len().min(self.selected + PIECE_KEYS);
+        let mut try_add = |position| {
+            if self.request.keys_only {
+                let add = |key: SplitKey<'_>, meta: &VersionMeta| piece.try_add_key(key, meta);
+                // A missing key makes the response shorter than it was measured, which aborts it.
+                sorted
+                    .look_up(view, self.upto.main, position, add)
+                    .unwrap_or(true)
+            } else {
+                piece.try_add_pair(sorted.handles[position])
+            }
+        };
+        while self.selected < end && try_add(self.selected) {
+            self.selected += 1;
+        }
+        self.rest = (self.selected < sorted.len()).then_some(Rest::Sorted(sorted));
+        piece
     }
 }

@@ -3,12 +3,13 @@
 pub mod chunks;
 pub mod cursor;
 pub mod read_size;
+pub mod sorted_keys;
 
 use std::cmp::Reverse;
 use std::mem::take;
 use std::ops::ControlFlow;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
@@ -16,8 +17,8 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::index::split_key::SplitKey;
-use crate::mvcc::versions::pair;
-use crate::mvcc::{KeyRange, Revision, SLICE_BYTES, Versions, View};
+use crate::mvcc::versions::pair::{self, KeyValueRef};
+use crate::mvcc::{KeyRange, PairHandle, Revision, SLICE_BYTES, Versions, View};
 use crate::storage;
 
 /// Why a read failed.
@@ -93,10 +94,17 @@ pub fn range(source: &impl Versions, request: &RangeRequest, at: i64) -> storage
     }
     let Selection { found, more, count } = select(source, request, at)?;
     let mut kvs = Vec::with_capacity(found.len());
-    source.load_each(&found, &mut |pair| kvs.push(pair.clone()))?;
-    if request.keys_only {
-        kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
-    }
+    source.load_each(&found, &mut |pair| {
+        kvs.push(if request.keys_only {
+            KeyValueRef {
+                value: &[],
+                ..pair.fields()
+            }
+            .to_key_value()
+        } else {
+            pair.to_key_value()
+        });
+    })?;
     Ok(response(kvs, more, count))
 }
 
@@ -120,9 +128,7 @@ pub fn encode_range(
 ) -> storage::Result<RangeResponse> {
     if !request.keys_only {
         let Selection { found, more, count } = select(view, request, at)?;
-        if view.encode(&found, found.len(), kvs)? < found.len() {
-            return Err(storage::Error::OverBudget);
-        }
+        view.encode(&found, found.len(), kvs)?;
         return Ok(response(Vec::new(), more, count));
     }
     if order(request) == (SortOrder::Ascend, SortTarget::Key) {
@@ -156,35 +162,40 @@ fn is_by_value(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Value as i32
 }
 
-/// Selects the versions to return.
-fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<Selection<Revision>> {
+/// Selects the versions to return. A range that is too large for one pass is sorted by [`sorted_keys`] instead.
+fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<Selection<PairHandle>> {
+    let handle = |key: SplitKey<'_>, meta: &VersionMeta| meta.handle(key.len());
     let (mut found, count) = match request.sort_target() {
         SortTarget::Key => {
-            let (mut found, count) = collect(source, request, at, |_, meta| meta.revision)?;
+            let (mut found, count) = collect(source, request, at, handle)?;
             sort(&mut found, request, |_| ());
             (found, count)
         }
         SortTarget::Value => {
-            let (found, count) = collect(source, request, at, |_, meta| meta.revision)?;
+            let (found, count) = collect(source, request, at, handle)?;
             let mut values = Vec::with_capacity(found.len());
             source.load_each(&found, &mut |pair| {
-                values.push((pair.value.clone(), found[values.len()]));
+                values.push((pair.to_key_value().value, found[values.len()]));
             })?;
-            (sorted_revisions(values, request), count)
+            (sorted_handles(values, request), count)
         }
         SortTarget::Version | SortTarget::Create | SortTarget::Mod => {
-            let field = |_: SplitKey<'_>, meta: &VersionMeta| (sort_field(meta, request), meta.revision);
+            let field =
+                |key: SplitKey<'_>, meta: &VersionMeta| (sort_field(meta, request), handle(key, meta));
             let (fields, count) = collect(source, request, at, field)?;
-            (sorted_revisions(fields, request), count)
+            (sorted_handles(fields, request), count)
         }
     };
     let more = apply_limit(&mut found, limit(request));
     Ok(Selection { found, more, count })
 }
 
-fn sorted_revisions<T: Ord + Clone>(mut items: Vec<(T, Revision)>, request: &RangeRequest) -> Vec<Revision> {
+fn sorted_handles<T: Ord + Clone>(
+    mut items: Vec<(T, PairHandle)>,
+    request: &RangeRequest,
+) -> Vec<PairHandle> {
     sort(&mut items, request, |(field, _)| field.clone());
-    items.into_iter().map(|(_, revision)| revision).collect()
+    items.into_iter().map(|(_, handle)| handle).collect()
 }
 
 /// Applies `keep` to each key that may be returned, in key order. Returns the results and the number of keys

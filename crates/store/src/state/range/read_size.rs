@@ -1,15 +1,15 @@
 //! Size classes for reads. The server runs each class separately, so that small reads never wait for larger
 //! ones.
 //!
-//! Before a read starts, the index shows whether it visits only a few entries. The index does not show how
-//! many of them are deleted or filtered out, or how large the values are, so no read starts as a bulk read. A
-//! read that finds more keys or bytes than its class allows aborts, and is retried in the next class. A range
-//! that exceeds a long read is streamed instead.
+//! Before a read starts, the index shows whether it visits only a few entries. Only a visit shows how
+//! many of them are deleted or filtered out, and how large the values are, so no read starts as a bulk read. A
+//! read that finds more keys or bytes than its class allows aborts before it loads them, and is retried in the next
+//! class. A range that exceeds a long read is streamed instead.
 
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, TxnRequest};
 
-use crate::mvcc::{KeyRange, Store};
+use crate::mvcc::{KeyRange, ReadBudget, Store};
 
 /// Visiting more index entries than this takes longer than a few tens of microseconds.
 const MAX_SHORT_KEYS: usize = 64;
@@ -41,6 +41,13 @@ impl ReadSize {
     /// The maximum number of keys that a read of this class may load, sort or compare.
     pub fn max_keys(self) -> Option<usize> {
         (self != ReadSize::Bulk).then_some(MAX_LONG_KEYS)
+    }
+
+    pub fn budget(self) -> ReadBudget {
+        ReadBudget {
+            max_bytes: Some(self.max_bytes()),
+            max_keys: self.max_keys(),
+        }
     }
 
     pub fn next(self) -> Option<ReadSize> {

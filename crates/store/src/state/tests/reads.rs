@@ -3,7 +3,7 @@
 use prost::Message;
 
 use super::*;
-use crate::state::{RangeCursor, ReadBudget, SLICE_BYTES, View, range_upto};
+use crate::state::{PIECE_BYTES, RangeCursor, ReadBudget, SLICE_BYTES, View, range_upto};
 
 #[test]
 fn pinned_view_keeps_later_revisions_readable_after_compaction() {
@@ -235,17 +235,16 @@ fn read_in_pieces(member: &Member, request: &RangeRequest, count: i64, at: i64) 
     let reader = member.state.reader();
     let mut cursor = RangeCursor::new(request.clone(), Revision::end_of(at), count);
     if cursor.needs_sort() {
-        cursor.sort(reader.view()).unwrap();
+        let size = cursor.sort_size(reader.view()).unwrap();
+        cursor.sort(reader.view(), size).unwrap();
     }
-    let reader = reader.with_budget(ReadBudget {
-        max_bytes: Some(SLICE_BYTES as u64),
-        ..ReadBudget::default()
-    });
+    let mut measuring = cursor.clone();
     let mut response = RangeResponse::default();
     let mut largest = 0;
     while !cursor.is_done() {
         let mut piece = BytesMut::new();
-        cursor.encode_next(reader.view(), &mut piece).unwrap();
+        cursor.encode_next(&mut reader.view(), &mut piece).unwrap();
+        assert_eq!(measuring.measure_next(&mut reader.view()).unwrap(), piece.len());
         largest = largest.max(piece.len());
         response.merge(piece).unwrap();
         let mut write = member.state.store.write();
@@ -288,6 +287,6 @@ fn cursor_returns_the_same_range_in_bounded_pieces() {
             (response.kvs, response.more) == (expected.kvs, expected.more),
             "{request:?}"
         );
-        assert!(largest < 4 * SLICE_BYTES, "{request:?}: {largest}");
+        assert!(largest <= PIECE_BYTES, "{request:?}: {largest}");
     }
 }

@@ -77,13 +77,8 @@ fn children(model: &Model, by_next_byte: bool) -> Vec<KeyUsage> {
 }
 
 #[test]
-fn usage_matches_the_model_with_any_memory_and_during_writes() {
-    for (seed, memory, limit, by_next_byte) in [
-        (1, 0, 100, false),
-        (2, 60_000, 5, false),
-        (3, 1 << 20, 100, false),
-        (4, 0, 100, true),
-    ] {
+fn usage_matches_the_model_during_writes() {
+    for (seed, limit, by_next_byte) in [(1, 100, false), (2, 5, false), (4, 100, true)] {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut member = Member::blank();
         let mut model = Model::new();
@@ -101,7 +96,7 @@ fn usage_matches_the_model_with_any_memory_and_during_writes() {
 
         let ranges = vec![KeyRange::new(&"p/".into(), &"p0".into())];
         let mut scan =
-            UsageScan::new(member.state.reader().view(), 2, ranges, limit, memory).by_next_byte(by_next_byte);
+            UsageScan::new(member.state.reader().view(), 2, ranges, limit).by_next_byte(by_next_byte);
         let found = loop {
             applied(
                 &mut member,
@@ -109,7 +104,7 @@ fn usage_matches_the_model_with_any_memory_and_during_writes() {
             );
             member.persister.save().unwrap();
             member.persister.gc_step(100).unwrap();
-            if let Some(found) = scan.step().unwrap() {
+            if let Some(found) = scan.step() {
                 break found;
             }
         };

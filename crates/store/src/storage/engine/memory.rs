@@ -7,8 +7,8 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use crate::storage::{
-    Batch, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair, Result, Usage,
-    ValuePointer,
+    Batch, BlockObserver, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair,
+    PlacedPair, Result, Usage, ValuePointer,
 };
 
 /// The number of the file that `export_linked` writes.
@@ -45,13 +45,19 @@ impl Engine for MemoryEngine {
             .map(|(key, value)| (key.clone(), value.clone())))
     }
 
-    fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
+    fn scan_with_pointers(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<PlacedPair>> + '_> {
         let pairs = self.pairs.read();
         let pairs: Vec<Pair> = pairs
             .range(range)
             .map(|(key, value)| (key.clone(), value.clone()))
             .collect();
-        Box::new(pairs.into_iter().map(Ok))
+        Box::new(pairs.into_iter().map(|pair| Ok((pair, None))))
+    }
+
+    fn observe_blocks(&self, _: BlockObserver) {}
+
+    fn read_unverified(&self, _file: u32, _offset: u32, _length: usize) -> Option<Bytes> {
+        None
     }
 
     fn commit(&self, batch: Batch) -> Result<()> {

@@ -2,7 +2,7 @@
 //!
 //! Small values are stored in the tree. For a large value the tree stores a [`ValuePointer`]. This keeps the
 //! tree's leaves small, so they are cheap to rewrite and fit in memory, and the full scan at startup does not
-//! fill the cache.
+//! fill the cache. A block of versions always counts as large, so that its versions can be read directly.
 //!
 //! ```text
 //! tree value = 0, the value | 1, its pointer
@@ -31,8 +31,8 @@ use super::value_pointer::ValuePointer;
 use crate::injected_bugs::{InjectedBug, is_injected};
 use crate::storage::fs::Fs;
 use crate::storage::{
-    Batch, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair, Result, Sizes, Usage,
-    keys,
+    Batch, BlockObserver, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair,
+    PlacedPair, Result, Sizes, Usage, keys,
 };
 
 /// Subdirectory of the value log.
@@ -50,6 +50,7 @@ pub struct DiskEngine {
     sizes: Sizes,
     /// Progress of garbage collection. Every write to the engine holds this lock.
     gc: Mutex<Option<GcCursor>>,
+    observer: Mutex<Option<BlockObserver>>,
     damage: OnceLock<String>,
     /// At most one key for each block in the tree.
     damaged_blocks: Mutex<BTreeMap<Bytes, BlockFault>>,
@@ -105,6 +106,7 @@ impl DiskEngine {
             values,
             sizes,
             gc: Mutex::default(),
+            observer: Mutex::default(),
             damage: OnceLock::new(),
             damaged_blocks: Mutex::default(),
             dir: Directory {
@@ -143,16 +145,21 @@ impl DiskEngine {
         result
     }
 
-    /// Resolves the tree entry `stored` to the value of `key`. Returns `None` if the key was deleted
-    /// concurrently.
-    fn read_value(&self, key: &[u8], mut stored: Bytes, readahead: &mut ReadAhead) -> Result<Option<Bytes>> {
+    /// Resolves the tree entry `stored` to the value of `key` and its position. Returns `None` if the key was
+    /// deleted concurrently.
+    fn read_value(
+        &self,
+        key: &[u8],
+        mut stored: Bytes,
+        readahead: &mut ReadAhead,
+    ) -> Result<Option<(Bytes, Option<ValuePointer>)>> {
         loop {
             let pointer = match Stored::parse(&stored)? {
-                Stored::Inline(value) => return Ok(Some(value)),
+                Stored::Inline(value) => return Ok(Some((value, None))),
                 Stored::Pointer(pointer) => pointer,
             };
             if let Some(value) = self.values.read(key, &pointer, readahead)? {
-                return Ok(Some(value));
+                return Ok(Some((value, Some(pointer))));
             }
             match self.tree.get(key)? {
                 None => return Ok(None),
@@ -168,7 +175,10 @@ impl DiskEngine {
     /// `changes`. Then marks the values in `replaced` as dead.
     fn write(&self, large: &[Pair], mut changes: Batch, replaced: &[(Bytes, ValuePointer)]) -> Result<()> {
         let pointers = self.values.append(large)?;
-        for ((key, _), pointer) in large.iter().zip(pointers) {
+        for ((key, value), pointer) in large.iter().zip(pointers) {
+            if let Some(observer) = self.observer.lock().as_ref().filter(|_| is_block(key)) {
+                observer(value, pointer);
+            }
             changes.put(key.clone(), Stored::Pointer(pointer).encode());
         }
         self.apply_to_tree(changes)?;
@@ -192,6 +202,10 @@ impl DiskEngine {
     fn release_tree_bytes(&self, bytes: usize) {
         self.tree_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
     }
+}
+
+fn is_block(key: &[u8]) -> bool {
+    keys::parse_block(key).is_some()
 }
 
 /// A value as stored in the tree.
@@ -229,7 +243,7 @@ impl Engine for DiskEngine {
             Some(stored) => self.read_value(key, stored, &mut ReadAhead::default()),
             None => Ok(None),
         });
-        self.record_damage(value)
+        Ok(self.record_damage(value)?.map(|(value, _)| value))
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
@@ -239,22 +253,31 @@ impl Engine for DiskEngine {
         // Retry if the key that was found is deleted concurrently.
         while let Some((key, stored)) = self.record_damage(self.tree.floor(from, key))? {
             let value = self.read_value(&key, stored, &mut ReadAhead::default());
-            if let Some(value) = self.record_damage(value)? {
+            if let Some((value, _)) = self.record_damage(value)? {
                 return Ok(Some((key, value)));
             }
         }
         Ok(None)
     }
 
-    fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
+    fn scan_with_pointers(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<PlacedPair>> + '_> {
         let mut readahead = ReadAhead::default();
         Box::new(self.tree.scan(range).filter_map(move |pair| {
             let loaded = pair.and_then(|(key, stored)| {
                 let value = self.read_value(&key, stored, &mut readahead)?;
-                Ok(value.map(|value| (key, value)))
+                Ok(value.map(|(value, pointer)| ((key, value), pointer)))
             });
             self.record_damage(loaded).transpose()
         }))
+    }
+
+    fn observe_blocks(&self, observer: BlockObserver) {
+        *self.observer.lock() = Some(observer);
+    }
+
+    fn read_unverified(&self, file: u32, offset: u32, length: usize) -> Option<Bytes> {
+        let (file, _) = self.values.file(file)?;
+        file.read_at(offset.into(), length).ok()
     }
 
     fn export_linked(
@@ -316,7 +339,9 @@ impl Engine for DiskEngine {
                 }
             }
             match value {
-                Some(value) if value.len() >= self.sizes.large_value_bytes => large.push((key, value)),
+                Some(value) if value.len() >= self.sizes.large_value_bytes || is_block(&key) => {
+                    large.push((key, value))
+                }
                 Some(value) => changes.put(key, Stored::Inline(value).encode()),
                 None => changes.delete(key),
             }

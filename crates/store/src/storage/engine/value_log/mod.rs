@@ -149,7 +149,7 @@ impl ValueLog {
     }
 
     /// Returns a file and its length, or `None` if it was removed.
-    fn file(&self, number: u32) -> Option<(Arc<dyn File>, u64)> {
+    pub(crate) fn file(&self, number: u32) -> Option<(Arc<dyn File>, u64)> {
         let files = self.files();
         files.get(&number).map(|file| (file.file.clone(), file.length))
     }
