@@ -16,7 +16,8 @@
 //! was held at 6. The 60 labeled puts after it are in its snapshot and its log.
 //! `data-dir-0.4.0.tar.gz` has the keys, lease, user and role of the format 1 fixtures. 0.4.0 wrote it, and
 //! was killed.
-//! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.4.0.
+//! `data-dir-0.5.0.tar.gz` is the same for 0.5.0. The second versions of its keys have the label `second`.
+//! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.5.0.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -45,6 +46,8 @@ use crate::support::{from_env, http, stressed};
 const REVISION: i64 = 214;
 /// The time of the last change in the format 2 fixture.
 const FIXTURE_TIME: i64 = 1_798_264_019_351;
+/// The feature level of the previous release.
+const PREVIOUS_LEVEL: u32 = 7;
 
 async fn range(client: &mut Client, key: &str, range_end: &str, revision: i64) -> Vec<(String, String)> {
     let request = RangeRequest {
@@ -178,6 +181,23 @@ async fn data_directory_of_0_4_0_opens_intact() {
         }
         cluster.restart(0).await;
         assert_fixture_contents(&cluster).await;
+        cluster.client(0).put("new", "value").await.unwrap();
+    }
+}
+
+/// Both with the stored applied state, and without it.
+#[test]
+async fn data_directory_of_0_5_0_opens_intact() {
+    for is_state_deleted in [false, true] {
+        let mut cluster = Cluster::prepare(1, &[]).await;
+        unpack("data-dir-0.5.0.tar.gz", &cluster.members[0].data_dir());
+        if is_state_deleted {
+            std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
+        }
+        cluster.restart(0).await;
+        assert_fixture_contents(&cluster).await;
+        let labels = labels(&cluster).await;
+        assert_eq!(labels.iter().filter(|label| *label == "second").count(), 50);
         cluster.client(0).put("new", "value").await.unwrap();
     }
 }
@@ -384,46 +404,40 @@ pub fn previous_release() -> String {
         .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-ignored`")
 }
 
-/// Sets `--max-feature-level` in the environment, where the previous release ignores it.
-fn set_hold(cluster: &mut Cluster, member: usize, level: &str) {
-    cluster.members[member].env = vec![("PONTOON_MAX_FEATURE_LEVEL".into(), level.into())];
-}
-
-/// The previous release opens this one's directory only while the level is held. It also restores this release's
-/// backup, and sends it a snapshot.
+/// Each release opens the other's directory, with a held feature level and without. The previous one also
+/// restores this release's backup, and sends it a snapshot.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn previous_release_and_this_one_exchange_their_data() {
     let previous = previous_release();
-    let level = current_feature_level().await;
     let mut cluster = Cluster::prepare(1, &[]).await;
     let url = cluster.members[0].client_url.clone();
     let mut expected = Vec::new();
-    for (revision, (binary, hold)) in
-        (2..).zip([(&previous[..], ""), (BINARY, "6"), (&previous, "6"), (BINARY, "")])
-    {
+    let steps = [6, PREVIOUS_LEVEL].map(|level| [(&previous[..], level), (BINARY, level)]);
+    for (revision, (binary, level)) in (2..).zip(steps.concat()) {
         cluster.members[0].binary = binary.into();
-        set_hold(&mut cluster, 0, hold);
+        cluster.set_flags(if level == 6 {
+            &["--max-feature-level=6"]
+        } else {
+            &[]
+        });
         cluster.restart(0).await;
-        await_feature_level(&cluster, if revision == 5 { level } else { 6 }).await;
+        await_feature_level(&cluster, level).await;
         succeeds(&["put", "key", "value", "--write-label=v2", "--endpoints", &url]);
         expected.push(format!("{revision} put key @127.0.0.1 Request"));
         assert_eq!(summaries(&all_changes(channel(&url), 0).await), expected);
         cluster.kill(0);
     }
     cluster.restart(0).await;
-    assert_eq!(labels(&cluster).await, ["v2", "", "", ""]);
+    assert_eq!(labels(&cluster).await, ["v2", "v2", "", ""]);
     let backup = cluster.dir().join("backup.db");
     let backup = backup.to_str().unwrap();
     succeeds(&["snapshot", "save", backup, "--endpoints", &url]);
     cluster.kill(0);
     cluster.members[0].binary = previous.clone().into();
-    cluster.spawn(0);
-    wait_for(PATIENCE, "the previous release to exit", || {
-        std::future::ready(cluster.has_ended(0))
-    })
-    .await;
-    assert!(cluster.members[0].log().contains("has format 5"));
+    cluster.restart(0).await;
+    assert_eq!(summaries(&all_changes(channel(&url), 0).await), expected);
+    assert_eq!(labels(&cluster).await, ["v2", "v2", "", ""]);
     cluster.kill(0);
 
     cluster.wipe(0);
@@ -441,7 +455,7 @@ async fn previous_release_and_this_one_exchange_their_data() {
     assert_eq!(summaries(&history), expected);
 }
 
-/// Only this release repeats a command as a large one, and only its leader requires that.
+/// A follower of either release repeats the command as a large one, which the leader of the other requires.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn large_deletes_succeed_between_the_previous_release_and_this_one() {
@@ -449,7 +463,7 @@ async fn large_deletes_succeed_between_the_previous_release_and_this_one() {
     cluster.members[0].binary = previous_release().into();
     (0..2).for_each(|member| cluster.spawn(member));
     cluster.await_ready().await;
-    await_feature_level(&cluster, 6).await;
+    await_feature_level(&cluster, PREVIOUS_LEVEL).await;
     for [leader, follower] in [[0, 1], [1, 0]] {
         move_leader(&cluster, leader).await;
         LONG_KEYS.put(&mut kv(&cluster, leader), 0..60).await.unwrap();
@@ -463,7 +477,7 @@ async fn large_deletes_succeed_between_the_previous_release_and_this_one() {
     }
 }
 
-/// Upgrades all members with the level held, downgrades them, and upgrades them for good, while clients keep working.
+/// Upgrades all members, downgrades them, and upgrades them again, while clients keep working.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
@@ -479,14 +493,14 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_url.clone()).collect();
     let workload = Workload::start(&endpoints, 2, seed);
     let lease = Leases::new(&endpoints[0]).grant(0, 600).await.unwrap().id;
-    for (binary, hold) in [(BINARY, "6"), (&previous, ""), (BINARY, "")] {
+    await_feature_level(&cluster, PREVIOUS_LEVEL).await;
+    for binary in [BINARY, &previous, BINARY] {
         for member in 0..3 {
-            assert_eq!(feature_level(&cluster).await, Some(6));
+            assert_eq!(feature_level(&cluster).await, Some(PREVIOUS_LEVEL));
             let writes = Tally::of(&workload.recorder.operations()).writes;
             await_progress(&workload.recorder, writes).await;
             cluster.terminate(member).await;
             cluster.members[member].binary = binary.into();
-            set_hold(&mut cluster, member, hold);
             cluster.restart(member).await;
             tokio::time::timeout(
                 Duration::from_secs(60),
