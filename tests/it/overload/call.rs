@@ -7,6 +7,7 @@ use pontoon::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon::pb::etcdserverpb::{RangeRequest, TxnRequest, WatchCreateRequest, WatchRequest};
 use prost::Message;
 
+use super::dataset::shuffled;
 use crate::support::rpc::{op, put_request};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,14 +103,37 @@ pub fn bulk_load(
     value_bytes: usize,
     lease: i64,
 ) -> impl Iterator<Item = TxnRequest> {
+    load(prefix, (0..keys).collect(), value_bytes, lease)
+}
+
+/// Like [`bulk_load`], in random key order.
+pub fn shuffled_load(
+    prefix: &str,
+    keys: usize,
+    value_bytes: usize,
+    lease: i64,
+) -> impl Iterator<Item = TxnRequest> {
+    load(prefix, shuffled(keys), value_bytes, lease)
+}
+
+fn load(
+    prefix: &str,
+    numbers: Vec<usize>,
+    value_bytes: usize,
+    lease: i64,
+) -> impl Iterator<Item = TxnRequest> {
+    let keys = numbers.len();
     let per_txn = (1_000_000 / value_bytes.max(1)).clamp(1, 128);
-    let put = move |number| {
+    let put = move |number: &usize| {
         let mut put = put_request(format!("{prefix}{number}").as_bytes(), &vec![b'v'; value_bytes]);
         put.lease = lease;
         op(Op::RequestPut(put))
     };
     (0..keys).step_by(per_txn).map(move |first| TxnRequest {
-        success: (first..keys.min(first + per_txn)).map(put).collect(),
+        success: numbers[first..keys.min(first + per_txn)]
+            .iter()
+            .map(put)
+            .collect(),
         ..TxnRequest::default()
     })
 }

@@ -6,12 +6,15 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 
 use super::bystander::NO_SPACE;
-use super::generator::{DIRECTORIES, Generator, LEASES};
-use super::site::{Site, delete, fill};
+use super::call::shuffled_load;
+use super::generator::{DIRECTORIES, Generator, LEASES, SMALL_VALUES};
+use super::site::{DEFAULT_MEMORY_MIB, Site, delete, write_all};
 use crate::support::leases::Leases;
 use crate::support::{from_env, stressed};
 
 const CONCURRENT_FLOODS: usize = 3;
+/// Less than the keys under [`SMALL_VALUES`] alone, so that most reads miss.
+const SMALL_CACHES: &str = "--cache-bytes=2MiB";
 
 /// Keeps the floods effective: frees space after NOSPACE, and restores the leases that requests refer to.
 async fn maintain(site: &Site) -> ! {
@@ -52,14 +55,20 @@ async fn revision(site: &Site) -> i64 {
 async fn careless_clients_harm_neither_members_nor_other_clients() {
     let seed = from_env("PONTOON_SEED", 1);
     println!("seed {seed}");
-    let mut site = Site::start(3, 128, 512).await;
+    // Every fourth seed has the default caches, which compete with the floods for memory.
+    let flags: &[&str] = if seed.is_multiple_of(4) {
+        &[]
+    } else {
+        &[SMALL_CACHES]
+    };
+    let mut site = Site::with_flags(3, DEFAULT_MEMORY_MIB, 128, 512, flags).await;
+    let client = site.cluster.client(0);
+    write_all(&client, shuffled_load(SMALL_VALUES, 50_000, 50, 0)).await;
     for directory in 0..DIRECTORIES {
         let prefix = format!("careless/{directory}/");
-        fill(
-            &site.cluster.client(0),
-            &prefix,
-            5000 >> directory,
-            400 << directory,
+        write_all(
+            &client,
+            shuffled_load(&prefix, 5000 >> directory, 400 << directory, 0),
         )
         .await;
     }

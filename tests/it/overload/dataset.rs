@@ -13,6 +13,7 @@ use pontoon::pb::mvccpb::KeyValue;
 use rand::SeedableRng;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use serde_json::Value;
 
 use super::connection::Connection;
@@ -31,6 +32,14 @@ static TEXT: LazyLock<String> = LazyLock::new(|| {
 });
 /// Values start at multiples of three, so their base64 encodings are slices too.
 static ENCODED_TEXT: LazyLock<String> = LazyLock::new(|| BASE64_STANDARD.encode(&*TEXT));
+
+/// The numbers below `count`, in a random order that is the same in every run. Versions are stored by
+/// revision, so keys that were written in key order would hide the cost of reading them.
+pub fn shuffled(count: usize) -> Vec<usize> {
+    let mut numbers = Vec::from_iter(0..count);
+    numbers.shuffle(&mut StdRng::seed_from_u64(0));
+    numbers
+}
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Dataset {
@@ -53,6 +62,12 @@ impl Dataset {
 
     pub fn key(&self, number: usize) -> Bytes {
         format!("{}{number:07}{}", self.prefix, &TEXT[..self.key_padding]).into()
+    }
+
+    /// The inverse of [`key`](Self::key).
+    pub fn number(&self, key: &[u8]) -> usize {
+        let digits = key.strip_prefix(self.prefix.as_bytes()).unwrap();
+        str::from_utf8(&digits[..7]).unwrap().parse().unwrap()
     }
 
     pub fn value(&self, number: usize) -> &'static [u8] {
@@ -79,14 +94,15 @@ impl Dataset {
         self.range(0..self.keys)
     }
 
-    /// Writes all keys.
+    /// Writes all keys, in random order.
     pub async fn store(&self, connection: &Connection) -> Result<()> {
         let per_txn = (MAX_VALUE_BYTES / (self.key_padding + self.value_bytes)).clamp(1, 128);
+        let order = &shuffled(self.keys);
         let write = |first: usize| async move {
-            let numbers = first..self.keys.min(first + per_txn);
+            let numbers = order[first..self.keys.min(first + per_txn)].iter();
             let txn = TxnRequest {
                 success: numbers
-                    .map(|number| op(Op::RequestPut(self.put(number))))
+                    .map(|number| op(Op::RequestPut(self.put(*number))))
                     .collect(),
                 ..TxnRequest::default()
             };

@@ -9,6 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Method;
 use pontoon::pb;
+use pontoon::pb::etcdserverpb::TxnRequest;
+use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, Value};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -17,11 +19,15 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
-use super::call::{Call, Protocol, bulk_load, range_of};
+use super::call::{Call, Protocol, range_of, shuffled_load};
 use super::flood::{Behavior, Flood};
+use super::sort::Sort;
+use crate::support::rpc::op;
 
 /// The keys are under `careless/0/` to `careless/7/`.
 pub const DIRECTORIES: usize = 8;
+/// The prefix of many small values, which the clients read but never delete.
+pub const SMALL_VALUES: &str = "careless/small/";
 /// The clients share the leases from 1 to this ID.
 pub const LEASES: i64 = 4;
 
@@ -74,10 +80,12 @@ enum Route {
     Keys(Method, &'static str),
     /// Many distinct keys, which give the other routes something to read and delete.
     BulkLoad,
+    /// A sorted list. The other routes rarely combine the fields of one.
+    Sorted,
 }
 
 fn routes() -> Vec<Route> {
-    let mut routes = vec![Route::BulkLoad; 4];
+    let mut routes = [vec![Route::BulkLoad; 4], vec![Route::Sorted; 4]].concat();
     for service in pb::REFLECTION
         .services()
         .filter(|service| service.package_name() != "pontoon.peer")
@@ -115,7 +123,7 @@ impl Route {
     fn is_costly(&self) -> bool {
         match self {
             Route::Rpc(method) | Route::Gateway(method, _) => COSTLY.contains(&method.name()),
-            other => matches!(other, Route::Keys(..) | Route::BulkLoad),
+            other => matches!(other, Route::Keys(..) | Route::BulkLoad | Route::Sorted),
         }
     }
 }
@@ -139,12 +147,18 @@ impl Generator {
         }
     }
 
-    /// A flood with one call for each route, so that even a short run reaches all of them.
+    /// A flood with one call for each route and each kind of sort, so that even a short run reaches all of
+    /// them.
     pub fn every_route(&mut self) -> Flood {
-        let calls: Vec<Call> = routes()
+        let mut calls: Vec<Call> = routes()
             .iter()
             .map(|route| self.calls(route, 1).remove(0))
             .collect();
+        calls.extend(
+            Sort::all()
+                .into_iter()
+                .map(|sort| self.sorted(sort, SMALL_VALUES)),
+        );
         let flood = Flood::of(calls.len(), calls[0].clone());
         Flood {
             calls,
@@ -239,16 +253,33 @@ impl Generator {
                     .then(|| self.value(MAX_REQUEST_BYTES));
                 plain(method.clone(), &format!("/kv/{}{rest}", self.directory()), body)
             }
+            Route::Sorted => {
+                let sort = self.pick(&Sort::all());
+                let directory = self.directory();
+                let prefix = self.pick(&["careless/", SMALL_VALUES, &directory]);
+                self.sorted(sort, prefix)
+            }
             Route::BulkLoad => {
                 let prefix = format!("{}{}/", self.directory(), self.rng.random::<u16>());
                 let value_bytes = self.size(10_000);
                 let keys = self.size(8_000_000 / (value_bytes + 100));
                 let lease = self.pick(&[0, 0, LEASES]);
-                return bulk_load(&prefix, keys, value_bytes, lease)
+                return shuffled_load(&prefix, keys, value_bytes, lease)
                     .map(Call::txn)
                     .collect();
             }
         }]
+    }
+
+    fn sorted(&mut self, sort: Sort, prefix: &str) -> Call {
+        let range = sort.of(range_of(prefix));
+        if self.rng.random_bool(0.7) {
+            return Call::grpc("/etcdserverpb.KV/Range", &[range]);
+        }
+        Call::txn(TxnRequest {
+            success: vec![op(Op::RequestRange(range))],
+            ..TxnRequest::default()
+        })
     }
 
     fn streamed(&mut self, method: &MethodDescriptor, call: Call) -> Call {

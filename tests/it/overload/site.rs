@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use pontoon::internals::free_bytes;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon::pb::etcdserverpb::{DeleteRangeRequest, HashKvRequest};
+use pontoon::pb::etcdserverpb::{DeleteRangeRequest, HashKvRequest, TxnRequest};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::bystander::Bystander;
@@ -15,7 +15,7 @@ use crate::support::cluster::{Cluster, Member, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, channel};
 
-const DEFAULT_MEMORY_MIB: u64 = 512;
+pub const DEFAULT_MEMORY_MIB: u64 = 512;
 /// The share of the memory limit that no member may reach.
 const MAX_MEMORY_PERCENT: u64 = 90;
 /// More than the connection of a scrape holds.
@@ -51,10 +51,13 @@ pub async fn unconfined(size: usize, flags: &[&str]) -> Cluster {
 
 /// Writes this many numbered keys under a prefix.
 pub async fn fill(client: &Client, prefix: &str, keys: usize, value_bytes: usize) {
+    write_all(client, bulk_load(prefix, keys, value_bytes, 0)).await;
+}
+
+/// Sends the transactions, a few at a time.
+pub async fn write_all(client: &Client, txns: impl Iterator<Item = TxnRequest>) {
     let write = |txn| async { drop(client.clone().call(Request::Txn(txn)).await.unwrap()) };
-    futures::stream::iter(bulk_load(prefix, keys, value_bytes, 0))
-        .for_each_concurrent(4, write)
-        .await;
+    futures::stream::iter(txns).for_each_concurrent(4, write).await;
 }
 
 /// Deletes all keys under a prefix, and returns the revision.
@@ -86,8 +89,22 @@ impl Site {
     }
 
     pub async fn with_memory(size: usize, memory_mib: u64, quota_mib: u64, volume_mib: u64) -> Site {
+        Site::with_flags(size, memory_mib, quota_mib, volume_mib, &[]).await
+    }
+
+    pub async fn with_flags(
+        size: usize,
+        memory_mib: u64,
+        quota_mib: u64,
+        volume_mib: u64,
+        flags: &[&str],
+    ) -> Site {
         let quota = quota_mib << 20;
-        let mut cluster = prepare(size, &["--quota-backend-bytes", &quota.to_string()]).await;
+        let mut cluster = prepare(
+            size,
+            &[&["--quota-backend-bytes", &quota.to_string()], flags].concat(),
+        )
+        .await;
         for member in 0..size {
             cluster.limit_disk(member, volume_mib);
             cluster.limit_memory(member, memory_mib);

@@ -83,7 +83,12 @@ impl Deployment<'_> {
             Enforcement::Off => "--memory-limit=1024GiB".to_string(),
             Enforcement::On => format!("--memory-limit={limit_mib}MiB"),
         };
+        let caches = self
+            .plan
+            .cache_bytes
+            .map(|bytes| format!("--cache-bytes={bytes}"));
         let mut flags = [flags, &[&limit]].concat();
+        flags.extend(caches.as_deref());
         let mut dialer = Dialer::new(&self.cluster.members[member].client_url);
         let (url, files);
         if self.plan.has_tls {

@@ -8,12 +8,13 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
 use crate::overload::connection::SlowLink;
 use crate::overload::dataset::{Dataset, MAX_VALUE_BYTES};
 use crate::overload::list::Api;
+use crate::overload::sort::Sort;
 
 const MB: usize = 1_000_000;
 /// Each limit in MiB, and its weight.
@@ -36,11 +37,16 @@ const TLS_CONNECTION_BYTES: usize = 60_000;
 const RESPONSE_BYTES: usize = 300_000;
 /// The estimated memory of a byte that was just written, in caches and buffers.
 const STORED_COPIES: usize = 3;
+/// The size of the keys and values that are sorted.
+const SORTED_BYTES: usize = 3 * MB / 2;
+const SORTS_PER_PLAN: usize = 6;
 
 #[derive(Debug, PartialEq)]
 pub struct Plan {
     /// The limit of the only voter.
     pub limit_mib: usize,
+    /// Less than the clients store. `None` for the default, with which the caches compete for memory.
+    pub cache_bytes: Option<usize>,
     pub replica: Option<Replica>,
     pub has_tls: bool,
     /// Authentication is enabled if there are any.
@@ -78,6 +84,8 @@ pub enum Workload {
         connections: usize,
         leases: usize,
     },
+    /// Lists the keys in each of these orders, one after another.
+    Sorts([Sort; SORTS_PER_PLAN]),
     /// Gets single keys, all at once on one connection.
     Gets { count: usize },
     /// Puts the keys one by one, while they are watched.
@@ -111,22 +119,40 @@ impl Plan {
         };
         let replica = generator.replica();
         let mut room = generator.percent(generator.limit, 45..=68) - IDLE_MEMBER_BYTES;
+        room -= STORED_COPIES * SORTED_BYTES;
         let mut idle_watchers = 0;
         if generator.rng.random_bool(0.7) {
             let most = if has_tls { 2500 } else { 10_000 };
             idle_watchers = most.min(generator.percent(room, 30..=90) / generator.connection_bytes);
             room -= idle_watchers * generator.connection_bytes;
         }
+        let users = generator.pick(&[0, 0, 0, 0, 1, 4]);
+        let has_many_addresses = generator.rng.random();
+        let has_replica = replica.is_some_and(|replica| !replica.is_stopped);
+        let clients = generator.clients(room, has_replica, sorts(seed));
+        let stored = clients
+            .iter()
+            .map(|Client { data, .. }| data.keys * (data.key(0).len() + data.value_bytes));
+        let cache_bytes = generator.percent(stored.sum(), 5..=50).min(generator.limit / 4);
         Plan {
             limit_mib,
+            cache_bytes: (!seed.is_multiple_of(4)).then_some(cache_bytes),
             replica,
             has_tls,
-            users: generator.pick(&[0, 0, 0, 0, 1, 4]),
-            has_many_addresses: generator.rng.random(),
+            users,
+            has_many_addresses,
             idle_watchers,
-            clients: generator.clients(room, replica.is_some_and(|replica| !replica.is_stopped)),
+            clients,
         }
     }
+}
+
+/// Any ten consecutive seeds have every kind of sort.
+fn sorts(seed: u64) -> [Sort; SORTS_PER_PLAN] {
+    let mut all = Sort::all();
+    all.shuffle(&mut StdRng::seed_from_u64(0));
+    let (groups, _) = all.as_chunks();
+    groups[seed as usize % groups.len()]
 }
 
 struct Generator {
@@ -150,7 +176,7 @@ impl Generator {
     }
 
     /// Clients that need about `room` bytes together.
-    fn clients(&mut self, room: usize, has_replica: bool) -> Vec<Client> {
+    fn clients(&mut self, room: usize, has_replica: bool, sorts: [Sort; SORTS_PER_PLAN]) -> Vec<Client> {
         let count = self.rng.random_range(1..=3);
         let mut work: Vec<_> = (0..count).map(|_| self.large_workload(room / count)).collect();
         if self.rng.random_bool(0.3) {
@@ -166,6 +192,9 @@ impl Generator {
             let is_paused = self.rng.random();
             work.push((Workload::Backup { is_paused }, Dataset::new("", 10, 100)));
         }
+        let value_bytes = self.pick(&[50, 100, 1000]);
+        let keys = SORTED_BYTES / (value_bytes + 20);
+        work.push((Workload::Sorts(sorts), Dataset::new("", keys, value_bytes)));
         let client = |(number, (workload, data))| Client {
             workload,
             data: Dataset {
@@ -290,6 +319,9 @@ impl fmt::Display for Plan {
         };
         write!(f, "{} MiB, {addresses}, {} users", self.limit_mib, self.users)?;
         write!(f, ", {} idle watchers", self.idle_watchers)?;
+        if let Some(bytes) = self.cache_bytes {
+            write!(f, ", {} KiB of caches", bytes >> 10)?;
+        }
         if self.has_tls {
             write!(f, ", TLS")?;
         }
@@ -331,6 +363,7 @@ fn seed_determines_the_ordinary_clients() {
         "128 MiB",
         "2048 MiB",
         "10000 idle watchers",
+        "KiB of caches",
         "TLS",
         "4 users",
         "is_stopped: true",
@@ -342,5 +375,11 @@ fn seed_determines_the_ordinary_clients() {
         "is_paused: true",
     ] {
         assert!(text.contains(feature), "no plan has {feature:?}");
+    }
+    for sort in Sort::all() {
+        assert!(
+            (1..=10).any(|seed| sorts(seed).contains(&sort)),
+            "no plan has {sort:?}"
+        );
     }
 }

@@ -23,6 +23,7 @@ use super::watches::Watchers;
 use crate::overload::connection::{Connection, Dialer};
 use crate::overload::dataset::Dataset;
 use crate::overload::list::Api;
+use crate::overload::sort::Sort;
 use crate::support::cluster::PATIENCE;
 
 /// Longer than any run, so that a busy machine expires no lease.
@@ -47,6 +48,7 @@ pub async fn run(client: &Client, dialer: &Dialer, others_finished: &Cancellatio
             let connections = all((0..connections).map(|_| dialer.connect())).await?;
             list_and_renew(api, data, dialer, &connections, count, leases).await
         }
+        Workload::Sorts(sorts) => list_sorted(&dialer.connect().await?, data, &sorts).await,
         Workload::Gets { count } => {
             let connection = dialer.connect().await?;
             all((0..count).map(|number| get(&connection, data, number % data.keys))).await?;
@@ -120,6 +122,20 @@ async fn list_and_renew(
         Ok(())
     };
     try_join!(list, keep_alive)?;
+    Ok(())
+}
+
+async fn list_sorted(connection: &Connection, data: &Dataset, sorts: &[Sort]) -> Result<()> {
+    let keys = RangeRequest {
+        keys_only: true,
+        ..data.all()
+    };
+    let keys = connection.kv().range(keys).await?.into_inner().kvs;
+    for sort in sorts {
+        let response = connection.kv().range(sort.of(data.all())).await;
+        let response = response.with_context(|| format!("{sort:?}"))?;
+        sort.assert_response(data, &keys, response.get_ref());
+    }
     Ok(())
 }
 
