@@ -98,6 +98,13 @@ impl Member {
         Some(peak.saturating_sub(self.status_bytes("RssFile:")? + self.status_bytes("RssShmem:")?))
     }
 
+    /// The bytes that the process has read from files, including those in the page cache.
+    pub fn bytes_read(&self) -> u64 {
+        let counters = std::fs::read_to_string(format!("/proc/{}/io", self.process_id().unwrap())).unwrap();
+        let rchar = counters.lines().find_map(|line| line.strip_prefix("rchar: "));
+        rchar.unwrap().parse().unwrap()
+    }
+
     fn status_bytes(&self, name: &str) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process_id()?)).ok()?;
         let field = status.lines().find_map(|line| line.strip_prefix(name))?;

@@ -8,6 +8,7 @@ mod log_damage;
 pub mod memory;
 mod nospace;
 mod random_damage;
+mod read_cost;
 mod read_errors;
 mod rebuild;
 mod reclaim;
