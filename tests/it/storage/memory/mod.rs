@@ -1,6 +1,7 @@
 //! The state and each entry fit into `--memory-limit`. The tests in [`cgroup`] also enforce the limit.
 
 mod cgroup;
+mod reads;
 
 use std::ops::Range;
 use std::time::Duration;
