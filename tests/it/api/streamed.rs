@@ -13,11 +13,13 @@ use pontoon::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::response_op::Response;
 use pontoon::pb::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, RangeRequest, RangeResponse, TxnRequest, WatchCreateRequest,
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, TxnRequest,
+    WatchCreateRequest,
 };
 use pontoon::pb::mvccpb::KeyValue;
 use serde_json::Value;
-use tokio::net::TcpStream;
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_tungstenite::tungstenite::Message;
 use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
@@ -25,8 +27,9 @@ use tonic::{Code, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::support::cluster::Cluster;
-use crate::support::files::files_below;
+use crate::support::files::{files_below, flip_bit_of};
 use crate::support::http::{self, Http};
+use crate::support::programs::etcd_3_5;
 use crate::support::rpc::{channel, op, put_request};
 use crate::support::watcher::{WatchStream, watch};
 
@@ -47,11 +50,15 @@ fn pair(number: usize) -> (String, String) {
 
 async fn member_with(keys: usize) -> Cluster {
     let cluster = Cluster::start_with(1, &["--memory-limit=64MiB"]).await;
+    put_pairs(&cluster, keys).await;
+    cluster
+}
+
+async fn put_pairs(cluster: &Cluster, keys: usize) {
     let mut client = cluster.client(0);
     for (key, value) in (0..keys).map(pair) {
         client.put(&key, &value).await.unwrap();
     }
-    cluster
 }
 
 fn kv(cluster: &Cluster) -> KvClient<Channel> {
@@ -267,14 +274,22 @@ async fn http_routes_convert_a_streamed_response() {
     );
 }
 
-/// Starts a list, and reads nothing of it.
-async fn stalled_list(cluster: &Cluster) -> Streaming<RangeResponse> {
+/// Starts a unary call of the KV service, and reads nothing of its response.
+async fn stalled_call<Q, R>(cluster: &Cluster, method: &str, request: tonic::Request<Q>) -> Streaming<R>
+where
+    Q: prost::Message + 'static,
+    R: prost::Message + Default + 'static,
+{
     let channel = channel(&cluster.members[0].client_url);
     let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(usize::MAX);
     client.ready().await.unwrap();
-    let path = "/etcdserverpb.KV/Range".parse().unwrap();
-    let call = client.server_streaming(tonic::Request::new(all()), path, ProstCodec::default());
+    let path = format!("/etcdserverpb.KV/{method}").parse().unwrap();
+    let call = client.server_streaming(request, path, ProstCodec::default());
     call.await.unwrap().into_inner()
+}
+
+async fn stalled_list(cluster: &Cluster) -> Streaming<RangeResponse> {
+    stalled_call(cluster, "Range", tonic::Request::new(all())).await
 }
 
 #[test(multi_thread)]
@@ -324,4 +339,90 @@ async fn damage_after_the_first_byte_fails_the_call() {
     }
     assert!(list.message().await.is_err());
     assert!(lines.into_body().collect().await.is_err());
+}
+
+/// A Go client cannot read an error in the middle of a message, so it would not retry.
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn list_waits_for_the_repair_of_damage_after_its_first_byte() {
+    const KEYS: usize = 6 * FEW;
+    let flags = [
+        "--cache-bytes=1MiB",
+        "--scrub-bytes-per-second=0",
+        "--election-timeout=5000",
+    ];
+    let mut cluster = Cluster::start_with(3, &flags).await;
+    put_pairs(&cluster, KEYS).await;
+    assert!(cluster.terminate(0).await.success());
+    cluster.restart(0).await;
+    let member = &cluster.members[0];
+
+    // The relay serves only one connection, and pauses the response while the last value is damaged.
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut etcdctl = tokio::process::Command::new(etcd_3_5().join("etcdctl"));
+    etcdctl.arg(format!("--endpoints={}", listener.local_addr().unwrap()));
+    etcdctl.args([
+        "get",
+        "k",
+        "--prefix",
+        "--dial-timeout=20s",
+        "--command-timeout=120s",
+    ]);
+    let relay = async {
+        let (mut client, _) = listener.accept().await.unwrap();
+        let address = member.client_url.trim_start_matches("http://");
+        let mut server = TcpStream::connect(address).await.unwrap();
+        let (mut from_client, mut to_client) = client.split();
+        let (mut from_server, mut to_server) = server.split();
+        let respond = async {
+            tokio::io::copy(&mut (&mut from_server).take(100_000), &mut to_client).await?;
+            let files = files_below(&member.own_path("state"), "values");
+            flip_bit_of(&files, &pair(KEYS - 1).1.as_bytes()[..100]).unwrap();
+            tokio::io::copy(&mut from_server, &mut to_client).await
+        };
+        let _ = tokio::join!(tokio::io::copy(&mut from_client, &mut to_server), respond);
+        std::future::pending().await
+    };
+    let output = tokio::select! {
+        output = etcdctl.env_clear().kill_on_drop(true).output() => output.unwrap(),
+        never = relay => never,
+    };
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let lines = (0..KEYS)
+        .map(pair)
+        .map(|(key, value)| format!("{key}\n{value}\n"));
+    assert!(output.stdout == lines.collect::<String>().as_bytes());
+    cluster.await_logged(0, "repaired damaged data from n").await;
+}
+
+/// `no leader` means that a write was not applied, so the client would repeat it.
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn applied_write_completes_its_response_after_the_leader_is_lost() {
+    const KEYS: usize = 4 * FEW;
+    let mut cluster = Cluster::start(3).await;
+    put_pairs(&cluster, KEYS).await;
+    let url = &cluster.members[0].client_url;
+    let mut stream = WatchStream::open_with(url, &[("hasleader", "true")])
+        .await
+        .unwrap();
+    stream.create(watch("other", "", 0)).await;
+    let mut request = tonic::Request::new(delete_all());
+    request
+        .metadata_mut()
+        .insert("hasleader", "true".parse().unwrap());
+    let mut delete: Streaming<DeleteRangeResponse> = stalled_call(&cluster, "DeleteRange", request).await;
+
+    cluster.kill(1);
+    cluster.kill(2);
+    assert_eq!(
+        stream.next().await.unwrap_err().message(),
+        "etcdserver: no leader"
+    );
+    assert_pairs(&delete.message().await.unwrap().unwrap().prev_kvs, 0..KEYS);
+    assert!(delete.message().await.unwrap().is_none());
 }
