@@ -18,7 +18,7 @@ const KEYS: usize = 75_000;
 const STREAMS: u64 = 64;
 
 async fn member_with_small_keys() -> Cluster {
-    let cluster = unconfined(1, &["--bulk-read-cpu-percent=100"]).await;
+    let cluster = unconfined(1, &[]).await;
     fill(&cluster.client(0), "data/", KEYS, 1).await;
     cluster
 }
@@ -74,7 +74,7 @@ async fn stalled_range_streams_are_charged_for_their_chunks() {
 async fn stalled_archivers_hold_one_response_each() {
     /// The size at which a response ends within a revision.
     const RESPONSE_BYTES: u64 = 512 << 10;
-    let cluster = unconfined(1, &["--bulk-read-cpu-percent=100"]).await;
+    let cluster = unconfined(1, &[]).await;
     // This is more than the client's window accepts.
     fill(&cluster.client(0), "data/", 400, 20_000).await;
     let follow = FollowRequest {

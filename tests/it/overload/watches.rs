@@ -41,9 +41,6 @@ async fn resume_across(keys: usize, value_bytes: usize) {
         tokio::spawn(async move {
             let mut stream = WatchStream::open(&url).await.unwrap();
             stream.create(request).await;
-            // The member reads the whole revision for each watcher before it sends the first fragment, and
-            // throttles those reads while it serves the bystander.
-            stream.patience *= 4;
             let events = stream.events(keys).await;
             assert!(
                 events

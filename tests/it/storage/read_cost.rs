@@ -309,3 +309,27 @@ async fn equal_watchers_of_a_large_delete_share_its_previous_values() {
     println!("read {read} bytes for previous values of {previous}");
     assert!(read <= 3 * previous);
 }
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn large_lists_pause_only_if_their_cpu_share_is_limited() {
+    /// Lists the store alongside puts, until it has paused or has been listed `times` times. Returns the pauses.
+    async fn pauses(flags: &[&str], times: usize) -> u64 {
+        let store = Store {
+            cluster: Cluster::start_with(1, flags).await,
+            data: Dataset::new("data/", KEYS, 100),
+        };
+        store.data.store(&store.connect().await).await.unwrap();
+        let pauses = || store.cluster.metric(0, "pontoon_bulk_read_pauses_total");
+        for _ in 0..times {
+            store.cluster.client(0).put("other", "v").await.unwrap();
+            store.kv().await.range(store.data.all()).await.unwrap();
+            if pauses().await > 0 {
+                break;
+            }
+        }
+        pauses().await
+    }
+    assert_eq!(pauses(&[], 30).await, 0);
+    assert!(pauses(&["--bulk-read-cpu-percent=1"], 1000).await > 0);
+}

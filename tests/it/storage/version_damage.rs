@@ -11,7 +11,8 @@ use pontoon::pb::etcdserverpb::{Compare, TxnRequest, WatchCreateRequest, WatchRe
 use tokio_stream::StreamExt;
 
 use super::repair::{await_output, leave_only_on_disk, start_with_purged_logs, value_files};
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::cluster::upgrade::previous_release;
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit_of};
 use crate::support::rpc::{channel, op, put_request};
 
@@ -189,20 +190,25 @@ async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted()
     );
 }
 
-/// Small blocks are in the snapshot file itself.
+/// The small blocks that 0.5.0 has written are in the snapshot file itself.
 #[test(multi_thread)]
-#[ignore = "slow"]
+#[ignore = "needs the previous release"]
 async fn members_restore_small_versions_of_their_snapshots_from_each_other() {
     let mut cluster = start_with_purged_logs(3, &NO_SCRUBBER).await;
+    let restart_with = async |cluster: &mut Cluster, binary: &str| {
+        for member in 0..3 {
+            cluster.await_serving(member).await;
+            assert!(cluster.terminate(member).await.success());
+            cluster.members[member].binary = binary.into();
+            cluster.restart(member).await;
+        }
+    };
+    restart_with(&mut cluster, &previous_release()).await;
     for number in 0..3 {
         cluster.client(0).put(&key(number), "small").await.unwrap();
     }
-    for member in 0..3 {
-        // A shutdown ends the block.
-        cluster.await_serving(member).await;
-        assert!(cluster.terminate(member).await.success());
-        cluster.restart(member).await;
-    }
+    // A shutdown ends the block.
+    restart_with(&mut cluster, BINARY).await;
     cluster.client(0).put("large", &value(0)).await.unwrap();
     leave_only_on_disk(&mut cluster, &value(0)).await;
     for member in 0..3 {
