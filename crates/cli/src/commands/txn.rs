@@ -114,10 +114,10 @@ fn parse_compare(line: &[u8]) -> Result<Compare, CommandError> {
     let open = text.iter().position(|byte| *byte == b'(').ok_or_else(malformed)?;
     let target = &text[..open];
     let rest = &text[open + 1..];
-    let (key, rest) = shell_words::split_first_word(rest, b")").ok_or_else(malformed)?;
+    let (key, rest) = split_string(rest, b")").ok_or_else(malformed)?;
     let rest = rest.trim_ascii_start().strip_prefix(b")").ok_or_else(malformed)?;
     let (result, operand) = parse_operator(rest.trim_ascii_start()).ok_or_else(malformed)?;
-    let (operand, rest) = shell_words::split_first_word(operand, b"").ok_or_else(malformed)?;
+    let (operand, rest) = split_string(operand, b"").ok_or_else(malformed)?;
     if !rest.trim_ascii().is_empty() {
         return Err(malformed());
     }
@@ -141,6 +141,16 @@ fn parse_compare(line: &[u8]) -> Result<Compare, CommandError> {
         range_end: Bytes::new(),
         target_union: Some(union),
     })
+}
+
+/// The first string of a comparison, and the rest. etcdctl reads it with Go's `%q`, which also accepts a raw string
+/// in backquotes. In a request, a backquote is an ordinary character.
+fn split_string<'a>(text: &'a [u8], ends: &[u8]) -> Option<(Vec<u8>, &'a [u8])> {
+    let Some(raw) = text.trim_ascii_start().strip_prefix(b"`") else {
+        return shell_words::split_first_word(text, ends);
+    };
+    let end = raw.iter().position(|byte| *byte == b'`')?;
+    Some((raw[..end].to_vec(), &raw[end + 1..]))
 }
 
 fn parse_operator(rest: &[u8]) -> Option<(CompareResult, &[u8])> {
@@ -213,6 +223,22 @@ mod tests {
         assert_eq!(&compare.key[..], b"a)\"\0");
         assert_eq!(compare.target_union, Some(TargetUnion::Lease(0x7f)));
         assert_eq!(compare.result, CompareResult::NotEqual as i32);
+    }
+
+    #[test]
+    fn backquotes_enclose_raw_strings_only_in_comparisons() {
+        let txn = read_text("value(`a) b`) = `\"c\" \\n`\nmod(`k`) > `0`\n\nget `k`\n\n\n").unwrap();
+        assert_eq!(txn.compare[0].key, "a) b");
+        assert_eq!(
+            txn.compare[0].target_union,
+            Some(TargetUnion::Value(r#""c" \n"#.into()))
+        );
+        assert_eq!(txn.compare[1].target_union, Some(TargetUnion::ModRevision(0)));
+        let Some(Request::RequestRange(get)) = &txn.success[0].request else {
+            panic!("expected a get")
+        };
+        assert_eq!(get.key, "`k`");
+        assert!(parse_compare(b"value(`k) = \"v\"").is_err());
     }
 
     #[test]
