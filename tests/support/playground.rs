@@ -30,6 +30,11 @@ impl Playground {
 
     /// Like `start`, with extra arguments. There are ports for three members.
     pub fn start_with(args: &[&str]) -> Playground {
+        Playground::spawn(args).await_banner()
+    }
+
+    /// Like `start_with`, but does not wait.
+    pub fn spawn(args: &[&str]) -> Playground {
         let dir = memory_dir();
         let base = Playground::free_base();
         let out = std::fs::File::create(dir.path().join("banner")).unwrap();
@@ -42,19 +47,23 @@ impl Playground {
             .stderr(out.try_clone().unwrap())
             .stdout(out);
         let child = command.spawn().unwrap();
-        let mut playground = Playground {
+        Playground {
             child,
             banner: String::new(),
             base,
             dir,
-        };
-        let deadline = Instant::now() + PATIENCE;
-        while !playground.banner.contains("Ctrl-C stops the cluster") {
-            assert!(Instant::now() < deadline, "no banner: {}", playground.banner);
-            std::thread::sleep(Duration::from_millis(50));
-            playground.banner = playground.output();
         }
-        playground
+    }
+
+    /// Waits until the cluster is ready.
+    pub fn await_banner(mut self) -> Playground {
+        let deadline = Instant::now() + PATIENCE;
+        while !self.banner.contains("Ctrl-C stops the cluster") {
+            assert!(Instant::now() < deadline, "no banner: {}", self.banner);
+            std::thread::sleep(Duration::from_millis(50));
+            self.banner = self.output();
+        }
+        self
     }
 
     /// A `--base-port` that is free.

@@ -224,3 +224,42 @@ async fn kill_announces_the_new_leader_and_a_link_to_a_survivor() {
     );
     assert!(announced.contains(&playground.url(6 - old - new)), "{announced}");
 }
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn member_killed_during_startup_leaves_the_others_serving() {
+    let _machine = machine().await;
+    let playground = Playground::spawn(&[]);
+    let file = playground.data_dir().join("node1.pid");
+    let process = wait_for(PATIENCE, "the process ID", || async {
+        Pid::from_raw(std::fs::read_to_string(&file).ok()?.trim().parse().ok()?)
+    })
+    .await;
+    kill_process(process, Signal::KILL).unwrap();
+    let playground = tokio::task::block_in_place(|| playground.await_banner());
+    assert!(put_succeeds(&playground, "30s"), "{}", playground.output());
+    playground.act(json!({"act": "start", "member": "node1"})).await;
+    wait_for(PATIENCE, "the member to serve", || async {
+        let get = ["get", "key", "--endpoints", &playground.url(1)];
+        let output = tokio::process::Command::new(BINARY).args(get).output().await;
+        output.unwrap().status.success().then_some(())
+    })
+    .await;
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn member_that_cannot_start_stops_the_cluster() {
+    let _machine = machine().await;
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("node2"), "not a directory").unwrap();
+    let base = Playground::free_base().to_string();
+    let mut command = tokio::process::Command::new(BINARY);
+    command
+        .args(["cluster", "--base-port", &base, "--data-dir"])
+        .arg(dir.path());
+    let output = command.kill_on_drop(true).output().await.unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("a member did not start"), "{stderr}");
+}

@@ -26,9 +26,12 @@ pub fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
     let count = members.len();
     let width = members.iter().map(|member| member.name.len()).max().unwrap_or(0);
     let line = |member: &Member| {
-        let process = member.state().1.unwrap_or(0);
+        let process = member
+            .state()
+            .1
+            .map_or("stopped".to_string(), |id| format!("process {id}"));
         format!(
-            "  {:width$}  clients 127.0.0.1:{:<5}  process {process}\n",
+            "  {:width$}  clients 127.0.0.1:{:<5}  {process}\n",
             member.name, member.client_port
         )
     };
@@ -37,11 +40,14 @@ pub fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
         .iter()
         .map(|member| format!("127.0.0.1:{}", member.client_port));
     let ports: Vec<String> = ports.collect();
-    let first = &ports[0];
-    let last = &ports[count - 1];
+    // A member may have been killed during the start.
+    let is_running = |member: &Member| member.state().0 != ProcessState::Stopped;
+    let first_running = members.iter().position(is_running).unwrap_or(0);
+    let first = &ports[first_running];
+    let last = &ports[members.iter().rposition(is_running).unwrap_or(0)];
     let all = ports.join(",");
-    let link = link(cluster, &members[0]);
-    let pid = members[0].pid.display();
+    let link = link(cluster, &members[first_running]);
+    let pid = members[first_running].pid.display();
     let dir = dir.display();
     format!(
         "A cluster of {count} is ready. Its data and logs are in {dir}.\n\n\

@@ -14,7 +14,9 @@ pub mod member;
 pub mod playground;
 
 use std::net::TcpListener;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,16 +24,18 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::value_parser;
 use futures::FutureExt;
-use futures::future::Fuse;
+use futures::future::{Fuse, FusedFuture};
 use pontoon_client::Client;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
+use rustix::process::Signal;
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use self::link_proxy::LinkProxies;
 use self::local_cluster::LocalCluster;
-use self::member::Member;
+use self::member::{Member, ProcessState};
+use crate::terminal::error::Exit;
 use crate::terminal::output;
 
 /// The default of `--data-dir`.
@@ -114,37 +118,33 @@ fn check_ports(members: &[Member]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until the cluster is ready, and prints how to use it. Then reports crashed members, and restarts
-/// members on request. Returns once all have crashed.
+/// Prints how to use the cluster once it is ready, reports crashed members, and restarts members on request.
+/// Fails if a member cannot start, or once all have crashed.
 async fn supervise(
     cluster: &LocalCluster,
     children: &mut [Option<Child>],
     mut restarts: mpsc::UnboundedReceiver<usize>,
     dir: &Path,
 ) -> anyhow::Result<()> {
-    let ready = tokio::time::timeout(READY_TIMEOUT, wait_ready(&cluster.members));
-    tokio::select! {
-        ready = ready => if ready.is_err() {
-            bail!("the cluster was not ready within {READY_TIMEOUT:?}: see the logs in {}", dir.display());
-        },
-        (index, status) = next_exit(children) => {
-            announce::exit(&cluster.members[index], status);
-            bail!("a member did not start");
-        }
-    }
-    if let Err(failed) = output::write(announce::welcome(cluster, dir).as_bytes()) {
-        anyhow::ensure!(
-            failed.exit == crate::terminal::error::Exit::Success,
-            failed.message
-        );
-        // The reader has closed the pipe.
-        return Ok(());
-    }
+    let mut ready = pin!(wait_ready(&cluster.members).fuse());
+    let mut ready_timeout = pin!(tokio::time::sleep(READY_TIMEOUT).fuse());
     let mut any_stop_requested = false;
     let mut announcement = Box::pin(Fuse::terminated());
     loop {
         let any_running = children.iter().any(Option::is_some);
         tokio::select! {
+            () = &mut ready => {
+                ready_timeout.set(Fuse::terminated());
+                match output::write(announce::welcome(cluster, dir).as_bytes()) {
+                    Ok(()) => {}
+                    // The reader has closed the pipe.
+                    Err(failed) if failed.exit == Exit::Success => return Ok(()),
+                    Err(failed) => bail!(failed.message),
+                }
+            }
+            () = &mut ready_timeout => {
+                bail!("the cluster was not ready within {READY_TIMEOUT:?}: see the logs in {}", dir.display());
+            }
             (index, status) = next_exit(children), if any_running => {
                 children[index] = None;
                 cluster.links.set_running(index, false);
@@ -152,7 +152,12 @@ async fn supervise(
                     any_stop_requested = true;
                 } else {
                     announce::exit(&cluster.members[index], status);
+                    if !ready.is_terminated() && !status.is_some_and(is_stopped_by_user) {
+                        bail!("a member did not start");
+                    }
                 }
+                // The others may lack a quorum until the user starts this member again.
+                ready_timeout.set(Fuse::terminated());
                 if children.iter().all(Option::is_none) && !any_stop_requested {
                     bail!("no member is left");
                 }
@@ -168,6 +173,12 @@ async fn supervise(
     }
 }
 
+/// Whether a member has exited because of `kill`. It handles some signals by shutting down gracefully.
+fn is_stopped_by_user(status: ExitStatus) -> bool {
+    let signals = [Signal::KILL, Signal::TERM, Signal::INT, Signal::HUP].map(Signal::as_raw);
+    status.success() || status.signal().is_some_and(|signal| signals.contains(&signal))
+}
+
 /// Waits until any of the running processes exits.
 async fn next_exit(children: &mut [Option<Child>]) -> (usize, Option<ExitStatus>) {
     let running = children
@@ -179,12 +190,21 @@ async fn next_exit(children: &mut [Option<Child>]) -> (usize, Option<ExitStatus>
     (index, status.ok())
 }
 
+/// Waits until some member is running, and all running members serve requests.
 async fn wait_ready(members: &[Member]) {
-    for member in members {
-        let endpoint = format!("127.0.0.1:{}", member.client_port);
-        while !is_serving(&endpoint).await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+    let is_running = |member: &Member| member.state().0 != ProcessState::Stopped;
+    let pause = || tokio::time::sleep(Duration::from_millis(20));
+    loop {
+        for member in members {
+            let endpoint = format!("127.0.0.1:{}", member.client_port);
+            while is_running(member) && !is_serving(&endpoint).await {
+                pause().await;
+            }
         }
+        if members.iter().any(is_running) {
+            return;
+        }
+        pause().await;
     }
 }
 
