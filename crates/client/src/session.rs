@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -139,13 +141,17 @@ impl Drop for Session {
 
 /// Renews the lease until it is lost.
 async fn renew_until_lost(client: &Client, lease: i64, mut ttl: Duration, expiry: &watch::Sender<Instant>) {
+    let mut latency = Duration::ZERO;
     loop {
         let deadline = *expiry.borrow();
         tokio::time::sleep_until(deadline - ttl * 2 / 3).await;
         let sent = Instant::now();
-        match tokio::time::timeout_at(deadline, renew(client, lease, ttl / 6)).await {
+        // On a slow link, leaving the endpoint would only add the time to connect to every renewal.
+        let patience = (2 * latency).clamp(ttl / 6, ttl / 2);
+        match tokio::time::timeout_at(deadline, renew(client, lease, patience)).await {
             // After the deadline, the session has been reported as lost.
             Ok(granted @ 1..) if Instant::now() < deadline => {
+                latency = sent.elapsed();
                 ttl = seconds(granted);
                 expiry.send_replace(sent + ttl);
             }
@@ -154,19 +160,29 @@ async fn renew_until_lost(client: &Client, lease: i64, mut ttl: Duration, expiry
     }
 }
 
-/// Retries a renewal until it succeeds, and returns the new TTL. `timeout` applies to the first attempt.
-async fn renew(client: &Client, lease: i64, mut timeout: Duration) -> i64 {
+/// Renews the lease, and returns the new TTL. If there is no response within `patience`, also tries the next endpoint.
+async fn renew(client: &Client, lease: i64, mut patience: Duration) -> i64 {
+    // Earlier attempts continue, in case all endpoints are slow. Only three start before the lease expires.
+    let mut attempts = FuturesUnordered::new();
+    loop {
+        attempts.push(retry_renewal(client, lease));
+        if let Ok(Some(ttl)) = tokio::time::timeout(patience, attempts.next()).await {
+            return ttl;
+        }
+        // Probes miss a member that only fails to forward renewals, and a dead connection through a load
+        // balancer.
+        client.leave_endpoint();
+        patience *= 2;
+    }
+}
+
+/// Retries a renewal until it succeeds, and returns the new TTL.
+async fn retry_renewal(client: &Client, lease: i64) -> i64 {
     let mut backoff = Backoff::default();
     loop {
-        match tokio::time::timeout(timeout, client.lease_keep_alive_once(lease)).await {
-            Ok(Ok(response)) => return response.ttl.max(0),
-            Ok(Err(error)) => tracing::debug!(lease, error = error.to_string(), "lease not renewed yet"),
-            // Probes miss a member that only fails to forward renewals, and a dead connection through a load
-            // balancer. The next attempt gets more time, in case all endpoints are busy.
-            Err(_) => {
-                client.leave_endpoint();
-                timeout *= 2;
-            }
+        match client.lease_keep_alive_once(lease).await {
+            Ok(response) => return response.ttl.max(0),
+            Err(error) => tracing::debug!(lease, error = error.to_string(), "lease not renewed yet"),
         }
         backoff.wait().await;
     }

@@ -39,6 +39,25 @@ async fn calls_succeed_if_every_endpoint_is_slow() {
 
 #[test]
 #[ignore = "timing"]
+async fn session_survives_renewals_that_take_a_third_of_its_ttl() {
+    let cluster = Cluster::start(1).await;
+    let (proxy, endpoint) = proxy_to(&cluster.members[0].client_url).await;
+    let mut lock = tokio::process::Command::new(BINARY);
+    lock.args(["lock", "--ttl=6", "--endpoints", &endpoint, "m", "--"]);
+    lock.args(["sh", "-c", "touch held; sleep 14"]);
+    let exited = lock.current_dir(cluster.dir()).kill_on_drop(true).output();
+    let (output, ()) = tokio::join!(exited, async {
+        let held = cluster.dir().join("held");
+        wait_for(PATIENCE, "the lock", || async { held.exists().then_some(()) }).await;
+        // The delay applies in each direction.
+        proxy.set(Link::Late(Duration::from_millis(1050)));
+    });
+    let output = output.unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+#[ignore = "timing"]
 async fn write_in_flight_is_neither_canceled_nor_repeated_by_a_failover() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
