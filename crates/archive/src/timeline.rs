@@ -37,6 +37,8 @@ pub struct Timeline {
     pub damaged_records: Vec<Damage>,
     /// Set if the key does not fit a record, whose contents are then not authenticated.
     pub key_mismatch: Option<KeyMismatch>,
+    /// Whether the key, or its absence, fits any record. A mismatch then means that a file was replaced.
+    pub has_key_match: bool,
 }
 
 impl Timeline {
@@ -54,6 +56,7 @@ impl Timeline {
             damaged: BTreeSet::new(),
             damaged_records: Vec::new(),
             key_mismatch: None,
+            has_key_match: false,
         }
     }
 
@@ -114,7 +117,10 @@ impl Timeline {
         };
         let readable = file.readable();
         let contents = match archive.unseal(path, file) {
-            Ok(file) => file.contents,
+            Ok(file) => {
+                self.has_key_match = true;
+                file.contents
+            }
             Err(error) => {
                 self.key_mismatch = Some(error.downcast()?);
                 readable.unwrap_or_default()

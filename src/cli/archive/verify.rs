@@ -39,6 +39,12 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let timelines = location
         .matching(selector(&args.source.options))
         .map_err(failure)?;
+    // A wrong key is no evidence of damage, unless it fits other files.
+    if !location.timelines.iter().any(|it| it.has_key_match)
+        && let Some(mismatch) = timelines.iter().find_map(|it| it.key_mismatch.clone())
+    {
+        return Err(unreadable(failure(mismatch.into())));
+    }
     let scratch = std::env::temp_dir();
     let mut verified: Vec<Verified<'_>> = Vec::new();
     for timeline in timelines {

@@ -162,6 +162,34 @@ async fn encrypted_archive_needs_its_key() {
         (without_key, "is encrypted"),
     ] {
         assert_reported(&wrong, expected).await;
+        assert_eq!(run(wrong.command("verify", &[])).await.status.code(), Some(6));
         assert!(fails(wrong.command("run", &[])).await.contains(expected));
     }
+}
+
+#[test]
+#[ignore = "gate"]
+async fn file_with_another_key_is_not_mistaken_for_a_wrong_key() {
+    let cluster = Cluster::start(1).await;
+    let without_key = Archive::of(&cluster);
+    let store = async |archive: &Archive| {
+        let archiver = archive.start(&[]);
+        archiver.await_logged("stored a base").await;
+        archiver.terminate().await;
+        archive.files("base")
+    };
+    let foreign = store(&without_key).await;
+    let foreign = Vec::from_iter(foreign.iter().map(|file| (file, std::fs::read(file).unwrap())));
+    std::fs::remove_dir_all(&without_key.location).unwrap();
+    let archive = without_key.with_key('a');
+    store(&archive).await;
+    for (file, contents) in foreign {
+        std::fs::write(file, contents).unwrap();
+    }
+    let output = run(archive.command("verify", &[])).await;
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("is not encrypted"),
+        "{output:?}"
+    );
 }
