@@ -37,10 +37,15 @@ fn sizes(page: &mut MetricsText, server: &Server) {
         "Number of keys.",
         reader.key_count(),
     );
+    // etcd's alert divides the size by the quota, so it would always fire for 0.
+    let quota = match server.quota_guard().quota() {
+        0 => -1,
+        bytes => i128::from(bytes),
+    };
     page.gauge(
         "etcd_server_quota_backend_bytes",
-        "Database size quota, or 0 if there is none.",
-        server.quota_guard().quota(),
+        "Database size quota, or -1 if there is none.",
+        quota,
     );
     // Export both of the names that etcd has used for this metric.
     for name in [

@@ -640,3 +640,15 @@ async fn snapshot_for_a_partitioned_member_is_delayed() {
     let now = page(&cluster, leader).await[revision];
     await_sample(&cluster, behind, revision, |there| there >= now).await;
 }
+
+/// `etcdDatabaseQuotaLowSpace` fires if the size is more than 95% of the quota.
+#[test]
+#[ignore = "gate"]
+async fn disabled_quota_does_not_fire_etcds_quota_alert() {
+    let cluster = Cluster::start_with(1, &["--quota-backend-bytes=-1"]).await;
+    let samples = samples(&get(&cluster.members[0].client_url, "/metrics").await);
+    let quota = samples["etcd_server_quota_backend_bytes"];
+    let percent = samples["etcd_mvcc_db_total_size_in_bytes"] / quota * 100.0;
+    assert!(percent <= 95.0, "{percent}%");
+    assert_eq!(quota, -1.0);
+}
