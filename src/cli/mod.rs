@@ -20,6 +20,7 @@ mod recover;
 mod reference;
 mod runtime;
 mod snapshot;
+mod v2_backup;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -70,6 +71,7 @@ enum EtcdctlCommand {
 enum Invocation {
     Serve(ArgMatches),
     Etcdutl(etcdutl::Args),
+    V2Backup(v2_backup::Args),
     Subcommand(PontoonCommand, Box<GlobalOptions>),
 }
 
@@ -100,6 +102,9 @@ fn cannot_start(error: std::io::Error) -> ExitCode {
 fn parse(mut args: Vec<OsString>) -> Result<Invocation, clap::Error> {
     let program = Program::current();
     let mut words = args.split_off(args.len().min(1));
+    if let Some(backup) = v2_backup::parse(program, &words) {
+        return backup.map(Invocation::V2Backup);
+    }
     let root = invoked_command();
     if program == Program::Etcd {
         match words.first().and_then(|first| first.to_str()) {
@@ -192,6 +197,9 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
         Invocation::Serve(matches) => serve(&matches).await,
         Invocation::Etcdutl(args) => {
             return etcdutl::run(args).unwrap_or_else(|error| commands::report(&error));
+        }
+        Invocation::V2Backup(args) => {
+            return v2_backup::run(&args).unwrap_or_else(|error| commands::report(&error));
         }
         Invocation::Subcommand(command, global) => match command {
             PontoonCommand::Cluster(args) => cluster::run(args).await,

@@ -117,6 +117,45 @@ impl Drop for Running {
     }
 }
 
+/// Kubespray runs this command before every restart.
+#[test]
+fn v2_backup_succeeds_and_writes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = |api: &str, flags: &[&str]| {
+        let output = Command::new(BINARY)
+            .args([
+                "etcdctl",
+                "backup",
+                "--data-dir",
+                "data",
+                "--backup-dir",
+                "backup",
+            ])
+            .args(flags)
+            .env("ETCDCTL_API", api)
+            .current_dir(dir.path())
+            .output()
+            .unwrap();
+        (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    };
+    for flags in [
+        &[][..],
+        &["--wal-dir=wal", "--backup-wal-dir=copy", "--with-v3=false"],
+    ] {
+        let (code, text) = backup("2", flags);
+        assert_eq!(code, Some(0), "{text}");
+        assert!(
+            text.contains("no v2 data") && text.contains("snapshot save"),
+            "{text}"
+        );
+    }
+    let (code, text) = backup("2", &["--with-v3"]);
+    assert_eq!(code, Some(1), "{text}");
+    assert!(text.contains("snapshot save"), "{text}");
+    assert_eq!(backup("3", &[]).0, Some(1));
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
 #[test]
 fn usage_and_connection_errors_have_distinct_exit_codes() {
     let unreachable = Pontoon {
