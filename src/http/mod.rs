@@ -25,6 +25,7 @@ mod local_call;
 mod metrics;
 mod page;
 mod query;
+mod redirect;
 mod response;
 
 use std::sync::Arc;
@@ -132,7 +133,7 @@ impl Http {
         };
         let is_listed = |allowed: &String| allowed == "*" || origin == allowed.as_str();
         let host = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-        let is_same = host.is_some_and(|(_, host)| host == host_of(request));
+        let is_same = host.is_some_and(|(_, host)| !host.is_empty() && host == host_of(request));
         !is_same && !self.options.cors.iter().any(is_listed) && !self.is_member_origin(origin)
     }
 
@@ -149,6 +150,9 @@ impl Http {
                 Some(_) => gateway::error_response(&refused),
                 None => text_response(StatusCode::TOO_MANY_REQUESTS, format!("{}\n", refused.message())),
             };
+        }
+        if let Some(response) = redirect::response(request.uri()) {
+            return response;
         }
         if let Some(response) = self.health_response(&path, &request).await {
             return response;
@@ -208,7 +212,7 @@ impl Http {
     async fn health_response(&self, path: &str, request: &Request<RequestBody>) -> Option<Response<Body>> {
         let server = &self.server;
         let query = Query::of(request);
-        let is_ours = ["/metrics", "/version", "/debug/vars"].contains(&path) || health::is_path(path);
+        let is_ours = is_monitoring_path(path);
         if is_ours && !is_read_only(request) {
             return Some(method_not_allowed());
         }
@@ -227,12 +231,20 @@ pub fn starting_response<B>(options: &HttpOptions, request: &Request<B>, reason:
     if !is_host_allowed(options, request) {
         return text_response(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED);
     }
-    health::starting_response(request.uri().path(), reason, options.etcd_version)
+    redirect::response(request.uri())
+        .unwrap_or_else(|| health::starting_response(request.uri().path(), reason, options.etcd_version))
 }
 
 /// Whether the path reports the state of a member, and must therefore not wait while it is starting.
 pub fn is_status_path(path: &str) -> bool {
+    let target = redirect::target(path);
+    let path = target.as_deref().unwrap_or(path);
     health::is_path(path) || path == "/version"
+}
+
+/// Whether the metrics port also serves the path.
+fn is_monitoring_path(path: &str) -> bool {
+    ["/metrics", "/version", "/debug/vars"].contains(&path) || health::is_path(path)
 }
 
 fn accepts_gzip<B>(request: &Request<B>) -> bool {

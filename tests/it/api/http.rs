@@ -104,6 +104,52 @@ async fn health_endpoints_name_the_peers_missing_for_bootstrap() {
     assert_eq!(get(&url, "/metrics").await.status, 200);
 }
 
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn double_slash_is_redirected_except_in_keys() {
+    let mut cluster = Cluster::prepare(2, &[]).await;
+    let metrics = format!("http://127.0.0.1:{}", free_port());
+    let client = cluster.members[0].client_url.clone();
+    let assert_redirects = async || {
+        for (path, target) in [
+            ("//health?serializable=true", "/health?serializable=true"),
+            ("//version", "/version"),
+            ("//metrics", "/metrics"),
+            ("/a/.././livez", "/livez"),
+        ] {
+            for url in [&client, &metrics] {
+                let response = get(url, path).await;
+                assert_eq!(
+                    (response.status, response.header("location")),
+                    (301, Some(target))
+                );
+            }
+        }
+    };
+    cluster.set_flags(&["--listen-metrics-urls", &metrics]);
+    cluster.spawn(0);
+    for url in [&metrics, &client] {
+        wait_for(PATIENCE, "the member to listen", || async {
+            TcpStream::connect(url.trim_start_matches("http://")).await.ok()
+        })
+        .await;
+    }
+    // The member is starting until its peer runs.
+    assert_redirects().await;
+    cluster.set_flags(&[]);
+    cluster.spawn(1);
+    cluster.await_ready().await;
+    assert_redirects().await;
+
+    let response = post(&client, "//v3/kv/range", "{}").await;
+    assert_eq!(response.header("location"), Some("/v3/kv/range"));
+    for path in ["//kv//a", "//localhost/", "//health/"] {
+        assert_eq!(get(&client, path).await.status, 404, "{path}");
+    }
+    cluster.client(0).put("/../../health", "value").await.unwrap();
+    assert_eq!(get(&client, "/kv//../../health").await.text(), "value");
+}
+
 /// The kubelet and Prometheus use a pod's IP address, which is not known in advance.
 #[test(multi_thread)]
 #[ignore = "gate"]
