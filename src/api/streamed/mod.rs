@@ -287,7 +287,11 @@ impl Streamed {
             // A repair may have ended since the read, so one more attempt follows the end.
             is_last_attempt = !self.server.reader().store().is_repairing();
             piece.truncate(before);
-            tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+            tokio::select! {
+                () = tokio::time::sleep(REPAIR_POLL_INTERVAL) => {}
+                // Some repairs need a restart, which waits for this response.
+                () = self.server.wait_stopping() => return Err(error),
+            }
         }
         let left = measured.len.checked_sub(piece.len() - before);
         let Some(left) = left.filter(|left| *left == 0 || !measured.cursor.is_done()) else {

@@ -26,9 +26,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit_of};
 use crate::support::http::{self, Http};
+use crate::support::process::wait_for;
 use crate::support::programs::etcd_3_5;
 use crate::support::rpc::{channel, op, put_request};
 use crate::support::watcher::{WatchStream, watch};
@@ -397,6 +398,23 @@ async fn list_waits_for_the_repair_of_damage_after_its_first_byte() {
         .map(|(key, value)| format!("{key}\n{value}\n"));
     assert!(output.stdout == lines.collect::<String>().as_bytes());
     cluster.await_logged(0, "repaired damaged data from n").await;
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn list_does_not_delay_the_restart_that_repairs_its_value() {
+    let mut cluster = Cluster::start_with(1, &["--scrub-bytes-per-second=0"]).await;
+    put_pairs(&cluster, 6 * FEW).await;
+    assert!(cluster.terminate(0).await.success());
+    cluster.restart(0).await;
+    let files = files_below(&cluster.members[0].own_path("state"), "values");
+    flip_bit_of(&files, &pair(3 * FEW).1.as_bytes()[..100]).unwrap();
+    assert!(kv(&cluster).range(all()).await.is_err());
+    wait_for(PATIENCE, "the repair", || async {
+        kv(&cluster).range(all()).await.ok()
+    })
+    .await;
+    assert!(!cluster.members[0].log().contains("aborted the requests"));
 }
 
 /// `no leader` means that a write was not applied, so the client would repeat it.
