@@ -152,6 +152,11 @@ impl Store {
     pub(super) fn cache_limit(&self, configured: usize) -> usize {
         configured.saturating_mul(self.cache_percent.load(Relaxed)) / 100
     }
+
+    /// Whether the member has had to shrink the caches to almost nothing.
+    pub(super) fn is_memory_short(&self) -> bool {
+        self.cache_percent.load(Relaxed) < 25
+    }
 }
 
 #[cfg(test)]

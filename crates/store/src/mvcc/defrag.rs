@@ -122,6 +122,10 @@ impl Persister {
         let Some(copy) = defrag.as_mut() else {
             return Ok(None);
         };
+        // The copy builds its own table of locations, and a full member has no room for two.
+        if self.store.is_memory_short() {
+            self.store.stored().forget_all();
+        }
         if !copy.step(&*self.store.engine(), self.store.sizes().defrag_slice_bytes)? {
             return Ok(None);
         }

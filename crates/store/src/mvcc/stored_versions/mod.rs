@@ -80,6 +80,11 @@ impl StoredVersions {
             .update(|locations| revisions.iter().for_each(|revision| locations.remove(*revision)));
     }
 
+    /// Removes all locations, so that reads go through the engine's tree.
+    pub fn forget_all(&self) {
+        self.table.update(|locations| *locations = Locations::default());
+    }
+
     /// The memory of the locations. Takes no lock.
     pub fn footprint(&self) -> usize {
         self.table.footprint.load(Ordering::Relaxed)

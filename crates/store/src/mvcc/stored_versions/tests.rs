@@ -143,6 +143,25 @@ fn locations_follow_collections_defragmentations_and_restarts() {
 }
 
 #[test]
+fn defragmentation_keeps_one_table_of_locations_if_memory_is_short() {
+    for (cache_percent, keeps_both) in [(100, true), (0, false)] {
+        let member = Member::new();
+        for number in 0..200 {
+            member.apply(|write| write.put(format!("k{number}").into(), vec![1; 500].into(), 0));
+        }
+        let (old, hash) = (member.store.stored(), member.store.view().hash(201).unwrap());
+        let copy = open_small_engine(&member.dir.path().join("1")).unwrap();
+        member.store.set_cache_percent(cache_percent);
+        member.persister.defragment(copy).unwrap();
+        while member.persister.defragment_step().unwrap().is_none() {
+            assert_eq!(old.footprint() > 0, keeps_both);
+            assert_eq!(member.store.view().hash(201).unwrap(), hash);
+        }
+        assert_eq!(member.read_direct(&handles(&member.store.view())).len(), 200);
+    }
+}
+
+#[test]
 fn reads_succeed_while_their_versions_move() {
     let member = Member::new();
     std::thread::scope(|scope| {
