@@ -32,7 +32,7 @@ use crate::storage::{Error, Result, keys};
 /// The cost of an event in addition to its key and its value. Costs are in bytes that a scan reads in that time.
 const EVENT_COST: usize = 100;
 /// The costs of visiting a key of the index, and of finding the start of a range.
-const KEY_COST: usize = 32;
+const KEY_COST: usize = 128;
 const RANGE_COST: usize = 512;
 /// A scan first considers the index after this cost, and then whenever the cost has doubled.
 const FIRST_SWITCH_COST: usize = 4 << 10;
