@@ -169,6 +169,12 @@ impl Pool {
         self.wake(&mut state);
     }
 
+    /// Whether uploads would hold at most half of the shared memory after they have grown by `bytes`.
+    pub fn has_room_for_step(&self, bytes: u64) -> bool {
+        let state = self.lock();
+        state.uploads.held + bytes <= state.queue.limits.shared / 2
+    }
+
     /// Replaces one request's part of the uploads.
     pub(super) fn update_uploads(&self, before: Uploads, after: Uploads) {
         let total = &mut self.lock().uploads;

@@ -83,13 +83,6 @@ impl Ticket {
         Ok(())
     }
 
-    /// Adds memory for the request out of turn. See [`Account::overdraw`].
-    pub fn overdraw(&self, demand: Demand) -> Result<(), Error> {
-        let permit = self.account().overdraw(demand)?;
-        self.0.request.lock().merge(permit);
-        Ok(())
-    }
-
     /// Records that the request's memory is allocated, except for `bytes` that are for data which is still arriving.
     pub fn settle_except(&self, bytes: u64) {
         let mut request = self.0.request.lock();

@@ -4,8 +4,9 @@
 //! holds back its sender, and the data that can still arrive counts toward the bound of the queue. A refused
 //! message is read and discarded, because many clients do not read a response until they have sent their request.
 //!
-//! An upload without a length acquires its memory in steps. Large ones could fill the memory and then all wait for
-//! their next step, so an upload waits only while it is small, and then for the largest possible size.
+//! An upload without a length acquires its memory in steps. Many of them could fill the memory, and then all wait
+//! for their next step. Steps are therefore granted only while uploads hold less than half of it. Beyond that,
+//! an upload waits for the largest possible size, so the other half goes to uploads that can finish.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,7 +21,7 @@ use pontoon_transport::grpc_frame::PREFIX_LEN;
 use tonic::Status;
 
 use super::read_ahead::{ReadAhead, is_request_stream};
-use crate::admission::{Demand, Need, Ticket, Transfer};
+use crate::admission::{Demand, Need, Pool, Resource, Ticket, Transfer};
 use crate::api::status;
 
 /// The most that DEFLATE can compress.
@@ -30,7 +31,7 @@ const MAX_COMPRESSION_RATIO: u64 = 1032;
 const COPIES: u64 = 2;
 /// hyper reads at most this much of an HTTP/1 body in advance. The rest stays in the kernel.
 const HTTP1_READ_AHEAD: u64 = 16 << 10;
-/// The most that an upload without a length may have received when it waits.
+/// Up to this size, an upload without a length always acquires its memory in steps.
 const SMALL_UPLOAD_BYTES: u64 = 16 << 10;
 /// h2 buffers at most this much of a body that is not being read.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -125,29 +126,22 @@ impl RequestBody {
         }
     }
 
-    /// Returns `data` if there is memory for a message of `size` bytes. Otherwise, a wait begins or the
-    /// message is refused.
+    /// Returns `data` if there is memory for a message of `size` bytes. Otherwise, a wait begins.
     #[inline]
     fn cover(&mut self, size: u64, data: Option<Bytes>) -> Option<Bytes> {
-        let held = self.covered;
         let head = std::mem::take(&mut self.head_bytes);
         let mut demand = self.grow_to(size, head);
-        let is_large = self.is_upload && self.scanner.unannounced > SMALL_UPLOAD_BYTES;
-        let may_wait = !is_large || held <= SMALL_UPLOAD_BYTES;
-        if demand.cost == 0
-            || self.ticket.try_add(demand)
-            || (!may_wait && self.ticket.overdraw(demand).is_ok())
-        {
+        let is_step = self.is_upload && self.scanner.unannounced > SMALL_UPLOAD_BYTES;
+        let may_take = || !is_step || self.memory().has_room_for_step(demand.cost);
+        if demand.cost == 0 || (may_take() && self.ticket.try_add(demand)) {
             self.is_promised |= demand.cost > 0 && demand.is_promise;
             self.settle();
             return data;
         }
-        if !may_wait {
-            self.is_refused = true;
-            return None;
-        }
-        if is_large {
-            demand = self.grow_to(self.messages.max_bytes, demand.cost);
+        if is_step {
+            // A request limit that is huge for the member's memory would never fit.
+            let most = self.memory().stats().capacity / 4;
+            demand = self.grow_to(most / COPIES, demand.cost);
         }
         let parked = head + self.max_unread(data.is_some()) + data.as_ref().map_or(0, Bytes::len) as u64;
         let ticket = self.ticket.clone();
@@ -156,6 +150,10 @@ impl RequestBody {
         self.wait = Some(Box::new(Wait { memory, data }));
         self.transfer = None;
         None
+    }
+
+    fn memory(&self) -> &Pool {
+        self.ticket.account().pool(Resource::Memory)
     }
 
     /// The demand for a message of `size` bytes, in addition to `other_bytes`.

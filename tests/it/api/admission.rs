@@ -128,24 +128,38 @@ async fn concurrent_gateway_gets_of_a_large_value_stay_within_memory() {
     assert_peak_within_limit(&cluster);
 }
 
-/// Starts uploads of 1 MiB, one at a time, until one does not fit. If chunked uploads start together, so many can be
-/// refused midway that the rest hold too little memory to be evicted.
-async fn fill_with_uploads(cluster: &Cluster, request: &str) -> Vec<Http> {
-    let mut uploads = Vec::new();
-    let mut is_full = false;
-    while !is_full {
+/// Sends the same bytes on many connections at once, and reads nothing.
+async fn send_on_many(cluster: &Cluster, request: &str) -> Vec<Http> {
+    let send = |_| async {
         let mut client = Http::connect(&cluster.members[0].client_url).await;
         client.send(request).await;
-        uploads.push(client);
-        // A request is charged twice its size.
-        let charged = uploads.len() * 2 * MIB;
-        is_full = wait_for(PATIENCE, "the upload to get memory, or not to fit", || async {
-            let is_full = cluster.metric(0, WAITING).await + cluster.metric(0, REFUSALS).await > 0;
-            (is_full || cluster.metric(0, USED).await as usize >= charged).then_some(is_full)
-        })
-        .await;
-    }
-    uploads
+        client
+    };
+    join_all((0..30).map(send)).await
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn uploads_without_a_length_wait_for_memory_and_succeed() {
+    let cluster = small_member(0).await;
+    let chunk = |len: usize| format!("{len:x}\r\n{}\r\n", "v".repeat(len));
+    let head = "PUT /kv/x HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n";
+    // All uploads are past their first steps before any can finish.
+    let uploads = send_on_many(&cluster, &format!("{head}{}", chunk(100_000))).await;
+    await_used(&cluster, |used| used > 30 * 200_000).await;
+    let uploads = join_all(uploads.into_iter().map(async |mut upload| {
+        upload.send(chunk(900_000)).await;
+        upload
+    }));
+    let is_short = wait_for(PATIENCE, "the memory to be short", || async {
+        (cluster.metric(0, WAITING).await + cluster.metric(0, REFUSALS).await > 0).then_some(())
+    });
+    let (uploads, ()) = tokio::join!(uploads, is_short);
+    let statuses = join_all(uploads.into_iter().map(async |mut upload| {
+        upload.send(chunk(0)).await;
+        upload.answer().await.map(|answer| answer.status)
+    }));
+    assert_eq!(statuses.await, [Some(200); 30]);
 }
 
 #[test(multi_thread)]
@@ -159,7 +173,7 @@ async fn half_sent_requests_are_evicted_when_their_memory_is_needed() {
     for rest in [length, chunked] {
         let cluster = small_member(0).await;
         let request = format!("PUT /kv/x HTTP/1.1\r\nHost: localhost\r\n{rest}");
-        let _stalled = fill_with_uploads(&cluster, &request).await;
+        let _stalled = send_on_many(&cluster, &request).await;
         await_eviction(&cluster).await;
     }
 }
