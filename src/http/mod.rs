@@ -253,10 +253,12 @@ fn accepts_gzip<B>(request: &Request<B>) -> bool {
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .any(|encoding| {
-            encoding
-                .split(';')
-                .next()
-                .is_some_and(|name| name.trim() == "gzip")
+            let (name, weight) = encoding.split_once(';').unwrap_or((encoding, ""));
+            let weight = weight
+                .trim()
+                .strip_prefix("q=")
+                .and_then(|weight| weight.parse().ok());
+            name.trim() == "gzip" && weight != Some(0.0)
         })
 }
 

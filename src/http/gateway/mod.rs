@@ -267,12 +267,29 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
             },
         };
         let key = MetadataKey::from_bytes(name.as_bytes());
-        let value = MetadataValue::try_from(value.as_bytes());
+        let value = match name {
+            "grpc-timeout" => MetadataValue::try_from(coarse_timeout(value.as_bytes())),
+            _ => MetadataValue::try_from(value.as_bytes()),
+        };
         if let (Ok(key), Ok(value)) = (key, value) {
             metadata.append(key, value);
         }
     }
     metadata
+}
+
+/// gRPC allows eight digits in a timeout, but etcd's gateway allows more. Converts those to a larger unit.
+fn coarse_timeout(timeout: &[u8]) -> Vec<u8> {
+    let Some((unit, digits)) = timeout.split_last().filter(|(_, digits)| digits.len() > 8) else {
+        return timeout.to_vec();
+    };
+    let thousands = &digits[..digits.len() - 3];
+    match unit {
+        b'n' => coarse_timeout(&[thousands, b"u"].concat()),
+        b'u' => coarse_timeout(&[thousands, b"m"].concat()),
+        b'm' => [thousands, b"S"].concat(),
+        _ => timeout.to_vec(),
+    }
 }
 
 /// Parses a body as a stream of messages. Waits for the first message, so that an error in it can still
