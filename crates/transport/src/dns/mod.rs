@@ -14,15 +14,19 @@
 //!
 //! Results are not cached, as they are needed only at startup.
 
+mod response;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Context;
-use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
+
+pub use self::response::SrvTarget;
+use self::response::{DnsAnswer, parse_response};
 
 /// The DNS port.
 const PORT: u16 = 53;
@@ -49,19 +53,6 @@ pub enum DnsError {
         /// The error from that server.
         cause: String,
     },
-}
-
-/// One SRV record.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SrvTarget {
-    /// Lower priorities are tried first.
-    pub priority: u16,
-    /// Among equal priorities, a higher weight is preferred.
-    pub weight: u16,
-    /// The host name.
-    pub host: String,
-    /// The port.
-    pub port: u16,
 }
 
 /// Queries name servers.
@@ -181,13 +172,6 @@ async fn query(server: SocketAddr, request: &[u8], id: u16) -> io::Result<Vec<Sr
     }
 }
 
-/// The content of a response.
-enum DnsAnswer {
-    Records(Vec<SrvTarget>),
-    /// The records did not fit into a datagram.
-    Truncated,
-}
-
 async fn query_udp(server: SocketAddr, request: &[u8], id: u16) -> io::Result<DnsAnswer> {
     let local: IpAddr = match server {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -219,55 +203,6 @@ async fn query_tcp(server: SocketAddr, request: &[u8], id: u16) -> io::Result<Dn
     parse_response(&response, id)?.ok_or_else(|| io::Error::other("its response does not match the query"))
 }
 
-/// Parses a message. Returns None if it is not the response to the query with this id.
-fn parse_response(message: &[u8], id: u16) -> io::Result<Option<DnsAnswer>> {
-    let Ok(packet) = Packet::parse(message) else {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "its response is not a DNS message",
-        ));
-    };
-    if packet.id() != id || !packet.has_flags(PacketFlag::RESPONSE) {
-        return Ok(None);
-    }
-    if packet.has_flags(PacketFlag::TRUNCATION) {
-        return Ok(Some(DnsAnswer::Truncated));
-    }
-    match packet.rcode() {
-        RCODE::NoError | RCODE::NameError => Ok(Some(DnsAnswer::Records(srv_records(&packet)))),
-        code => Err(io::Error::other(format!("it returned {code:?}"))),
-    }
-}
-
-/// The records, sorted by priority and weight. A record with the root as its host means that the service is
-/// not available.
-fn srv_records(packet: &Packet<'_>) -> Vec<SrvTarget> {
-    let record = |record: &simple_dns::ResourceRecord<'_>| match &record.rdata {
-        RData::SRV(srv) => Some(SrvTarget {
-            priority: srv.priority,
-            weight: srv.weight,
-            host: srv.target.to_string(),
-            port: srv.port,
-        }),
-        _ => None,
-    };
-    let mut records: Vec<SrvTarget> = packet.answers.iter().filter_map(record).collect();
-    records.retain(|record| !record.host.is_empty());
-    records.sort_by(|a, b| {
-        let order = |record: &SrvTarget| {
-            (
-                record.priority,
-                u16::MAX - record.weight,
-                record.host.clone(),
-                record.port,
-            )
-        };
-        order(a).cmp(&order(b))
-    });
-    records.dedup();
-    records
-}
-
 /// Reads a list of name servers, comma-separated, with or without ports.
 pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
     let server = |server: &str| {
@@ -284,7 +219,9 @@ pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
 
 #[cfg(test)]
 mod tests {
+    use simple_dns::RCODE;
     use simple_dns::ResourceRecord;
+    use simple_dns::rdata::RData;
     use simple_dns::rdata::SRV;
     use tokio::net::TcpListener;
 
