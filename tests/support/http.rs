@@ -44,6 +44,7 @@ impl Http {
     pub async fn connect(endpoint: &str) -> Http {
         let address = endpoint.trim_start_matches("http://");
         let stream = TcpStream::connect(address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
         Http {
             stream: BufReader::new(stream),
         }
@@ -53,6 +54,11 @@ impl Http {
     /// bytes.
     pub async fn send(&mut self, bytes: impl AsRef<[u8]>) {
         let _ = self.stream.write_all(bytes.as_ref()).await;
+    }
+
+    /// Half-closes the connection.
+    pub async fn shut_down_writes(&mut self) {
+        let _ = self.stream.shutdown().await;
     }
 
     /// Sends a request with a body of known length.
@@ -92,6 +98,9 @@ impl Http {
     /// Reads a complete response. Returns `None` if the connection is closed.
     pub async fn answer(&mut self) -> Option<Answer> {
         let mut answer = self.head().await?;
+        if answer.status == 100 {
+            answer = self.head().await?;
+        }
         match answer.header("content-length") {
             Some(length) => {
                 answer.body = vec![0; length.parse().unwrap()];
@@ -100,6 +109,10 @@ impl Http {
             }
             // "Not Modified" has no body.
             None if answer.status == 304 => {}
+            None if answer.header("transfer-encoding").is_none() => {
+                let read = timeout(TIMEOUT, self.stream.read_to_end(&mut answer.body)).await;
+                read.expect("timed out reading the body").ok()?;
+            }
             None => {
                 while let Some(chunk) = self.chunk().await {
                     answer.body.extend(chunk);

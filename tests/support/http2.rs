@@ -1,5 +1,7 @@
 //! Just enough of HTTP/2 (RFC 9113) for the clients that write their frames directly.
 
+use tokio::io::{AsyncRead, AsyncReadExt};
+
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The stream ID of the frames that concern the whole connection.
 pub const CONNECTION: u32 = 0;
@@ -22,6 +24,27 @@ pub const END_HEADERS: u8 = 4;
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+pub struct Frame {
+    pub kind: u8,
+    pub flags: u8,
+    pub stream: u32,
+    pub payload: Vec<u8>,
+}
+
+pub async fn read_frame(socket: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Frame> {
+    let mut head = [0; 9];
+    socket.read_exact(&mut head).await?;
+    let [high, middle, low, kind, flags, stream @ ..] = head;
+    let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
+    socket.read_exact(&mut payload).await?;
+    Ok(Frame {
+        kind,
+        flags,
+        stream: u32::from_be_bytes(stream),
+        payload,
+    })
 }
 
 /// The header block of a gRPC call. The names, `POST` and `http` are entries of HPACK's static table.

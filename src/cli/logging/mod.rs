@@ -6,10 +6,15 @@ mod json;
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
 
+use tracing::Level;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use self::file::LogFile;
 use crate::config::{LogFormat, LogOutput, Logging};
+use crate::port::listen::refusals::H2Errors;
 
 /// Initializes logging.
 pub fn init(settings: &Logging) -> anyhow::Result<()> {
@@ -31,19 +36,22 @@ pub fn init(settings: &Logging) -> anyhow::Result<()> {
         LogFormat::Json => false,
     };
     let has_colors = is_pretty && outputs.0.iter().all(Output::is_terminal);
+    let (filter, h2_errors) = filter(&settings.level)?;
     let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter(&settings.level)?)
+        .with_env_filter(filter)
         .with_ansi(has_colors)
         .with_writer(Arc::new(outputs));
     if is_pretty {
-        subscriber.with_target(false).init()
+        subscriber.with_target(false).finish().with(h2_errors).init()
     } else {
-        subscriber.event_format(json::EtcdJson).init()
+        let subscriber = subscriber.event_format(json::EtcdJson);
+        subscriber.finish().with(h2_errors).init()
     }
     Ok(())
 }
 
-fn filter(level: &str) -> anyhow::Result<EnvFilter> {
+/// Also returns the layer that intercepts h2's events, unless the user has selected those for the log.
+fn filter(level: &str) -> anyhow::Result<(EnvFilter, Option<H2Errors>)> {
     let filter = match std::env::var("RUST_LOG").ok().filter(|filter| !filter.is_empty()) {
         Some(filter) => filter,
         // openraft logs every step, and logs every request abandoned by its caller as an error. The important
@@ -51,7 +59,17 @@ fn filter(level: &str) -> anyhow::Result<EnvFilter> {
         None if !level.contains(['=', ',']) => format!("{level},openraft=off,sled=warn,h2=warn"),
         None => level.to_string(),
     };
-    EnvFilter::try_new(&filter).map_err(|error| anyhow::anyhow!("--log-level {level:?}: {error}"))
+    let chosen =
+        EnvFilter::try_new(&filter).map_err(|error| anyhow::anyhow!("--log-level {level:?}: {error}"))?;
+    if logs_h2_details(&filter) {
+        return Ok((chosen, None));
+    }
+    Ok((chosen.add_directive("h2=debug".parse()?), Some(H2Errors)))
+}
+
+fn logs_h2_details(filter: &str) -> bool {
+    let targets = filter.parse::<Targets>();
+    targets.map_or(true, |targets| targets.would_enable("h2::codec", &Level::DEBUG))
 }
 
 enum Output {

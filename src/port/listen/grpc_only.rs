@@ -10,7 +10,8 @@
 //! * No `Origin` header. Browsers add one to every POST, even to the page's own origin, so this also stops
 //!   DNS rebinding.
 //!
-//! The requests of an etcd member are refused too. Those are logged, because etcd's own error does not show the cause.
+//! The requests of etcd members and of gRPC clients are refused too. All refusals are logged, because the error
+//! of the other side often does not show the cause.
 
 use std::sync::LazyLock;
 use std::task::{Context, Poll};
@@ -18,13 +19,20 @@ use std::task::{Context, Poll};
 use futures::future::{Either, Ready, ready};
 use http::{Request, Response, StatusCode, Version, header};
 use pontoon_transport::tls::CommonName;
+use tonic::{Code, Status};
 use tower::Service;
 
 use super::warnings::Warnings;
+use crate::admission::Ticket;
+
+/// The start of the path of every call between members.
+const PEER_SERVICES: &str = "/pontoon.peer.";
+const REFUSAL: &str =
+    "this is the peer port, which accepts only gRPC from other members: use the client port\n";
 
 static WARNINGS: LazyLock<Warnings> = LazyLock::new(Warnings::default);
 
-/// Passes gRPC requests on to the inner service, and responds to all others with an HTTP error.
+/// Passes the calls of members on to the inner service, and responds to all other requests with an error.
 #[derive(Clone)]
 pub struct GrpcOnly<S>(pub S);
 
@@ -42,27 +50,50 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let Some(status) = refusal(&request) else {
+        let response = if let Some(status) = refusal(&request) {
+            let mut response = Response::new(A::from(REFUSAL));
+            *response.status_mut() = status;
+            response
+        } else if !request.uri().path().starts_with(PEER_SERVICES) {
+            let status = Status::new(refusal_code(request.uri().path()), REFUSAL.trim_end());
+            status.into_http::<()>().map(|()| A::from(""))
+        } else {
             return Either::Left(self.0.call(request));
         };
-        warn_if_from_etcd(&request);
-        let mut response = Response::new(A::from(
-            "this is the peer port, which accepts only gRPC from other members: use the client port\n",
-        ));
-        *response.status_mut() = status;
+        log_refusal(&request);
         Either::Right(ready(Ok(response)))
     }
 }
 
-/// etcd requests `/members` before it joins, and sends its Raft messages to paths under `/raft`.
-fn warn_if_from_etcd<B>(request: &Request<B>) {
+/// `pontoon-client` skips an endpoint without etcd's services. For any other service, clients take `Unimplemented`
+/// to mean that the server lacks a feature, and hide the message.
+fn refusal_code(path: &str) -> Code {
+    if path.starts_with("/etcdserverpb.") {
+        Code::Unimplemented
+    } else {
+        Code::FailedPrecondition
+    }
+}
+
+fn log_refusal<B>(request: &Request<B>) {
     let path = request.uri().path();
-    if (path == "/members" || path.starts_with("/raft")) && WARNINGS.due("etcd").is_some() {
+    let certificate = request.extensions().get::<CommonName>().map(|name| &name.0);
+    // etcd requests `/members` before it joins, and sends its Raft messages to paths under `/raft`.
+    if path == "/members" || path.starts_with("/raft") {
+        if WARNINGS.due("etcd").is_some() {
+            tracing::warn!(
+                certificate,
+                "refused an etcd member that tried to join, because etcd and Pontoon cannot be mixed; start that \
+                 member with Pontoon, or remove it with `pontoon member remove`; with kubeadm, set \
+                 etcd.local.imageRepository and imageTag in its configuration"
+            );
+        }
+    } else if let Some(repeated) = WARNINGS.due("client") {
+        let ticket = request.extensions().get::<Ticket>();
         tracing::warn!(
-            certificate = request.extensions().get::<CommonName>().map(|name| &name.0),
-            "refused an etcd member that tried to join, because etcd and Pontoon cannot be mixed; start that member \
-             with Pontoon, or remove it with `pontoon member remove`; with kubeadm, set etcd.local.imageRepository \
-             and imageTag in its configuration"
+            client = ticket.map(|ticket| ticket.account().name()),
+            repeated,
+            "refused a client on the peer port: it must use a URL from --advertise-client-urls"
         );
     }
 }

@@ -278,7 +278,7 @@ mod tests {
 
     use super::*;
     use crate::admission::{Admission, Resource};
-    use crate::port::listen::authority::PREFACE;
+    use crate::port::listen::frames::PREFACE;
 
     #[test(start_paused)]
     async fn only_a_large_frame_waits_for_its_buffer() {

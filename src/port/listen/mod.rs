@@ -10,17 +10,22 @@
 //!   the TLS [`handshake`](mod@handshake) and unfinished requests ([`meter`]).
 //! * TCP keepalive detects connections whose peer has disappeared.
 //!
-//! [`bind`] opens the sockets ([`socket`]), [`certificates`] sets up TLS, and [`authority`] works around a
-//! bug in etcd's Go client. [`grpc_only`] keeps web browsers off the peer port. Warnings that a client can
-//! trigger repeatedly are rate-limited ([`warnings`]).
+//! [`bind`] opens the sockets ([`socket`]), [`certificates`] sets up TLS, and [`connection`] serves each client.
+//! [`input`] accepts requests that etcd serves and hyper would not. [`grpc_only`] keeps web browsers and clients
+//! off the peer port. Malformed requests are logged ([`refusals`]), at a limited rate ([`warnings`]).
 
 mod authority;
 pub mod bind;
 pub mod certificates;
+mod connection;
+mod frames;
 pub mod grpc_only;
 mod handshake;
+mod hpack;
+mod input;
 mod meter;
 mod protocol;
+pub mod refusals;
 mod scanner;
 mod socket;
 mod warnings;
@@ -32,28 +37,23 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::header;
 use http_body::Body;
 use hyper::body::Incoming;
 use hyper::service::Service;
-use hyper_util::rt::TokioIo;
 use pontoon_transport::address::{Stream, remote};
 use pontoon_transport::root_cause::root_cause;
-use pontoon_transport::tls::{CommonName, Encrypted};
-use pontoon_transport::upgrade::AfterUpgrade;
-use pontoon_transport::{ConnectionTask, InlineExecutor, defer_flushes};
+use pontoon_transport::tls::CommonName;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
+use self::connection::admit_connection;
 use self::handshake::handshake;
-use self::meter::Meter;
 use self::warnings::Warnings;
-use crate::admission::{Account, Admission, Demand, Need, Ticket};
+use crate::admission::{Account, Admission};
 use crate::config::Connections;
 
 /// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
@@ -61,9 +61,6 @@ use crate::config::Connections;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between TCP keepalive probes. The kernel drops the connection after nine unanswered probes.
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The memory of a connection's buffers and task, and what TLS adds to it.
-const CONNECTION_BYTES: u64 = 32 << 10;
-const TLS_BYTES: u64 = 16 << 10;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
 /// The delay after a failed accept, which usually means that the process is out of file descriptors.
@@ -75,7 +72,7 @@ pub trait HttpService<B>:
         http::Request<Incoming>,
         Response = http::Response<B>,
         Error = Infallible,
-        Future: Future<Output = Result<http::Response<B>, Infallible>> + Send,
+        Future: Future<Output = Result<http::Response<B>, Infallible>> + Send + 'static,
     > + Clone
     + Send
     + 'static
@@ -88,39 +85,8 @@ where
         + Clone
         + Send
         + 'static,
-    S::Future: Send,
+    S::Future: Send + 'static,
 {
-}
-
-/// Adds connection information to each request: whether it uses TLS, the common name in the client's
-/// certificate, and a ticket for the request's memory.
-#[derive(Clone)]
-struct WithConnection<S> {
-    inner: S,
-    encrypted: Option<Encrypted>,
-    name: Option<CommonName>,
-    account: Account,
-    after_upgrade: AfterUpgrade,
-}
-
-impl<S: Service<http::Request<Incoming>>> Service<http::Request<Incoming>> for WithConnection<S> {
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = S::Future;
-
-    fn call(&self, mut request: http::Request<Incoming>) -> Self::Future {
-        if let Some(encrypted) = self.encrypted {
-            request.extensions_mut().insert(encrypted);
-        }
-        if let Some(name) = &self.name {
-            request.extensions_mut().insert(name.clone());
-        }
-        request.extensions_mut().insert(Ticket::new(self.account.clone()));
-        if request.version() < http::Version::HTTP_2 && request.headers().contains_key(header::UPGRADE) {
-            request.extensions_mut().insert(self.after_upgrade.clone());
-        }
-        self.inner.call(request)
-    }
 }
 
 /// The settings for peer connections: unlimited streams and frequent pings.
@@ -192,10 +158,10 @@ async fn accept_connections<B>(
                     let warnings = warnings.clone();
                     connections.spawn(async move {
                         let _permit = permit;
-                        let opened =
-                            open_in_time(stream, &encryption, &admission, &warnings, &mut connection_stopping).await;
+                        let stopping = &mut connection_stopping;
+                        let opened = open_in_time(stream, &encryption, &admission, &warnings, stopping).await;
                         if let Some(opened) = opened {
-                            admit_connection(opened, limits, &admission, service, &mut connection_stopping).await;
+                            admit_connection(opened, limits, &admission, &warnings, service, stopping).await;
                         }
                     });
                 }
@@ -233,7 +199,11 @@ struct Opened {
     stream: Either<Stream, TlsStream<Stream>>,
     /// The common name in the client's certificate.
     name: Option<CommonName>,
+    remote: SocketAddr,
+    /// The client's address, as the name of its account.
     address: String,
+    /// Whether the client has started a TLS handshake on a socket without TLS.
+    is_unexpected_tls: bool,
 }
 
 /// Waits for the first bytes, and performs the TLS handshake if the socket has certificates. Returns `None`
@@ -299,27 +269,25 @@ async fn open(
         Either::Left(_) => remote.ip().to_string(),
         Either::Right(_) => "unix".to_string(),
     };
-    let tls = match encryption {
-        Encryption::Off => None,
-        Encryption::On(tls) => Some(tls),
-        Encryption::Optional(tls) => begins_handshake(&stream).await?.then_some(tls),
+    let (tls, is_unexpected_tls) = match encryption {
+        Encryption::Off => (None, begins_handshake(&stream).await?),
+        Encryption::On(tls) => (Some(tls), false),
+        Encryption::Optional(tls) => (begins_handshake(&stream).await?.then_some(tls), false),
     };
-    match tls {
+    let (stream, name) = match tls {
         Some(tls) => {
             let (stream, name) = handshake(tls, stream, remote, Account::open(admission, &address)).await?;
-            let stream = Either::Right(stream);
-            Ok(Opened {
-                stream,
-                name,
-                address,
-            })
+            (Either::Right(stream), name)
         }
-        None => Ok(Opened {
-            stream: Either::Left(stream),
-            name: None,
-            address,
-        }),
-    }
+        None => (Either::Left(stream), None),
+    };
+    Ok(Opened {
+        stream,
+        name,
+        remote,
+        address,
+        is_unexpected_tls,
+    })
 }
 
 /// Whether the client starts a TLS handshake.
@@ -331,108 +299,6 @@ async fn begins_handshake(stream: &Stream) -> io::Result<bool> {
         Either::Right(_) => return Ok(false),
     };
     Ok(first[0] == TLS_HANDSHAKE)
-}
-
-/// Serves a connection, unless there is no memory for it.
-///
-/// A connection may start on the pool's reserve, so that a full member still answers a probe or a short command.
-/// It is refused if it then gets no memory of its own.
-async fn admit_connection<B>(
-    opened: Opened,
-    limits: Connections,
-    admission: &Arc<Admission>,
-    service: impl HttpService<B>,
-    stopping: &mut watch::Receiver<bool>,
-) where
-    B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
-{
-    let account = match &opened.name {
-        Some(CommonName(name)) if !name.is_empty() => Account::open_named(admission, &opened.address, name),
-        _ => Account::open(admission, &opened.address),
-    };
-    let tls = if matches!(opened.stream, Either::Right(_)) {
-        TLS_BYTES
-    } else {
-        0
-    };
-    let bytes = CONNECTION_BYTES + tls;
-    let Ok(mut memory) = account
-        .memory(Demand::of(bytes).parked(Ticket::BASE_BYTES + tls))
-        .await
-    else {
-        return;
-    };
-    let refused = async {
-        memory.settle();
-        if memory.is_from_reserve() {
-            let Ok(own) = account.memory(Demand::new(Need::Lasting, bytes)).await else {
-                return;
-            };
-            memory = own;
-            memory.settle();
-        }
-        std::future::pending().await
-    };
-    // Boxed, so that a connection that is still waiting is small.
-    let serving = Box::pin(serve_connection(
-        opened,
-        account.clone(),
-        limits,
-        service,
-        stopping,
-    ));
-    // The memory remains a promise until the connection's first poll allocates it, which may wait for a turn.
-    let connection = async {
-        tokio::select! {
-            biased;
-            () = refused => {}
-            () = serving => {}
-        }
-    };
-    account.run_connection(connection).await;
-}
-
-/// Serves a connection until it closes.
-async fn serve_connection<B>(
-    Opened { stream, name, .. }: Opened,
-    account: Account,
-    limits: Connections,
-    service: impl HttpService<B>,
-    stopping: &mut watch::Receiver<bool>,
-) where
-    B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
-{
-    let after_upgrade = AfterUpgrade::default();
-    let service = WithConnection {
-        after_upgrade: after_upgrade.clone(),
-        inner: service,
-        encrypted: matches!(stream, Either::Right(_)).then_some(Encrypted),
-        name,
-        account: account.clone(),
-    };
-    let executor = InlineExecutor::default();
-    let builder = protocol::builder(limits, executor.clone());
-    let (stream, flusher) = defer_flushes(stream);
-    let stream = AuthorityRewriter::new(Meter::new(stream, account));
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-    let mut task = ConnectionTask::new(connection, executor, flusher);
-    let outcome = tokio::select! {
-        outcome = &mut task => outcome,
-        () = stopped(stopping) => {
-            task.connection().graceful_shutdown();
-            (&mut task).await
-        }
-    };
-    // From here on the stream flushes itself.
-    task.close().await;
-    match (outcome, after_upgrade.take()) {
-        (Err(error), _) => tracing::debug!(error, "connection closed with an error"),
-        (Ok(()), None) => {}
-        (Ok(()), Some(rest)) => tokio::select! {
-            () = rest => {}
-            () = stopped(stopping) => {}
-        },
-    }
 }
 
 async fn stopped(stopping: &mut watch::Receiver<bool>) {

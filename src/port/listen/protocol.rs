@@ -13,6 +13,7 @@ use hyper_util::server::conn::auto;
 use pontoon_transport::InlineExecutor;
 
 use super::IDLE_TIMEOUT;
+use super::frames::MAX_HEAD_BYTES;
 use crate::config::Connections;
 use crate::grpc::request_body::STREAM_WINDOW_BYTES;
 
@@ -22,8 +23,6 @@ pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 const MAX_HTTP1_HEAD_BYTES: usize = 64 << 10;
 /// How long an HTTP/1 connection may be idle between requests.
 const HTTP1_KEEP_ALIVE: Duration = Duration::from_secs(24 * 3600);
-/// The maximum size of a gRPC call's metadata, in bytes. Tokens and baggage can be large.
-const MAX_HTTP2_HEAD_BYTES: u32 = 1 << 20;
 /// Requests that are canceled before they are accepted, as after a pause of the member. This is more than a
 /// connection reads in one turn.
 const MAX_CANCELED_UNACCEPTED: usize = 8192;
@@ -52,7 +51,7 @@ pub(super) fn builder(connections: Connections, executor: InlineExecutor) -> aut
         .max_pending_accept_reset_streams(MAX_CANCELED_UNACCEPTED)
         .max_local_error_reset_streams(MAX_STREAM_ERRORS)
         .keep_alive_interval(connections.ping_interval)
-        .max_header_list_size(MAX_HTTP2_HEAD_BYTES)
+        .max_header_list_size(MAX_HEAD_BYTES as u32)
         .keep_alive_timeout(connections.ping_timeout);
     builder
 }

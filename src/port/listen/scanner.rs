@@ -1,9 +1,7 @@
 //! Finds the header blocks and bursts in the bytes that a client sends. This module has no I/O.
 
-use super::authority::{FRAME_HEADER_LEN, HEADERS, PREFACE};
+use super::frames::{CONTINUATION, END_HEADERS, FRAME_HEADER_LEN, HEADERS, PREFACE};
 
-const CONTINUATION: u8 = 9;
-const END_HEADERS: u8 = 0x4;
 /// This keeps each poll of a connection short, and bounds the requests that have no memory yet.
 const MAX_BURST_REQUESTS: u64 = 32;
 

@@ -1,6 +1,7 @@
 //! The client APIs: gRPC, the JSON gateway and plain HTTP.
 
 mod admission;
+mod authority;
 mod bad_input;
 mod concurrency;
 mod gateway;

@@ -6,10 +6,10 @@ use pontoon::pb::pontoon::peer::JoinRequest;
 use prost::Message;
 use tower::ServiceExt;
 
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::http::ask;
 use crate::support::process::{free_listener, wait_for};
-use crate::support::rpc::channel;
+use crate::support::rpc::{Client, channel};
 
 const JOIN: &str = "/pontoon.peer.Peer/Join";
 const GRPC: (&str, &str) = ("content-type", "application/grpc");
@@ -81,5 +81,21 @@ async fn etcd_that_tries_to_join_is_logged_once() {
             (warnings() == expected).then_some(())
         })
         .await;
+    }
+}
+
+#[test]
+#[ignore = "gate"]
+async fn client_on_the_peer_port_is_directed_to_the_client_port() {
+    let cluster = Cluster::start(1).await;
+    let peer_url = &cluster.members[0].listen_peer_url;
+    let refused = Client::new(peer_url).put("key", "value").await.unwrap_err();
+    assert!(refused.message().contains("use the client port"), "{refused}");
+    cluster.await_logged(0, "refused a client on the peer port").await;
+    for command in [&["get", "key"][..], &["history", "key"], &["member", "list"]] {
+        let mut pontoon = tokio::process::Command::new(BINARY);
+        let output = pontoon.args(command).args(["--endpoints", peer_url]).output();
+        let error = String::from_utf8(output.await.unwrap().stderr).unwrap();
+        assert!(error.contains("use the client port"), "{command:?}: {error}");
     }
 }
