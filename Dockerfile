@@ -10,6 +10,7 @@ COPY Cargo.toml Cargo.lock /
 COPY crates/archive/Cargo.toml /crates/archive/
 COPY crates/cli/Cargo.toml /crates/cli/
 COPY crates/client/Cargo.toml /crates/client/
+COPY crates/fuzz/Cargo.toml /crates/fuzz/
 COPY crates/proto/Cargo.toml /crates/proto/
 COPY crates/store/Cargo.toml /crates/store/
 COPY crates/test/Cargo.toml /crates/test/

@@ -29,7 +29,7 @@ lint-format:
 
 # Run Clippy on all code, including the tests of every tier
 lint-rust:
-    cargo clippy --locked --all-targets --features count -- -D warnings
+    cargo clippy --locked --all-targets --features count,pontoon-fuzz/targets -- -D warnings
 
 # Run Clippy without the optional features
 lint-features:
@@ -176,9 +176,17 @@ replay seed bug="" omit="":
 plan name bug="":
     PONTOON_PLAN={{ name }} PONTOON_INJECTED_BUG='{{ bug }}' cargo test --lib written_plans_pass -- --ignored --nocapture
 
-# Fuzz every parser for some time
+# Fuzz the parsers of unauthenticated input with libFuzzer, each for some time (needs cargo-fuzz)
+fuzz-guided seconds="600" targets="authority dns scanner x509":
+    for target in {{ targets }}; do \
+        mkdir -p target/fuzz/$target; \
+        cargo fuzz run --fuzz-dir crates/fuzz --sanitizer none --features libfuzzer $target \
+            target/fuzz/$target crates/fuzz/corpus/$target -- -max_total_time={{ seconds }} -timeout=5; \
+    done
+
+# Fuzz the other parsers with random mutations for some time
 fuzz seconds="60":
-    PONTOON_FUZZ_SECONDS={{ seconds }} PONTOON_TEST_TIMEOUT=0 cargo test --release --lib damaged -- --test-threads 12 --nocapture
+    PONTOON_FUZZ_SECONDS={{ seconds }} PONTOON_TEST_TIMEOUT=0 cargo test --release --lib -- damaged fuzzed --test-threads 12 --nocapture
 
 # Regenerate the command, settings and metrics reference, and the outputs of the script tests
 generate:
