@@ -53,7 +53,7 @@ unit) run --lib --skip simulation::runner:: --skip simulation::script:: ;;
     select_tests --test=it "^$1::"
     # Each of these tests needs the whole machine. It would starve the others, or spend its time limit waiting for them.
     exclusive='^(overload::|storage::memory::cgroup::|operations::page::page_shows_a_failover)'
-    exclusive+='|^compat::drop_in::commands::many_command_lines'
+    exclusive+='|^compat::drop_in::commands::many_command_lines|^compat::(alerts|endpoints)::'
     exclusive+='|^cli::verdicts::|^client::failover::every_call_survives'
     mapfile -t serial < <(printf '%s\n' "${tests[@]}" | grep -E "$exclusive")
     mapfile -t parallel < <(printf '%s\n' "${tests[@]}" | grep -Ev "$exclusive")

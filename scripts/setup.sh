@@ -39,23 +39,39 @@ from_debian() {
     dpkg -s "$@" >/dev/null 2>&1 || { apt_get update && apt_get install -y --no-install-recommends "$@"; }
 }
 
-# The reference for the command line and the settings. Debian 12 has only 3.4, so the packages come from Debian 13.
-unpack_etcd() (
+# in_debian_13 FUNCTION: runs it in a temporary directory, with `apt_get_13` for the packages of Debian 13.
+in_debian_13() (
     from_debian debian-archive-keyring
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
     cd "$work"
     mkdir -p lists/partial cache "$tools/etcd-3.5"
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian trixie main" >sources.list
-    options=(-qq -o Dir::Etc::SourceList="$work/sources.list" -o Dir::Etc::SourceParts=- -o Dir::State::Lists="$work/lists"
-        -o Dir::Cache="$work/cache" -o Acquire::Languages=none -o APT::Sandbox::User="$(id -un)")
-    apt-get "${options[@]}" update
-    apt-get "${options[@]}" download etcd-server/trixie etcd-client/trixie
+    printf '%s [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian trixie main\n' \
+        deb deb-src >sources.list
+    apt_get_13 update
+    "$1"
+)
+
+apt_get_13() {
+    apt-get -qq -o Dir::Etc::SourceList="$PWD/sources.list" -o Dir::Etc::SourceParts=- -o Dir::State::Lists="$PWD/lists" \
+        -o Dir::Cache="$PWD/cache" -o Acquire::Languages=none -o APT::Sandbox::User="$(id -un)" "$@"
+}
+
+# The reference for the command line and the settings. Debian 12 has only 3.4.
+unpack_etcd() {
+    apt_get_13 download etcd-server/trixie etcd-client/trixie
     for package in *.deb; do
         dpkg-deb -x "$package" root
     done
     mv root/usr/bin/{etcd,etcdctl,etcdutl} "$tools/etcd-3.5/"
-)
+}
+
+# etcd publishes its alerts as Jsonnet, in its source tree.
+render_etcd_alerts() {
+    apt_get_13 source --download-only etcd
+    tar -xf etcd_*.orig.tar.* --strip-components 1 --wildcards '*/contrib/mixin'
+    jsonnet -e '(import "contrib/mixin/mixin.libsonnet").prometheusAlerts' -o "$tools/etcd-3.5/alerts.json"
+}
 
 install_rust_tool just
 [ "$tier" != just ] || exit 0
@@ -66,7 +82,7 @@ python3 -m venv "$tools/python"
 ln -sf "$tools"/python/bin/{mypy,ruff} "$tools/bin/"
 install_rust_tool cargo-deny
 command -v actionlint >/dev/null || from_conda actionlint actionlint
-[ -x "$tools/etcd-3.5/etcdutl" ] || unpack_etcd
+[ -x "$tools/etcd-3.5/etcdutl" ] || in_debian_13 unpack_etcd
 [ "$tier" != gate ] || exit 0
 
 packages=(
@@ -78,11 +94,12 @@ packages=(
     e2fsprogs iproute2 nftables strace   # fault injection
     containernetworking-plugins iptables # the pod network of the Kubernetes tests
     valgrind                             # counts instructions
-    bsdutils curl jq openssh-client openssl systemd
+    bsdutils curl jq jsonnet openssh-client openssl systemd
 )
 # Docker's own packages bring a containerd that conflicts with Debian's.
 command -v containerd >/dev/null || packages+=(containerd)
 from_debian "${packages[@]}"
+[ -f "$tools/etcd-3.5/alerts.json" ] || in_debian_13 render_etcd_alerts
 
 # Unpack promtool instead of installing it: in Debian 12, its package would also start a Prometheus server.
 if ! command -v promtool >/dev/null; then

@@ -54,6 +54,8 @@ go_client() {
 python_client() {
     python3 -m venv "$1"
     "$1/bin/pip" install -q --no-input --disable-pip-version-check "${python_libraries[@]}"
+    # Only its server is needed, which contains the C++ client.
+    "$1/bin/pip" install -q --no-input --disable-pip-version-check --no-deps vineyard-bdist==0.24.2
 }
 
 # Shares the target directory, to reuse the dependencies. That replaces target/debug/pontoon until the next build.

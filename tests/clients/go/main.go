@@ -2,6 +2,8 @@
 //
 // tests/it/compat/clients.rs runs it as `over-go URL,URL,URL`. It prints `kill N` to have member N killed,
 // and continues when it reads a line.
+//
+// tests/it/compat/endpoints.rs runs it as `over-go --write URL,URL [CA]`.
 package main
 
 import (
@@ -15,6 +17,7 @@ import (
 
 	"go.etcd.io/etcd/clientv3"
 	"go.etcd.io/etcd/clientv3/concurrency"
+	"go.etcd.io/etcd/pkg/transport"
 )
 
 const writes = 20
@@ -53,7 +56,26 @@ func create(ctx context.Context, client *clientv3.Client, key string) {
 	}
 }
 
+// Writes a key for each line of input.
+func writeOnRequest(urls string, ca []string) {
+	config := clientv3.Config{Endpoints: strings.Split(urls, ",")}
+	if len(ca) > 0 {
+		config.TLS = must(transport.TLSInfo{TrustedCAFile: ca[0]}.ClientConfig())
+	}
+	client := must(clientv3.New(config))
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
+		create(ctx, client, "clientv3")
+		cancel()
+		fmt.Println("ok")
+	}
+}
+
 func main() {
+	if os.Args[1] == "--write" {
+		writeOnRequest(os.Args[2], os.Args[3:])
+		return
+	}
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
 	urls := strings.Split(os.Args[1], ",")

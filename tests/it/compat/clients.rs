@@ -16,7 +16,7 @@ use crate::support::cluster::Cluster;
 /// Overall timeout for a client program.
 const LIMIT: Duration = Duration::from_secs(180);
 
-fn program(name: &str) -> PathBuf {
+pub fn program(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("target/programs")
         .join(name);

@@ -2,14 +2,16 @@
 //!
 //! tests/it/compat/clients.rs runs it as `over-rust URL,URL,URL`. It prints `kill N` to have member N killed,
 //! and continues when it reads a line.
+//!
+//! tests/it/compat/endpoints.rs runs it as `over-rust --write URL,URL [CA]`.
 
 use std::future::Future;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
 use etcd_client::{
-    Client, Compare, CompareOp, Error, EventType, GetOptions, LockOptions, PutOptions, Txn, TxnOp,
-    WatchOptions,
+    Certificate, Client, Compare, CompareOp, ConnectOptions, Error, EventType, GetOptions, LockOptions,
+    PutOptions, TlsOptions, Txn, TxnOp, WatchOptions,
 };
 use tokio::io::{AsyncBufReadExt, BufReader};
 
@@ -44,9 +46,32 @@ async fn leader(client: &mut Client, urls: &[&str]) -> Result<usize, Error> {
     Ok(urls.iter().position(|url| is_its(url)).unwrap())
 }
 
+/// Writes a key for each line of input.
+async fn write_on_request(urls: &str, ca: Option<String>) -> Result<(), Error> {
+    let mut options = ConnectOptions::new().with_timeout(Duration::from_secs(3));
+    if let Some(ca) = ca {
+        let ca = Certificate::from_pem(std::fs::read(ca)?);
+        options = options.with_tls(TlsOptions::new().ca_certificate(ca));
+    }
+    let client = Client::connect(Vec::from_iter(urls.split(',')), Some(options)).await?;
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    while lines.next_line().await?.is_some() {
+        eventually("put", || async {
+            client.kv_client().put("etcd-client", "value", None).await
+        })
+        .await;
+        println!("ok");
+    }
+    Ok(())
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    let urls = std::env::args().nth(1).unwrap();
+    let mut args = std::env::args().skip(1);
+    let urls = args.next().unwrap();
+    if urls == "--write" {
+        return write_on_request(&args.next().unwrap(), args.next()).await;
+    }
     let urls: Vec<&str> = urls.split(',').collect();
     let mut client = Client::connect(&urls, None).await?;
 

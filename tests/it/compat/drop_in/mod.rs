@@ -6,7 +6,7 @@
 mod catalog;
 mod commands;
 mod data_dirs;
-mod differences;
+pub mod differences;
 mod forms;
 mod members;
 mod settings;
