@@ -1,8 +1,9 @@
 //! Enforces the request metadata `hasleader: true`.
 //!
 //! Such requests are rejected while this member has no leader. An open stream is closed once the leader has
-//! been lost for a while ([`Leader::Lost`]), so that the client can continue on another member. A unary response is
-//! never ended that way: the error means that a write was not applied, and a response proves that it was.
+//! been lost for a while ([`Leader::Lost`]), so that the client can continue on another member. A unary
+//! response is never ended that way: the error means that a write was not applied, and a response proves that
+//! it was.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};

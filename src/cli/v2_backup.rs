@@ -1,7 +1,7 @@
 //! `ETCDCTL_API=2 etcdctl backup`, the only command of API v2 that is accepted.
 //!
-//! It copies etcd's v2 store, of which Pontoon has none. Kubespray runs it before every restart and stops if it
-//! fails, so it succeeds. It creates no files, because they could be mistaken for a backup.
+//! It copies etcd's v2 store, of which Pontoon has none. Kubespray runs it before every restart and stops if
+//! it fails, so it succeeds. It creates no files, because they could be mistaken for a backup.
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -4,9 +4,9 @@
 //! holds back its sender, and the data that can still arrive counts toward the bound of the queue. A refused
 //! message is read and discarded, because many clients do not read a response until they have sent their request.
 //!
-//! An upload without a length acquires its memory in steps. Many of them could fill the memory, and then all wait
-//! for their next step. Steps are therefore granted only while uploads hold less than half of it. Beyond that,
-//! an upload waits for the largest possible size, so the other half goes to uploads that can finish.
+//! An upload without a length acquires its memory in steps. Many of them could fill the memory, and then all
+//! wait for their next step. Steps are therefore granted only while uploads hold less than half of it. Beyond
+//! that, an upload waits for the largest possible size, so the other half goes to uploads that can finish.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;

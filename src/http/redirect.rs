@@ -1,8 +1,8 @@
 //! Redirects paths such as `//health` to their canonical form, as Go's HTTP server does for etcd.
 //!
-//! Scripts produce them by appending a path to an endpoint that ends in a slash. Only etcd's own paths are targets. In
-//! `/kv/`, slashes and dots belong to the key, and an arbitrary target such as `/\host` could lead a browser to another
-//! site.
+//! Scripts produce them by appending a path to an endpoint that ends in a slash. Only etcd's own paths are
+//! targets. In `/kv/`, slashes and dots belong to the key, and an arbitrary target such as `/\host` could
+//! lead a browser to another site.
 
 use http::{HeaderValue, Response, StatusCode, Uri, header};
 use tonic::body::Body;

@@ -160,7 +160,8 @@ async fn renew_until_lost(client: &Client, lease: i64, mut ttl: Duration, expiry
     }
 }
 
-/// Renews the lease, and returns the new TTL. If there is no response within `patience`, also tries the next endpoint.
+/// Renews the lease, and returns the new TTL. If there is no response within `patience`, also tries the next
+/// endpoint.
 async fn renew(client: &Client, lease: i64, mut patience: Duration) -> i64 {
     // Earlier attempts continue, in case all endpoints are slow. Only three start before the lease expires.
     let mut attempts = FuturesUnordered::new();

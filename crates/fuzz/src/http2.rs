@@ -1,4 +1,5 @@
-//! The checks of the code that inspects HTTP/2 frames. An input is a read size, and the bytes after the preface.
+//! The checks of the code that inspects HTTP/2 frames. An input is a read size, and the bytes after the
+//! preface.
 
 use super::authority::{AuthorityRewriter, MalformedBlock};
 use super::frames::PREFACE;

@@ -1,7 +1,8 @@
-//! The checks of the fuzz targets. `just fuzz-guided` runs them with libFuzzer, and `cargo test` on the corpus.
+//! The checks of the fuzz targets. `just fuzz-guided` runs them with libFuzzer, and `cargo test` on the
+//! corpus.
 //!
-//! The parsers are private, so their source files are included here. That also keeps the rest of the server out
-//! of the instrumented build.
+//! The parsers are private, so their source files are included here. That also keeps the rest of the server
+//! out of the instrumented build.
 
 // The unit tests of the included files run in their own crates.
 #![cfg(not(test))]

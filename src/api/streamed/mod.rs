@@ -1,13 +1,13 @@
 //! Sends a large message in pieces, without holding it in memory.
 //!
 //! gRPC needs the length of a message before its first byte. Versions are immutable, so a [`Cursor`] over them runs
-//! twice: once to [`measure`] them, and once as the client reads. For a range, the first pass needs only the index. A
-//! message is a list of [`Parts`], each of them either encoded already or such a cursor. It then needs memory for two
-//! or three pieces, whatever its size.
+//! twice: once to [`measure`] them, and once as the client reads. For a range, the first pass needs only the
+//! index. A message is a list of [`Parts`], each of them either encoded already or such a cursor. It then
+//! needs memory for two or three pieces, whatever its size.
 //!
 //! Both passes run in short steps on the threads for long reads, where clients take turns. A failure in the second
-//! pass ends the call before the message is complete, and Go clients then report only an unexpected EOF. So that pass
-//! waits for the repair of a damaged value.
+//! pass ends the call before the message is complete, and Go clients then report only an unexpected EOF. So
+//! that pass waits for the repair of a damaged value.
 
 mod pin;
 

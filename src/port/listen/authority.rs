@@ -1,9 +1,9 @@
 //! Removes the `:authority` from requests in which it is not a host and a port. This module has no I/O.
 //!
 //! Many gRPC clients send their whole target in this field. gRPC's C library sends a list of addresses or the
-//! path of a socket file, and older versions of etcd's client send a URL. etcd ignores the field, but h2 would
-//! reset the stream (RFC 9113 §8.3.1). [`AuthorityRewriter`] therefore removes every authority that h2 cannot
-//! parse ([`hpack`](super::hpack)). The request then names no host, so it matches no name in
+//! path of a socket file, and older versions of etcd's client send a URL. etcd ignores the field, but h2
+//! would reset the stream (RFC 9113 §8.3.1). [`AuthorityRewriter`] therefore removes every authority that h2
+//! cannot parse ([`hpack`](super::hpack)). The request then names no host, so it matches no name in
 //! `--host-whitelist`, and no web page's origin.
 //!
 //! A proxy can send the requests of different clients over one connection, so every request is inspected. The
@@ -82,7 +82,8 @@ impl AuthorityRewriter {
         }
     }
 
-    /// Follows `data` up to the first frame that is not ready as it is. Returns the number of bytes before it.
+    /// Follows `data` up to the first frame that is not ready as it is. Returns the number of bytes before
+    /// it.
     fn pass_unchanged(&mut self, data: &[u8]) -> usize {
         let mut at = match self.phase {
             Phase::Frames(left) => left,

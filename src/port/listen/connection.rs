@@ -30,8 +30,8 @@ const UNEXPECTED_TLS: &str = "the client uses TLS, but this port does not: use a
 
 /// Serves a connection, unless there is no memory for it.
 ///
-/// A connection may start on the pool's reserve, so that a full member still answers a probe or a short command.
-/// It is refused if it then gets no memory of its own.
+/// A connection may start on the pool's reserve, so that a full member still answers a probe or a short
+/// command. It is refused if it then gets no memory of its own.
 pub(super) async fn admit_connection<B>(
     opened: Opened,
     limits: Connections,

@@ -10,8 +10,8 @@
 //! * No `Origin` header. Browsers add one to every POST, even to the page's own origin, so this also stops
 //!   DNS rebinding.
 //!
-//! The requests of etcd members and of gRPC clients are refused too. All refusals are logged, because the error
-//! of the other side often does not show the cause.
+//! The requests of etcd members and of gRPC clients are refused too. All refusals are logged, because the
+//! error of the other side often does not show the cause.
 
 use std::sync::LazyLock;
 use std::task::{Context, Poll};
@@ -65,8 +65,8 @@ where
     }
 }
 
-/// `pontoon-client` skips an endpoint without etcd's services. For any other service, clients take `Unimplemented`
-/// to mean that the server lacks a feature, and hide the message.
+/// `pontoon-client` skips an endpoint without etcd's services. For any other service, clients take
+/// `Unimplemented` to mean that the server lacks a feature, and hide the message.
 fn refusal_code(path: &str) -> Code {
     if path.starts_with("/etcdserverpb.") {
         Code::Unimplemented

@@ -1,16 +1,16 @@
 //! Removes invalid authorities from compressed header blocks (HPACK, RFC 7541). This module has no I/O.
 //!
-//! Both ends of a connection keep a table of recent fields, and later blocks refer to an entry by its distance from
-//! the newest. A removed field is in the client's table but not in the server's, so [`AuthorityFilter`] renumbers the
-//! references that reach past it:
+//! Both ends of a connection keep a table of recent fields, and later blocks refer to an entry by its
+//! distance from the newest. A removed field is in the client's table but not in the server's, so
+//! [`AuthorityFilter`] renumbers the references that reach past it:
 //!
 //! ```text
 //! client's table    62 te    63 :authority (removed)    64 :path
 //! server's table    62 te                               63 :path
 //! ```
 //!
-//! The filter does not track the sizes of entries. The server's table receives fewer of them, so it never evicts one
-//! that the client still has.
+//! The filter does not track the sizes of entries. The server's table receives fewer of them, so it never
+//! evicts one that the client still has.
 
 use http::uri::Authority;
 
@@ -20,8 +20,9 @@ const AUTHORITY: usize = 1;
 const NEWEST: usize = 62;
 /// No host name is this long, in any encoding. Longer strings are not decoded.
 const MAX_AUTHORITY_LEN: usize = 1 << 10;
-/// The symbols of HPACK's Huffman code (RFC 7541, Appendix B), by the length of their codes, from one bit on. The code
-/// is canonical, so this order determines it. The symbols with longer codes cannot occur in an authority.
+/// The symbols of HPACK's Huffman code (RFC 7541, Appendix B), by the length of their codes, from one bit on.
+/// The code is canonical, so this order determines it. The symbols with longer codes cannot occur in an
+/// authority.
 const HUFFMAN_SYMBOLS: [&[u8]; 13] = [
     b"",
     b"",
@@ -38,8 +39,8 @@ const HUFFMAN_SYMBOLS: [&[u8]; 13] = [
     b"\0$@[]~",
 ];
 
-/// Follows the client's dynamic table, with one bit for each entry. The lowest bit is the newest entry. The table has
-/// at most 4 KiB, and an entry takes at least 32 bytes, so 128 bits are enough.
+/// Follows the client's dynamic table, with one bit for each entry. The lowest bit is the newest entry. The
+/// table has at most 4 KiB, and an entry takes at least 32 bytes, so 128 bits are enough.
 #[derive(Default, Clone, Copy)]
 pub(super) struct AuthorityFilter {
     /// The entries whose name is `:authority`.

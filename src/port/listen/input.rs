@@ -2,10 +2,10 @@
 //!
 //! On HTTP/2, it removes [invalid authorities](super::authority).
 //!
-//! On HTTP/1, it allows a half-close. Probes such as `printf 'GET /health …' | nc` shut down their side of the
-//! connection after the request, and hyper would take that as a cancellation. The end of the input is therefore
-//! delayed until a read-only request has its response. As in etcd, it still cancels other requests. A client that has
-//! gone looks the same, and must not acquire a lock afterward.
+//! On HTTP/1, it allows a half-close. Probes such as `printf 'GET /health …' | nc` shut down their side of
+//! the connection after the request, and hyper would take that as a cancellation. The end of the input is
+//! therefore delayed until a read-only request has its response. As in etcd, it still cancels other requests.
+//! A client that has gone looks the same, and must not acquire a lock afterward.
 
 use std::io;
 use std::pin::Pin;

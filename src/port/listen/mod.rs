@@ -10,9 +10,10 @@
 //!   the TLS [`handshake`](mod@handshake) and unfinished requests ([`meter`]).
 //! * TCP keepalive detects connections whose peer has disappeared.
 //!
-//! [`bind`] opens the sockets ([`socket`]), [`certificates`] sets up TLS, and [`connection`] serves each client.
-//! [`input`] accepts requests that etcd serves and hyper would not. [`grpc_only`] keeps web browsers and clients
-//! off the peer port. Malformed requests are logged ([`refusals`]), at a limited rate ([`warnings`]).
+//! [`bind`] opens the sockets ([`socket`]), [`certificates`] sets up TLS, and [`connection`] serves each
+//! client. [`input`] accepts requests that etcd serves and hyper would not. [`grpc_only`] keeps web browsers
+//! and clients off the peer port. Malformed requests are logged ([`refusals`]), at a limited rate
+//! ([`warnings`]).
 
 mod authority;
 pub mod bind;

@@ -1,8 +1,8 @@
 //! Logs why a connection was closed, or a stream was reset, for the form of a request.
 //!
-//! h2 resets a malformed stream without involving its caller, and the client receives only `PROTOCOL_ERROR`. The cause
-//! appears nowhere but in h2's debug events. [`H2Errors`] intercepts those, and [`Refusals`] attributes them to the
-//! connection that the thread is polling.
+//! h2 resets a malformed stream without involving its caller, and the client receives only `PROTOCOL_ERROR`.
+//! The cause appears nowhere but in h2's debug events. [`H2Errors`] intercepts those, and [`Refusals`]
+//! attributes them to the connection that the thread is polling.
 
 use std::cell::Cell;
 use std::error::Error;
@@ -32,7 +32,8 @@ enum Report {
 }
 
 impl Report {
-    /// Omits stream IDs and the values of fields, which could contain a secret, and would defeat the rate limit.
+    /// Omits stream IDs and the values of fields, which could contain a secret, and would defeat the rate
+    /// limit.
     fn parse(message: &str) -> Option<Report> {
         let cause = |text: &str| text.split([';', '(']).next().unwrap_or(text).trim().to_string();
         if let Some(text) = message.strip_prefix("malformed headers: ") {
@@ -47,7 +48,8 @@ impl Report {
     }
 }
 
-/// Keeps h2's debug events out of the log, and passes its errors to [`Refusals`]. The filter must enable those events.
+/// Keeps h2's debug events out of the log, and passes its errors to [`Refusals`]. The filter must enable
+/// those events.
 pub struct H2Errors;
 
 fn is_h2_detail(metadata: &Metadata<'_>) -> bool {

@@ -1,9 +1,9 @@
 //! Limits bulk reads to a share of the CPU while the member has other requests to serve, if
 //! `--bulk-read-cpu-percent` is set.
 //!
-//! A put wakes a dozen threads along its path, and each one that finds no idle core waits for another thread's time
-//! slice to end. With a limit, each slice of bulk work is therefore followed by a pause. The limit covers reading,
-//! converting and sending, across all clients.
+//! A put wakes a dozen threads along its path, and each one that finds no idle core waits for another
+//! thread's time slice to end. With a limit, each slice of bulk work is therefore followed by a pause. The
+//! limit covers reading, converting and sending, across all clients.
 //!
 //! The throttle is a token bucket: budget that went unused in the last [`BURST_WINDOW`] may be spent at once.
 //! An occasional list request therefore never pauses, and neither does any number of them on an otherwise

@@ -6,8 +6,9 @@
 //! no watcher data.
 //!
 //! **Its memory is bounded,** although the number of events times the number of watchers is not. It ends at
-//! the next revision once it has enough, and before a revision that does not fit. If that is its first revision, it
-//! [defers](Deferred) the watchers that need the most, and completes the revision for the others.
+//! the next revision once it has enough, and before a revision that does not fit. If that is its first
+//! revision, it [defers](Deferred) the watchers that need the most, and completes the revision for the
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet};
 

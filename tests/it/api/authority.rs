@@ -31,7 +31,8 @@ impl Connection {
         }
     }
 
-    /// Sends a request whose header block spans two frames. Returns the body of the response, or `None` after a reset.
+    /// Sends a request whose header block spans two frames. Returns the body of the response, or `None` after
+    /// a reset.
     async fn request(&mut self, block: &[u8], body: &[u8]) -> Option<Vec<u8>> {
         let stream = self.next_stream;
         self.next_stream += 2;

@@ -1,7 +1,7 @@
 //! Runs each third-party client with each way of naming its endpoints, and kills the leader under it.
 //!
-//! etcd goes first. Whatever works there must work with Pontoon, and must survive the kill if it does there. A
-//! client program writes a key for each line of its input, and then prints `ok`.
+//! etcd goes first. Whatever works there must work with Pontoon, and must survive the kill if it does there.
+//! A client program writes a key for each line of its input, and then prints `ok`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -313,7 +313,8 @@ async fn equal_watchers_of_a_large_delete_share_its_previous_values() {
 #[test(multi_thread)]
 #[ignore = "gate"]
 async fn large_lists_pause_only_if_their_cpu_share_is_limited() {
-    /// Lists the store alongside puts, until it has paused or has been listed `times` times. Returns the pauses.
+    /// Lists the store alongside puts, until it has paused or has been listed `times` times. Returns the
+    /// pauses.
     async fn pauses(flags: &[&str], times: usize) -> u64 {
         let store = Store {
             cluster: Cluster::start_with(1, flags).await,

@@ -143,8 +143,8 @@ fn parse_compare(line: &[u8]) -> Result<Compare, CommandError> {
     })
 }
 
-/// The first string of a comparison, and the rest. etcdctl reads it with Go's `%q`, which also accepts a raw string
-/// in backquotes. In a request, a backquote is an ordinary character.
+/// The first string of a comparison, and the rest. etcdctl reads it with Go's `%q`, which also accepts a raw
+/// string in backquotes. In a request, a backquote is an ordinary character.
 fn split_string<'a>(text: &'a [u8], ends: &[u8]) -> Option<(Vec<u8>, &'a [u8])> {
     let Some(raw) = text.trim_ascii_start().strip_prefix(b"`") else {
         return shell_words::split_first_word(text, ends);

@@ -92,7 +92,8 @@ impl Store {
             // The items are freed after the locks are released.
             let _pairs = self.cache().set_limit(pairs);
             let _ranges = self.encoded_ranges().set_limit(ranges);
-            // Pieces are useful only briefly, so they keep their limit, and the unread ones are evicted instead.
+            // Pieces are useful only briefly, so they keep their limit, and the unread ones are evicted
+            // instead.
             self.event_pieces.age();
         }
     }

@@ -8,9 +8,9 @@
 //! 2.0   3.0          | 4.0  4.1  5.0     changes(from 3) reads 3.0 from the engine, the rest from memory
 //! ```
 //!
-//! A scan is wasteful for a watcher of a few keys, whose revisions are also in the index. Which source is cheaper
-//! is unknown in advance. So a read starts as a scan, and switches to the index once the unwanted events have cost
-//! as much as a visit to all of its keys would.
+//! A scan is wasteful for a watcher of a few keys, whose revisions are also in the index. Which source is
+//! cheaper is unknown in advance. So a read starts as a scan, and switches to the index once the unwanted
+//! events have cost as much as a visit to all of its keys would.
 //!
 //! Every event at or after the compacted revision is found, regardless of how far persistence and garbage
 //! collection have progressed on this member.
@@ -29,7 +29,8 @@ use super::view::KEYS_PER_LOCK;
 use super::{KeyRange, PairHandle, Revision, VersionMeta, View};
 use crate::storage::{Error, Result, keys};
 
-/// The cost of an event in addition to its key and its value. Costs are in bytes that a scan reads in that time.
+/// The cost of an event in addition to its key and its value. Costs are in bytes that a scan reads in that
+/// time.
 const EVENT_COST: usize = 100;
 /// The costs of visiting a key of the index, and of finding the start of a range.
 const KEY_COST: usize = 128;
@@ -126,8 +127,8 @@ impl View {
         })
     }
 
-    /// Returns the key-value pair that the event with this pair replaced. Returns `None` if the key did not exist,
-    /// or if the preceding revision is compacted.
+    /// Returns the key-value pair that the event with this pair replaced. Returns `None` if the key did not
+    /// exist, or if the preceding revision is compacted.
     pub fn prev_kv(&self, pair: &KeyValue) -> Result<Option<KeyValue>> {
         let before = pair.mod_revision - 1;
         if !has_previous(pair) || before < self.compacted {

@@ -1,7 +1,7 @@
 //! Encodes the events of one watcher in pieces, for revisions that are too large to hold in memory.
 //!
-//! A piece depends only on the selection and on its starting point, so it is cached. Equal watchers, such as the
-//! replicas of one program, therefore read and encode a large revision once between them.
+//! A piece depends only on the selection and on its starting point, so it is cached. Equal watchers, such as
+//! the replicas of one program, therefore read and encode a large revision once between them.
 
 use std::hash::{Hash, Hasher};
 use std::ops::ControlFlow;
@@ -19,7 +19,8 @@ use crate::storage::{Error, Result};
 /// The field number of `events` in `WatchResponse`.
 pub const EVENTS_FIELD: u32 = 11;
 
-/// The bounds of the cache's size. The streams of equal watchers take turns, so even the minimum lets them share.
+/// The bounds of the cache's size. The streams of equal watchers take turns, so even the minimum lets them
+/// share.
 const MIN_CACHE_BYTES: usize = 4 << 20;
 const MAX_CACHE_BYTES: usize = 16 << 20;
 

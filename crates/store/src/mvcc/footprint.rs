@@ -1,8 +1,8 @@
 //! The footprint: an estimate of the memory that grows with the stored data.
 //!
-//! It covers the index, the locations of versions, the keys of leases, and the unversioned records, but not the caches, which have their
-//! own limits. Each structure keeps a running total. The footprint depends on how far a member has collected
-//! garbage, so it must never affect the result of a command.
+//! It covers the index, the locations of versions, the keys of leases, and the unversioned records, but not
+//! the caches, which have their own limits. Each structure keeps a running total. The footprint depends on
+//! how far a member has collected garbage, so it must never affect the result of a command.
 
 use std::sync::atomic::Ordering;
 

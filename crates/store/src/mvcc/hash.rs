@@ -1,15 +1,15 @@
 //! The checksum that HashKV reports: one CRC-32C over all readable versions, in key order.
 //!
-//! Reading in that order would take a system call for each version. So the versions are listed in large batches,
-//! read in file order, and combined afterward. This works because a CRC is linear. For any bytes `b` and any two
-//! starting values `x` and `y`:
+//! Reading in that order would take a system call for each version. So the versions are listed in large
+//! batches, read in file order, and combined afterward. This works because a CRC is linear. For any bytes `b`
+//! and any two starting values `x` and `y`:
 //!
 //! ```text
 //! append(x, b) = append(y, b) ^ shift(x ^ y, length of b)
 //! ```
 //!
-//! A version's fingerprint is `append(outline, value)`. Verifying it therefore also yields the value's part of
-//! the checksum, and each value is processed once.
+//! A version's fingerprint is `append(outline, value)`. Verifying it therefore also yields the value's part
+//! of the checksum, and each value is processed once.
 
 use std::ops::Bound;
 
@@ -106,8 +106,8 @@ impl View {
         }
     }
 
-    /// Adds the next versions after `after` to the batch, and returns where to continue. A single key may have more
-    /// versions than one lock acquisition may visit.
+    /// Adds the next versions after `after` to the batch, and returns where to continue. A single key may
+    /// have more versions than one lock acquisition may visit.
     fn list_after(
         &self,
         after: Option<(Key, Revision)>,

@@ -1,8 +1,8 @@
 //! Opens a store: rebuilds its index from the engine's blocks.
 //!
 //! All versions are read once, in revision order. Their values stay in the engine, their metadata goes
-//! into the index, and their positions are recorded. Opening also verifies that the versions are in order and that none is newer than the
-//! revision in the store's metadata.
+//! into the index, and their positions are recorded. Opening also verifies that the versions are in order and
+//! that none is newer than the revision in the store's metadata.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Limits on the work of one read.
 //!
-//! The index has the size of every version, so a read that would exceed its budget fails before it loads anything.
+//! The index has the size of every version, so a read that would exceed its budget fails before it loads
+//! anything.
 
 /// The bytes that a read handles at once, such as under one lock. Copying them takes about 0.1 ms.
 pub const SLICE_BYTES: usize = 128 << 10;

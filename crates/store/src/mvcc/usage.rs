@@ -1,7 +1,7 @@
 //! Measures the children of a prefix: the keys that share their next path segment, or their next byte.
 //!
-//! The index has all sizes, so the scan reads no values. Children arrive in key order, so only the largest ones
-//! need to be kept.
+//! The index has all sizes, so the scan reads no values. Children arrive in key order, so only the largest
+//! ones need to be kept.
 
 use std::collections::VecDeque;
 

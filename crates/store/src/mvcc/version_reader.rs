@@ -4,8 +4,9 @@
 //! recent versions, in memory  ──►  cache  ──►  a direct read of the value file  ──►  the whole block
 //! ```
 //!
-//! Versions are loaded in slices, which need few lock acquisitions. A visitor only borrows each [`Pair`]. It can
-//! therefore encode a response without an intermediate copy, and cannot retain a buffer that others share.
+//! Versions are loaded in slices, which need few lock acquisitions. A visitor only borrows each [`Pair`]. It
+//! can therefore encode a response without an intermediate copy, and cannot retain a buffer that others
+//! share.
 
 use std::hint::black_box;
 use std::ops::Deref;
@@ -57,8 +58,8 @@ impl Caching {
 }
 
 impl Store {
-    /// Calls `visit` with the key-value pair of each handle, in order. `lock` provides access to the in-memory
-    /// versions, through either a read lock or the lock that the writer already holds.
+    /// Calls `visit` with the key-value pair of each handle, in order. `lock` provides access to the
+    /// in-memory versions, through either a read lock or the lock that the writer already holds.
     pub(super) fn load_each<G: Deref<Target = Inner>>(
         &self,
         lock: impl Fn() -> G,

@@ -23,8 +23,8 @@ use crate::storage::keys;
 const MAX_RANGE_KEYS: usize = 2_000_000;
 /// The keys of a lease are counted one by one.
 const MAX_LEASE_KEYS: usize = 100_000;
-/// An estimate loads values into the cache, so that apply does not wait for the disk. A quick estimate loads as many
-/// as a small get would.
+/// An estimate loads values into the cache, so that apply does not wait for the disk. A quick estimate loads
+/// as many as a small get would.
 const QUICK_LOADS: usize = 4;
 /// A transaction that reads its own puts is charged for them only above this size.
 const SMALL_VALUE_BYTES: usize = 1 << 10;

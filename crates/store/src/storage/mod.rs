@@ -180,8 +180,8 @@ pub trait Engine: Send + Sync {
     /// Calls `observer` from now on whenever a block of versions is written to a value file, or moved.
     fn observe_blocks(&self, observer: BlockObserver);
 
-    /// Reads part of a value file. Returns `None` if the file has been removed, or if the read fails. The caller
-    /// must verify the bytes.
+    /// Reads part of a value file. Returns `None` if the file has been removed, or if the read fails. The
+    /// caller must verify the bytes.
     fn read_unverified(&self, file: u32, offset: u32, length: usize) -> Option<Bytes>;
 
     /// Visits the key-value pairs of a range, in order, without copying large values. The files that contain

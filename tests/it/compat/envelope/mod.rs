@@ -1,7 +1,7 @@
 //! Sends the same request to etcd and to Pontoon in generated envelopes: everything around the message.
 //!
-//! A request that etcd serves must be served, unless the reference page lists its form as a difference. Each seed
-//! gives one connection, with [gRPC](grpc) or [HTTP/1](http1).
+//! A request that etcd serves must be served, unless the reference page lists its form as a difference. Each
+//! seed gives one connection, with [gRPC](grpc) or [HTTP/1](http1).
 
 mod grpc;
 mod hpack;

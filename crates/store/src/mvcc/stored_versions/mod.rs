@@ -1,17 +1,17 @@
 //! Reads the versions that are in the engine.
 //!
-//! Versions are stored by revision, but are read by key, so neighbors in a response are rarely neighbors on disk.
-//! A *direct* read therefore fetches only the version itself, from its [location](super::versions::locations),
-//! and verifies it against the fingerprint in the index:
+//! Versions are stored by revision, but are read by key, so neighbors in a response are rarely neighbors on
+//! disk. A *direct* read therefore fetches only the version itself, from its
+//! [location](super::versions::locations), and verifies it against the fingerprint in the index:
 //!
 //! ```text
 //! value file   [ 2.0  3.0  4.0 ][ 5.0  6.0  7.0 ]      two blocks
 //! wanted              ───────     ───       ───        two reads, because 3.0, 4.0 and 5.0 are adjacent
 //! ```
 //!
-//! A direct read decides nothing when it fails. The version may have moved, or the disk may be damaged. The caller
-//! then reads the whole block through the engine's tree, which always has the current position, and which records
-//! any damage for a [repair](super::repair).
+//! A direct read decides nothing when it fails. The version may have moved, or the disk may be damaged. The
+//! caller then reads the whole block through the engine's tree, which always has the current position, and
+//! which records any damage for a [repair](super::repair).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -90,9 +90,9 @@ impl StoredVersions {
         self.table.footprint.load(Ordering::Relaxed)
     }
 
-    /// Reads the versions at the `wanted` positions of `handles`, in file order, and calls `visit` with each one and its
-    /// position. It omits those that it cannot find or verify.
-    /// Gaps of up to `free_gap` bytes never divide a read.
+    /// Reads the versions at the `wanted` positions of `handles`, in file order, and calls `visit` with each
+    /// one and its position. It omits those that it cannot find or verify. Gaps of up to `free_gap` bytes
+    /// never divide a read.
     pub fn read_direct(
         &self,
         handles: &[PairHandle],
@@ -165,8 +165,8 @@ impl Table {
     }
 }
 
-/// The number of leading extents that one read fetches. Apart from the free gaps, it reads at most half as much
-/// again as it needs.
+/// The number of leading extents that one read fetches. Apart from the free gaps, it reads at most half as
+/// much again as it needs.
 fn run_len(extents: &[Extent], free_gap: u32) -> usize {
     let first = extents[0].location;
     let mut needed = u64::from(extents[0].end - first.offset);

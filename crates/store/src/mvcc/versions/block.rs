@@ -13,8 +13,9 @@
 //! stamp     = length varint | Stamp, protobuf
 //! ```
 //!
-//! The engine verifies each block as a whole. The stored [`Checksums`] are read only if that fails, to find out which
-//! versions are damaged. Releases up to 0.2.0 do not write them, and skip them because of the offsets.
+//! The engine verifies each block as a whole. The stored [`Checksums`] are read only if that fails, to find
+//! out which versions are damaged. Releases up to 0.2.0 do not write them, and skip them because of the
+//! offsets.
 //!
 //! A [`Placeholder`] has its fingerprint and its outline in place of the stamp. A zero byte precedes its
 //! `KeyValue`, so that no release can mistake it for a version.

@@ -40,8 +40,8 @@ pub(crate) fn cache(capacity: usize) -> ClockCache<EncodedSegment> {
 }
 
 impl View {
-    /// Appends the key-value pairs of versions that `find` has visited, in the same order, as the `kvs` field of a
-    /// `RangeResponse`. They are part of a range that has `total` keys.
+    /// Appends the key-value pairs of versions that `find` has visited, in the same order, as the `kvs` field
+    /// of a `RangeResponse`. They are part of a range that has `total` keys.
     pub fn encode(&self, handles: &[PairHandle], total: usize, out: &mut BytesMut) -> Result<()> {
         self.spend_pairs(handles)?;
         let len = pair::total_len(handles);

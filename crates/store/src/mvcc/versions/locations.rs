@@ -1,12 +1,14 @@
 //! Where each put is in the value files, so that a read needs neither the engine's tree nor the whole block.
 //!
-//! The table is in memory, and is rebuilt at startup like the index. It is separate from the index because blocks
-//! are written and moved in revision order, and updating the index would take a lookup by key for each version.
+//! The table is in memory, and is rebuilt at startup like the index. It is separate from the index because
+//! blocks are written and moved in revision order, and updating the index would take a lookup by key for each
+//! version.
 //!
 //! A location is only a hint. The reader verifies what it finds there, and otherwise reads the block.
 //!
 //! The table takes about 15 bytes per put. Revisions that share their upper bits form a *group*, so an entry
-//! stores only the lower bits. A group is divided into sorted chunks, and a map finds a chunk by its lower bound.
+//! stores only the lower bits. A group is divided into sorted chunks, and a map finds a chunk by its lower
+//! bound.
 
 use std::collections::BTreeMap;
 use std::hint::select_unpredictable;
@@ -72,8 +74,8 @@ impl Locations {
         self.len * size_of::<Entry>() + self.chunks.len() * CHUNK_OVERHEAD
     }
 
-    /// Looks up several versions. Their binary searches advance together, because each step is a cache miss, and
-    /// independent loads can overlap.
+    /// Looks up several versions. Their binary searches advance together, because each step is a cache miss,
+    /// and independent loads can overlap.
     pub fn get_many(
         &self,
         revisions: impl Iterator<Item = Revision>,

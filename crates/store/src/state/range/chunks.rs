@@ -72,8 +72,9 @@ impl RangeChunks {
             .ok_or(Error::Compacted)
     }
 
-    /// Appends the key-value pairs of the next chunk to `kvs`, as that field of a `RangeResponse`, and returns the
-    /// chunk's other fields. The last chunk has the count, `more`, and a header with only the revision.
+    /// Appends the key-value pairs of the next chunk to `kvs`, as that field of a `RangeResponse`, and
+    /// returns the chunk's other fields. The last chunk has the count, `more`, and a header with only the
+    /// revision.
     pub fn next_chunk(&mut self, kvs: &mut BytesMut) -> Result<RangeResponse, ReadError> {
         let mut view = self.view()?;
         if let Some(cursor) = &mut self.cursor {

@@ -1,8 +1,8 @@
 //! Encodes a range of any size in pieces.
 //!
-//! Versions are immutable, so two copies of a cursor produce the same pieces. A caller runs one copy to measure the
-//! response, which needs only the index, and the other to send it. A cursor pins nothing: each step gets a view
-//! from the caller.
+//! Versions are immutable, so two copies of a cursor produce the same pieces. A caller runs one copy to
+//! measure the response, which needs only the index, and the other to send it. A cursor pins nothing: each
+//! step gets a view from the caller.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -149,8 +149,8 @@ impl RangeCursor {
         Ok(self.next.as_ref().map_or(0, |piece| piece.len))
     }
 
-    /// Returns the length of the next piece instead of its bytes. It fails for damage that is known already, so that
-    /// the client receives the error before the response begins.
+    /// Returns the length of the next piece instead of its bytes. It fails for damage that is known already,
+    /// so that the client receives the error before the response begins.
     pub fn measure_next(&mut self, view: &mut View) -> Result<usize, ReadError> {
         self.prepare(view)?;
         let piece = self.next.take().unwrap_or_default();
@@ -158,8 +158,8 @@ impl RangeCursor {
         Ok(piece.len)
     }
 
-    /// Appends the next piece as the `kvs` field of a `RangeResponse`. After an error, the same piece can be tried
-    /// again, and the caller must discard what was appended.
+    /// Appends the next piece as the `kvs` field of a `RangeResponse`. After an error, the same piece can be
+    /// tried again, and the caller must discard what was appended.
     pub fn encode_next(&mut self, view: &mut View, out: &mut BytesMut) -> Result<(), ReadError> {
         self.prepare(view)?;
         if let Some(piece) = &self.next {

@@ -162,7 +162,8 @@ fn is_by_value(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Value as i32
 }
 
-/// Selects the versions to return. A range that is too large for one pass is sorted by [`sorted_keys`] instead.
+/// Selects the versions to return. A range that is too large for one pass is sorted by [`sorted_keys`]
+/// instead.
 fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<Selection<PairHandle>> {
     let handle = |key: SplitKey<'_>, meta: &VersionMeta| meta.handle(key.len());
     let (mut found, count) = match request.sort_target() {

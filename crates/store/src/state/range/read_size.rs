@@ -2,9 +2,9 @@
 //! ones.
 //!
 //! Before a read starts, the index shows whether it visits only a few entries. Only a visit shows how
-//! many of them are deleted or filtered out, and how large the values are, so no read starts as a bulk read. A
-//! read that finds more keys or bytes than its class allows aborts before it loads them, and is retried in the next
-//! class. A range that exceeds a long read is streamed instead.
+//! many of them are deleted or filtered out, and how large the values are, so no read starts as a bulk read.
+//! A read that finds more keys or bytes than its class allows aborts before it loads them, and is retried in
+//! the next class. A range that exceeds a long read is streamed instead.
 
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, TxnRequest};

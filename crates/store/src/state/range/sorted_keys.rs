@@ -1,16 +1,16 @@
 //! Sorts a range that is too large for one pass, without holding its keys or its values.
 //!
-//! If the response has values, the sort keeps the handle of each pair. Otherwise the response must come from the index
-//! alone. Keys can be long, so the sort then keeps only a *place* for each: an *anchor*, which is a copy of every
-//! sixteenth key, and the number of steps from there.
+//! If the response has values, the sort keeps the handle of each pair. Otherwise the response must come from
+//! the index alone. Keys can be long, so the sort then keeps only a *place* for each: an *anchor*, which is a
+//! copy of every sixteenth key, and the number of steps from there.
 //!
 //! ```text
 //! keys      a    b    c    …    q    r
 //! places    0+0  0+1  0+2  …    1+0  1+1        anchors: a, q
 //! ```
 //!
-//! The keys that exist at a revision never change, so a place stays valid for as long as that revision is readable.
-//! Only a sort by value reads values, and with a limit it keeps few of them.
+//! The keys that exist at a revision never change, so a place stays valid for as long as that revision is
+//! readable. Only a sort by value reads values, and with a limit it keeps few of them.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -145,8 +145,8 @@ impl SortedKeys {
         self.handles.len().max(self.places.len())
     }
 
-    /// Calls `visit` with the key at a position of a response without values. The key is missing only if the state had
-    /// diverged, and has been replaced since the sort.
+    /// Calls `visit` with the key at a position of a response without values. The key is missing only if the
+    /// state had diverged, and has been replaced since the sort.
     pub fn look_up<T>(
         &self,
         view: &View,
