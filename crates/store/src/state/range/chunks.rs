@@ -9,9 +9,12 @@ use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use super::cursor::RangeCursor;
 use super::read_size::MAX_LONG_KEYS;
 use super::{ReadError, has_filter, order, revision_of};
-use crate::mvcc::{KeyRange, Revision, Versions, View};
+use crate::mvcc::{KeyRange, Revision, SLICE_BYTES, Versions, View};
 use crate::state::Reader;
 use crate::state::outcome::header;
+
+/// Each open stream holds a chunk or two, and a client can have hundreds of streams.
+const CHUNK_BYTES: usize = SLICE_BYTES;
 
 /// Whether a range can be streamed, which requires key order and no filters.
 pub fn is_in_key_order(request: &RangeRequest) -> bool {
@@ -41,7 +44,7 @@ impl RangeChunks {
             revision: view.revision(),
             keys: KeyRange::new(&request.key, &request.range_end),
             at,
-            cursor: (!request.count_only).then(cursor),
+            cursor: (!request.count_only).then(|| cursor().with_piece_bytes(CHUNK_BYTES)),
             is_finished: false,
             reader,
         })

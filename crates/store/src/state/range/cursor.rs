@@ -36,6 +36,7 @@ pub struct RangeCursor {
     next: Option<Piece>,
     /// The number of keys in all pieces so far.
     selected: usize,
+    piece_bytes: usize,
     more: bool,
 }
 
@@ -51,12 +52,20 @@ struct Piece {
     keys: BytesMut,
     handles: Vec<PairHandle>,
     len: usize,
+    max_len: usize,
 }
 
 impl Piece {
+    fn of_at_most(max_len: usize) -> Piece {
+        Piece {
+            max_len,
+            ..Piece::default()
+        }
+    }
+
     /// Counts a pair toward the length, unless the piece is full.
     fn try_grow(&mut self, handle: &PairHandle) -> bool {
-        let fits = self.len == 0 || self.len + handle.field_len() <= PIECE_BYTES;
+        let fits = self.len == 0 || self.len + handle.field_len() <= self.max_len;
         self.len += if fits { handle.field_len() } else { 0 };
         fits
     }
@@ -92,8 +101,13 @@ impl RangeCursor {
             count: count as usize,
             next: None,
             selected: 0,
+            piece_bytes: PIECE_BYTES,
             more: false,
         }
+    }
+
+    pub fn with_piece_bytes(self, piece_bytes: usize) -> RangeCursor {
+        RangeCursor { piece_bytes, ..self }
     }
 
     /// The most keys that the cursor returns or sorts.
@@ -172,7 +186,7 @@ impl RangeCursor {
 
     fn look_up(&mut self, view: &View, range: &KeyRange) -> Piece {
         let limit = limit(&self.request);
-        let mut piece = Piece::default();
+        let mut piece = Piece::of_at_most(self.piece_bytes);
         let mut visited = 0;
         view.try_find(range, self.upto.main, &mut |key, meta| {
             let is_selected = matches_filter(&self.request, meta);
@@ -199,7 +213,7 @@ impl RangeCursor {
     }
 
     fn look_up_sorted(&mut self, view: &View, sorted: Arc<SortedKeys>) -> Piece {
-        let mut piece = Piece::default();
+        let mut piece = Piece::of_at_most(self.piece_bytes);
         let end = sorted.len().min(self.selected + PIECE_KEYS);
         let mut try_add = |position| {
             if self.request.keys_only {
