@@ -207,6 +207,15 @@ impl Site {
                 let range = range_of(&format!("cached/{digit}"));
                 client.clone().call(Request::Range(range)).await.unwrap();
             }
+            // Only small reads fill the cache of pairs.
+            for number in 0..1000 {
+                client
+                    .clone()
+                    .get(&format!("cached/{number}"))
+                    .await
+                    .unwrap()
+                    .unwrap();
+            }
             let mut cached = 0;
             for cache in ["recent", "pairs", "ranges"] {
                 cached += self
