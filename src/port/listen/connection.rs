@@ -1,5 +1,6 @@
 //! Serves HTTP on one connection, which pays for its memory.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures::FutureExt;
@@ -153,9 +154,11 @@ struct WithConnection<S> {
     half_close: Arc<HalfClose>,
 }
 
-impl<S> Service<http::Request<Incoming>> for WithConnection<S>
+impl<S, B> Service<http::Request<Incoming>> for WithConnection<S>
 where
-    S: Service<http::Request<Incoming>, Future: Send + 'static>,
+    S: Service<http::Request<Incoming>, Response = http::Response<B>, Error = Infallible>,
+    S::Future: Send + 'static,
+    B: Body + Send + 'static,
 {
     type Response = S::Response;
     type Error = S::Error;

@@ -15,6 +15,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::task::{Context, Poll, ready};
 
 use futures::task::AtomicWaker;
+use http::Response;
+use http_body::Body;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::AuthorityRewriter;
@@ -37,13 +39,21 @@ pub(super) struct HalfClose {
 
 impl HalfClose {
     /// Delays the end of the input until `response` completes. hyper calls the service before it reads again.
-    pub fn delay_for<F: Future>(self: Arc<Self>, response: F) -> impl Future<Output = F::Output> {
+    pub fn delay_for<B: Body, E>(
+        self: Arc<Self>,
+        response: impl Future<Output = Result<Response<B>, E>>,
+    ) -> impl Future<Output = Result<Response<B>, E>> {
         self.is_delayed.store(true, SeqCst);
         async move {
-            let response = response.await;
+            let response = response.await?;
             self.is_delayed.store(false, SeqCst);
             self.reader.wake();
-            response
+            // The end of the input cancels a streamed body, and HTTP/1.0 cannot mark one as incomplete. So
+            // hyper must read that end before it sends the head.
+            if response.body().size_hint().exact().is_none() {
+                tokio::task::yield_now().await;
+            }
+            Ok(response)
         }
     }
 

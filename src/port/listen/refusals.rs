@@ -20,6 +20,9 @@ use tracing_subscriber::layer::Context;
 use super::authority::MalformedBlock;
 use super::warnings::Warnings;
 
+const MALFORMED_FIELD: &str =
+    "a repeated or misplaced pseudo-header, a `te` other than `trailers`, or a field such as `connection`";
+
 thread_local! {
     /// The first error that h2 has reported on this thread during the current poll.
     static REPORTED: Cell<Option<Box<Report>>> = const { Cell::new(None) };
@@ -35,7 +38,11 @@ impl Report {
     /// Omits stream IDs and the values of fields, which could contain a secret, and would defeat the rate
     /// limit.
     fn parse(message: &str) -> Option<Report> {
-        let cause = |text: &str| text.split([';', '(']).next().unwrap_or(text).trim().to_string();
+        let cause = |text: &str| match text.split([';', '(']).next().unwrap_or(text).trim() {
+            // h2 does not report which field it was.
+            "malformed header block" | "malformed CONTINUATION frame" => MALFORMED_FIELD.to_string(),
+            cause => cause.replace("StreamId", "with that ID"),
+        };
         if let Some(text) = message.strip_prefix("malformed headers: ") {
             return Some(Report::Stream(cause(text)));
         }

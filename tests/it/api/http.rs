@@ -691,3 +691,31 @@ async fn aborted_http2_upload_stores_nothing() {
         }
     }
 }
+
+#[test]
+#[ignore = "gate"]
+async fn half_closed_list_is_complete_or_has_no_response() {
+    let cluster = Cluster::start(1).await;
+    let list = async || {
+        let mut http = Http::connect(&cluster.members[0].client_url).await;
+        // The member must find the end of the input together with the request.
+        cluster.pause(0);
+        http.send("GET /kv/k?prefix HTTP/1.0\r\n\r\n").await;
+        http.shut_down_writes().await;
+        cluster.resume(0);
+        http.answer().await.map(|answer| answer.text().lines().count())
+    };
+    for number in 1..=20 {
+        let key = format!("k{number}");
+        cluster
+            .client(0)
+            .put(&key, &"v".repeat(number * 20_000))
+            .await
+            .unwrap();
+        let lines = list().await;
+        assert!(
+            lines == Some(number) || (number > 1 && lines.is_none()),
+            "{lines:?} of {number}"
+        );
+    }
+}
