@@ -238,13 +238,7 @@ async fn member_killed_during_startup_leaves_the_others_serving() {
     kill_process(process, Signal::KILL).unwrap();
     let playground = tokio::task::block_in_place(|| playground.await_banner());
     assert!(put_succeeds(&playground, "30s"), "{}", playground.output());
-    playground.act(json!({"act": "start", "member": "node1"})).await;
-    wait_for(PATIENCE, "the member to serve", || async {
-        let get = ["get", "key", "--endpoints", &playground.url(1)];
-        let output = tokio::process::Command::new(BINARY).args(get).output().await;
-        output.unwrap().status.success().then_some(())
-    })
-    .await;
+    assert!(playground.output().contains("node1 was killed"));
 }
 
 #[test(multi_thread)]

@@ -89,6 +89,13 @@ pub fn exit(member: &Member, status: Option<ExitStatus>) {
     }
 }
 
+pub fn revival(member: &Member) {
+    eprintln!(
+        "The cluster cannot start without {}, so it is started again.",
+        member.name
+    );
+}
+
 /// Waits for the election after a member's exit. Then reports the leader, and a link that works.
 pub async fn survivors(cluster: &LocalCluster, stopped: &Member) {
     let running = cluster

@@ -41,6 +41,8 @@ use crate::terminal::output;
 /// The default of `--data-dir`.
 pub const DATA_DIR: &str = "pontoon-cluster";
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the others have to become ready without a member that was killed during the start.
+const REVIVAL_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
 #[command(about = "Run a local cluster for evaluation and fault injection")]
@@ -128,6 +130,7 @@ async fn supervise(
 ) -> anyhow::Result<()> {
     let mut ready = pin!(wait_ready(&cluster.members).fuse());
     let mut ready_timeout = pin!(tokio::time::sleep(READY_TIMEOUT).fuse());
+    let mut revival = pin!(Fuse::terminated());
     let mut any_stop_requested = false;
     let mut announcement = Box::pin(Fuse::terminated());
     loop {
@@ -135,6 +138,7 @@ async fn supervise(
         tokio::select! {
             () = &mut ready => {
                 ready_timeout.set(Fuse::terminated());
+                revival.set(Fuse::terminated());
                 match output::write(announce::welcome(cluster, dir).as_bytes()) {
                     Ok(()) => {}
                     // The reader has closed the pipe.
@@ -143,7 +147,15 @@ async fn supervise(
                 }
             }
             () = &mut ready_timeout => {
-                bail!("the cluster was not ready within {READY_TIMEOUT:?}: see the logs in {}", dir.display());
+                let dir = dir.display();
+                bail!("the cluster was not ready within {READY_TIMEOUT:?}: see the logs in {dir}");
+            }
+            // Bootstrapping needs every member, and there is no web page to start one from until then.
+            () = &mut revival => {
+                for (index, child) in children.iter_mut().enumerate().filter(|(_, child)| child.is_none()) {
+                    announce::revival(&cluster.members[index]);
+                    *child = Some(cluster.spawn(index)?);
+                }
             }
             (index, status) = next_exit(children), if any_running => {
                 children[index] = None;
@@ -156,12 +168,14 @@ async fn supervise(
                         bail!("a member did not start");
                     }
                 }
-                // The others may lack a quorum until the user starts this member again.
-                ready_timeout.set(Fuse::terminated());
                 if children.iter().all(Option::is_none) && !any_stop_requested {
                     bail!("no member is left");
                 }
-                announcement.set(announce::survivors(cluster, &cluster.members[index]).fuse());
+                if ready.is_terminated() {
+                    announcement.set(announce::survivors(cluster, &cluster.members[index]).fuse());
+                } else {
+                    revival.set(tokio::time::sleep(REVIVAL_DELAY).fuse());
+                }
             }
             () = &mut announcement => {}
             Some(index) = restarts.recv() => {
