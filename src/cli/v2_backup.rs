@@ -4,6 +4,7 @@
 //! it fails, so it succeeds. It creates no files, because they could be mistaken for a backup.
 
 use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
@@ -36,10 +37,23 @@ pub struct Args {
 
 /// Returns `None` for any other command. `words` are the arguments of the program.
 pub fn parse(program: Program, words: &[OsString]) -> Option<Result<Args, clap::Error>> {
-    let (command, flags) = words.split_first()?;
-    let is_v2 = || std::env::var_os("ETCDCTL_API").is_some_and(|version| version == "2");
-    (program == Program::Etcdctl && command == "backup" && is_v2())
-        .then(|| Args::try_parse_from(go_flags::normalize(&Args::command(), flags.to_vec(), program).words))
+    if program != Program::Etcdctl || std::env::var_os("ETCDCTL_API")? != "2" {
+        return None;
+    }
+    // The global flags of API v2 come first, and have no effect on this command.
+    let command = words.iter().position(|word| word == "backup")?;
+    // Go's `flag` package also accepts a long name after one dash.
+    let with_two_dashes = |word: &OsString| match word.as_bytes() {
+        [b'-', b'a'..=b'z', _, ..] => OsString::from_vec([b"-", word.as_bytes()].concat()),
+        _ => word.clone(),
+    };
+    let flags = Vec::from_iter(words[command + 1..].iter().map(with_two_dashes));
+    // Otherwise the word could be a key, as in `get backup`.
+    let names_directory = flags
+        .iter()
+        .any(|flag| flag.as_bytes().starts_with(b"--backup-dir"));
+    (command == 0 || names_directory)
+        .then(|| Args::try_parse_from(go_flags::normalize(&Args::command(), flags, program).words))
 }
 
 pub fn run(args: &Args) -> Result<ExitCode, CommandError> {

@@ -125,8 +125,9 @@ fn v2_backup_succeeds_and_writes_nothing() {
         let output = Command::new(BINARY)
             .args([
                 "etcdctl",
+                "--debug",
                 "backup",
-                "--data-dir",
+                "-data-dir",
                 "data",
                 "--backup-dir",
                 "backup",
