@@ -280,15 +280,17 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
 
 /// gRPC allows eight digits in a timeout, but etcd's gateway allows more. Converts those to a larger unit.
 fn coarse_timeout(timeout: &[u8]) -> Vec<u8> {
-    let Some((unit, digits)) = timeout.split_last().filter(|(_, digits)| digits.len() > 8) else {
+    let is_long = |(_, digits): &(&u8, &[u8])| digits.len() > 8 && digits.iter().all(u8::is_ascii_digit);
+    let Some((unit, digits)) = timeout.split_last().filter(is_long) else {
         return timeout.to_vec();
     };
     let thousands = &digits[..digits.len() - 3];
     match unit {
         b'n' => coarse_timeout(&[thousands, b"u"].concat()),
         b'u' => coarse_timeout(&[thousands, b"m"].concat()),
-        b'm' => [thousands, b"S"].concat(),
-        _ => timeout.to_vec(),
+        b'm' => coarse_timeout(&[thousands, b"S"].concat()),
+        // This is over three years.
+        _ => [&b"99999999"[..], &[*unit]].concat(),
     }
 }
 

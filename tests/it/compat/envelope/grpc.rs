@@ -181,7 +181,12 @@ fn fields(choices: &mut Choices, authority: Option<Vec<u8>>, encoding: Option<&s
     }
     let count = choices.pick(&[0, 3, 200]);
     regular.extend((0..count).map(|number| field(&format!("x-{}", number % 150), "v")));
-    let forbidden = [("te", "gzip"), ("keep-alive", "5"), ("content-length", "100")];
+    let forbidden = [
+        ("te", "gzip"),
+        ("grpc-encoding", ""),
+        ("keep-alive", "5"),
+        ("content-length", "100"),
+    ];
     regular.extend(
         choices
             .listed(MALFORMED, &forbidden)

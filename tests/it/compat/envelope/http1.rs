@@ -93,7 +93,7 @@ fn target(choices: &mut Choices, path: &str) -> String {
     let origin = choices.pick(&["", "", "http://localhost:2379"]);
     let prefix = choices.pick(&["", "/", "//", "/.", "/a/.."]);
     let query = choices.pick(&["", "?", "?a=b&a", "?a=%zz", "?a=[{|^}]", "?é"]);
-    let query = choices.listed(OBSOLETE, &["?a=<b>"]).unwrap_or(query);
+    let query = choices.listed(OBSOLETE, &["?a=<b>", "?a=\"b\""]).unwrap_or(query);
     let escaped = format!("/%{:x}{}", path.as_bytes()[1], &path[2..]);
     let path = choices.listed(OBSOLETE, &[&*escaped]).unwrap_or(path);
     format!("{origin}{prefix}{path}{query}")
@@ -118,7 +118,7 @@ fn headers(choices: &mut Choices) -> Vec<(&'static str, String)> {
         ("Expect", &["100-continue", "100-Continue"]),
         ("Upgrade", &["h2c", "TLS/1.2"]),
         ("Authorization", &["", "stale.1", "Basic YTpi"]),
-        ("Grpc-Timeout", &["30S", "1H", "30000000000n"]),
+        ("Grpc-Timeout", &["30S", "1H", "30000000000n", "100000000M"]),
         ("Grpc-Metadata-Hasleader", &["true", ""]),
         ("Grpc-Metadata-Trace-Bin", &["AAE", "AAE="]),
         ("User-Agent", &["curl/8", "", "é"]),
