@@ -359,7 +359,7 @@ impl Account {
         }
     }
 
-    pub fn pool(&self, resource: Resource) -> &Pool {
+    pub(super) fn pool(&self, resource: Resource) -> &Pool {
         self.0.admission.pool(resource)
     }
 

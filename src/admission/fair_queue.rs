@@ -193,6 +193,11 @@ impl FairQueue {
         self.used
     }
 
+    /// What the waiting demands may occupy without a grant.
+    pub fn parked(&self) -> u64 {
+        self.parked
+    }
+
     /// Whether any demand is waiting.
     pub fn has_waiting(&self) -> bool {
         !self.clients.is_empty()
@@ -287,7 +292,8 @@ impl FairQueue {
         headroom > 0 && !is_large_upload && self.used.shared + demand.cost <= shared + headroom
     }
 
-    fn grant(&mut self, demand: Demand, reserved: u64) -> Grant {
+    /// Grants a demand without checking any limit.
+    pub fn grant(&mut self, demand: Demand, reserved: u64) -> Grant {
         let grant = Grant {
             shared: demand.cost - reserved,
             reserved,

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::Instant;
 
 use super::budget::Uploads;
@@ -22,6 +23,8 @@ pub struct Pool {
     state: Mutex<State>,
     /// Whether the shared part is used up.
     is_short: AtomicBool,
+    /// Held by the one upload that may exceed the limits.
+    finisher: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
@@ -71,6 +74,7 @@ impl Default for Pool {
         let pool = Pool {
             state: Mutex::default(),
             is_short: AtomicBool::default(),
+            finisher: Arc::default(),
         };
         pool.set_capacity(UNLIMITED);
         pool
@@ -162,17 +166,33 @@ impl Pool {
         grant
     }
 
+    /// The most that the finisher may hold. Slow uploads stop about this far below exhaustion.
+    pub(super) fn max_excess(&self) -> u64 {
+        2 * self.limits().reserve
+    }
+
+    pub(super) fn parked(&self) -> u64 {
+        self.lock().queue.parked()
+    }
+
+    pub(super) async fn become_finisher(&self) -> OwnedMutexGuard<()> {
+        self.finisher.clone().lock_owned().await
+    }
+
+    /// Grants a demand of the finisher, whatever the limits are.
+    pub(super) fn force(&self, demand: Demand) -> Grant {
+        let mut state = self.lock();
+        state.grow(demand.cost);
+        let grant = state.queue.grant(demand, 0);
+        self.wake(&mut state);
+        grant
+    }
+
     /// Records that the process may have grown without a grant.
     pub(super) fn record_growth(&self, bytes: u64) {
         let mut state = self.lock();
         state.grow(bytes);
         self.wake(&mut state);
-    }
-
-    /// Whether uploads would hold at most half of the shared memory after they have grown by `bytes`.
-    pub fn has_room_for_step(&self, bytes: u64) -> bool {
-        let state = self.lock();
-        state.uploads.held + bytes <= state.queue.limits.shared / 2
     }
 
     /// Replaces one request's part of the uploads.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use pontoon_proto::error::Error;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedMutexGuard};
 
 use super::budget::Uploads;
 use super::fair_queue::{SMALL_COST, UNLIMITED};
@@ -29,6 +29,7 @@ struct Inner {
     request: Mutex<Permit>,
     /// What `request` counts toward the pool's uploads.
     upload: Mutex<Uploads>,
+    finisher: Mutex<Option<OwnedMutexGuard<()>>>,
     response: Mutex<Option<Permit>>,
     /// The memory that covers pieces of the response in advance.
     prepaid: AtomicU64,
@@ -52,6 +53,7 @@ impl Ticket {
         Ticket(Arc::new(Inner {
             request: Mutex::new(account.no_memory()),
             upload: Mutex::default(),
+            finisher: Mutex::default(),
             account,
             response: Mutex::default(),
             prepaid: AtomicU64::default(),
@@ -81,6 +83,41 @@ impl Ticket {
         let permit = self.account().memory(demand).await?;
         self.0.request.lock().merge(permit);
         Ok(())
+    }
+
+    /// Waits for more memory for an upload that holds some already, and frees it only by finishing.
+    ///
+    /// Such uploads could fill the pool, and then all wait. So one of them at a time, the *finisher*, may
+    /// exceed the pool. The memory that it frees lets others finish, and so on.
+    pub async fn add_step(&self, demand: Demand) -> Result<(), Error> {
+        let pool = self.account().pool(Resource::Memory);
+        let may_exceed = self.0.request.lock().amount() + demand.cost <= pool.max_excess();
+        let exceed = async {
+            if self.0.finisher.lock().is_none() {
+                let finisher = pool.become_finisher().await;
+                *self.0.finisher.lock() = Some(finisher);
+            }
+            self.0.request.lock().add(pool.force(demand));
+        };
+        let wait = async {
+            // If all of them piled up data while waiting, they would exhaust the memory and be dropped
+            // together.
+            if demand.parked > 0 && pool.parked() > pool.max_excess() {
+                return Err(self.account().refuse(Resource::Memory));
+            }
+            self.add(demand).await
+        };
+        tokio::select! {
+            biased;
+            () = exceed, if may_exceed => Ok(()),
+            added = wait => added,
+        }
+    }
+
+    /// Adds memory for the request out of turn, unless memory is exhausted.
+    pub fn overdraw(&self, demand: Demand) -> bool {
+        let permit = self.account().try_overdraw(demand);
+        permit.map(|permit| self.0.request.lock().merge(permit)).is_some()
     }
 
     /// Records that the request's memory is allocated, except for `bytes` that are for data which is still arriving.

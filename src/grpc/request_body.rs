@@ -4,9 +4,8 @@
 //! holds back its sender, and the data that can still arrive counts toward the bound of the queue. A refused
 //! message is read and discarded, because many clients do not read a response until they have sent their request.
 //!
-//! An upload without a length acquires its memory in steps. Many of them could fill the memory, and then all
-//! wait for their next step. Steps are therefore granted only while uploads hold less than half of it. Beyond
-//! that, an upload waits for the largest possible size, so the other half goes to uploads that can finish.
+//! An upload without a length acquires its memory in steps. If memory is short while it is still small, it
+//! waits for the largest possible size. Later, it waits for [each step](Ticket::add_step).
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,7 +20,7 @@ use pontoon_transport::grpc_frame::PREFIX_LEN;
 use tonic::Status;
 
 use super::read_ahead::{ReadAhead, is_request_stream};
-use crate::admission::{Demand, Need, Pool, Resource, Ticket, Transfer};
+use crate::admission::{Demand, Need, Ticket, Transfer};
 use crate::api::status;
 
 /// The most that DEFLATE can compress.
@@ -31,7 +30,7 @@ const MAX_COMPRESSION_RATIO: u64 = 1032;
 const COPIES: u64 = 2;
 /// hyper reads at most this much of an HTTP/1 body in advance. The rest stays in the kernel.
 const HTTP1_READ_AHEAD: u64 = 16 << 10;
-/// Up to this size, an upload without a length always acquires its memory in steps.
+/// Up to this size, an upload without a length holds little memory while it waits.
 const SMALL_UPLOAD_BYTES: u64 = 16 << 10;
 /// h2 buffers at most this much of a body that is not being read.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -129,31 +128,37 @@ impl RequestBody {
     /// Returns `data` if there is memory for a message of `size` bytes. Otherwise, a wait begins.
     #[inline]
     fn cover(&mut self, size: u64, data: Option<Bytes>) -> Option<Bytes> {
+        let held = self.covered;
         let head = std::mem::take(&mut self.head_bytes);
         let mut demand = self.grow_to(size, head);
-        let is_step = self.is_upload && self.scanner.unannounced > SMALL_UPLOAD_BYTES;
-        let may_take = || !is_step || self.memory().has_room_for_step(demand.cost);
-        if demand.cost == 0 || (may_take() && self.ticket.try_add(demand)) {
+        let is_large = self.is_upload && self.scanner.unannounced > SMALL_UPLOAD_BYTES;
+        let is_step = is_large && held > SMALL_UPLOAD_BYTES;
+        // h2 would buffer the data of a waiting upload anyway.
+        let overdraws = || is_step && !self.is_http1 && self.ticket.overdraw(demand);
+        if demand.cost == 0 || self.ticket.try_add(demand) || overdraws() {
             self.is_promised |= demand.cost > 0 && demand.is_promise;
             self.settle();
             return data;
         }
-        if is_step {
-            // A request limit that is huge for the member's memory would never fit.
-            let most = self.memory().stats().capacity / 4;
-            demand = self.grow_to(most / COPIES, demand.cost);
+        if is_large && !is_step {
+            demand = self.grow_to(self.messages.max_bytes, demand.cost);
         }
         let parked = head + self.max_unread(data.is_some()) + data.as_ref().map_or(0, Bytes::len) as u64;
         let ticket = self.ticket.clone();
-        let memory = Box::pin(async move { ticket.add(demand.parked(parked)).await });
+        // The queue drops requests for what they pile up. After a step of HTTP/1, the rest stays in the
+        // kernel.
+        let demand = demand.parked(if is_step && self.is_http1 { 0 } else { parked });
+        let memory = Box::pin(async move {
+            if is_step {
+                ticket.add_step(demand).await
+            } else {
+                ticket.add(demand).await
+            }
+        });
         self.is_promised = true;
         self.wait = Some(Box::new(Wait { memory, data }));
         self.transfer = None;
         None
-    }
-
-    fn memory(&self) -> &Pool {
-        self.ticket.account().pool(Resource::Memory)
     }
 
     /// The demand for a message of `size` bytes, in addition to `other_bytes`.
