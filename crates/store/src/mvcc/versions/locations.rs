@@ -56,6 +56,14 @@ impl Key {
         }
     }
 
+    /// Like `search`, but quicker for a new version.
+    fn search_from_end(self, chunk: &[Entry]) -> Result<usize, usize> {
+        match chunk.last() {
+            Some(last) if { last.low_bits } < self.low_bits => Err(chunk.len()),
+            _ => self.search(chunk),
+        }
+    }
+
     fn search(self, chunk: &[Entry]) -> Result<usize, usize> {
         chunk.binary_search_by_key(&self.low_bits, |entry| entry.low_bits)
     }
@@ -110,7 +118,7 @@ impl Locations {
         let mut overflow = vec![];
         match self.chunk_mut(key) {
             None => overflow.push(entry),
-            Some((_, chunk)) => match key.search(chunk) {
+            Some((_, chunk)) => match key.search_from_end(chunk) {
                 Ok(at) => return chunk[at] = entry,
                 // New versions arrive in order, so this leaves full chunks.
                 Err(CHUNK_ENTRIES) => overflow.push(entry),
@@ -144,8 +152,15 @@ impl Locations {
 
     /// The chunk that contains a key or would contain it, with its lower bound.
     fn chunk_mut(&mut self, key: Key) -> Option<(Key, &mut Vec<Entry>)> {
-        let (bound, chunk) = self.chunks.range_mut(..=key).next_back()?;
-        (bound.group == key.group).then_some((*bound, chunk))
+        let (bound, chunk) = if self.chunks.last_key_value().is_some_and(|(last, _)| *last <= key) {
+            self.chunks
+                .last_entry()
+                .map(|last| (*last.key(), last.into_mut()))?
+        } else {
+            let (bound, chunk) = self.chunks.range_mut(..=key).next_back()?;
+            (*bound, chunk)
+        };
+        (bound.group == key.group).then_some((bound, chunk))
     }
 
     /// Frees the spare memory of a chunk, and merges it into the previous one if it fits.
