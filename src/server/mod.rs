@@ -37,6 +37,7 @@ mod startup_status;
 pub mod watches;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::Member;
@@ -69,6 +70,8 @@ use crate::raft::replica::Replica;
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 /// Maximum attempts for a request while users and roles keep changing.
 const MAX_AUTH_ATTEMPTS: usize = 5;
+/// How long a refused login waits for this member to catch up. Without a quorum, the refusal then stands.
+const LOGIN_CATCH_UP: Duration = Duration::from_secs(1);
 
 /// The certificates that a member presents, by port: `client` or `peer`.
 pub type PresentedCertificates = Arc<[(&'static str, Arc<ServerTls>)]>;
@@ -264,15 +267,21 @@ impl Server {
         name: &str,
         password: &str,
     ) -> Result<String, Error> {
-        self.authenticator
-            .authenticate(
-                credentials.ticket.account(),
-                &self.proposer,
-                self.cluster_id(),
-                name,
-                password,
-            )
-            .await
+        let account = credentials.ticket.account();
+        let log_in = || {
+            self.authenticator
+                .authenticate(account, &self.proposer, self.cluster_id(), name, password)
+        };
+        let before = self.reader().auth();
+        let outcome = log_in().await;
+        // This member may not have applied the user, the password or `auth enable` yet.
+        if matches!(outcome, Err(Error::AuthNotEnabled | Error::AuthFailed)) {
+            let _ = tokio::time::timeout(LOGIN_CATCH_UP, self.barrier.wait_linearizable()).await;
+            if !Arc::ptr_eq(&before, &self.reader().auth()) {
+                return log_in().await;
+            }
+        }
+        outcome
     }
 
     /// Ends the keep-alive, watch and status streams, which would otherwise delay shutdown forever.

@@ -57,3 +57,27 @@ async fn unrelated_roles_do_not_starve_logins_and_writes() {
         () = create_roles => {}
     }
 }
+
+#[test]
+#[ignore = "timing"]
+async fn login_succeeds_on_a_member_that_has_not_applied_auth_enable() {
+    let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    cluster.set_link(follower, Link::Late(Duration::from_millis(100)));
+    enable_auth(&cluster.members[leader].client_url, "secret").await;
+    let login = AuthenticateRequest {
+        name: "root".to_string(),
+        password: "secret".to_string(),
+    };
+    let mut auth = AuthClient::new(channel(&cluster.members[follower].client_url));
+    assert!(
+        !auth
+            .authenticate(login)
+            .await
+            .unwrap()
+            .into_inner()
+            .token
+            .is_empty()
+    );
+}
