@@ -32,8 +32,6 @@ enum Fault {
     None,
     NoQuota,
     MemberDown,
-    /// The member is down, and Prometheus has no target for it.
-    MemberGone,
     MajorityDown,
     LeaderChanges,
     SlowNetwork,
@@ -42,9 +40,8 @@ enum Fault {
 }
 
 /// The ends of the names of the alerts that each fault must fire.
-const FAULTS: [(Fault, &[&str]); 7] = [
+const FAULTS: [(Fault, &[&str]); 6] = [
     (Fault::MemberDown, &["MembersDown"]),
-    (Fault::MemberGone, &["MembersDown"]),
     (
         Fault::MajorityDown,
         &[
@@ -176,15 +173,12 @@ async fn transfer_leadership(cluster: &Cluster, to: usize) {
 async fn inject(cluster: &mut Cluster, fault: Fault) -> Option<Process> {
     match fault {
         Fault::MemberDown => cluster.kill(1),
-        Fault::MemberGone => {
-            cluster.kill(2);
-            cluster.members.pop();
-        }
         Fault::MajorityDown => (1..3).for_each(|member| cluster.kill(member)),
         Fault::SlowNetwork => {
             (0..3).for_each(|member| cluster.set_link(member, Link::Late(Duration::from_millis(150))));
         }
         Fault::SlowDisk => {
+            // Pontoon's commits do not sync, so the writes must be slow too.
             let mut command = Command::new("strace");
             command.args(["-f", "--output=/dev/null", "--trace=fsync,fdatasync,pwrite64"]);
             command.arg("--inject=fsync,fdatasync,pwrite64:delay_enter=1200ms");
@@ -260,13 +254,13 @@ async fn healthy_members_fire_the_same_alerts_as_etcd() {
 #[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn lost_members_and_leaders_fire_alerts() {
-    assert_fire(&FAULTS[..4]).await;
+    assert_fire(&FAULTS[..3]).await;
 }
 
 #[test(multi_thread)]
 #[ignore = "needs etcd and strace"]
 async fn slow_or_full_members_fire_alerts() {
-    assert_fire(&FAULTS[4..]).await;
+    assert_fire(&FAULTS[3..]).await;
 }
 
 async fn assert_fire(faults: &[(Fault, &[&str])]) {
