@@ -148,6 +148,10 @@ impl File for FaultyFile {
         self.file.write_at(offset, data)
     }
 
+    fn allocate(&self, length: u64) -> io::Result<()> {
+        self.file.allocate(length)
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         self.gate.wait();
         self.file.sync_data()

@@ -160,6 +160,10 @@ impl File for TimedFile {
         written
     }
 
+    fn allocate(&self, length: u64) -> io::Result<()> {
+        self.file.allocate(length)
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         let began = Instant::now();
         let synced = self.file.sync_data();

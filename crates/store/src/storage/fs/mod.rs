@@ -65,6 +65,12 @@ pub trait File: Send + Sync {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 
+    /// Extends an empty file to `length` bytes that read as zeros, and reserves their space without writing
+    /// them. Not all file systems support this.
+    fn allocate(&self, _length: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns once all written data is on disk. After an error the state of the file is unknown, even if a
     /// retry succeeds.
     fn sync_data(&self) -> io::Result<()>;
@@ -242,6 +248,16 @@ impl File for RealFile {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.write_all_at(data, offset)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn allocate(&self, length: u64) -> io::Result<()> {
+        Ok(rustix::fs::fallocate(
+            &self.0,
+            rustix::fs::FallocateFlags::empty(),
+            0,
+            length,
+        )?)
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -557,6 +557,10 @@ impl File for SimFile {
         })
     }
 
+    fn allocate(&self, length: u64) -> io::Result<()> {
+        self.write_at(0, &vec![0; length as usize])
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         while self.fs.is_stalled() {
             std::thread::sleep(STALL_CHECK);

@@ -12,7 +12,7 @@ use super::carried_state::CarriedState;
 use super::closed_file::{CLOSED_FILE, CLOSING_FILE, encode_closed};
 use super::index::RecordLocation;
 use super::record::{HEADER_LEN, LogPosition, Record, SegmentHeader};
-use super::segment_files::{BackgroundJob, create_zero_filled, remove_segments, segment_name};
+use super::segment_files::{BackgroundJob, Zeros, create_zero_filled, remove_segments, segment_name};
 use super::vote_file::VoteFile;
 use super::{DurableCallback, Shared, WalOptions};
 use crate::storage::fs::{File, Fs};
@@ -60,6 +60,8 @@ pub(super) struct IoThread {
     pub vote_file: VoteFile,
     /// Whether the last batch still needs a sync record to cover it.
     pub needs_durable_mark: bool,
+    /// A moving average of the size of a batch.
+    pub batch_bytes: usize,
     /// Preallocates the next segment.
     pub spare: BackgroundJob,
     /// Removes old segments.
@@ -221,6 +223,7 @@ impl IoThread {
         self.tail.at = at;
         self.tail.durable = at;
         self.needs_durable_mark = true;
+        self.batch_bytes = (7 * self.batch_bytes + length) / 8;
         for (record, _) in records {
             self.carried.update(record);
         }
@@ -330,14 +333,16 @@ impl IoThread {
             // The disk may have been full earlier. Try again, because the segment is needed now.
             Err(error) => tracing::warn!(%error, "could not preallocate a segment: creating it now"),
         }
-        create_zero_filled(&*self.fs, &path, needed.max(self.options.segment_bytes))
+        let zeros = Zeros::for_batches_of(self.batch_bytes);
+        create_zero_filled(&*self.fs, &path, needed.max(self.options.segment_bytes), zeros)
     }
 
     fn preallocate(&mut self) -> io::Result<()> {
         let fs = self.fs.clone();
         let path = self.dir.join(SPARE_FILE);
         let size = self.options.segment_bytes;
-        let make = move || create_zero_filled(&*fs, &path, size).map(drop);
+        let zeros = Zeros::for_batches_of(self.batch_bytes);
+        let make = move || create_zero_filled(&*fs, &path, size, zeros).map(drop);
         self.spare.start("wal-spare", make)
     }
 

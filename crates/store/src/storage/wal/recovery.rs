@@ -14,7 +14,7 @@ use super::record::{
     durable_mark_after,
 };
 use super::segment_files::{
-    BackgroundJob, create_zero_filled, parse_segment_name, read_file, read_whole, segment_name,
+    BackgroundJob, Zeros, create_zero_filled, parse_segment_name, read_file, read_whole, segment_name,
 };
 use super::torn_write::may_truncate;
 use super::vote_file::{VoteCopy, VoteFile};
@@ -84,6 +84,7 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         tail,
         vote_file,
         needs_durable_mark: false,
+        batch_bytes: 0,
         spare: BackgroundJob::default(),
         removal: BackgroundJob::default(),
         appended: 0,
@@ -137,7 +138,8 @@ impl Replay {
             return Err(self.corrupt("", 0, "its segments are gone"));
         }
         let spare = self.dir.join(SPARE_FILE);
-        let file: Arc<dyn File> = create_zero_filled(&*self.fs, &spare, options.segment_bytes)?.into();
+        let file: Arc<dyn File> =
+            create_zero_filled(&*self.fs, &spare, options.segment_bytes, Zeros::Written)?.into();
         let header = SegmentHeader {
             log: options.log_id,
             number: FIRST_SEGMENT,

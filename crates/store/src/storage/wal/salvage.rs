@@ -24,7 +24,7 @@ use super::io_thread::SPARE_FILE;
 use super::read::PendingRead;
 use super::record::{HEADER_LEN, LogPosition, Record, SegmentHeader, next_sync_record};
 use super::segment_files::{
-    create_zero_filled, parse_segment_name, read_file, read_whole, remove_segments, segment_name,
+    Zeros, create_zero_filled, parse_segment_name, read_file, read_whole, remove_segments, segment_name,
 };
 use super::torn_write::may_truncate;
 use super::vote_file::VoteCopy;
@@ -395,7 +395,7 @@ struct SegmentWriter {
 
 impl SegmentWriter {
     fn create(fs: &dyn Fs, path: &Path, header: SegmentHeader) -> io::Result<SegmentWriter> {
-        let file = create_zero_filled(fs, path, header.size)?;
+        let file = create_zero_filled(fs, path, header.size, Zeros::Written)?;
         file.write_at(0, &header.encode())?;
         Ok(SegmentWriter {
             file,

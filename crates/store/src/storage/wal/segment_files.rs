@@ -17,6 +17,8 @@ use crate::threads::Thread;
 const ZERO_BYTES: usize = 4 << 10;
 /// The file is synced each time this many bytes have been written.
 const SYNC_INTERVAL_BYTES: u64 = 512 << 10;
+/// Writing this many zeros costs about as much as a sync of the metadata.
+const LARGE_BATCH_BYTES: usize = 64 << 10;
 
 /// A background thread that runs one job at a time.
 #[derive(Default)]
@@ -54,21 +56,56 @@ impl BackgroundJob {
     }
 }
 
-/// Creates a zero-filled, fully synced file, so that later syncs have no metadata to write. On failure the
-/// file is removed, because the disk may be full.
-pub(super) fn create_zero_filled(fs: &dyn Fs, path: &Path, size: u64) -> io::Result<Box<dyn File>> {
+/// How a new segment gets its zeros. The rules for torn writes hold either way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Zeros {
+    /// They are written, so that later syncs have no metadata to write.
+    Written,
+    /// The space is only reserved. Each sync then has to update the file's metadata, which costs less than
+    /// writing a large batch twice.
+    Allocated,
+}
+
+impl Zeros {
+    pub(super) fn for_batches_of(bytes: usize) -> Zeros {
+        if bytes >= LARGE_BATCH_BYTES {
+            Zeros::Allocated
+        } else {
+            Zeros::Written
+        }
+    }
+}
+
+/// Creates a zero-filled, fully synced file. On failure the file is removed, because the disk may be full.
+pub(super) fn create_zero_filled(
+    fs: &dyn Fs,
+    path: &Path,
+    size: u64,
+    zeros: Zeros,
+) -> io::Result<Box<dyn File>> {
     if fs.remove(path).is_ok() {
         tracing::debug!(path = %path.display(), "replacing an unfinished segment");
     }
-    let filled = write_zeros(fs, path, size);
+    let filled = fill(fs, path, size, zeros);
     if filled.is_err() {
         let _ = fs.remove(path);
     }
     filled
 }
 
-fn write_zeros(fs: &dyn Fs, path: &Path, size: u64) -> io::Result<Box<dyn File>> {
+fn fill(fs: &dyn Fs, path: &Path, size: u64, zeros: Zeros) -> io::Result<Box<dyn File>> {
     let file = fs.create(path)?;
+    if zeros == Zeros::Written || file.allocate(size).is_err() {
+        write_zeros(&*file, size)?;
+    }
+    file.sync_data()?;
+    // Sync the directory before the rename, or a crash could give the new name to an older file that had this
+    // name.
+    fs.sync_dir(path.parent().unwrap_or(path))?;
+    Ok(file)
+}
+
+fn write_zeros(file: &dyn File, size: u64) -> io::Result<()> {
     let zeros = vec![0; ZERO_BYTES.min(size as usize)];
     let mut at = 0;
     while at < size {
@@ -79,11 +116,7 @@ fn write_zeros(fs: &dyn Fs, path: &Path, size: u64) -> io::Result<Box<dyn File>>
             file.sync_data()?;
         }
     }
-    file.sync_data()?;
-    // Sync the directory before the rename, or a crash could give the new name to an older file that had this
-    // name.
-    fs.sync_dir(path.parent().unwrap_or(path))?;
-    Ok(file)
+    Ok(())
 }
 
 /// Removes segments, oldest first. A segment may be retired because its file has disappeared.

@@ -453,6 +453,35 @@ fn recovery_syncs_renames_of_a_killed_process() {
 }
 
 #[test]
+fn zeros_are_written_only_ahead_of_small_batches() {
+    let fs = SimFs::default();
+    let options = WalOptions {
+        segment_bytes: 1 << 20,
+        ..options()
+    };
+    let wal = Wal::open(Arc::new(fs.clone()), &dir(), options.clone()).unwrap();
+    let mut next = 0;
+    // Returns the number of pages of zeros that are written for 4 MiB of entries.
+    let mut pages_of_zeros = |entry_bytes: usize| {
+        fs.record();
+        let before = fs.recorded().len();
+        for _ in 0..(4 << 20) / entry_bytes {
+            wal.append(vec![(next, vec![1; entry_bytes].into())], Box::new(|_| {}));
+            wait_durable(&wal);
+            next += 1;
+        }
+        let is_page = |op: &&DiskOp| matches!(op, DiskOp::Write { data, .. } if data[..] == [0; 4096]);
+        fs.recorded()[before..].iter().filter(is_page).count()
+    };
+    pages_of_zeros(200_000);
+    assert_eq!(pages_of_zeros(200_000), 0);
+    assert!(pages_of_zeros(10_000) >= 512);
+    drop_and_join(wal);
+    let reopened = Wal::open(Arc::new(fs), &dir(), options).unwrap();
+    assert_eq!(reopened.state().last, Some(next - 1));
+}
+
+#[test]
 fn failed_preallocation_is_retried() {
     let fs = SimFs::default();
     fs.record();
