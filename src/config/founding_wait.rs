@@ -4,15 +4,20 @@
 //! others may have joined since, so it waits for them to contact it before it bootstraps a second cluster.
 //!
 //! The wait only helps if such members can reach its peer URL. A *standalone* member, as test harnesses start
-//! it, has no peer URL that another machine could use, and does not wait. An explicit loopback address with a
-//! fixed port does not count, because clusters on one machine are configured that way.
+//! it, has no peer URL that another machine could use, and does not wait.
+//!
+//! The only initial member may also advertise a loopback address, as in clusters on one machine. Its former
+//! peers then reach it without delays from DNS or the network, so it waits for just over one
+//! [redial interval](Timing::max_redial_interval).
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use http::Uri;
 
 use super::kind;
 use super::sources::Values;
+use crate::raft::Timing;
 
 const MIN_WAIT: Duration = Duration::from_secs(2);
 
@@ -22,6 +27,12 @@ impl Values {
             self.duration("founding-wait")
         } else if self.is_only_member() && self.lacks_peer_address() {
             Duration::ZERO
+        } else if self.is_only_member() && self.every_url("initial-advertise-peer-urls", is_loopback) {
+            let timing = Timing {
+                heartbeat: self.duration("heartbeat-interval"),
+                election: self.duration("election-timeout"),
+            };
+            timing.max_redial_interval() * 6 / 5
         } else {
             // Enough for the other members to elect a leader.
             MIN_WAIT.max(2 * self.duration("election-timeout"))
@@ -54,9 +65,40 @@ impl Values {
     }
 }
 
+fn is_loopback(url: &Uri) -> bool {
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
 #[cfg(test)]
 mod tests {
     use crate::config::tests::gather;
+
+    #[test]
+    fn only_member_on_loopback_waits_for_one_redial() {
+        for (flags, millis) in [
+            ("--initial-advertise-peer-urls=http://127.0.0.2:12380", 300),
+            (
+                "--initial-advertise-peer-urls=http://localhost:12380,http://[::1]:12380",
+                300,
+            ),
+            (
+                "--initial-advertise-peer-urls=http://127.0.0.1:12380 --election-timeout=5s",
+                1500,
+            ),
+            (
+                "--initial-advertise-peer-urls=http://127.0.0.1:12380,http://node1:2380",
+                2000,
+            ),
+            (
+                "--initial-advertise-peer-urls=http://127.0.0.1:12380 --join=http://127.0.0.1:2380",
+                2000,
+            ),
+        ] {
+            let values = gather(&Vec::from_iter(flags.split(' ')), &[]).unwrap();
+            assert_eq!(values.founding_wait().as_millis(), millis, "{flags}");
+        }
+    }
 
     #[test]
     fn only_standalone_members_skip_the_wait() {

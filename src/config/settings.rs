@@ -179,8 +179,8 @@ pub const SETTINGS: &[Setting] = &[
         Millis,
         "",
         "How long to wait before bootstrapping a new cluster, in case this member lost its disk and already \
-         belongs to a running cluster; 0: don't wait [default: two election timeouts, at least 2s; 0 for a \
-         standalone member]",
+         belongs to a running cluster; 0: don't wait [default: two election timeouts, at least 2s; 300ms \
+         for the only member on loopback; 0 for a standalone member]",
     ),
     served(
         "join",

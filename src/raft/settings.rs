@@ -31,6 +31,11 @@ impl Timing {
         self.election.max(Duration::from_secs(1))
     }
 
+    /// The longest pause between attempts to connect to a peer. Every member makes them, with or without a leader.
+    pub fn max_redial_interval(&self) -> Duration {
+        self.patience() / 4
+    }
+
     /// How long a peer may send nothing while requests are in flight, before its append stream is replaced.
     pub fn stream_idle(&self) -> Duration {
         2 * self.patience()

@@ -57,7 +57,12 @@ pub async fn join_or_bootstrap(
         } else if let Some(outcome) = startup.step(data).await? {
             return Ok(outcome);
         }
-        tokio::time::sleep(DISCOVERY_INTERVAL).await;
+        let placed = async {
+            while !has_final_role(replica) {
+                replica.view().changed().await;
+            }
+        };
+        let _ = tokio::time::timeout(DISCOVERY_INTERVAL, placed).await;
     }
     Ok(Outcome::Member)
 }

@@ -60,7 +60,7 @@ pub(super) async fn run(replica: Replica, peer: u64) {
             continue;
         }
         replica.peers().rotate_url_from(peer, &url);
-        pause = (2 * pause).clamp(Duration::from_millis(1), replica.timing().patience() / 4);
+        pause = (2 * pause).clamp(Duration::from_millis(1), replica.timing().max_redial_interval());
         // A peer that connects to this member has probably restarted.
         let known = health.link(peer, |link| link.inbound_stream);
         let peer_connected = health.wait_for_link(peer, |link| Some(link.inbound_stream) != known);

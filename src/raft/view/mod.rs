@@ -15,6 +15,7 @@ use crate::journal::{Id, Role};
 use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::membership::MembershipStatus;
+use crate::raft::replica::next_change;
 use crate::raft::{LogId, Node, Raft, Types};
 
 /// Read-only access to the current state of Raft on this member.
@@ -66,6 +67,11 @@ impl RaftView {
         let _ = votes
             .wait_for(|write| write.is_some_and(|write| write.vote.leader_id > leader))
             .await;
+    }
+
+    /// Waits until anything in this view may have changed.
+    pub async fn changed(&self) {
+        next_change(self.raft.metrics()).await;
     }
 
     /// Awaits a request to `leader`. Returns `None` as soon as that leader is superseded.

@@ -135,7 +135,8 @@ async fn member_joins_through_a_client_url_with_auth_enabled() {
 #[test(multi_thread)]
 #[ignore = "slow"]
 async fn wiped_initial_member_does_not_bootstrap_again() {
-    let mut cluster = Cluster::start_with(1, &["--founding-wait", "2s"]).await;
+    // An empty value selects the default.
+    let mut cluster = Cluster::start_with(1, &["--founding-wait", ""]).await;
     let url = cluster.members[0].client_url.clone();
     for _ in 0..2 {
         let new = cluster.one_more().await;
