@@ -29,7 +29,7 @@ use super::{Api, credentials, header, read_error, status, unexpected};
 use crate::admission::Resource;
 use crate::raft::apply::defragmenter::DefragmentError;
 use crate::server::auth::Credentials;
-use crate::server::maintenance::backup::{BackupError, SpooledBackup};
+use crate::server::maintenance::backup::{BackupError, RunningBackup};
 
 /// How long a client may hold a backup without reading. The archiver pauses while it uploads a part.
 const MAX_BACKUP_STALL: Duration = Duration::from_secs(600);
@@ -37,31 +37,32 @@ const MAX_BACKUP_STALL: Duration = Duration::from_secs(600);
 fn backup_error(error: BackupError) -> Status {
     match error {
         BackupError::Refused(error) => status(error),
-        BackupError::Disk(_) => Status::internal(error.to_string()),
+        BackupError::Failed(_) => Status::internal(error.to_string()),
+        BackupError::TooSlow => Status::aborted(error.to_string()),
     }
 }
 
 /// The backup in chunks, each with the number of bytes left; the last one is the checksum.
 fn snapshot_stream(
-    backup: SpooledBackup,
+    backup: RunningBackup,
     header: ResponseHeader,
 ) -> impl Stream<Item = Result<SnapshotResponse, Status>> + Send {
     futures::stream::try_unfold(Some(backup), move |backup| async move {
         let Some(mut backup) = backup else {
             return Ok(None);
         };
-        let piece = backup.next_chunk().await;
-        let piece = piece.map_err(message::cannot_read_backup)?;
         let message = |blob, remaining_bytes| SnapshotResponse {
             header: Some(header),
             remaining_bytes,
             blob,
             version: ETCD_VERSION.to_string(),
         };
-        Ok(Some(match piece {
-            Some(piece) => (message(piece, backup.remaining()), Some(backup)),
-            None => (message(backup.checksum(), 0), None),
-        }))
+        if backup.remaining() == 0 {
+            let checksum = backup.finish().await.map_err(backup_error)?;
+            return Ok(Some((message(checksum, 0), None)));
+        }
+        let chunk = backup.next_chunk().await.map_err(backup_error)?;
+        Ok(Some((message(chunk, backup.remaining()), Some(backup))))
     })
 }
 
@@ -215,9 +216,9 @@ impl Service for Api {
             .metadata()
             .get(SKIP_DAMAGED)
             .is_some_and(|value| value == "true");
-        let backup = self.server.backups().take(skips_damaged).await;
+        let backup = self.server.backups().start(skips_damaged).await;
         let backup = backup.map_err(backup_error)?;
-        // Checked again, as the caller may have lost the role while the backup was written.
+        // Checked again, as the caller may have lost the role while the backup was measured.
         self.server.permit_root(&creds).await.map_err(status)?;
         let header = header(&self.server, backup.revision());
         let skipped = backup.skipped.describe();

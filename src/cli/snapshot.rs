@@ -24,7 +24,7 @@ use crate::config;
 use crate::lifecycle::data_dir::restore::Restore;
 
 /// Timeout for the next message of the stream. The wait for the stream itself has none, because the member
-/// writes the whole backup to a file first.
+/// reads its whole store first.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 /// The same timeout after the client has left the member. A member that is only slow or partitioned keeps
 /// sending, and its backup is still valid.
@@ -138,8 +138,7 @@ async fn save(context: &Context, given: &Path, skip_damaged: bool) -> Result<(),
     let file = &replaceable(given)?;
     let path = PathBuf::from(format!("{}.part", file.display()));
     let partial = receive(context, &path, skip_damaged).await?;
-    let status = Backup::open(&path, false).and_then(|backup| {
-        let status = backup.status()?;
+    let status = Backup::open_and_read(&path, false, Backup::status).and_then(|(_, status)| {
         partial.rename(file)?;
         Ok(status)
     });
@@ -195,7 +194,7 @@ async fn transfer(
 ) -> Result<Transfer, CommandError> {
     let write_error =
         |error: io::Error| CommandError::new(Exit::Io, format!("cannot write {}: {error}", path.display()));
-    let waiting = Progress::start("waiting for the member to write the backup", 0);
+    let waiting = Progress::start("waiting for the member to measure the backup", 0);
     let (mut stream, skipped) = if skip_damaged {
         context.client.snapshot_skipping_damaged().await?
     } else {

@@ -102,7 +102,6 @@ pub async fn start(
         lease_clock,
         quota: quota_config(config, data_dir, environment),
         memory: environment.memory.clone(),
-        spool: data_dir.join("spool"),
         certificates: certificates.presented(),
     };
     Components::start(config, replica, inputs)

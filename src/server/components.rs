@@ -1,6 +1,5 @@
 //! Starts the components of a [`Server`] on an open replica.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,8 +39,6 @@ pub struct Inputs {
     pub lease_clock: Arc<LeaseClockHandle>,
     pub quota: QuotaConfig,
     pub memory: MemoryLimit,
-    /// The directory for backups that are being sent.
-    pub spool: PathBuf,
     pub certificates: PresentedCertificates,
 }
 
@@ -93,8 +90,7 @@ impl Components {
                 timeout,
             ),
             members: Members::new(replica.clone(), membership_requests.clone(), timeout),
-            backups: Backups::new(inputs.spool, replica.clone(), quota_guard.clone())
-                .context("cannot empty the backup directory")?,
+            backups: Backups::new(replica.clone(), quota_guard.clone()),
             quota_guard,
             watches: watches(config, &replica),
             cluster_monitor: ClusterMonitor::start(replica.clone()),

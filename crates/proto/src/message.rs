@@ -40,6 +40,7 @@ pub enum Topic {
     RevertTooLarge,
     BackupFailed,
     BackupInterrupted,
+    BackupTooSlow,
     NoRoomToDefragment,
     Downgrade,
     Internal,
@@ -248,13 +249,16 @@ messages! {
     }
     Topic::BackupFailed => {
         cannot_write_backup(error) = ["cannot write the backup"] ": {error}";
-        cannot_read_backup(error) -> Internal = ["cannot read the backup"] ": {error}";
         backup_incomplete() = ["the backup is not complete"] ": the stream ended early";
     }
     Topic::BackupInterrupted => {
         backup_connection_lost(cause) = ["the connection was lost during the backup"] ": {cause}";
         backup_stalled() = "the server " ["stopped sending the backup"];
         archive_base_stalled() = "the member " ["stopped sending the backup"];
+    }
+    Topic::BackupTooSlow => {
+        backup_too_slow() =
+            "pontoon: " ["the backup held back garbage collection for too long"] ": save it again, over a faster link";
     }
     Topic::NoRoomToDefragment => {
         no_room_to_defragment(needed, free) =

@@ -33,7 +33,7 @@ pub fn write(page: &mut MetricsText, metrics: &Metrics) {
         ),
         (
             "etcd_disk_backend_snapshot_duration_seconds",
-            "Time taken to write a backup.",
+            "Time taken to send a backup.",
             &metrics.backups,
         ),
         (

@@ -46,7 +46,8 @@ impl RestoreSummary {
 
     /// Reads all versions in the backup, which also verifies them.
     pub(super) fn of(backup: &Backup) -> io::Result<RestoreSummary> {
-        let (revision, versions) = backup.revision()?;
+        let totals = backup.totals()?;
+        let (revision, versions) = (totals.revision, totals.versions);
         Ok(RestoreSummary {
             revision,
             compacted: backup.compacted()?,

@@ -1,50 +1,49 @@
 //! Online backups of this member's state.
 //!
-//! The client must receive the size first, and the start of a bbolt file can only be computed last. The file
-//! is therefore written to the data directory from a pinned view of the state, and sent from there. It is
-//! unlinked as soon as it is created, so nothing is left behind after it is sent, or after a crash.
+//! A backup is streamed from a pinned view of the state, and takes no disk space. One thread reads the next
+//! chunk and another hashes the last one, while the client receives it.
+//!
+//! The view keeps versions that a later compaction would free, so a slow client could fill the store. Its
+//! backup is then [canceled](must_cancel).
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, BufWriter};
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use pontoon_archive::backup::{self, Origin};
+use bytes::Bytes;
+use pontoon_archive::backup::{BackupStream, Origin};
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{Parent, RestoreDetails};
-use pontoon_store::storage;
-use pontoon_store::storage::fs::PacedWriter;
-use pontoon_store::threads;
+use pontoon_store::mvcc::Placeholder;
+use pontoon_store::{storage, threads};
 use sha2::{Digest, Sha256};
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout};
 
 use super::damaged_versions::DamagedVersions;
-use crate::raft::identity::random_id;
 use crate::raft::replica::Replica;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
 
-/// The maximum number of concurrent backups, each of which takes as much disk space as the store. Further
-/// requests are rejected.
+/// The maximum number of concurrent backups. Further requests are rejected.
 const MAX_CONCURRENT_BACKUPS: usize = 4;
-/// Bytes in one message of the stream: a quarter of the message size that every client accepts.
-pub const CHUNK_BYTES: usize = 1 << 20;
-/// The approximate size of a version in a backup, without its key and value.
-const METADATA_BYTES: u64 = 100;
-/// Bytes that are written to the file at once.
-const WRITE_BYTES: usize = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Whether to cancel a backup that has held back garbage collection for this long. A backup is worth a few
+/// seconds of refused writes.
+fn must_cancel(held_for: Duration, is_space_short: bool) -> bool {
+    let limit_seconds = if is_space_short { 10 } else { 12 * 3600 };
+    held_for.as_secs() >= limit_seconds
+}
 
 /// Creates backups, with limited concurrency.
 #[derive(Clone)]
 pub struct Backups {
-    dir: PathBuf,
     slots: Arc<Semaphore>,
-    /// Backups are written one at a time, so that each checks the free space that the others have left.
-    writer: Arc<Mutex<()>>,
+    /// Backups are measured one at a time, so that they leave the other cores to the clients.
+    measuring: Arc<Mutex<()>>,
     replica: Replica,
     quota_guard: QuotaGuard,
 }
@@ -55,30 +54,29 @@ pub enum BackupError {
     /// The request was rejected with an ordinary API error.
     #[error(transparent)]
     Refused(#[from] Error),
-    /// The file could not be written, for example because the disk is full. The member keeps running.
+    /// The state could not be read or encoded. The member keeps running.
     #[error("{}", message::cannot_write_backup(.0))]
-    Disk(#[from] io::Error),
+    Failed(io::Error),
+    #[error("{}", message::backup_too_slow())]
+    TooSlow,
 }
 
+/// `None` once the backup is canceled.
+type SharedStream = Arc<Mutex<Option<BackupStream>>>;
+
 impl Backups {
-    /// Writes backups to `dir`, which is emptied first.
-    pub fn new(dir: PathBuf, replica: Replica, quota_guard: QuotaGuard) -> io::Result<Self> {
-        match std::fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        Ok(Backups {
-            dir,
+    pub fn new(replica: Replica, quota_guard: QuotaGuard) -> Self {
+        Backups {
             slots: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
-            writer: Arc::default(),
+            measuring: Arc::default(),
             replica,
             quota_guard,
-        })
+        }
     }
 
-    /// Writes a backup of this member's current applied state. A damaged version fails it, unless
+    /// Starts a backup of this member's current applied state. A damaged version fails it, unless
     /// `skips_damaged` is set.
-    pub async fn take(&self, skips_damaged: bool) -> Result<SpooledBackup, BackupError> {
+    pub async fn start(&self, skips_damaged: bool) -> Result<RunningBackup, BackupError> {
         // A version must not be skipped while a copy may still arrive. Read errors can last forever.
         let skips_damaged = skips_damaged && {
             let store = self.replica.reader().store();
@@ -87,23 +85,14 @@ impl Backups {
         self.replica.reader().check_serving()?;
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| Error::TooManyRequests)?;
-        let writer = self.writer.clone().lock_owned().await;
-        // Pages are not full, and small keys are outweighed by their metadata.
-        let reader = self.replica.reader();
-        let size = reader.logical_size() / 4 * 5 + reader.key_count() as u64 * METADATA_BYTES;
-        if !self.quota_guard.has_disk_space_for(size) {
-            return Err(BackupError::Disk(io::Error::new(
-                io::ErrorKind::StorageFull,
-                "the backup is staged in --data-dir, whose disk has no room for it in addition to \
-                 --disk-reserve-bytes: free some space, or use another member",
-            )));
-        }
+        let measuring = self.measuring.clone().lock_owned().await;
         let started = Instant::now();
         let (source, applied) = self.replica.backup().await.map_err(|_| Error::Stopped)?;
+        let revision = source.revision();
         let origin = Origin {
             source: Some(Parent {
                 cluster_id: self.replica.identity().cluster_id(),
-                revision: source.revision(),
+                revision,
                 details: Some(RestoreDetails {
                     data_ms: self.replica.metrics().journal.now() as i64,
                     ..RestoreDetails::default()
@@ -114,109 +103,124 @@ impl Backups {
             index: applied.map_or(0, |log_id| log_id.index),
             members: members::list(&self.replica),
         };
-        let revision = source.revision();
-        let dir = self.dir.clone();
-        // Move the guards into the task, as the file is written to completion even if the client disconnects.
-        let written = threads::spawn_blocking(move || {
-            let _writer = writer;
-            let file = create_unlinked_file(&dir)?;
-            let out = BufWriter::with_capacity(WRITE_BYTES, PacedWriter::new(&file));
+        // Move the guards into the task, as it runs to completion even if the client disconnects.
+        let measured = threads::spawn_blocking(move || {
+            let _measuring = measuring;
             let mut skipped = DamagedVersions::default();
-            let size = if skips_damaged {
-                backup::save_skipping_damaged(out, &source, &origin, |version| skipped.add(version))?
-            } else {
-                backup::save(out, &source, &origin)?
-            };
-            Ok::<_, io::Error>((file, size, skipped, slot))
+            let skip: &mut dyn FnMut(&Placeholder) = &mut |version| skipped.add(version);
+            let stream = BackupStream::new(source, origin, skips_damaged.then_some(skip))?;
+            Ok((stream, skipped, slot))
         });
-        let written = written.await.map_err(|_| Error::Stopped)?;
-        let (file, size, skipped, slot) = written.map_err(|error| {
-            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-            if cause.is_some_and(storage::Error::is_repairable) {
-                BackupError::Refused(self.replica.reader().damage_error())
-            } else {
-                BackupError::Disk(error)
-            }
-        })?;
-        self.replica.metrics().backups.observe(started.elapsed());
-        tracing::info!(revision, bytes = size, took = ?started.elapsed(), "wrote a backup; sending it");
-        Ok(SpooledBackup {
+        let measured = measured.await.map_err(|_| Error::Stopped)?;
+        let (stream, skipped, slot) = measured.map_err(|error| self.read_error(error))?;
+        let remaining = stream.size();
+        tracing::info!(revision, bytes = remaining, "started sending a backup");
+        let stream = Arc::new(Mutex::new(Some(stream)));
+        let (running, ended) = oneshot::channel();
+        tokio::spawn(supervise(stream.clone(), self.quota_guard.clone(), ended));
+        Ok(RunningBackup {
             skipped,
             revision,
-            size,
-            file: Some(Arc::new(file)),
-            sent: 0,
-            hash: Sha256::new(),
+            remaining,
+            started,
+            reading: read_chunk(stream.clone()),
+            hashing: threads::spawn_blocking(Sha256::new),
+            stream,
+            backups: self.clone(),
+            _running: running,
             _slot: slot,
         })
     }
+
+    fn read_error(&self, error: io::Error) -> BackupError {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        if cause.is_some_and(storage::Error::is_repairable) {
+            BackupError::Refused(self.replica.reader().damage_error())
+        } else {
+            BackupError::Failed(error)
+        }
+    }
 }
 
-/// Creates a file that is deleted when it is closed.
-fn create_unlinked_file(dir: &Path) -> io::Result<File> {
-    std::fs::create_dir_all(dir)?;
-    let path = dir.join(format!("{:x}", random_id()));
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .open(&path)?;
-    std::fs::remove_file(&path)?;
-    Ok(file)
+/// Releases the view when the backup has `ended`, or must be canceled.
+async fn supervise(stream: SharedStream, quota_guard: QuotaGuard, mut ended: oneshot::Receiver<()>) {
+    let mut held_since = None;
+    while timeout(POLL_INTERVAL, &mut ended).await.is_err() {
+        let stream = stream.lock().await;
+        if stream
+            .as_ref()
+            .is_some_and(|stream| stream.source().retains_garbage())
+        {
+            let held_for = held_since.get_or_insert_with(Instant::now).elapsed();
+            if must_cancel(held_for, quota_guard.shortage().is_some()) {
+                tracing::warn!(
+                    ?held_for,
+                    "canceled a slow backup that held back garbage collection"
+                );
+                break;
+            }
+        }
+    }
+    // The view may be the last user of an engine, whose files are then removed.
+    threads::drop_in_background(stream.lock().await.take());
 }
 
-/// A backup that is ready to be sent.
-pub struct SpooledBackup {
+/// The task returns `None` if the backup is canceled.
+fn read_chunk(stream: SharedStream) -> JoinHandle<Option<io::Result<Bytes>>> {
+    tokio::spawn(async move {
+        let mut stream = stream.lock_owned().await;
+        let read = threads::spawn_blocking(move || stream.as_mut()?.next_chunk().transpose());
+        read.await.ok()?
+    })
+}
+
+/// A backup that is being sent.
+pub struct RunningBackup {
     /// The versions that it lacks.
     pub skipped: DamagedVersions,
     revision: i64,
-    size: u64,
-    /// `None` only during the drop.
-    file: Option<Arc<File>>,
-    sent: u64,
-    hash: Sha256,
+    remaining: u64,
+    started: Instant,
+    stream: SharedStream,
+    reading: JoinHandle<Option<io::Result<Bytes>>>,
+    hashing: JoinHandle<Sha256>,
+    backups: Backups,
+    _running: oneshot::Sender<()>,
     _slot: OwnedSemaphorePermit,
 }
 
-impl SpooledBackup {
+impl RunningBackup {
     /// The newest revision in the backup.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Bytes that are still to be sent.
+    /// Bytes of the database that are still to be sent.
     pub fn remaining(&self) -> u64 {
-        self.size - self.sent
+        self.remaining
     }
 
-    /// The next part of the file; `None` at its end.
-    pub async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
-        let length = self.remaining().min(CHUNK_BYTES as u64) as usize;
-        if length == 0 {
-            return Ok(None);
+    /// The next part of the database, of which some must [remain](RunningBackup::remaining).
+    pub async fn next_chunk(&mut self) -> Result<Bytes, BackupError> {
+        let read = (&mut self.reading).await.map_err(|_| Error::Stopped)?;
+        let chunk = read.ok_or(BackupError::TooSlow)?;
+        let chunk = chunk.map_err(|error| self.backups.read_error(error))?;
+        self.remaining -= chunk.len() as u64;
+        if self.remaining > 0 {
+            self.reading = read_chunk(self.stream.clone());
         }
-        let file = self.file.clone().expect("only `drop` takes the file");
-        let offset = self.sent;
-        let read = threads::spawn_blocking(move || {
-            let mut chunk = BytesMut::zeroed(length);
-            file.read_exact_at(&mut chunk, offset)?;
-            Ok::<_, io::Error>(chunk.freeze())
-        });
-        let chunk = read.await.map_err(io::Error::other)??;
-        self.hash.update(&chunk);
-        self.sent += length as u64;
-        Ok(Some(chunk))
+        let hash = (&mut self.hashing).await.map_err(|_| Error::Stopped)?;
+        let hashed = chunk.clone();
+        self.hashing = threads::spawn_blocking(move || hash.chain_update(hashed));
+        Ok(chunk)
     }
 
-    /// The SHA-256 of the bytes sent so far.
-    pub fn checksum(&self) -> Bytes {
-        Bytes::copy_from_slice(&self.hash.clone().finalize())
-    }
-}
-
-impl Drop for SpooledBackup {
-    fn drop(&mut self) {
-        // Closing the file frees its blocks, which can take a second per GiB.
-        threads::drop_in_background(self.file.take());
+    /// The SHA-256 of the database, once all of it has been returned.
+    pub async fn finish(self) -> Result<Bytes, BackupError> {
+        let hash = self.hashing.await.map_err(|_| Error::Stopped)?;
+        let took = self.started.elapsed();
+        self.backups.replica.metrics().backups.observe(took);
+        tracing::info!(revision = self.revision, ?took, "sent a backup");
+        Ok(Bytes::copy_from_slice(&hash.finalize()))
     }
 }

@@ -1,6 +1,5 @@
 //! An archiver's view of the model's cluster. It stands in for gRPC and for the lease of the lock.
 
-use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -9,7 +8,7 @@ use anyhow::{Result, ensure};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::{Mutex, MutexGuard};
-use pontoon_archive::backup::{Origin, save};
+use pontoon_archive::backup::{BackupStream, Origin};
 use pontoon_archive::run::cluster::{Cluster, Member};
 use pontoon_archive::run::lock::Lock;
 use pontoon_client::ClientError;
@@ -201,7 +200,7 @@ impl Member for Connection {
     }
 
     async fn snapshot(&self) -> Result<BoxStream<'static, Result<SnapshotResponse>>> {
-        let mut file = Cursor::new(Vec::new());
+        let mut file = Vec::new();
         let header = {
             let store = self.store()?;
             let source = Parent {
@@ -213,12 +212,15 @@ impl Member for Connection {
                 source: Some(source),
                 ..Origin::default()
             };
-            save(&mut file, &store.state.snapshot(), &origin)?;
+            let mut stream = BackupStream::new(store.state.snapshot(), origin, None)?;
+            while let Some(chunk) = stream.next_chunk()? {
+                file.extend_from_slice(&chunk);
+            }
             header(&store)
         };
         // The cluster moves on while the backup is written.
         sleep(50 * LATENCY).await;
-        let checksum = Sha256::digest(file.get_ref()).to_vec();
+        let checksum = Sha256::digest(&file).to_vec();
         let chunk = move |blob: Vec<u8>| {
             Ok(SnapshotResponse {
                 header: Some(header),
@@ -226,6 +228,6 @@ impl Member for Connection {
                 ..SnapshotResponse::default()
             })
         };
-        Ok(futures::stream::iter([file.into_inner(), checksum].map(chunk)).boxed())
+        Ok(futures::stream::iter([file, checksum].map(chunk)).boxed())
     }
 }

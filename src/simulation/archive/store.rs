@@ -146,7 +146,7 @@ impl Store {
     /// Becomes a new cluster, as `snapshot restore` creates it.
     pub fn restore(&mut self, backup: &Backup, bump: i64) {
         self.restart();
-        let (revision, _) = backup.revision().unwrap();
+        let revision = backup.totals().unwrap().revision;
         let parent = Parent {
             first_revision: revision + bump,
             details: Some(RestoreDetails {

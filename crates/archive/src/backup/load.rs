@@ -60,6 +60,16 @@ pub struct Status {
     pub total_size: u64,
 }
 
+/// Sums over the versions of a backup.
+#[derive(Debug, Clone, Copy)]
+pub struct Totals {
+    /// The newest revision.
+    pub revision: i64,
+    pub versions: u64,
+    /// The approximate size of the versions in a store.
+    pub bytes: u64,
+}
+
 pub struct Backup {
     database: Database<(File, u64)>,
     buckets: BTreeMap<Bytes, Bucket>,
@@ -73,21 +83,44 @@ impl Backup {
 
     /// Like [`open`](Self::open), for a file that is already open.
     pub fn from_file(file: File, skip_hash_check: bool) -> Result<Backup, OpenError> {
-        let size = file.metadata()?.len();
-        let has_checksum = size % SECTOR == CHECKSUM as u64;
-        let database = if has_checksum {
-            size - CHECKSUM as u64
-        } else {
-            size
-        };
-        match (skip_hash_check, has_checksum) {
-            (true, _) => {}
-            (false, true) => verify_checksum(&file, database)?,
-            (false, false) => return Err(OpenError::NoChecksum),
+        Ok(Backup::read_file(file, skip_hash_check, |_| Ok(()))?.0)
+    }
+
+    /// Like [`open`](Self::open), and runs `read` while another thread verifies the checksum.
+    pub fn open_and_read<T>(
+        path: &Path,
+        skip_hash_check: bool,
+        read: impl FnOnce(&Backup) -> io::Result<T>,
+    ) -> Result<(Backup, T), OpenError> {
+        Backup::read_file(File::open(path)?, skip_hash_check, read)
+    }
+
+    fn read_file<T>(
+        file: File,
+        skip_hash_check: bool,
+        read: impl FnOnce(&Backup) -> io::Result<T>,
+    ) -> Result<(Backup, T), OpenError> {
+        let mut size = file.metadata()?.len();
+        if size % SECTOR == CHECKSUM as u64 {
+            size -= CHECKSUM as u64;
+        } else if !skip_hash_check {
+            return Err(OpenError::NoChecksum);
         }
-        let database = Database::open((file, database))?;
-        let buckets = database.buckets()?.into_iter().collect();
-        Ok(Backup { database, buckets })
+        let parse = || -> io::Result<(Backup, T)> {
+            let database = Database::open((file.try_clone()?, size))?;
+            let buckets = database.buckets()?.into_iter().collect();
+            let backup = Backup { database, buckets };
+            read(&backup).map(|result| (backup, result))
+        };
+        std::thread::scope(|scope| {
+            let checksum = (!skip_hash_check).then(|| scope.spawn(|| verify_checksum(&file, size)));
+            let parsed = parse();
+            // A wrong checksum explains any other error.
+            if let Some(checksum) = checksum {
+                checksum.join().expect("hashing does not panic")?;
+            }
+            Ok(parsed?)
+        })
     }
 
     /// Returns the index of the last log entry applied to the database, or 0 if none is recorded.
@@ -130,16 +163,21 @@ impl Backup {
         })
     }
 
-    /// Returns the newest revision and the number of versions. Compaction may have removed all versions of
-    /// the newest revision.
-    pub fn revision(&self) -> io::Result<(i64, u64)> {
-        let mut newest = self.compacted()?.max(1);
-        let mut count = 0;
+    /// Reads all versions, which also verifies them.
+    pub fn totals(&self) -> io::Result<Totals> {
+        // Compaction may have removed all versions of the newest revision.
+        let mut totals = Totals {
+            revision: self.compacted()?.max(1),
+            versions: 0,
+            bytes: 0,
+        };
         for version in self.versions()? {
-            newest = newest.max(version?.revision.main);
-            count += 1;
+            let version = version?;
+            totals.revision = totals.revision.max(version.revision.main);
+            totals.versions += 1;
+            totals.bytes += version.size() as u64;
         }
-        Ok((newest, count))
+        Ok(totals)
     }
 
     /// Returns the compacted revision, or −1 before any compaction. Older revisions cannot be read. A

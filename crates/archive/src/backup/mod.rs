@@ -1,9 +1,9 @@
 //! Backups: the whole store in one file, in etcd's format.
 //!
 //! A backup is what etcd calls a snapshot: a bbolt database ([`bolt`]) with etcd's buckets, followed by its
-//! SHA-256. [`save`](mod@save) writes the buckets and [`load`] reads them. etcd's tools can read Pontoon's
-//! backups and Pontoon can read etcd's, so data can be migrated in both directions. (Raft snapshots are
-//! unrelated: see `raft/snapshot/`.)
+//! SHA-256. [`save`] encodes the buckets, [`stream`] fills them from a store, and [`load`] reads them. etcd's
+//! tools can read Pontoon's backups and Pontoon can read etcd's, so data can be migrated in both directions.
+//! (Raft snapshots are unrelated: see `raft/snapshot/`.)
 //!
 //! `docs/internals/formats.md` describes the file layout, the buckets, and which of them a restore uses.
 
@@ -14,15 +14,18 @@ pub mod etcd_wal;
 mod hash;
 mod load;
 mod save;
+mod stream;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 
-use bytes::{BufMut, Bytes, BytesMut};
-pub use load::{Backup, OpenError, RESTORED_LOG_INDEX};
+pub use bolt::Layout;
+use bytes::Bytes;
+pub use load::{Backup, OpenError, RESTORED_LOG_INDEX, Totals};
 use pontoon_store::mvcc::Revision;
-pub use save::{BackupWriter, Origin, save, save_skipping_damaged};
+pub use save::{BackupWriter, Origin};
+pub use stream::{BackupStream, CHUNK_BYTES};
 
 const KEY: &str = "key";
 const LEASE: &str = "lease";
@@ -62,11 +65,10 @@ pub struct Lease {
     pub remaining_ttl: i64,
 }
 
-fn revision_key(revision: Revision) -> BytesMut {
-    let mut key = BytesMut::with_capacity(18);
-    key.put_i64(revision.main);
-    key.put_u8(b'_');
-    key.put_u64(u64::from(revision.sub));
+fn revision_key(revision: Revision) -> [u8; 17] {
+    let mut key = [b'_'; 17];
+    key[..8].copy_from_slice(&revision.main.to_be_bytes());
+    key[9..].copy_from_slice(&u64::from(revision.sub).to_be_bytes());
     key
 }
 

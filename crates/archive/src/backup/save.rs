@@ -1,18 +1,19 @@
-//! Writes backups.
+//! Encodes the buckets of a backup.
 
-use std::io::{self, Seek, Write};
+use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::Member;
+use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Parent;
 use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
-use pontoon_store::mvcc::{EncodedStamp, Entry, Placeholder, Revision, SnapshotSource, Version, VersionMeta};
-use pontoon_store::storage::{self, keys};
+use pontoon_store::mvcc::{EncodedStamp, EncodedVersion, Revision, Version};
+use pontoon_store::storage::keys;
 use prost::Message;
 use serde_json::json;
 
-use super::bolt::Writer;
+use super::bolt::{Layout, Tree, Writer};
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, MEMBERS, META, ROLES,
     SCHEDULED, SOURCE, STAMPS, TOMBSTONE, USERS, revision_key, text,
@@ -20,9 +21,6 @@ use super::{
 
 /// The etcd version whose format is written.
 const CLUSTER_VERSION: &str = "3.5.0";
-/// The names of the two scans in progress reports.
-const FIRST_PASS: &str = "writing a backup (pass 1 of 2)";
-const SECOND_PASS: &str = "writing a backup (pass 2 of 2)";
 
 /// The cluster that a backup was taken from. Only `source` is used by a restore; the rest is for etcd's
 /// tools.
@@ -37,110 +35,93 @@ pub struct Origin {
 
 type Pair = (Bytes, Bytes);
 
-/// Writes the database of a backup, without its checksum, and returns its length in bytes. `out` should be
-/// buffered, because each page is only 4 KiB. Only a few pages are in memory at a time.
-pub fn save(out: impl Write + Seek, source: &SnapshotSource, origin: &Origin) -> io::Result<u64> {
-    let versions = |pass| source.entries(pass).map(|entry| entry?.into_version());
-    save_versions(out, source, origin, versions(FIRST_PASS), versions(SECOND_PASS))
+/// Encodes the database of a backup, after its [header](Layout::header). Only a few pages are unfinished at a
+/// time, and the caller [takes](BackupWriter::take) the others.
+#[derive(Default)]
+pub struct BackupWriter {
+    file: Writer,
+    versions: Tree,
+    stamps: Tree,
+    /// The last main revision that has a stamp.
+    stamped: i64,
 }
 
-/// Like [`save`], but passes each damaged version to `skipped`, and records it as a deletion of its key. If
-/// it were only left out, an older value would take its place.
-pub fn save_skipping_damaged(
-    out: impl Write + Seek,
-    source: &SnapshotSource,
-    origin: &Origin,
-    mut skipped: impl FnMut(&Placeholder),
-) -> io::Result<u64> {
-    let or_deletion = |entry: storage::Result<Entry>| match entry? {
-        Entry::Intact(version) => Ok(version),
-        Entry::Damaged(Placeholder { key, meta, .. }) => Ok(Version {
-            revision: meta.revision,
-            tombstone: true,
-            kv: VersionMeta::tombstone(meta.revision).without_value(&key),
-            stamp: None,
-        }),
-    };
-    let reported = source.entries(FIRST_PASS).inspect(|entry| {
-        if let Ok(Entry::Damaged(placeholder)) = entry {
-            skipped(placeholder);
+impl BackupWriter {
+    /// A writer that computes only the layout.
+    pub(super) fn measuring() -> BackupWriter {
+        BackupWriter {
+            file: Writer::measuring(),
+            ..BackupWriter::default()
         }
-    });
-    save_versions(
-        out,
-        source,
-        origin,
-        reported.map(or_deletion),
-        source.entries(SECOND_PASS).map(or_deletion),
-    )
-}
+    }
 
-fn save_versions(
-    out: impl Write + Seek,
-    source: &SnapshotSource,
-    origin: &Origin,
-    versions: impl Iterator<Item = storage::Result<Version>>,
-    second_pass: impl Iterator<Item = storage::Result<Version>>,
-) -> io::Result<u64> {
-    let spaces = keys::records().into_iter();
-    let records: Vec<Pair> = spaces
-        .flat_map(|space| source.unversioned_records(space))
-        .cloned()
-        .collect();
-    let mut writer = BackupWriter::new(out, &records)?;
-    writer.versions(versions.map(|version| version.map_err(io::Error::other)))?;
-    writer.finish(&records, source.compacted(), origin, stamps(second_pass))
-}
+    /// Returns the pages that were completed since the last call.
+    pub fn take(&mut self) -> Bytes {
+        self.file.take()
+    }
 
-/// Writes the buckets of a backup. They must be written in name order, so the caller supplies the contents in
-/// three steps. Unversioned records have the keys of `storage/keys.rs`.
-pub struct BackupWriter<W>(Writer<W>);
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.file.reserve(bytes);
+    }
 
-impl<W: Write + Seek> BackupWriter<W> {
-    /// Writes the alarms, users and roles among `records`.
-    pub fn new(out: W, records: &[Pair]) -> io::Result<Self> {
-        let mut writer = Writer::new(out)?;
+    /// Adds the next version in revision order.
+    pub fn add(&mut self, version: &Version) -> io::Result<()> {
+        self.add_encoded(&EncodedVersion {
+            revision: version.revision,
+            is_tombstone: version.tombstone,
+            stamp: version.stamp.as_ref().map(EncodedStamp::as_bytes),
+            pair: &version.kv.encode_to_vec(),
+        })
+    }
+
+    pub(super) fn add_encoded(&mut self, version: &EncodedVersion<'_>) -> io::Result<()> {
+        let key = revision_key(version.revision);
+        if version.is_tombstone {
+            // etcd stores only the key.
+            let pair = KeyValue {
+                key: KeyValue::decode(version.pair)?.key,
+                ..KeyValue::default()
+            };
+            let key = [&key[..], &[TOMBSTONE]].concat();
+            self.file.add(&mut self.versions, &key, &pair.encode_to_vec())?;
+        } else {
+            self.file.add(&mut self.versions, &key, version.pair)?;
+        }
+        let main = version.revision.main;
+        if let Some(stamp) = version.stamp.filter(|_| main != self.stamped) {
+            self.stamped = main;
+            self.file.add(&mut self.stamps, &main.to_be_bytes(), stamp)?;
+        }
+        Ok(())
+    }
+
+    /// Adds the other buckets, which ends the database. `records` are unversioned records with the keys of
+    /// `storage/keys.rs`, in key order within each key space.
+    pub fn finish(&mut self, records: &[Pair], compacted: i64, origin: &Origin) -> io::Result<Layout> {
+        let file = &mut self.file;
+        file.close(KEY, std::mem::take(&mut self.versions));
+        if !self.stamps.is_empty() {
+            file.close(STAMPS, std::mem::take(&mut self.stamps));
+        }
         let alarms = within(records, keys::alarms()).map(|(_, alarm)| (alarm.clone(), Bytes::new()));
-        writer.bucket("alarm", sorted(alarms))?;
-        writer.bucket(AUTH, auth(records)?.into_iter().map(Ok))?;
-        writer.bucket(ROLES, named(records, keys::roles()))?;
-        writer.bucket(USERS, named(records, keys::users()))?;
+        file.bucket("alarm", sorted(alarms))?;
+        file.bucket(AUTH, auth(records)?.into_iter().map(Ok))?;
+        file.bucket(ROLES, named(records, keys::roles()))?;
+        file.bucket(USERS, named(records, keys::users()))?;
         let version = (text("clusterVersion"), text(CLUSTER_VERSION));
-        writer.bucket("cluster", std::iter::once(Ok(version)))?;
-        Ok(BackupWriter(writer))
-    }
-
-    /// Writes all versions, which must be in revision order.
-    pub fn versions(&mut self, versions: impl Iterator<Item = io::Result<Version>>) -> io::Result<()> {
-        self.0.bucket(KEY, versions.map(|version| version.map(pair)))
-    }
-
-    /// Writes the leases and removed members among `records`, the metadata, and the stamps of ascending main
-    /// revisions. Returns the length of the database in bytes.
-    pub fn finish(
-        self,
-        records: &[Pair],
-        compacted: i64,
-        origin: &Origin,
-        stamps: impl Iterator<Item = io::Result<(i64, EncodedStamp)>>,
-    ) -> io::Result<u64> {
-        let mut writer = self.0;
-        writer.bucket(LEASE, within(records, keys::leases()).map(lease))?;
-        writer.bucket(MEMBERS, sorted(origin.members.iter().map(member)))?;
-        writer.bucket(
+        file.bucket("cluster", std::iter::once(Ok(version)))?;
+        file.bucket(LEASE, within(records, keys::leases()).map(lease))?;
+        file.bucket(MEMBERS, sorted(origin.members.iter().map(member)))?;
+        file.bucket(
             "members_removed",
             sorted(within(records, keys::removed_members()).map(removed)),
         )?;
-        writer.bucket(META, sorted(meta(compacted, origin).into_iter()))?;
+        file.bucket(META, sorted(meta(compacted, origin).into_iter()))?;
         if let Some(source) = &origin.source {
             let pair = (text(SOURCE), source.encode_to_vec().into());
-            writer.bucket(SOURCE, std::iter::once(Ok(pair)))?;
+            file.bucket(SOURCE, std::iter::once(Ok(pair)))?;
         }
-        let mut stamps = stamps.map(|stamp| stamp.map(stamp_pair)).peekable();
-        if stamps.peek().is_some() {
-            writer.bucket(STAMPS, stamps)?;
-        }
-        writer.finish()
+        file.finish()
     }
 }
 
@@ -148,52 +129,10 @@ fn within(records: &[Pair], space: Range<Bytes>) -> impl Iterator<Item = &Pair> 
     records.iter().filter(move |(key, _)| space.contains(key))
 }
 
-fn stamp_pair((main, stamp): (i64, EncodedStamp)) -> Pair {
-    (
-        Bytes::copy_from_slice(&main.to_be_bytes()),
-        Bytes::copy_from_slice(stamp.as_bytes()),
-    )
-}
-
-/// Returns one stamp for each main revision that has one. This reads the versions a second time, so that
-/// memory use does not grow with their number.
-fn stamps(
-    versions: impl Iterator<Item = storage::Result<Version>>,
-) -> impl Iterator<Item = io::Result<(i64, EncodedStamp)>> {
-    let mut last = 0;
-    versions.filter_map(move |version| {
-        let version = match version {
-            Ok(version) => version,
-            Err(error) => return Some(Err(io::Error::other(error))),
-        };
-        let main = version.revision.main;
-        let stamp = version
-            .stamp
-            .filter(|_| std::mem::replace(&mut last, main) != main)?;
-        Some(Ok((main, stamp)))
-    })
-}
-
 fn sorted(pairs: impl Iterator<Item = Pair>) -> impl Iterator<Item = io::Result<Pair>> {
     let mut pairs: Vec<Pair> = pairs.collect();
     pairs.sort();
     pairs.into_iter().map(Ok)
-}
-
-fn pair(version: Version) -> Pair {
-    let mut key = revision_key(version.revision);
-    if version.tombstone {
-        key.extend_from_slice(&[TOMBSTONE]);
-    }
-    let kv = if version.tombstone {
-        pontoon_proto::pb::mvccpb::KeyValue {
-            key: version.kv.key,
-            ..Default::default()
-        }
-    } else {
-        version.kv
-    };
-    (key.freeze(), kv.encode_to_vec().into())
 }
 
 /// Returns the records of a key space whose keys are a prefix and a name, with the prefix removed.
@@ -264,7 +203,7 @@ fn meta(compacted: i64, origin: &Origin) -> Vec<Pair> {
             main: compacted,
             sub: 0,
         };
-        let compacted = revision_key(compacted).freeze();
+        let compacted = Bytes::copy_from_slice(&revision_key(compacted));
         // Compacted versions are omitted, so mark the compaction as finished.
         pairs.extend([(text(SCHEDULED), compacted.clone()), (text(FINISHED), compacted)]);
     }

@@ -1,6 +1,5 @@
 //! Tests that a restored backup equals the store it was taken from.
 
-use std::io::BufWriter;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -91,17 +90,16 @@ fn fill(store: &Arc<Store>, rng: &mut StdRng) {
 }
 
 fn write(store: &Arc<Store>, path: &Path) {
-    let file = std::fs::File::create(path).unwrap();
-    let size = save(BufWriter::new(file), &store.snapshot(), &origin()).unwrap();
-    let mut bytes = std::fs::read(path).unwrap();
-    assert_eq!(bytes.len() as u64, size);
+    let mut stream = BackupStream::new(store.snapshot(), origin(), None).unwrap();
+    let mut bytes = Vec::from_iter(std::iter::from_fn(|| stream.next_chunk().unwrap())).concat();
+    assert_eq!(bytes.len() as u64, stream.size());
     let checksum = Sha256::digest(&bytes);
     bytes.extend_from_slice(&checksum);
     std::fs::write(path, bytes).unwrap();
 }
 
 fn restore(backup: &Backup) -> anyhow::Result<Arc<Store>> {
-    let (revision, _) = backup.revision()?;
+    let revision = backup.totals()?.revision;
     let unversioned = backup.unversioned_records()?;
     let records = snapshot_records(revision, backup.compacted()?, unversioned, backup.versions()?);
     Ok(Store::restore(Arc::new(MemoryEngine::default()), Options::small(), records)?.0)
@@ -109,6 +107,37 @@ fn restore(backup: &Backup) -> anyhow::Result<Arc<Store>> {
 
 fn restored(backup: &Backup) -> Arc<Store> {
     restore(backup).unwrap()
+}
+
+#[test]
+fn backup_is_unaffected_by_writes_and_garbage_collection() {
+    for seed in 0..3 {
+        println!("seed {seed}");
+        let mut rng = StdRng::seed_from_u64(seed);
+        let store = store();
+        fill(&store, &mut rng);
+        let persister = store.persister();
+        let start = || BackupStream::new(store.snapshot(), origin(), None).unwrap();
+        let (mut undisturbed, mut stream) = (start(), start());
+        let expected = Vec::from_iter(std::iter::from_fn(|| undisturbed.next_chunk().unwrap()));
+        assert!(!stream.source().retains_garbage());
+        let mut found = Vec::new();
+        while let Some(chunk) = stream.next_chunk().unwrap() {
+            assert!(chunk.len() <= CHUNK_BYTES);
+            found.push(chunk);
+            let mut write = store.write();
+            write.put("later".into(), "value".into(), 0);
+            let revision = write.finish();
+            let mut write = store.write();
+            write.compact(revision);
+            write.finish();
+            store.publish(Bytes::from_static(b"mark"));
+            persister.save().unwrap();
+            while persister.gc_step(10).unwrap() {}
+            assert!(stream.source().retains_garbage());
+        }
+        assert!(found.concat() == expected.concat());
+    }
 }
 
 #[test]
@@ -171,7 +200,8 @@ fn backup_keeps_tombstones_at_the_compacted_revision() {
     let versions: io::Result<Vec<Version>> = backup.versions().unwrap().collect();
     let left = versions.unwrap();
     assert!(left.len() == 1 && left[0].tombstone && left[0].revision.main == revision);
-    assert_eq!(backup.revision().unwrap(), (revision, 1));
+    let totals = backup.totals().unwrap();
+    assert_eq!((totals.revision, totals.versions), (revision, 1));
     assert_eq!(backup.compacted().unwrap(), revision);
 }
 
@@ -224,14 +254,14 @@ fn inconsistent_versions_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     let read = |key: Bytes, kv: pontoon_proto::pb::mvccpb::KeyValue| {
-        let mut writer = bolt::Writer::new(BufWriter::new(std::fs::File::create(&path).unwrap())).unwrap();
+        let mut writer = bolt::Writer::default();
         let pair = (key, kv.encode_to_vec().into());
         writer.bucket(KEY, std::iter::once(Ok(pair))).unwrap();
-        writer.finish().unwrap();
+        std::fs::write(&path, [writer.finish().unwrap().header(), writer.take()].concat()).unwrap();
         let backup = Backup::open(&path, true).unwrap();
         backup.versions().unwrap().collect::<io::Result<Vec<Version>>>()
     };
-    let at = |main| revision_key(Revision { main, sub: 0 }).freeze();
+    let at = |main| Bytes::copy_from_slice(&revision_key(Revision { main, sub: 0 }));
     assert!(read(at(5), kv(b"k", 4, 5, 2)).is_ok());
     assert!(read(at(5), kv(b"k", 4, 6, 2)).is_err());
     assert!(read(at(5), kv(b"k", 6, 5, 2)).is_err());

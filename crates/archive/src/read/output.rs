@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
+use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -13,13 +13,13 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::client::Parent;
 use pontoon_proto::pb::pontoon::command::LeaseRecord;
-use pontoon_store::mvcc::{EncodedStamp, NEVER_COMPACTED, Version};
+use pontoon_store::mvcc::{NEVER_COMPACTED, Version};
 use pontoon_store::storage::{Pair, keys};
 use prost::Message;
 use ring::digest;
 
 use super::temporary_file;
-use crate::backup::{Backup, BackupWriter, CHECKSUM, Origin, SECTOR};
+use crate::backup::{Backup, BackupWriter, CHECKSUM, Layout, Origin, SECTOR};
 
 /// The TTL in seconds of a lease that had ended before the archiver could read its TTL.
 const UNKNOWN_LEASE_TTL: i64 = 60;
@@ -104,48 +104,32 @@ pub fn write_database(
     versions: impl Iterator<Item = Result<Kept>>,
 ) -> Result<File> {
     let database = temporary_file(directory)?;
-    let stamps = temporary_file(directory)?;
     let mut read_error = None;
     let versions = versions.map_while(|kept| kept.map_err(|error| read_error = Some(error)).ok());
-    let written = write_buckets(&database, &stamps, source, auth, versions);
+    let written = write_buckets(&database, source, auth, versions);
     read_error.map_or(Ok(()), Err)?;
     written.with_context(|| format!("cannot write a temporary file in {}", directory.display()))?;
     Ok(database)
 }
 
-/// The stamps follow the versions in a backup, so they are collected in the file `spool` meanwhile.
 fn write_buckets(
     database: &File,
-    mut spool: &File,
     source: Parent,
     auth: &[Pair],
     versions: impl Iterator<Item = Kept>,
-) -> io::Result<u64> {
-    let mut writer = BackupWriter::new(BufWriter::with_capacity(BUFFER_BYTES, database), auth)?;
-    let mut stamps = BufWriter::new(spool);
-    let mut stamped = 0;
+) -> io::Result<()> {
+    let mut out = BufWriter::with_capacity(BUFFER_BYTES, database);
+    out.seek(SeekFrom::Start(Layout::HEADER_BYTES))?;
+    let mut writer = BackupWriter::default();
     let mut leases: BTreeMap<Bytes, Option<i64>> = BTreeMap::new();
-    writer.versions(versions.map(|Kept { version, lease_ttl }| {
+    for Kept { version, lease_ttl } in versions {
         if version.kv.lease != 0 {
             let ttl = leases.entry(keys::lease(version.kv.lease)).or_default();
             *ttl = lease_ttl.or(*ttl);
         }
-        if let Some(stamp) = version
-            .stamp
-            .as_ref()
-            .filter(|_| version.revision.main != stamped)
-        {
-            stamped = version.revision.main;
-            stamps.write_all(&stamped.to_be_bytes())?;
-            stamps.write_all(&(stamp.as_bytes().len() as u64).to_be_bytes())?;
-            stamps.write_all(stamp.as_bytes())?;
-        }
-        Ok(version)
-    }))?;
-    stamps.flush()?;
-    spool.rewind()?;
-    let mut spool = BufReader::new(spool);
-    let stamps = std::iter::from_fn(|| read_stamp(&mut spool).transpose());
+        writer.add(&version)?;
+        out.write_all(&writer.take())?;
+    }
     let lease = |(key, ttl): (Bytes, Option<i64>)| {
         let record = LeaseRecord {
             ttl: ttl.unwrap_or(UNKNOWN_LEASE_TTL),
@@ -153,7 +137,7 @@ fn write_buckets(
         };
         (key, record.encode_to_vec().into())
     };
-    let leases: Vec<Pair> = leases.into_iter().map(lease).collect();
+    let records = Vec::from_iter(auth.iter().cloned().chain(leases.into_iter().map(lease)));
     let revision = source.revision;
     // Newer etcd releases reject a database without a term.
     let origin = Origin {
@@ -163,18 +147,9 @@ fn write_buckets(
         members: Vec::new(),
     };
     let compacted = if revision > 1 { revision } else { NEVER_COMPACTED };
-    writer.finish(&leases, compacted, &origin, stamps)
-}
-
-fn read_stamp(spool: &mut impl BufRead) -> io::Result<Option<(i64, EncodedStamp)>> {
-    if spool.fill_buf()?.is_empty() {
-        return Ok(None);
-    }
-    let mut number = [0; 8];
-    spool.read_exact(&mut number)?;
-    let revision = i64::from_be_bytes(number);
-    spool.read_exact(&mut number)?;
-    let mut stamp = vec![0; u64::from_be_bytes(number) as usize];
-    spool.read_exact(&mut stamp)?;
-    Ok(Some((revision, EncodedStamp::from_bytes(&stamp))))
+    let layout = writer.finish(&records, compacted, &origin)?;
+    out.write_all(&writer.take())?;
+    out.rewind()?;
+    out.write_all(&layout.header())?;
+    out.flush()
 }

@@ -56,6 +56,7 @@ mod open;
 mod persist;
 mod read_budget;
 pub mod repair;
+mod restore;
 mod revision;
 mod revision_set;
 #[cfg(test)]
@@ -102,11 +103,12 @@ pub use self::read_budget::{ReadBudget, SLICE_BYTES};
 use self::revision::INITIAL_REVISION;
 pub use self::revision::{NEVER_COMPACTED, Revision};
 pub use self::snapshot::{
-    SnapshotRecord, SnapshotSource, StoredRecord, snapshot_records, unversioned_record, with_raft_meta,
-    without_checksums,
+    SnapshotRecord, SnapshotSource, StoredRecord, snapshot_records, stored_block, unversioned_record,
+    with_raft_meta, without_checksums,
 };
 use self::stored_versions::StoredVersions;
 pub use self::usage::UsageScan;
+pub use self::versions::block::{EncodedEntry, EncodedVersion};
 use self::versions::cache::ClockCache;
 use self::versions::checksums::Checksums;
 use self::versions::encoded_range_cache::EncodedSegment;

@@ -25,18 +25,26 @@ use super::versions::encoded_range_cache;
 use super::versions::entry::Placeholder;
 use super::{Inner, Options, PublishedState, Store};
 use crate::progress::Progress;
-use crate::storage::{Engine, Error, Result, Sizes, keys};
+use crate::storage::{Engine, Error, Result, ValuePointer, keys};
 
 impl Store {
     /// Opens the store in `engine`. Also returns Raft's metadata, if any state was persisted.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> Result<(Arc<Store>, Option<Bytes>)> {
-        let mut inner = Inner::new(&options.sizes);
-        let raft_meta = engine.get(keys::RAFT_META)?;
-        let stored = StoredVersions::new(engine);
-        if let Some(raft_meta) = &raft_meta {
-            load_engine(&stored, raft_meta, &options.sizes, &mut inner)?;
+        let Some(raft_meta) = engine.get(keys::RAFT_META)? else {
+            let inner = Inner::new(&options.sizes);
+            return Ok((
+                Store::from_parts(inner, StoredVersions::new(engine), options),
+                None,
+            ));
+        };
+        let mut indexer = Indexer::new(engine.clone(), options);
+        let progress = Progress::start("building the index", engine.usage().live_bytes());
+        for found in engine.scan_with_pointers(keys::blocks()) {
+            let ((_, bytes), pointer) = found?;
+            progress.advance(bytes.len());
+            indexer.add_block(&Block::parse(bytes)?, pointer)?;
         }
-        Ok((Store::from_parts(inner, stored, options), raft_meta))
+        Ok((indexer.finish(&raft_meta)?, Some(raft_meta)))
     }
 
     fn from_parts(inner: Inner, stored: StoredVersions, options: Options) -> Arc<Store> {
@@ -61,67 +69,93 @@ impl Store {
     }
 }
 
-fn load_engine(stored: &StoredVersions, raft_meta: &Bytes, sizes: &Sizes, inner: &mut Inner) -> Result<()> {
-    let engine = &stored.engine;
-    let store_meta = engine
-        .get(keys::STORE_META)?
-        .ok_or_else(|| corrupt("the store's metadata is missing"))?;
-    let (revision, compacted) = decode_store_meta(store_meta)?;
-    inner.revision = revision;
-    inner.compacted = compacted;
-    inner.published = PublishedState {
-        revision,
-        compacted,
-        raft_meta: raft_meta.clone(),
-        unsaved: false,
-    };
-    let mut builder = IndexBuilder::new(sizes);
-    let progress = Progress::start("building the index", engine.usage().live_bytes());
-    for found in engine.scan_with_pointers(keys::blocks()) {
-        let ((_, bytes), pointer) = found?;
-        progress.advance(bytes.len());
-        let block = Block::parse(bytes)?;
-        for entry in block.refs() {
-            index_version(inner, &mut builder, &entry?)?;
-        }
-        if let Some(pointer) = pointer {
-            stored.locate(&block, pointer);
-        }
-    }
-    inner.index = builder.build();
-    inner.lease_keys = LeaseKeyIndex::from_index(&inner.index);
-    let exists = |versions: &KeyVersions| versions.at(i64::MAX).is_some();
-    inner.live_keys = inner
-        .index
-        .iter()
-        .filter(|(_, versions)| exists(versions))
-        .count();
-    for range in keys::records() {
-        for pair in engine.scan(range) {
-            let (key, value) = pair?;
-            inner.set_record(key, Some(Bytes::copy_from_slice(&value)));
-        }
-    }
-    inner.terms = Terms::of(inner);
-    Ok(())
+/// Builds a store from its blocks, which must arrive in revision order.
+pub(super) struct Indexer {
+    stored: StoredVersions,
+    inner: Inner,
+    builder: IndexBuilder,
+    options: Options,
 }
 
-fn index_version(inner: &mut Inner, builder: &mut IndexBuilder, entry: &EntryRef<'_>) -> Result<()> {
-    let revision = entry.meta.revision;
-    if revision.main > inner.revision || revision <= inner.saved {
-        return Err(corrupt("versions are not in revision order"));
+impl Indexer {
+    pub(super) fn new(engine: Arc<dyn Engine>, options: Options) -> Indexer {
+        Indexer {
+            stored: StoredVersions::new(engine),
+            inner: Inner::new(&options.sizes),
+            builder: IndexBuilder::new(&options.sizes),
+            options,
+        }
     }
-    inner.saved = revision;
-    inner.evicted = revision;
-    inner.bytes += (entry.pair.key.len() + entry.pair.value.len()) as u64;
-    builder.add(entry.pair.key, entry.meta);
-    if entry.is_placeholder {
-        inner.damage.add_placeholder(&Placeholder::of(entry));
-        inner
-            .damage
-            .report("some versions were damaged before this start");
+
+    /// A block that has yet to be written to the engine needs no `pointer`.
+    pub(super) fn add_block(&mut self, block: &Block, pointer: Option<ValuePointer>) -> Result<()> {
+        for entry in block.refs() {
+            self.add_version(&entry?)?;
+        }
+        if let Some(pointer) = pointer {
+            self.stored.locate(block, pointer);
+        }
+        Ok(())
     }
-    Ok(())
+
+    fn add_version(&mut self, entry: &EntryRef<'_>) -> Result<()> {
+        let inner = &mut self.inner;
+        let revision = entry.meta.revision;
+        if revision <= inner.saved {
+            return Err(out_of_order());
+        }
+        inner.saved = revision;
+        inner.evicted = revision;
+        inner.bytes += (entry.pair.key.len() + entry.pair.value.len()) as u64;
+        self.builder.add(entry.pair.key, entry.meta);
+        if entry.is_placeholder {
+            inner.damage.add_placeholder(&Placeholder::of(entry));
+            inner
+                .damage
+                .report("some versions were damaged before this start");
+        }
+        Ok(())
+    }
+
+    /// Reads the metadata and the unversioned records from the engine, which must be complete.
+    pub(super) fn finish(self, raft_meta: &Bytes) -> Result<Arc<Store>> {
+        let (engine, mut inner) = (&self.stored.engine, self.inner);
+        let store_meta = engine
+            .get(keys::STORE_META)?
+            .ok_or_else(|| corrupt("the store's metadata is missing"))?;
+        let (revision, compacted) = decode_store_meta(store_meta)?;
+        if inner.saved.main > revision {
+            return Err(out_of_order());
+        }
+        inner.revision = revision;
+        inner.compacted = compacted;
+        inner.published = PublishedState {
+            revision,
+            compacted,
+            raft_meta: raft_meta.clone(),
+            unsaved: false,
+        };
+        inner.index = self.builder.build();
+        inner.lease_keys = LeaseKeyIndex::from_index(&inner.index);
+        let exists = |versions: &KeyVersions| versions.at(i64::MAX).is_some();
+        inner.live_keys = inner
+            .index
+            .iter()
+            .filter(|(_, versions)| exists(versions))
+            .count();
+        for range in keys::records() {
+            for pair in engine.scan(range) {
+                let (key, value) = pair?;
+                inner.set_record(key, Some(Bytes::copy_from_slice(&value)));
+            }
+        }
+        inner.terms = Terms::of(&inner);
+        Ok(Store::from_parts(inner, self.stored, self.options))
+    }
+}
+
+fn out_of_order() -> Error {
+    corrupt("versions are not in revision order")
 }
 
 fn corrupt(what: &str) -> Error {

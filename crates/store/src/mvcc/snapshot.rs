@@ -1,4 +1,4 @@
-//! Snapshots: exports the whole store as a stream of records, and restores a store from such a stream.
+//! Snapshots: exports the whole store as a stream of records. [`super::restore`] loads such a stream.
 //!
 //! ```text
 //! snapshot = head | unversioned records | blocks of versions, in revision order
@@ -8,88 +8,23 @@
 //! Blocks have the same format as in the engine. Large blocks are not copied: the engine hard-links the files
 //! that contain them, and the snapshot refers to them ([`SnapshotRecord::Linked`]).
 
-use std::collections::BTreeMap;
+use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::persist::{decode_store_meta, encode_store_meta, put_meta};
+use super::persist::{decode_store_meta, encode_store_meta};
 use super::revision_set::RevisionSet;
-use super::versions::block::{Block, BlockBuilder};
-use super::versions::entry::Entry;
+use super::versions::block::{self, Block, BlockBuilder, EncodedEntry};
 use super::versions::recent_versions::Slot;
 use super::versions::version::Version;
-use super::{Options, PublishedState, Revision, Store, View};
-use crate::progress::Progress;
+use super::{PublishedState, Revision, Store, View};
 use crate::storage::{
-    Batch, DamagedBlock, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer, keys,
+    DamagedBlock, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer, keys,
 };
 
-/// Bytes of versions per engine batch during a restore.
-const LOAD_BATCH: usize = 4 << 20;
-
 impl Store {
-    /// Rebuilds a store in an empty engine from the records of a [`SnapshotSource`]. Also returns Raft's
-    /// metadata.
-    pub fn restore(
-        engine: Arc<dyn Engine>,
-        options: Options,
-        records: impl Iterator<Item = std::io::Result<Bytes>>,
-    ) -> Result<(Arc<Store>, Bytes)> {
-        let records = records.map(|record| Ok((record?, None)));
-        Store::restore_linked(engine, options, &BTreeMap::new(), records)
-    }
-
-    /// Like `restore`, for a snapshot on the local disk. `files` are the value files that the snapshot links,
-    /// by number. A record whose value is in one of these files comes with a pointer to the value. The engine
-    /// links the files instead of copying the values.
-    pub fn restore_linked(
-        engine: Arc<dyn Engine>,
-        options: Options,
-        files: &BTreeMap<u32, PathBuf>,
-        records: impl Iterator<Item = std::io::Result<(Bytes, Option<ValuePointer>)>>,
-    ) -> Result<(Arc<Store>, Bytes)> {
-        let raft_meta = Store::load_records(&*engine, files, records)?;
-        let (store, _) = Store::open(engine, options)?;
-        Ok((store, raft_meta))
-    }
-
-    /// Fills an empty engine from a snapshot, and returns Raft's metadata.
-    pub(super) fn load_records(
-        engine: &dyn Engine,
-        files: &BTreeMap<u32, PathBuf>,
-        records: impl Iterator<Item = std::io::Result<(Bytes, Option<ValuePointer>)>>,
-    ) -> Result<Bytes> {
-        let paths: Vec<PathBuf> = files.values().cloned().collect();
-        let adopted = if paths.is_empty() {
-            None
-        } else {
-            engine.adopt_files(&paths)?
-        };
-        let mut loader = SnapshotLoader {
-            batch: Batch::default(),
-            bytes: 0,
-            adopted: files.keys().copied().zip(adopted.unwrap_or_default()).collect(),
-            linked: Vec::new(),
-            published: None,
-        };
-        for record in records {
-            let (record, place) =
-                record.map_err(|error| Error::Engine(format!("cannot read the snapshot: {error}")))?;
-            loader.load(engine, record, place)?;
-        }
-        engine.adopt_values(std::mem::take(&mut loader.linked))?;
-        let published = loader
-            .published
-            .ok_or_else(|| corrupt("the snapshot has no head"))?;
-        // Write the metadata last, because an engine without it is treated as empty.
-        put_meta(&mut loader.batch, &published);
-        engine.commit(loader.batch)?;
-        Ok(published.raft_meta)
-    }
-
     /// Captures the published state for a snapshot. Writes continue while the snapshot is read.
     pub fn snapshot(self: &Arc<Self>) -> SnapshotSource {
         let view = self.view();
@@ -114,8 +49,8 @@ impl Store {
     }
 }
 
-const HEAD: u8 = b'h';
-const RECORD: u8 = b'r';
+pub(super) const HEAD: u8 = b'h';
+pub(super) const RECORD: u8 = b'r';
 pub(super) const BLOCK: u8 = b'b';
 
 /// A snapshot record, either inline or as a reference into a value file.
@@ -164,33 +99,66 @@ impl SnapshotSource {
         self.published.compacted
     }
 
+    /// All unversioned records, in key order.
+    pub fn all_unversioned_records(&self) -> &[Pair] {
+        &self.records
+    }
+
     /// The unversioned records of a key space.
     pub fn unversioned_records(&self, space: Range<Bytes>) -> impl Iterator<Item = &Pair> {
         self.records.iter().filter(move |(key, _)| space.contains(key))
     }
 
-    /// Returns the versions that can be read or watched, in revision order. The result is the same on every
-    /// member, regardless of how far each has collected garbage. `operation` names the scan in progress reports.
-    pub fn entries(&self, operation: &'static str) -> impl Iterator<Item = Result<Entry>> + '_ {
-        let progress = Progress::start(operation, self.engine.usage().live_bytes());
-        let saved = self.engine.scan(self.blocks()).flat_map(move |pair| {
-            progress.advance(pair.as_ref().map_or(0, |(_, block)| block.len()));
-            match pair.and_then(|(_, block)| Block::parse(block)) {
-                Ok(block) => block.entries().collect(),
-                Err(error) => match error
-                    .block_key()
-                    .and_then(|key| self.view.store.unreadable_entries(key))
-                {
-                    Some(entries) => entries.into_iter().map(Ok).collect(),
-                    None => vec![Err(error)],
-                },
+    /// The approximate size of all blocks.
+    pub fn stored_bytes(&self) -> u64 {
+        self.engine.usage().live_bytes()
+    }
+
+    /// Whether this keeps data that the store would otherwise free.
+    pub fn retains_garbage(&self) -> bool {
+        let store = &self.view.store;
+        let is_compacted = store.read().published.compacted > self.view.compacted;
+        is_compacted || !Arc::ptr_eq(&self.engine, &store.engine()) || *store.is_discarded.lock()
+    }
+
+    /// Visits the versions that can be read or watched, in revision order. They are the same on every member,
+    /// regardless of how far each has collected garbage. A call reads about `max_bytes`, and returns the
+    /// `from` of the next call, or `None` at the end. The first call starts from the default revision.
+    /// A storage error is the source of the returned one.
+    pub fn visit_versions(
+        &self,
+        from: Revision,
+        max_bytes: usize,
+        mut visit: impl FnMut(EncodedEntry<'_>) -> io::Result<()>,
+    ) -> io::Result<Option<Revision>> {
+        let mut bytes = 0;
+        for block in self
+            .saved_blocks(from)
+            .chain(pack_blocks(self.unsaved(from).map(Ok)))
+        {
+            let block = block.inspect(|block| bytes += block.len());
+            let block = block.and_then(Block::parse).map_err(io::Error::other)?;
+            for entry in block.encoded(|revision| self.is_live(revision)) {
+                visit(entry.map_err(io::Error::other)?)?;
             }
-        });
-        let all = saved.chain(self.unsaved().map(Entry::Intact).map(Ok));
-        all.filter(|version| {
-            version
-                .as_ref()
-                .map_or(true, |version| self.is_live(version.revision()))
+            if bytes >= max_bytes {
+                return Ok(Some(block.span().map_err(io::Error::other)?.end().next()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The engine's blocks that begin at `from` or later. An unreadable one has what is known of its entries.
+    fn saved_blocks(&self, from: Revision) -> impl Iterator<Item = Result<Bytes>> + '_ {
+        let range = from.block_key()..self.blocks().end;
+        let pairs = (!range.is_empty()).then(|| self.engine.scan(range));
+        pairs.into_iter().flatten().map(|pair| match pair {
+            Ok((_, block)) => Ok(block),
+            Err(error) => {
+                let store = &self.view.store;
+                let known = error.block_key().and_then(|key| store.unreadable_entries(key));
+                known.map(|entries| block::encode(&entries)).ok_or(error)
+            }
         })
     }
 
@@ -205,7 +173,7 @@ impl SnapshotSource {
         let pause = self.view.store.pause_rewrites();
         let saved = self.engine.scan(self.blocks()).map(move |pair| {
             let _until_the_scan_ends = &pause;
-            Ok(record(BLOCK, &[&pair?.1]))
+            Ok(block_record(pair?.1))
         });
         self.heads().map(Ok).chain(saved).chain(self.tail())
     }
@@ -224,7 +192,7 @@ impl SnapshotSource {
         self.engine
             .export_linked(self.blocks(), targets, &mut |_, exported| {
                 visit(match exported {
-                    ExportedValue::Inline(block) => SnapshotRecord::Inline(record(BLOCK, &[&block])),
+                    ExportedValue::Inline(block) => SnapshotRecord::Inline(block_record(block)),
                     ExportedValue::Linked(pointer) => SnapshotRecord::Linked(BLOCK, pointer),
                 })
             })?;
@@ -243,13 +211,11 @@ impl SnapshotSource {
 
     /// Blocks of the versions that are not in the engine.
     fn tail(&self) -> impl Iterator<Item = Result<Bytes>> + '_ {
-        pack_blocks(self.unsaved().map(Ok))
+        pack_blocks(self.unsaved(Revision::default()).map(Ok)).map(|block| block.map(block_record))
     }
 
-    fn unsaved(&self) -> impl Iterator<Item = Version> + '_ {
-        self.unsaved
-            .iter()
-            .flat_map(|slot| slot.versions(Revision::default()))
+    fn unsaved(&self, from: Revision) -> impl Iterator<Item = Version> + '_ {
+        self.unsaved.iter().flat_map(move |slot| slot.versions(from))
     }
 
     fn head(&self) -> Bytes {
@@ -273,14 +239,14 @@ pub fn snapshot_records(
     revision: i64,
     compacted: i64,
     unversioned: Vec<Pair>,
-    versions: impl Iterator<Item = std::io::Result<Version>>,
-) -> impl Iterator<Item = std::io::Result<Bytes>> {
+    versions: impl Iterator<Item = io::Result<Version>>,
+) -> impl Iterator<Item = io::Result<Bytes>> {
     let head = head(revision, compacted, &Bytes::new());
     let unversioned = unversioned
         .into_iter()
         .map(|(key, value)| unversioned_record(&key, &value));
     let records = std::iter::once(head).chain(unversioned).map(Ok);
-    records.chain(pack_blocks(versions))
+    records.chain(pack_blocks(versions).map(|block| block.map(block_record)))
 }
 
 /// Encodes an unversioned record for a snapshot.
@@ -302,11 +268,20 @@ pub fn without_checksums(encoded: &Bytes) -> Result<Bytes> {
     if encoded.first() != Some(&BLOCK) {
         return Ok(encoded.clone());
     }
-    let mut builder = BlockBuilder::without_checksums();
-    for entry in Block::parse(encoded.slice(1..))?.entries() {
-        builder.add(&entry?.into_version()?);
+    let mut out = BytesMut::with_capacity(encoded.len());
+    out.put_u8(BLOCK);
+    Block::parse(encoded.slice(1..))?.encode_without_checksums(&mut out)?;
+    Ok(out.freeze())
+}
+
+/// If a record is a block, returns the key and the value under which an engine stores it.
+pub fn stored_block(record: &Bytes) -> Result<Option<Pair>> {
+    if record.first() != Some(&BLOCK) {
+        return Ok(None);
     }
-    Ok(record(BLOCK, &[&builder.take()]))
+    let block = record.slice(1..);
+    let key = Block::parse(block.clone())?.span()?.start().block_key();
+    Ok(Some((key, block)))
 }
 
 /// Packs versions into blocks as they arrive.
@@ -324,8 +299,12 @@ fn pack_blocks<E>(
             }
         }
         builder.first()?;
-        Some(Ok(record(BLOCK, &[&builder.take()])))
+        Some(Ok(builder.take()))
     })
+}
+
+fn block_record(block: Bytes) -> Bytes {
+    record(BLOCK, &[&block])
 }
 
 fn head(revision: i64, compacted: i64, raft_meta: &Bytes) -> Bytes {
@@ -345,49 +324,7 @@ fn record(kind: u8, parts: &[&[u8]]) -> Bytes {
     out.freeze()
 }
 
-struct SnapshotLoader {
-    batch: Batch,
-    bytes: usize,
-    /// Maps the snapshot's value file numbers to the engine's.
-    adopted: BTreeMap<u32, u32>,
-    /// The blocks that are stored in the adopted files.
-    linked: Vec<(Bytes, ValuePointer)>,
-    published: Option<PublishedState>,
-}
-
-impl SnapshotLoader {
-    fn load(&mut self, engine: &dyn Engine, record: Bytes, place: Option<ValuePointer>) -> Result<()> {
-        let kind = *record
-            .first()
-            .ok_or_else(|| corrupt("a snapshot record is empty"))?;
-        let body = record.slice(1..);
-        self.bytes += body.len().max(Batch::CHANGE_OVERHEAD);
-        match kind {
-            HEAD => self.published = Some(parse_head(body)?),
-            RECORD => {
-                let (key, value) = parse_record(body)?;
-                self.batch.put(key, value);
-            }
-            BLOCK => {
-                let key = Block::parse(body.clone())?.span()?.start().block_key();
-                let adopted = place.and_then(|place| Some(place.in_file(*self.adopted.get(&place.file())?)));
-                match adopted {
-                    Some(adopted) => self.linked.push((key, adopted)),
-                    None => self.batch.put(key, body),
-                }
-            }
-            _ => return Err(corrupt("a snapshot record has an unknown kind")),
-        }
-        if self.bytes > LOAD_BATCH {
-            engine.adopt_values(std::mem::take(&mut self.linked))?;
-            engine.commit(std::mem::take(&mut self.batch))?;
-            self.bytes = 0;
-        }
-        Ok(())
-    }
-}
-
-fn parse_head(mut body: Bytes) -> Result<PublishedState> {
+pub(super) fn parse_head(mut body: Bytes) -> Result<PublishedState> {
     if body.len() < 16 {
         return Err(corrupt("the snapshot's head is truncated"));
     }
@@ -400,7 +337,7 @@ fn parse_head(mut body: Bytes) -> Result<PublishedState> {
     })
 }
 
-fn parse_record(body: Bytes) -> Result<Pair> {
+pub(super) fn parse_record(body: Bytes) -> Result<Pair> {
     let truncated = || corrupt("a snapshot record is truncated");
     let length = body
         .get(..4)

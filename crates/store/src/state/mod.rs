@@ -92,7 +92,7 @@ pub use self::txn::{defers_prev_kvs, has_deferred_prev_kvs};
 pub use crate::mvcc::{
     Changes, DIGEST_VERSION, DefragResult, GcPace, Options, Persister, ReadBudget, Revision, SLICE_BYTES,
     SnapshotRecord, SnapshotSource, Store, StoredRecord, UsageScan, Version, Versions, View, WriteBudget,
-    repair, snapshot_records, with_raft_meta, without_checksums,
+    repair, snapshot_records, stored_block, with_raft_meta, without_checksums,
 };
 use crate::storage::{self, Engine, ValuePointer};
 

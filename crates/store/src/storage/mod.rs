@@ -36,6 +36,7 @@ use self::engine::disk::DiskEngine;
 pub use self::engine::memory::MemoryEngine;
 pub use self::engine::sled::sled_trees;
 pub use self::engine::tree::{OpenTree, Tree};
+pub use self::engine::value_log::writer::ValueFileWriter;
 pub use self::engine::value_pointer::ValuePointer;
 pub use self::sizes::Sizes;
 

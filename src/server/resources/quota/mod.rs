@@ -149,14 +149,6 @@ impl QuotaGuard {
         }
     }
 
-    /// Whether the disk has space for a file of this size in addition to the reserve. Returns true if the
-    /// free space is unknown.
-    pub fn has_disk_space_for(&self, bytes: u64) -> bool {
-        let inner = &*self.inner;
-        let wanted = inner.limits.reserve + inner.replica.reader().unsaved_bytes() + bytes;
-        inner.limits.free_bytes().map_or(true, |free| free >= wanted)
-    }
-
     /// Rejects a write that adds data, if this member is a read replica without space for it.
     pub fn check_read_replica(&self, growth: Growth) -> Result<(), Error> {
         if growth.stored > 0 && self.inner.refuses_writes.load(Ordering::Relaxed) {

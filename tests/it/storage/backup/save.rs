@@ -1,14 +1,13 @@
 //! `pontoon snapshot save` and the snapshot stream.
 
 use std::process::Command;
-use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::SnapshotRequest;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 
-use super::{all, call, fails, fill, save, save_under_load, status, text};
+use super::{all, call, fill, save, save_under_load, status, text};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
-use crate::support::process::{Process, kill_and_reap, spawn_logged, wait_for};
+use crate::support::process::{kill_and_reap, spawn_logged, wait_for};
 use crate::support::proxy::{Link, Proxy};
 use crate::support::rpc::{Request, channel, put_request};
 
@@ -19,37 +18,39 @@ async fn backup_under_load_has_the_hash_of_its_member() {
     save_under_load(&cluster, &cluster.dir().join("backup")).await;
 }
 
-/// Closing a staged backup of several GiB takes seconds. Here it takes until the end of the test.
+/// The client stops reading, and the versions that only its backup needs fill the quota.
 #[test(multi_thread)]
-#[ignore = "needs strace"]
-async fn deleting_the_staged_backup_blocks_no_request() {
-    let cluster = Cluster::start(1).await;
-    // More than flow control allows in flight, so that the file stays open.
-    for key in 0..16 {
-        let put = put_request(format!("{key}").as_bytes(), &vec![key; 1 << 20]);
-        call(&mut cluster.client(0), Request::Put(put)).await;
+#[ignore = "slow"]
+async fn stalled_backup_is_canceled_when_it_holds_back_needed_space() {
+    let cluster = Cluster::start_with(1, &["--quota-backend-bytes=64MiB"]).await;
+    let value = "v".repeat(1 << 20);
+    let mut client = cluster.client(0);
+    // More than flow control allows in flight.
+    for key in 0..24 {
+        client.put(&key.to_string(), &value).await.unwrap();
     }
-    let mut client = MaintenanceClient::new(channel(&cluster.members[0].client_url));
-    let stream = client.snapshot(SnapshotRequest {}).await.unwrap();
-
-    let pid = cluster.members[0].process_id().unwrap();
-    let mut command = Command::new("strace");
-    command.args(["-f", "--trace=close", "--inject=close:delay_enter=1000s"]);
-    command.arg(format!("--attach={pid}"));
-    for descriptor in std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten() {
-        let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
-        if let Some(path) = text(&target).strip_suffix(" (deleted)") {
-            // Versions of strace differ in whether they match the suffix.
-            command.args(["-P", path, "-P", text(&target)]);
+    let mut maintenance = MaintenanceClient::new(channel(&cluster.members[0].client_url));
+    let mut stream = maintenance
+        .snapshot(SnapshotRequest {})
+        .await
+        .unwrap()
+        .into_inner();
+    for _ in 0..60 {
+        let put = || async { cluster.client(0).put("0", &value).await.ok() };
+        let revision = wait_for(2 * PATIENCE, "the space to be freed", put).await;
+        client.compact(revision).await.unwrap();
+    }
+    let error = loop {
+        match stream.message().await {
+            Ok(message) => assert!(message.unwrap().remaining_bytes > 0),
+            Err(error) => break error,
         }
-    }
-    let strace = Process::spawn(command, tempfile::tempdir().unwrap());
-    let has_logged = |line| std::future::ready(strace.log_tail().contains(line).then_some(()));
-    wait_for(PATIENCE, "strace to attach", || has_logged("attached")).await;
-    drop(stream);
-    wait_for(PATIENCE, "the close to begin", || has_logged("close(")).await;
-    let read = tokio::time::timeout(PATIENCE, cluster.client(0).get("0")).await;
-    assert!(read.unwrap().unwrap().is_some());
+    };
+    assert_eq!(error.code(), tonic::Code::Aborted);
+    assert!(
+        error.message().contains("held back garbage collection"),
+        "{error}"
+    );
 }
 
 /// Whenever the command is killed or its connection drops, the file is either absent or complete.
@@ -123,23 +124,18 @@ async fn summary_counts_only_the_versions_of_keys() {
     assert!(summary.contains("revision 4, 3 versions, "), "{summary}");
 }
 
-/// Only the owner can read a backup file, and saving fails rather than use the disk reserve.
+/// Only the owner can read a backup file. The member has less free space than its reserve.
 #[test(multi_thread)]
 #[ignore = "gate"]
-async fn backup_is_private_and_respects_the_disk_reserve() {
+async fn backup_is_private_and_needs_no_disk_space() {
     use std::os::unix::fs::PermissionsExt;
 
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup");
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start_with(1, &["--disk-reserve-bytes", "9000000000000000"]).await;
     save(&cluster.members[0].client_url, &file);
     let mode = std::fs::metadata(&file).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    drop(cluster);
-    let full = Cluster::start_with(1, &["--disk-reserve-bytes", "9000000000000000"]).await;
-    let url = &full.members[0].client_url;
-    let stderr = fails(&["snapshot", "save", text(&file), "--endpoints", url]);
-    assert!(stderr.contains("--disk-reserve-bytes"), "{stderr}");
 }
 
 /// Clients rely on this order: `remaining_bytes` counts down to zero, and the checksum follows.
@@ -172,11 +168,4 @@ async fn snapshot_stream_counts_down_and_ends_with_the_checksum() {
     let revision = all(&mut cluster.client(0), 0).await.unwrap().1;
     let header = messages[0].header.as_ref().unwrap();
     assert_eq!(header.revision, revision);
-    // The spool file is removed some time after it has been sent.
-    let spool = cluster.members[0].data_dir().join("member/pontoon/spool");
-    wait_for(Duration::from_secs(30), "the spool to be empty", || {
-        let files = std::fs::read_dir(&spool).unwrap().count();
-        async move { (files == 0).then_some(()) }
-    })
-    .await;
 }

@@ -28,7 +28,7 @@ mod tests;
 mod write;
 
 pub use read::{Bucket, Database};
-pub use write::Writer;
+pub use write::{Layout, Tree, Writer};
 
 /// The page size of written files. Readers use the page size in the meta page.
 pub const PAGE: usize = 4096;

@@ -1,7 +1,7 @@
 //! Tests of round trips and of corrupt files.
 
 use std::collections::BTreeMap;
-use std::io::{self, Cursor};
+use std::io;
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -12,16 +12,18 @@ use super::*;
 type Contents = BTreeMap<Bytes, BTreeMap<Bytes, Bytes>>;
 
 fn write(contents: &Contents) -> Bytes {
-    let mut file = Cursor::new(Vec::new());
-    let mut writer = Writer::new(&mut file).unwrap();
+    let [mut measuring, mut writer] = [Writer::measuring(), Writer::default()];
     for (name, pairs) in contents {
         let name = std::str::from_utf8(name).unwrap();
         let pairs = pairs.iter().map(|(key, value)| Ok((key.clone(), value.clone())));
+        measuring.bucket(name, pairs.clone()).unwrap();
         writer.bucket(name, pairs).unwrap();
     }
-    let size = writer.finish().unwrap();
-    assert_eq!(size, file.get_ref().len() as u64);
-    file.into_inner().into()
+    let layout = writer.finish().unwrap();
+    assert_eq!(measuring.finish().unwrap(), layout);
+    let file = [layout.header(), writer.take()].concat();
+    assert_eq!(layout.size(), file.len() as u64);
+    file.into()
 }
 
 fn read(file: Bytes) -> io::Result<Contents> {
@@ -86,13 +88,10 @@ fn deep_trees_round_trip() {
 
 #[test]
 fn keys_out_of_order_are_rejected() {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
+    let mut writer = Writer::default();
     let key = Bytes::from_static(b"k");
     let twice = [Ok((key.clone(), Bytes::new())), Ok((key, Bytes::new()))];
     assert!(writer.bucket("b", twice.into_iter()).is_err());
-    let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
-    writer.bucket("b", std::iter::empty()).unwrap();
-    assert!(writer.bucket("a", std::iter::empty()).is_err());
 }
 
 #[test]

@@ -162,9 +162,9 @@ pub(super) const OTHERS: &[Other] = &[
     Other {
         topic: Topic::BackupFailed,
         grpc: "Internal",
-        meaning: "The member could not write or read its temporary backup file. The member keeps running.",
-        cause: "The member's disk is full.",
-        next: "Free up space on the disk that holds its --data-dir, or take the backup from another member.",
+        meaning: "The member could not read its state for a backup. The member keeps running.",
+        cause: "Its disk failed, or its data was damaged or repaired during the backup.",
+        next: "Check the member's log, and save the backup again, or from another member.",
     },
     Other {
         topic: Topic::BackupInterrupted,
@@ -172,6 +172,13 @@ pub(super) const OTHERS: &[Other] = &[
         meaning: "The transfer of a backup did not finish. An existing file of that name is unchanged.",
         cause: "The member stopped or restarted, or the network failed.",
         next: "Save the backup again, from any member.",
+    },
+    Other {
+        topic: Topic::BackupTooSlow,
+        grpc: "Aborted",
+        meaning: "The member canceled a backup, to free the space of versions that only the backup still needed.",
+        cause: "The store was compacted or defragmented during a slow transfer, and the member ran short of space.",
+        next: "Save the backup on a machine close to the member, and copy the file afterward.",
     },
     Other {
         topic: Topic::NoRoomToDefragment,

@@ -13,10 +13,11 @@ use bytes::Bytes;
 
 use super::copies::{self, Span};
 use super::salvage::{intact_versions, reconstruct, with_placeholders};
+use crate::mvcc::restore::load_records;
 use crate::mvcc::snapshot::BLOCK;
 use crate::mvcc::versions::block::{self, Block};
 use crate::mvcc::versions::entry::Entry;
-use crate::mvcc::{Revision, Store, StoredRecord, Version};
+use crate::mvcc::{Revision, StoredRecord, Version};
 use crate::storage::{Batch, DamagedBlock, Engine, Error, Result, keys};
 
 /// Damaged blocks are held in memory. More damage than this needs a whole snapshot.
@@ -89,7 +90,7 @@ impl UnopenedStore {
             StoredRecord::Damaged(_, other) => Err(Error::Corrupt(other.what)),
         };
         let intact = records.filter_map(|record| keep_intact(record).map_err(io::Error::other).transpose());
-        Store::load_records(&*engine, files, intact)?;
+        load_records(&*engine, files, intact, &mut |_, _| Ok(()))?;
         Ok(store)
     }
 

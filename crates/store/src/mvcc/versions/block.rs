@@ -129,6 +129,21 @@ impl EntryRef<'_> {
     }
 }
 
+/// A version as its block stores it.
+pub struct EncodedVersion<'a> {
+    pub revision: Revision,
+    pub is_tombstone: bool,
+    pub stamp: Option<&'a [u8]>,
+    /// A `KeyValue` in protobuf.
+    pub pair: &'a [u8],
+}
+
+/// An [`Entry`] whose version is not decoded.
+pub enum EncodedEntry<'a> {
+    Intact(EncodedVersion<'a>),
+    Damaged(Box<Placeholder>),
+}
+
 /// The position of a put in its block.
 pub struct PlacedPut {
     pub revision: Revision,
@@ -332,6 +347,41 @@ impl Block {
     /// All entries in order, borrowed from the block.
     pub fn refs(&self) -> impl Iterator<Item = Result<EntryRef<'_>>> {
         (0..self.len()).map(|at| Parts::of(self.slice(at)?)?.to_ref())
+    }
+
+    /// The entries whose revision `is_wanted`, in order.
+    pub fn encoded(
+        &self,
+        is_wanted: impl Fn(Revision) -> bool,
+    ) -> impl Iterator<Item = Result<EncodedEntry<'_>>> {
+        let entry = move |at| {
+            let parts = Parts::of(self.slice(at)?)?;
+            Ok(if !is_wanted(parts.revision) {
+                None
+            } else if parts.flags & PLACEHOLDER_FLAG != 0 {
+                Some(EncodedEntry::Damaged(Placeholder::of(&parts.to_ref()?).into()))
+            } else {
+                Some(EncodedEntry::Intact(EncodedVersion {
+                    revision: parts.revision,
+                    is_tombstone: parts.flags & TOMBSTONE_FLAG != 0,
+                    stamp: parts.stamp,
+                    pair: parts.pair,
+                }))
+            })
+        };
+        (0..self.len()).filter_map(move |at| entry(at).transpose())
+    }
+
+    /// Appends the block as releases up to 0.2.0 encoded it.
+    pub fn encode_without_checksums(&self, out: &mut BytesMut) -> Result<()> {
+        let start = self.offset(0);
+        out.put_u32_le(self.len() as u32);
+        for at in 0..self.len() {
+            let offset = self.offset(at).checked_sub(start).ok_or_else(truncated)?;
+            out.put_u32_le(offset as u32);
+        }
+        out.put_slice(self.body.get(start..).ok_or_else(truncated)?);
+        Ok(())
     }
 
     /// The positions of all entries other than tombstones.

@@ -23,6 +23,7 @@
 mod injected_bugs;
 #[cfg(test)]
 mod tests;
+pub mod writer;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -169,12 +170,7 @@ impl ValueLog {
             BytesMut::with_capacity(lengths.sum::<usize>().min(2 * self.sizes.value_write_bytes));
         let (mut file, mut at) = self.newest();
         for (key, value) in pairs {
-            let value_offset = at + (records.len() + HEADER_LEN + key.len()) as u64;
-            records.put_u32_le(length(key)?);
-            records.put_u32_le(length(value)?);
-            records.put_slice(key);
-            records.put_slice(value);
-            let pointer = ValuePointer::new(file, value_offset as u32, value)?;
+            let pointer = put_record(&mut records, file, at, key, value)?;
             pointers.push(pointer);
             let is_full = pointer.end() >= self.file_bytes;
             if is_full || records.len() >= self.sizes.value_write_bytes || pointers.len() == pairs.len() {
@@ -376,6 +372,22 @@ impl ValueLog {
         // The removal is not synced: a power loss could undo it, but then the whole state is rebuilt anyway.
         Ok(self.fs.remove(&self.path(number))?)
     }
+}
+
+/// Appends a record to `records`, which are to be written to value file `file` at offset `at`.
+fn put_record(
+    records: &mut BytesMut,
+    file: u32,
+    at: u64,
+    key: &[u8],
+    value: &[u8],
+) -> io::Result<ValuePointer> {
+    records.put_u32_le(length(key)?);
+    records.put_u32_le(length(value)?);
+    records.put_slice(key);
+    let offset = at + records.len() as u64;
+    records.put_slice(value);
+    ValuePointer::new(file, offset as u32, value)
 }
 
 fn parse_file_name(name: &str) -> Option<u32> {
