@@ -1,11 +1,11 @@
 //! Bootstraps a cluster whose initial state is a restored backup.
 //!
 //! `restore` leaves each member with a snapshot file that has neither a log id nor members. When the members
-//! have discovered each other (`lifecycle/bootstrap`), one of them bootstraps the cluster: it rewrites the
-//! file as a snapshot of entry 1 in term 1, with the initial members as voters, and installs it as if an
-//! earlier leader had sent it (member 0, which does not exist). From then on this is ordinary Raft: the
-//! member campaigns, the others have empty logs and vote for it, and as the log before its snapshot is
-//! purged, it sends them the snapshot.
+//! have discovered each other (`lifecycle/bootstrap`), one of them bootstraps the cluster: it loads the
+//! file as the state at entry 1 in term 1, with the initial members as voters, and installs a snapshot of it
+//! as if an earlier leader had sent that (member 0, which does not exist). From then on this is ordinary
+//! Raft: the member campaigns, the others have empty logs and vote for it, and as the log before its snapshot
+//! is purged, it sends them the snapshot.
 //!
 //! ```text
 //! bootstrapping member   snapshot at 1 {a,b,c}   votes for itself in term 2   2 blank …
@@ -26,67 +26,20 @@ use std::path::Path;
 use bytes::Bytes;
 use pontoon_archive::backup::RESTORED_LOG_INDEX;
 use pontoon_store::state;
-use pontoon_store::storage::fs::Fs;
+use pontoon_store::storage::ValuePointer;
 use pontoon_store::threads;
-use sha2::{Digest, Sha256};
 
 use super::apply::applied_meta::AppliedMeta;
 use super::entry::{new_log_id, new_membership};
 use super::membership::member_specs;
 use super::replica::Replica;
-use super::snapshot::{self, SnapshotFile};
+use super::snapshot::SnapshotFile;
 use super::{Node, Role, SnapshotMeta, StoredMembership, Vote};
 
 /// The term of the snapshot.
 const TERM: u64 = 1;
 /// The nominal leader that sent the snapshot. No member has this id.
 const LEADER: u64 = 0;
-
-/// Writes a snapshot that belongs to no cluster yet. It is durable when this returns. Returns the SHA-256 of
-/// its records, in hexadecimal.
-pub fn write_initial_state(
-    fs: &dyn Fs,
-    path: &Path,
-    feature_level: u32,
-    records: impl Iterator<Item = io::Result<Bytes>>,
-) -> io::Result<String> {
-    let mut hash = Sha256::new();
-    let hashed = records.map(|record| {
-        let record = record?;
-        hash_record(&mut hash, &record)?;
-        Ok(record)
-    });
-    snapshot::write(
-        fs,
-        path,
-        snapshot::Format::for_level(feature_level),
-        &SnapshotMeta::default(),
-        hashed,
-    )?;
-    Ok(hexadecimal(hash))
-}
-
-/// Returns the same hash as [`write_initial_state`], without writing anything.
-pub fn hash_initial_state(records: impl Iterator<Item = io::Result<Bytes>>) -> io::Result<String> {
-    let mut hash = Sha256::new();
-    for record in records {
-        hash_record(&mut hash, &record?)?;
-    }
-    Ok(hexadecimal(hash))
-}
-
-/// The hash is stored, and compared between members, so it must be the same in every release.
-fn hash_record(hash: &mut Sha256, record: &Bytes) -> io::Result<()> {
-    let record = state::without_checksums(record).map_err(io::Error::other)?;
-    let record = state::with_parent(record, |parent| parent.details = None);
-    hash.update((record.len() as u64).to_le_bytes());
-    hash.update(record);
-    Ok(())
-}
-
-fn hexadecimal(hash: Sha256) -> String {
-    format!("{:x}", hash.finalize())
-}
 
 impl Replica {
     /// Bootstraps a cluster of these members with the state at `path`. Only the initial members
@@ -106,11 +59,16 @@ impl Replica {
                 (details.restored_ms, details.restored_cluster_id) = (now_ms, cluster_id);
             })
         };
+        // openraft makes this member a voter at the start of an install, but cannot persist a vote before its end.
+        // With the load in between, the member would start one election after another.
+        let loader = self.installer().loader().clone();
         let prepared = threads::spawn_blocking(move || {
             let meta = meta(members)?;
             let restored = snapshots.open_file(&path)?;
-            let records = records(&restored, &meta)?.map(|record| record.map(date));
-            snapshots.prepare(restored.format()?, meta, records)
+            let records = records(&restored, &meta)?;
+            let dated = records.map(|placed| placed.map(|(record, place)| (date(record), place)));
+            let loaded = loader.load_records(&restored, dated)?;
+            snapshots.write_loaded(meta, loaded)
         });
         let prepared = prepared.await.map_err(|error| error.to_string())?;
         let snapshot = prepared.map_err(|error| format!("cannot use the restored state: {error}"))?;
@@ -119,7 +77,10 @@ impl Replica {
         let term = TERM.max(held.map_or(0, |vote| vote.leader_id.term + 1));
         let vote = Vote::new_committed(term, LEADER);
         let installed = self.raft().install_full_snapshot(vote, snapshot).await;
-        installed.map(drop).map_err(|fatal| fatal.to_string())
+        installed.map_err(|fatal| fatal.to_string())?;
+        // Do not wait an election timeout for a leader that does not exist.
+        let campaign = self.raft().trigger().elect(false).await;
+        campaign.map_err(|fatal| fatal.to_string())
     }
 }
 
@@ -138,11 +99,13 @@ fn meta(members: BTreeMap<u64, Node>) -> io::Result<SnapshotMeta> {
 fn records(
     restored: &SnapshotFile,
     meta: &SnapshotMeta,
-) -> io::Result<impl Iterator<Item = io::Result<Bytes>> + use<>> {
+) -> io::Result<impl Iterator<Item = io::Result<(Bytes, Option<ValuePointer>)>> + use<>> {
     let applied_meta = AppliedMeta::new(meta.last_log_id, meta.last_membership.clone()).encode();
-    let state_records = restored
-        .records()?
-        .map(move |record| state::with_raft_meta(record?, &applied_meta).map_err(io::Error::other));
+    let state_records = restored.placed_records()?.map(move |placed| {
+        let (record, place) = placed?;
+        let record = state::with_raft_meta(record, &applied_meta).map_err(io::Error::other)?;
+        Ok((record, place))
+    });
     let members = state::member_records(&member_specs(meta.last_membership.membership()));
-    Ok(state_records.chain(members.into_iter().map(Ok)))
+    Ok(state_records.chain(members.into_iter().map(|record| Ok((record, None)))))
 }

@@ -397,13 +397,8 @@ mod tests {
             wal.append(entries.collect(), Box::new(|_| {}));
             wal.close().unwrap();
             let snapshots = SnapshotStore::open(fs, &storage.snapshot_dir).unwrap();
-            let snapshot = snapshots
-                .prepare(
-                    crate::raft::snapshot::Format::for_level(1),
-                    meta.clone(),
-                    std::iter::empty(),
-                )
-                .unwrap();
+            let draft = snapshots.draft(crate::raft::snapshot::Format::for_level(1), meta.clone());
+            let snapshot = draft.unwrap().finish().unwrap();
             snapshots.mark_installed(&snapshot.snapshot, &meta).unwrap();
 
             let found = force_single_voter(&storage).unwrap();

@@ -100,9 +100,18 @@ impl Member {
 
     /// The bytes that the process has read from files, including those in the page cache.
     pub fn bytes_read(&self) -> u64 {
+        self.io_counter("rchar: ")
+    }
+
+    /// The bytes that the process has written to files and sockets.
+    pub fn bytes_written(&self) -> u64 {
+        self.io_counter("wchar: ")
+    }
+
+    fn io_counter(&self, name: &str) -> u64 {
         let counters = std::fs::read_to_string(format!("/proc/{}/io", self.process_id().unwrap())).unwrap();
-        let rchar = counters.lines().find_map(|line| line.strip_prefix("rchar: "));
-        rchar.unwrap().parse().unwrap()
+        let value = counters.lines().find_map(|line| line.strip_prefix(name));
+        value.unwrap().parse().unwrap()
     }
 
     fn status_bytes(&self, name: &str) -> Option<u64> {

@@ -54,6 +54,14 @@ pub struct PoweredCluster {
 impl PoweredCluster {
     /// Starts a cluster, and waits until every member serves.
     pub async fn start(size: usize, flags: &[&str]) -> PoweredCluster {
+        let mut powered = PoweredCluster::prepare(size, flags).await;
+        (0..size).for_each(|member| powered.cluster.spawn(member));
+        powered.cluster.await_ready().await;
+        powered
+    }
+
+    /// Creates the disks, but starts no member.
+    pub async fn prepare(size: usize, flags: &[&str]) -> PoweredCluster {
         let cluster = Cluster::prepare(size, flags).await;
         let disks = cluster
             .members
@@ -63,10 +71,7 @@ impl PoweredCluster {
             println!("falling back to kill -9 and a new boot id: {why}");
             Vec::new()
         });
-        let mut powered = PoweredCluster { disks, cluster };
-        (0..size).for_each(|member| powered.cluster.spawn(member));
-        powered.cluster.await_ready().await;
-        powered
+        PoweredCluster { disks, cluster }
     }
 
     /// Whether a cut discards unsynced data.

@@ -2,18 +2,30 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::{Arc, mpsc};
 
 use anyhow::Context;
 use bytes::Bytes;
-use pontoon_archive::backup::Backup;
+use bytesize::ByteSize;
+use pontoon_archive::backup::{Backup, Totals};
 use pontoon_proto::pb::pontoon::client::Parent;
-use pontoon_store::state::{FIRST_LEVEL, HISTORY_LEVEL, feature_level, snapshot_records};
-use pontoon_store::storage::fs::RealFs;
-use pontoon_store::storage::keys;
+use pontoon_store::state::{self, FIRST_LEVEL, HISTORY_LEVEL, feature_level, snapshot_records};
+use pontoon_store::storage::fs::{Fs, RealFs, is_disk_full, volume_bytes};
+use pontoon_store::storage::{DiskBudget, keys};
 use prost::Message;
+use sha2::{Digest, Sha256};
 
 use super::RESTORED_SNAPSHOT;
-use crate::raft::bootstrap_from_backup;
+use super::durable_fs::ignore_missing;
+use crate::raft::SnapshotMeta;
+use crate::raft::snapshot::{
+    Destination, Draft, Format, TEMP_EXTENSION, ValueFileNumbers, parse_value_file_name,
+};
+
+/// Records are passed to the writing thread in batches of this size.
+const BATCH_BYTES: usize = 1 << 20;
+/// When this many batches are waiting for the disk, the backup is not read further.
+const QUEUED_BATCHES: usize = 8;
 
 /// A summary of the restored state.
 #[derive(Debug, Clone, Copy)]
@@ -28,6 +40,8 @@ pub struct RestoreSummary {
     pub data_ms: Option<i64>,
     /// The newest revision before the bump.
     backup_revision: i64,
+    /// The approximate size of the state on disk.
+    bytes: u64,
 }
 
 impl RestoreSummary {
@@ -46,11 +60,15 @@ impl RestoreSummary {
 
     /// Reads all versions in the backup, which also verifies them.
     pub(super) fn of(backup: &Backup) -> io::Result<RestoreSummary> {
-        let totals = backup.totals()?;
-        let (revision, versions) = (totals.revision, totals.versions);
+        let Totals {
+            revision,
+            versions,
+            bytes,
+        } = backup.totals()?;
         Ok(RestoreSummary {
             revision,
             compacted: backup.compacted()?,
+            bytes,
             versions,
             data_ms: backup
                 .source(revision)?
@@ -60,19 +78,93 @@ impl RestoreSummary {
     }
 }
 
-/// Writes the state of a backup into `dir`, durably, and returns its hash.
+/// Writes the state of a backup into `dir`, as a snapshot that belongs to no cluster yet. Returns its hash. The
+/// snapshot is complete and durable once it has its name.
 pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) -> io::Result<String> {
-    bootstrap_from_backup::write_initial_state(
-        &RealFs,
-        &dir.join(RESTORED_SNAPSHOT),
-        feature_level_of(backup),
-        records(backup, summary)?,
-    )
+    remove_state(dir)?;
+    let budget = DiskBudget::new(volume_bytes(dir).unwrap_or(u64::MAX), None);
+    let destination = Destination {
+        fs: Arc::new(RealFs),
+        path: dir.join(format!("{RESTORED_SNAPSHOT}{TEMP_EXTENSION}")),
+        numbers: ValueFileNumbers::default(),
+        value_file_bytes: budget.value_file_bytes,
+    };
+    let write = || {
+        let format = Format::for_level(feature_level_of(backup));
+        let mut draft = Draft::create(destination, format, SnapshotMeta::default())?;
+        let hash = write_and_hash(&mut draft, records(backup, summary)?)?;
+        draft.finish()?.snapshot.rename(dir.join(RESTORED_SNAPSHOT))?;
+        Ok(hash)
+    };
+    write().map_err(|error| {
+        if !is_disk_full(&error) {
+            return error;
+        }
+        let needed = ByteSize(summary.bytes + budget.reserve());
+        let text = format!("{error}: this backup needs about {needed} of free space, including the reserve");
+        io::Error::new(error.kind(), text)
+    })
+}
+
+/// Removes everything that [`write_state`] may have left in `dir`.
+pub(super) fn remove_state(dir: &Path) -> io::Result<()> {
+    let mut rest = RealFs.list(dir)?;
+    let temp = format!("{RESTORED_SNAPSHOT}{TEMP_EXTENSION}");
+    rest.retain(|name| *name == temp || parse_value_file_name(name).is_some());
+    ignore_missing(std::fs::remove_file(dir.join(RESTORED_SNAPSHOT)))?;
+    if !rest.is_empty() {
+        // A crash must not leave the snapshot without its value files.
+        RealFs.sync_dir(dir)?;
+    }
+    rest.iter().try_for_each(|name| RealFs.remove(&dir.join(name)))
+}
+
+/// Another thread writes the records, and waits for the disk, while this one reads and hashes them.
+fn write_and_hash(draft: &mut Draft, records: impl Iterator<Item = io::Result<Bytes>>) -> io::Result<String> {
+    let (sender, batches) = mpsc::sync_channel::<Vec<Bytes>>(QUEUED_BATCHES);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            batches
+                .into_iter()
+                .flatten()
+                .try_for_each(|record| draft.add(&record))
+        });
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let hash = hash_records(records.map(|record| {
+            let record = record?;
+            bytes += record.len();
+            batch.push(record.clone());
+            if bytes >= BATCH_BYTES {
+                bytes = 0;
+                sender
+                    .send(std::mem::take(&mut batch))
+                    .map_err(io::Error::other)?;
+            }
+            Ok(record)
+        }));
+        // A send fails only if the writer has failed, whose error is returned.
+        let _ = sender.send(batch);
+        drop(sender);
+        writer.join().expect("the writer does not panic").and(hash)
+    })
 }
 
 /// The hash that a restore of the backup would have.
 pub(super) fn hash_state(backup: &Backup) -> io::Result<String> {
-    bootstrap_from_backup::hash_initial_state(records(backup, RestoreSummary::of(backup)?)?)
+    hash_records(records(backup, RestoreSummary::of(backup)?)?)
+}
+
+/// Returns a SHA-256 in hexadecimal. It is stored, and compared between members, so it must be the same in
+/// every release.
+fn hash_records(records: impl Iterator<Item = io::Result<Bytes>>) -> io::Result<String> {
+    let mut hash = Sha256::new();
+    for record in records {
+        let record = state::without_checksums(&record?).map_err(io::Error::other)?;
+        let record = state::with_parent(record, |parent| parent.details = None);
+        hash.update((record.len() as u64).to_le_bytes());
+        hash.update(record);
+    }
+    Ok(format!("{:x}", hash.finalize()))
 }
 
 /// The level at which a restored cluster starts.

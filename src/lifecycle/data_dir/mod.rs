@@ -12,6 +12,7 @@
 //! archives.json       the locations that archivers have registered
 //! voter-pools.json    the memory that the other voters have reported
 //! restored.snapshot   state restored from a backup, kept until its cluster exists
+//! *.values            the value files of that state
 //! restoring           present while a restore is in progress
 //! spool/              backups being sent to clients
 //! wal/                the log; with `--wal-dir`, a link to that directory (see `wal_dir`)
@@ -333,10 +334,8 @@ impl DataDir {
 
     /// Removes the restored state once the member belongs to a cluster.
     pub fn discard_pending_restore(&self) -> io::Result<()> {
-        match std::fs::remove_file(self.path.join(RESTORED_SNAPSHOT)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        remove_dir(&self.join("spool"))?;
+        initial_state::remove_state(&self.path)
     }
 
     /// Whether the member may continue from the applied state on disk.

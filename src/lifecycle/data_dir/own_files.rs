@@ -7,7 +7,7 @@ use pontoon_archive::backup::etcd_wal;
 
 use super::durable_fs::{ignore_missing, remove_dir, sync_dir};
 use super::member_file::{COPY, MemberFile};
-use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, archive_locations, voter_pools};
+use super::{RESTORE_MARKER, archive_locations, initial_state, voter_pools};
 
 /// The directory of the member's own files, relative to `--data-dir`.
 pub(super) const OWN_DIR: &str = "member/pontoon";
@@ -29,12 +29,12 @@ pub(super) fn discard(dir: &Path) -> io::Result<()> {
         }
     }
     remove_dir(&dir.join("spool"))?;
+    initial_state::remove_state(dir)?;
     // Remove these last, so that the next start completes an interrupted removal.
     for name in [
         archive_locations::FILE,
         voter_pools::FILE,
         "running",
-        RESTORED_SNAPSHOT,
         COPY,
         "member.toml",
         RESTORE_MARKER,

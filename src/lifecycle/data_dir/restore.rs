@@ -1,6 +1,6 @@
 //! `pontoon snapshot restore`: creates the data directory of a member whose new cluster starts from a backup.
 //!
-//! The restored state is kept in a separate file until its cluster exists ([`super::initial_state`]).
+//! The restored state is kept in separate files until its cluster exists ([`super::initial_state`]).
 //! `member.toml` stores the hash of its content, which the members compare to check that they restored the
 //! same backup. While the directory is being written, a marker file prevents any member from starting on it.
 
@@ -49,11 +49,11 @@ impl Restore {
     /// Restores the backup. If it is interrupted, the directory must be emptied before it can be used.
     pub fn run(&self) -> anyhow::Result<RestoreSummary> {
         let file = || self.file.display().to_string();
-        let backup = Backup::open(&self.file, self.skip_hash_check).with_context(file)?;
+        let opened = Backup::open_and_read(&self.file, self.skip_hash_check, RestoreSummary::of);
+        let (backup, summary) = opened.with_context(file)?;
         if let Some(wal) = etcd_wal::directory_for(&self.file) {
             EtcdWal::read(&wal, backup.consistent_index().with_context(file)?)?.check_applied()?;
         }
-        let summary = RestoreSummary::of(&backup).with_context(file)?;
         let summary = summary.advanced(self.bump_revision, self.mark_compacted)?;
 
         let root = &self.data_dir;
@@ -107,14 +107,8 @@ impl DataDir {
     /// Prepares a backup as the state of the cluster that this member is about to create, and returns its
     /// file. Its history is compacted, and its revision advances by `bump_revision`.
     pub fn prepare_restore(&self, file: &Path, bump_revision: i64) -> anyhow::Result<PathBuf> {
-        let backup = Backup::open(file, false)?;
-        let summary = RestoreSummary::of(&backup)?.advanced(bump_revision, true)?;
-        // The file must be complete once it has its name.
-        let spool = self.join("spool");
-        write_state(&backup, summary, &spool)?;
-        let restored = self.join(RESTORED_SNAPSHOT);
-        std::fs::rename(spool.join(RESTORED_SNAPSHOT), &restored)?;
-        sync_dir(&self.path)?;
-        Ok(restored)
+        let (backup, summary) = Backup::open_and_read(file, false, RestoreSummary::of)?;
+        write_state(&backup, summary.advanced(bump_revision, true)?, &self.path)?;
+        Ok(self.join(RESTORED_SNAPSHOT))
     }
 }

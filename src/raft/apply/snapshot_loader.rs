@@ -2,19 +2,21 @@
 //!
 //! Loading takes time proportional to the size of the state. openraft neither votes nor responds to
 //! heartbeats while it installs a snapshot, so a received snapshot is loaded before it is passed to openraft
-//! ([`SnapshotLoader::load_ahead`]). The received file is then replaced by a snapshot of the loaded state,
-//! which takes no extra space.
+//! ([`SnapshotLoader::load_ahead`]). The received snapshot is then replaced by one of the loaded state, which
+//! links the same value files.
 
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use pontoon_store::progress::Progress;
 use pontoon_store::state::{Options, Reader, State};
+use pontoon_store::storage::ValuePointer;
 use pontoon_store::threads;
 
 use super::defragmenter::Defragmenter;
 use crate::raft::Snapshot;
-use crate::raft::snapshot::{LoadedState, Need, SnapshotFile, SnapshotStore};
+use crate::raft::snapshot::{LoadedState, SnapshotFile, SnapshotStore};
 
 /// Loads snapshots. See the module documentation.
 #[derive(Clone)]
@@ -36,8 +38,17 @@ impl SnapshotLoader {
 
     /// Loads the state of a snapshot into a new engine. Blocks.
     pub fn load_now(&self, file: &SnapshotFile) -> io::Result<LoadedState> {
+        self.load_records(file, file.placed_records()?)
+    }
+
+    /// Like `load_now`, with other records in place of those that `file` has inline.
+    pub fn load_records(
+        &self,
+        file: &SnapshotFile,
+        records: impl Iterator<Item = io::Result<(Bytes, Option<ValuePointer>)>>,
+    ) -> io::Result<LoadedState> {
         let progress = Progress::start("loading a snapshot", file.size());
-        let records = file.placed_records()?.inspect(move |placed| {
+        let records = records.inspect(move |placed| {
             progress.advance(placed.as_ref().map_or(0, |(record, _)| record.len()));
         });
         let engine = self.defragmenter.fresh_engine()?;
@@ -78,9 +89,7 @@ impl SnapshotLoader {
                 .store()
                 .fill_placeholders_from(&replaced.store());
             filled.map_err(io::Error::other)?;
-            let linked = store.write_linked(&meta, loaded.state().snapshot(), Need::Required)?;
-            let snapshot = linked.with_loaded(loaded);
-            Ok(Snapshot { meta, snapshot })
+            store.write_loaded(meta, loaded)
         });
         written.await.map_err(io::Error::other)?
     }

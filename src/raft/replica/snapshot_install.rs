@@ -148,6 +148,10 @@ impl SnapshotInstaller {
         }
     }
 
+    pub(in crate::raft) fn loader(&self) -> &SnapshotLoader {
+        &self.loader
+    }
+
     /// Whether this member has stopped in order to restart from a snapshot that it received.
     pub fn needs_reload(&self) -> bool {
         self.needs_reload.load(Ordering::Acquire)

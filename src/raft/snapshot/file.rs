@@ -16,9 +16,8 @@ use pontoon_store::threads::Thread;
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::format::{Format, Frame, FrameEncoder, FrameReader, OpenFiles, encode_head, write};
+use super::format::{Format, Frame, FrameEncoder, FrameReader, OpenFiles, encode_head};
 use super::loaded::LoadedState;
-use super::names::ReservedNames;
 use crate::raft::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
 use crate::raft::{Snapshot, Vote};
 
@@ -60,9 +59,8 @@ impl DamageNote {
 pub struct TempFile {
     pub(super) fs: Arc<dyn Fs>,
     pub(super) path: PathBuf,
-    pub(super) value_files: Arc<BTreeMap<u32, PathBuf>>,
-    /// Held if there may be value files.
-    pub(super) names: Option<ReservedNames>,
+    /// The last ones may not exist yet.
+    pub(super) value_files: Vec<PathBuf>,
 }
 
 impl Drop for TempFile {
@@ -70,10 +68,9 @@ impl Drop for TempFile {
         // The file has usually been renamed, so this fails. A file that can't be removed now is removed at
         // the next start.
         if self.fs.remove(&self.path).is_ok() {
-            let _ = self
-                .value_files
-                .values()
-                .try_for_each(|path| self.fs.remove(path));
+            for path in &self.value_files {
+                let _ = self.fs.remove(path);
+            }
         }
     }
 }
@@ -116,13 +113,15 @@ impl SnapshotFile {
         self.loaded.lock().take()
     }
 
-    /// The same snapshot after its file was renamed.
-    pub(super) fn renamed(self, path: PathBuf) -> SnapshotFile {
-        SnapshotFile {
+    /// Gives a temporary snapshot its final name in the same directory, durably.
+    pub fn rename(self, path: PathBuf) -> io::Result<SnapshotFile> {
+        self.fs.rename(&self.path, &path)?;
+        self.fs.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
+        Ok(SnapshotFile {
             path,
             temp_file: None,
             ..self
-        }
+        })
     }
 
     /// All records, each verified as it is read.
@@ -156,7 +155,7 @@ impl SnapshotFile {
         self.damage.0.get().cloned()
     }
 
-    pub fn format(&self) -> io::Result<Format> {
+    pub(super) fn format(&self) -> io::Result<Format> {
         Ok(self.frames()?.format)
     }
 
@@ -174,21 +173,6 @@ impl SnapshotFile {
     fn open(&self) -> io::Result<OpenFiles> {
         let opened = OpenFiles::open(self.fs.clone(), &self.path, &self.value_files);
         opened.inspect_err(|error| self.damage.note(error))
-    }
-
-    /// Copies the snapshot to a single file with all records inline.
-    pub fn copy_to(&self, fs: &Arc<dyn Fs>, path: &Path) -> io::Result<SnapshotFile> {
-        let frames = self.frames()?;
-        write(&**fs, path, frames.format, &frames.meta, self.records()?)?;
-        Ok(SnapshotFile {
-            fs: fs.clone(),
-            path: path.to_path_buf(),
-            size: self.size,
-            value_files: Arc::default(),
-            temp_file: None,
-            loaded: Arc::default(),
-            damage: DamageNote::default(),
-        })
     }
 
     /// The snapshot with all records inline, as messages for a peer. The first message describes it. All
@@ -306,7 +290,7 @@ pub(super) fn open_despite_damage(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<S
 mod tests {
     use pontoon_store::storage::fs::SimFs;
 
-    use super::super::format::SnapshotWriter;
+    use super::super::format::{Decoded, FrameDecoder, SnapshotWriter};
     use super::*;
     use crate::raft::SnapshotMeta;
     use crate::raft::entry::new_log_id;
@@ -338,12 +322,37 @@ mod tests {
         assert_eq!(records, [&b"one"[..], b"", b"three"]);
     }
 
+    /// The records, if the decoder accepts the bytes in pieces of this size.
+    fn decoded(bytes: &[u8], piece: usize) -> Option<Vec<Bytes>> {
+        let mut decoder = FrameDecoder::default();
+        let mut records = Vec::new();
+        for piece in bytes.chunks(piece) {
+            decoder.push(piece);
+            while let Some(frame) = decoder.next_frame().ok()? {
+                if let Decoded::Record(record) = frame {
+                    records.push(record);
+                }
+            }
+        }
+        decoder.is_complete().then_some(records)
+    }
+
+    #[test]
+    fn stream_is_decoded_in_pieces_of_any_size() {
+        let (fs, path) = written(&[b"one", b"", b"three"]);
+        let bytes = fs.disk().of(&path).unwrap().to_vec();
+        for piece in 1..=bytes.len() {
+            assert_eq!(decoded(&bytes, piece).unwrap(), [&b"one"[..], b"", b"three"]);
+        }
+    }
+
     #[test]
     fn every_flipped_bit_and_every_truncation_is_detected() {
         let (fs, path) = written(&[b"some records", b"of a state", &[0; 100]]);
         let disk = fs.disk();
         let bytes = disk.of(&path).unwrap().to_vec();
         let refused = |bytes: Vec<u8>| {
+            assert_eq!(decoded(&bytes, 7), None);
             let mut damaged = disk.clone();
             let file = damaged.names[&path];
             damaged.files.insert(file, Arc::new(bytes));
@@ -374,6 +383,7 @@ mod tests {
             damaged.files.insert(file, Arc::new(bytes.to_vec()));
             let fs: Arc<dyn Fs> = Arc::new(SimFs::with(damaged));
             assert!(verify(&fs, &path).is_err() || bytes == whole);
+            assert!(decoded(bytes, 7).is_none() || bytes == whole);
         });
     }
 }

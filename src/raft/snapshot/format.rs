@@ -58,6 +58,11 @@ const READ_BYTES: u64 = 256 << 10;
 pub struct Format(u32);
 
 impl Format {
+    /// A copy may have linked records, which the oldest format lacks.
+    fn for_copy_of(number: u32) -> Format {
+        Format(number.max(FORMAT_WITHOUT_STAMPS))
+    }
+
     /// The oldest format that can hold the state of a feature level.
     pub fn for_level(feature_level: u32) -> Format {
         Format(if feature_level < HISTORY_LEVEL {
@@ -100,22 +105,6 @@ fn corrupt(what: &str) -> io::Error {
         io::ErrorKind::InvalidData,
         format!("the snapshot is corrupt: {what}"),
     )
-}
-
-/// Writes a snapshot file with all records inline. When this returns the contents are durable; the directory
-/// entry may not be.
-pub fn write(
-    fs: &dyn Fs,
-    path: &Path,
-    format: Format,
-    meta: &SnapshotMeta,
-    records: impl Iterator<Item = io::Result<Bytes>>,
-) -> io::Result<()> {
-    let mut writer = SnapshotWriter::create(fs, path, format, meta)?;
-    for record in records {
-        writer.record(&record?)?;
-    }
-    writer.finish()
 }
 
 /// Encodes frames into a buffer.
@@ -171,6 +160,85 @@ impl FrameEncoder {
         self.buffer.put_u32_le(crc32c::crc32c_append(self.chain, &count));
         self.buffer.put_slice(&count);
     }
+}
+
+/// A frame of a snapshot whose records are all inline.
+pub enum Decoded {
+    Head(Format, SnapshotMeta),
+    Record(Bytes),
+}
+
+/// Decodes the output of a [`FrameEncoder`] as it arrives, and verifies each frame.
+#[derive(Default)]
+pub struct FrameDecoder {
+    buffer: BytesMut,
+    /// `None` before the preamble.
+    format: Option<u32>,
+    chain: u32,
+    frames: u64,
+    is_ended: bool,
+}
+
+impl FrameDecoder {
+    pub fn push(&mut self, data: &[u8]) {
+        self.buffer.extend_from_slice(data);
+    }
+
+    /// Whether the data so far is exactly one snapshot.
+    pub fn is_complete(&self) -> bool {
+        self.is_ended && self.buffer.is_empty()
+    }
+
+    /// Returns `None` if more data is needed, and after the end frame.
+    pub fn next_frame(&mut self) -> io::Result<Option<Decoded>> {
+        if self.format.is_none() && self.buffer.len() >= PREAMBLE_LEN as usize {
+            self.chain = parse_preamble(&self.buffer.split_to(PREAMBLE_LEN as usize))?;
+            self.format = Some(check_format(self.chain)?);
+        }
+        let header = self.buffer.get(..FRAME_HEADER_LEN).filter(|_| !self.is_ended);
+        let (Some(format), Some(mut header)) = (self.format, header) else {
+            return Ok(None);
+        };
+        let (length, crc) = (header.get_u32_le(), header.get_u32_le());
+        let payload_len = match length {
+            END_FRAME => size_of::<u64>(),
+            0..=MAX_FRAME => length as usize,
+            _ => return Err(corrupt("a frame is too long")),
+        };
+        if self.buffer.len() < FRAME_HEADER_LEN + payload_len {
+            return Ok(None);
+        }
+        self.buffer.advance(FRAME_HEADER_LEN);
+        let payload = self.buffer.split_to(payload_len).freeze();
+        self.chain = crc32c::crc32c_append(self.chain, &payload);
+        self.is_ended = length == END_FRAME;
+        if self.chain != crc || (self.is_ended && payload[..] != self.frames.to_le_bytes()) {
+            return Err(corrupt("a checksum is wrong"));
+        }
+        self.frames += 1;
+        Ok(match self.frames {
+            _ if self.is_ended => None,
+            1 => Some(Decoded::Head(Format::for_copy_of(format), decode_head(&payload)?)),
+            _ => Some(Decoded::Record(payload)),
+        })
+    }
+}
+
+/// Returns the format number.
+fn parse_preamble(preamble: &[u8]) -> io::Result<u32> {
+    let number = preamble.strip_prefix(MAGIC);
+    Ok(number
+        .ok_or_else(|| corrupt("the magic number is wrong"))?
+        .get_u32_le())
+}
+
+fn check_format(format: u32) -> io::Result<u32> {
+    if (OLDEST_FORMAT..=FORMAT).contains(&format) {
+        return Ok(format);
+    }
+    let text =
+        format!("the snapshot has format {format}, but this version of pontoon supports up to {FORMAT}");
+    Err(io::Error::new(io::ErrorKind::Unsupported, text))
 }
 
 /// Writes a snapshot file.
@@ -354,26 +422,17 @@ impl FrameReader {
         if size < PREAMBLE_LEN {
             return Err(corrupt("the file is truncated"));
         }
-        let mut preamble = file.read_at(0, PREAMBLE_LEN as usize)?;
-        if preamble.split_to(MAGIC.len()) != MAGIC[..] {
-            return Err(corrupt("the magic number is wrong"));
-        }
-        let format = preamble.get_u32_le();
-        if !(OLDEST_FORMAT..=FORMAT).contains(&format) {
-            if has_head_of_known_format(&*file) {
-                return Err(corrupt("the format number is wrong"));
-            }
-            let text = format!(
-                "the snapshot has format {format}, but this version of pontoon supports up to {FORMAT}"
-            );
-            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
-        }
+        let format = parse_preamble(&file.read_at(0, PREAMBLE_LEN as usize)?)?;
+        match check_format(format) {
+            Err(_) if has_head_of_known_format(&*file) => return Err(corrupt("the format number is wrong")),
+            checked => checked?,
+        };
         let mut frames = FrameReader {
             fs,
             path,
             file,
             meta: SnapshotMeta::default(),
-            format: Format(format.max(FORMAT_WITHOUT_STAMPS)),
+            format: Format::for_copy_of(format),
             size,
             inline_size: PREAMBLE_LEN,
             at: PREAMBLE_LEN,

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `store` | the directory: the current snapshot, and how a built, received or installed one replaces it |
 //! | `file` | one snapshot: reads its records, and sends it to a peer in chunks |
+//! | `draft` | a snapshot that is being written |
+//! | `receive` | receives a snapshot from a peer |
 //! | `format` | writes and reads the file format |
 //! | `loaded` | the state of a snapshot that is not installed yet |
 //! | `names` | the names of the files |
@@ -24,18 +26,24 @@
 //! T-I.00000007.values    a hard link to state/1/values/00000007.values
 //! ```
 //!
-//! A peer receives all records inline, and stores them in that form. The links keep the contents even if the
-//! engine is deleted or defragmented. They are made durable before the snapshot is renamed, and are removed
-//! after the snapshot.
+//! The links keep the contents even if the engine is deleted or defragmented. They are made durable before the
+//! snapshot is renamed, and are removed after the snapshot.
+//!
+//! A peer receives all records inline, and writes the blocks to value files of its own. Its new engine links
+//! these files, so each value is written once. A restored backup is stored in the same way.
 
+mod draft;
 mod file;
 mod format;
 mod loaded;
 mod names;
 pub mod policy;
+mod receive;
 mod store;
 
+pub use draft::{Destination, Draft};
 pub use file::SnapshotFile;
-pub use format::{Format, write};
+pub use format::Format;
 pub use loaded::LoadedState;
+pub use names::{TEMP_EXTENSION, ValueFileNumbers, parse_value_file_name};
 pub use store::{DamagedSnapshot, Need, SnapshotStore};

@@ -1,11 +1,8 @@
 //! The names of snapshot files: `<term>-<index>.snapshot`, and `<term>-<index>.<number>.values` for linked
 //! value files.
 
-use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
-
-use parking_lot::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::raft::SnapshotMeta;
 
@@ -16,7 +13,7 @@ pub const SNAPSHOT_EXTENSION: &str = ".snapshot";
 const VALUES_EXTENSION: &str = ".values";
 
 /// The common prefix of all files of a snapshot. Sorting by name puts snapshots in log order.
-pub fn prefix(meta: &SnapshotMeta) -> String {
+fn prefix(meta: &SnapshotMeta) -> String {
     let (term, index) = meta
         .last_log_id
         .map_or((0, 0), |log_id| (log_id.leader_id.term, log_id.index));
@@ -28,11 +25,10 @@ pub fn file_name(meta: &SnapshotMeta) -> String {
     prefix(meta) + SNAPSHOT_EXTENSION
 }
 
-/// The prefix of a snapshot file's name, and the index of the last entry that it covers.
-pub fn parse_file_name(name: &str) -> Option<(&str, u64)> {
-    let prefix = name.strip_suffix(SNAPSHOT_EXTENSION)?;
-    let (_, index) = prefix.split_once('-')?;
-    Some((prefix, u64::from_str_radix(index, 16).ok()?))
+/// The index of the last entry that a snapshot file covers.
+pub fn parse_file_name(name: &str) -> Option<u64> {
+    let (_, index) = name.strip_suffix(SNAPSHOT_EXTENSION)?.split_once('-')?;
+    u64::from_str_radix(index, 16).ok()
 }
 
 /// The name of the link to value file `number`.
@@ -40,31 +36,26 @@ pub fn value_file_name(meta: &SnapshotMeta, number: u32) -> String {
     format!("{}.{number:08x}{VALUES_EXTENSION}", prefix(meta))
 }
 
-/// Whether this is a link to a value file.
-pub fn is_value_file(path: &Path) -> bool {
-    path.to_string_lossy().ends_with(VALUES_EXTENSION)
+/// The number in the name of a value file.
+pub fn parse_value_file_name(name: &str) -> Option<u32> {
+    let (_, number) = name.strip_suffix(VALUES_EXTENSION)?.split_once('.')?;
+    u32::from_str_radix(number, 16).ok()
 }
 
-/// While this guard exists, no other snapshot of the same entry can link value files.
-pub struct ReservedNames {
-    all: Arc<Mutex<BTreeSet<String>>>,
-    prefix: String,
-}
+/// Numbers the value files of a directory. Clones share the counter.
+///
+/// Several snapshots of one entry can exist at a time: a leader resends its snapshot if it misses the response,
+/// and the current snapshot may be written again. Their value files differ in these numbers.
+#[derive(Clone, Default)]
+pub struct ValueFileNumbers(Arc<AtomicU32>);
 
-impl ReservedNames {
-    /// Returns `None` if the names are already reserved.
-    pub fn new(all: Arc<Mutex<BTreeSet<String>>>, prefix: String) -> Option<ReservedNames> {
-        let is_free = lock(&all).insert(prefix.clone());
-        is_free.then_some(ReservedNames { all, prefix })
+impl ValueFileNumbers {
+    pub fn after(last: u32) -> ValueFileNumbers {
+        ValueFileNumbers(Arc::new(last.into()))
     }
-}
 
-impl Drop for ReservedNames {
-    fn drop(&mut self) {
-        lock(&self.all).remove(&self.prefix);
+    /// Returns a number above all earlier ones.
+    pub fn next(&self) -> u32 {
+        self.0.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
     }
-}
-
-fn lock(all: &Mutex<BTreeSet<String>>) -> MutexGuard<'_, BTreeSet<String>> {
-    all.lock()
 }

@@ -1,30 +1,23 @@
 //! The snapshot directory: tracks the current snapshot and replaces it with newer ones.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
-use pontoon_store::progress::Progress;
-use pontoon_store::state::feature_level;
-use pontoon_store::state::{SnapshotRecord, SnapshotSource};
-use pontoon_store::storage::fs::{Fs, ReadFailure, is_disk_full, unless_damaged, write_paced};
-use pontoon_store::storage::{self, DiskBudget, LinkTargets};
-use pontoon_store::threads::block_in_place;
-use tonic::{Status, Streaming};
+use pontoon_store::state::{SnapshotSource, feature_level};
+use pontoon_store::storage::DiskBudget;
+use pontoon_store::storage::fs::{Fs, ReadFailure, is_disk_full, unless_damaged};
 
-use super::file::{SnapshotFile, TempFile, open_despite_damage, verify};
-use super::format::{Format, FrameReader, SnapshotWriter, write};
+use super::draft::{Destination, Draft};
+use super::file::{SnapshotFile, open_despite_damage, verify};
+use super::format::{Format, FrameReader};
+use super::loaded::LoadedState;
 use super::names::{
-    ReservedNames, SNAPSHOT_EXTENSION, TEMP_EXTENSION, file_name, is_value_file, parse_file_name, prefix,
-    value_file_name,
+    SNAPSHOT_EXTENSION, TEMP_EXTENSION, ValueFileNumbers, file_name, parse_file_name, parse_value_file_name,
 };
-use crate::raft::entry::{decode_stored_membership, from_wire_log_id};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 
 /// This member's snapshots. At most one is current; the others are being written or received.
@@ -41,8 +34,7 @@ pub struct SnapshotStore {
     next_temp: AtomicU64,
     /// See [`SnapshotStore::leave_free`].
     promised: AtomicU64,
-    /// The name prefixes of snapshots that link value files and are neither current nor abandoned yet.
-    reserved: Arc<Mutex<BTreeSet<String>>>,
+    numbers: ValueFileNumbers,
 }
 
 /// Whether this member can continue without a new snapshot.
@@ -72,7 +64,7 @@ impl SnapshotStore {
         // Sorting by name puts snapshots in log order.
         let newest = names.iter().rev().find(|name| name.ends_with(SNAPSHOT_EXTENSION));
         let newest = newest.map(|name| verify(&fs, &dir.join(name))).transpose()?;
-        let store = SnapshotStore::new(fs, dir, newest);
+        let store = SnapshotStore::new(fs, dir, &names, newest);
         store.remove_stale_files(names)?;
         Ok(store)
     }
@@ -106,16 +98,14 @@ impl SnapshotStore {
     /// after the install.
     pub fn open_damaged(fs: Arc<dyn Fs>, dir: &Path) -> io::Result<(Self, Option<DamagedSnapshot>)> {
         fs.create_dir_all(dir)?;
-        let store = SnapshotStore::new(fs.clone(), dir, None);
+        let names = fs.list(dir)?;
+        let store = SnapshotStore::new(fs.clone(), dir, &names, None);
         let mut damaged = None;
-        for name in fs.list(dir)? {
+        for name in names {
             let path = dir.join(&name);
             if name.ends_with(TEMP_EXTENSION) {
                 fs.remove(&path)?;
-            } else if let Some((prefix, index)) = parse_file_name(&name) {
-                // A new snapshot of the same entry must not replace the damaged snapshot's value files.
-                let mut reserved = store.reserved.lock();
-                reserved.insert(prefix.to_string());
+            } else if let Some(index) = parse_file_name(&name) {
                 let head = FrameReader::open(fs.clone(), &path).ok();
                 let membership = head.map(|frames| frames.meta.last_membership);
                 let file = unless_damaged(open_despite_damage(&fs, &path).map(|opened| opened.snapshot));
@@ -135,7 +125,8 @@ impl SnapshotStore {
         self.fs.sync_dir(&self.dir)
     }
 
-    fn new(fs: Arc<dyn Fs>, dir: &Path, current: Option<Snapshot>) -> Self {
+    fn new(fs: Arc<dyn Fs>, dir: &Path, names: &[String], current: Option<Snapshot>) -> Self {
+        let last_number = names.iter().filter_map(|name| parse_value_file_name(name)).max();
         SnapshotStore {
             fs,
             dir: dir.to_path_buf(),
@@ -145,7 +136,7 @@ impl SnapshotStore {
             adopt_lock: Mutex::default(),
             promised: AtomicU64::new(0),
             next_temp: AtomicU64::default(),
-            reserved: Arc::default(),
+            numbers: ValueFileNumbers::after(last_number.unwrap_or(0)),
         }
     }
 
@@ -201,8 +192,15 @@ impl SnapshotStore {
         Ok(())
     }
 
+    /// Writes the snapshot with which a loaded state is installed.
+    pub fn write_loaded(&self, meta: SnapshotMeta, loaded: LoadedState) -> io::Result<Snapshot> {
+        let linked = self.write_linked(&meta, loaded.state().snapshot(), Need::Required)?;
+        let snapshot = linked.with_loaded(loaded);
+        Ok(Snapshot { meta, snapshot })
+    }
+
     /// Writes a snapshot. When this returns it is durable, but not current.
-    pub fn write_linked(
+    fn write_linked(
         &self,
         meta: &SnapshotMeta,
         source: SnapshotSource,
@@ -215,79 +213,37 @@ impl SnapshotStore {
         {
             self.fs.create_dir_all(&self.dir)?;
         }
-        let Some(names) = self.reserve_names(meta) else {
-            let records = source.records().map(|record| record.map_err(io::Error::other));
-            return Ok(self.prepare(format_of(&source), meta.clone(), records)?.snapshot);
+        let format = Format::for_level(feature_level::of_snapshot(&source));
+        let mut draft = self.draft(format, meta.clone())?;
+        draft.link(&source, || need == Need::Required || self.has_space(0, 0))?;
+        Ok(draft.finish()?.snapshot)
+    }
+
+    /// Starts a snapshot in this directory.
+    pub fn draft(&self, format: Format, meta: SnapshotMeta) -> io::Result<Draft> {
+        let numbers = match self.current() {
+            Some(current) if current.meta == meta && is_injected(InjectedBug::SnapshotReceivedTwice) => {
+                let first = current.snapshot.value_files.keys().next();
+                ValueFileNumbers::after(first.map_or(0, |first| first - 1))
+            }
+            _ => self.numbers.clone(),
         };
-        let mut temp_file = self.new_temp_file(meta);
-        temp_file.names = Some(names);
-        // A failed snapshot may have left these behind, if its cleanup also failed.
-        self.remove_value_files(meta)?;
-        let mut written = self
-            .link_and_write(meta, &source, &temp_file.path, need)
-            .inspect_err(|_| {
-                let _ = self.remove_value_files(meta);
-            })?;
-        temp_file.value_files = written.value_files.clone();
-        written.temp_file = Some(Arc::new(temp_file));
-        Ok(written)
-    }
-
-    fn link_and_write(
-        &self,
-        meta: &SnapshotMeta,
-        source: &SnapshotSource,
-        path: &Path,
-        need: Need,
-    ) -> io::Result<SnapshotFile> {
-        let targets = LinkTargets {
-            fs: &*self.fs,
-            of: &|number| self.dir.join(value_file_name(meta, number)),
+        let destination = Destination {
+            fs: self.fs.clone(),
+            path: self.temp_path(&meta),
+            numbers,
+            value_file_bytes: self.budget.value_file_bytes,
         };
-        let mut writer = SnapshotWriter::create(&*self.fs, path, format_of(source), meta)?;
-        let exported = source.export_records(&targets, |record| {
-            let written = writer.written();
-            match record {
-                SnapshotRecord::Inline(record) => writer.record(&record)?,
-                SnapshotRecord::Linked(kind, pointer) => writer.linked(kind, &pointer)?,
-            }
-            if need == Need::Optional && writer.written() > written && !self.has_space(0, 0) {
-                return Err(io::Error::from(io::ErrorKind::StorageFull).into());
-            }
-            Ok(())
-        });
-        exported.map_err(|error| match error {
-            storage::Error::DiskFull(why) => io::Error::new(io::ErrorKind::StorageFull, why),
-            error => io::Error::other(error),
-        })?;
-        writer.finish()?;
-        // The links must be durable before the snapshot is renamed.
-        self.fs.sync_dir(&self.dir)?;
-        Ok(verify(&self.fs, path)?.snapshot)
+        Draft::create(destination, format, meta)
     }
 
-    /// Reserves the names of a snapshot's value files. Returns `None` if another snapshot of the same entry
-    /// holds them. This can happen because a leader resends its snapshot if it misses the response, and two
-    /// leaders may send the same snapshot.
-    fn reserve_names(&self, meta: &SnapshotMeta) -> Option<ReservedNames> {
-        let _none_becomes_current = self.adopt_lock.lock();
-        let is_current = |current: Snapshot| prefix(&current.meta) == prefix(meta);
-        if self.current().is_some_and(is_current) && !is_injected(InjectedBug::SnapshotReceivedTwice) {
-            return None;
+    /// Returns a check of whether a snapshot has hard links that were made before this call.
+    pub fn has_earlier_links(&self) -> impl Fn(&Snapshot) -> bool + '_ {
+        let now = self.numbers.next();
+        move |snapshot| {
+            let first = snapshot.snapshot.value_files.keys().next();
+            first.is_some_and(|first| *first < now) && self.has_hard_links()
         }
-        ReservedNames::new(self.reserved.clone(), prefix(meta))
-    }
-
-    /// Removes the linked value files of a snapshot that does not exist.
-    fn remove_value_files(&self, meta: &SnapshotMeta) -> io::Result<()> {
-        let prefix = format!("{}.", prefix(meta));
-        for name in self.fs.list(&self.dir)? {
-            let path = self.dir.join(&name);
-            if name.starts_with(&prefix) && is_value_file(&path) {
-                self.fs.remove(&path)?;
-            }
-        }
-        Ok(())
     }
 
     /// Records the disk space that accepted entries still need. A snapshot can be skipped, but they cannot.
@@ -343,98 +299,18 @@ impl SnapshotStore {
         }
     }
 
-    /// Writes a snapshot that is to be installed. When this returns it is durable, but not current.
-    pub fn prepare(
-        &self,
-        format: Format,
-        meta: SnapshotMeta,
-        records: impl Iterator<Item = io::Result<Bytes>>,
-    ) -> io::Result<Snapshot> {
-        let temp_file = self.new_temp_file(&meta);
-        write(&*self.fs, &temp_file.path, format, &meta, records)?;
-        let mut written = verify(&self.fs, &temp_file.path)?;
-        written.snapshot.temp_file = Some(Arc::new(temp_file));
-        Ok(written)
-    }
-
-    /// Opens and verifies a snapshot file in another directory, written by [`write()`].
+    /// Opens and verifies a snapshot file in another directory.
     pub fn open_file(&self, path: &Path) -> io::Result<SnapshotFile> {
         Ok(verify(&self.fs, path)?.snapshot)
     }
 
-    /// Reads the first message of a snapshot from a peer, and the description in it.
-    pub async fn receive_head(
-        chunks: &mut Streaming<SnapshotChunk>,
-    ) -> Result<(SnapshotHead, SnapshotChunk), Status> {
-        let first = chunks.message().await?;
-        let mut first = first.ok_or_else(|| Status::invalid_argument("empty snapshot stream"))?;
-        let head = first.head.take();
-        Ok((
-            head.ok_or_else(|| Status::invalid_argument("snapshot without a head"))?,
-            first,
-        ))
-    }
-
-    /// Receives the remaining chunks. When this returns the snapshot is durable, but not current.
-    pub async fn receive(
-        &self,
-        head: &SnapshotHead,
-        first: SnapshotChunk,
-        chunks: &mut Streaming<SnapshotChunk>,
-    ) -> Result<Snapshot, Status> {
-        let meta = SnapshotMeta {
-            last_log_id: head.last.map(from_wire_log_id),
-            last_membership: decode_stored_membership(head.membership.clone()).map_err(data_loss)?,
-        };
-        self.check_room(head.size)?;
-        let temp_file = self.new_temp_file(&meta);
-        let error = match self.receive_into(&temp_file.path, head, first, chunks).await {
-            Ok(mut found) if found.meta == meta => {
-                found.snapshot.temp_file = Some(Arc::new(temp_file));
-                return Ok(found);
-            }
-            Ok(_) => Status::data_loss("the snapshot does not match its metadata"),
-            Err(error) => error,
-        };
-        // Removing a large file takes seconds.
-        block_in_place(|| drop(temp_file));
-        Err(error)
-    }
-
-    /// Writes the chunks to a new file, and verifies it.
-    async fn receive_into(
-        &self,
-        path: &Path,
-        head: &SnapshotHead,
-        first: SnapshotChunk,
-        chunks: &mut Streaming<SnapshotChunk>,
-    ) -> Result<Snapshot, Status> {
-        let file = self.fs.create(path).map_err(disk_error)?;
-        let mut offset = 0;
-        let progress = Progress::start("receiving a snapshot", head.size);
-        let mut next = Some(first);
-        while let Some(chunk) = next {
-            check_chunk(&chunk, offset, head.size)?;
-            block_in_place(|| write_paced(&*file, offset, &chunk.data)).map_err(disk_error)?;
-            progress.advance(chunk.data.len());
-            offset += chunk.data.len() as u64;
-            next = chunks.message().await?;
-        }
-        if offset != head.size {
-            return Err(Status::data_loss(format!(
-                "the snapshot stream ended after {offset} of {} bytes",
-                head.size
-            )));
-        }
-        block_in_place(|| file.sync_data()).map_err(disk_error)?;
-        block_in_place(|| verify(&self.fs, path)).map_err(data_loss)
-    }
-
-    /// Rejects a snapshot that would fill the disk. Its file and the state loaded from it briefly coexist.
-    fn check_room(&self, size: u64) -> Result<(), Status> {
-        let needed = 2 * size + self.budget.log_floor();
+    /// Rejects a snapshot from a peer that would fill the disk.
+    pub(super) fn check_room(&self, size: u64) -> io::Result<()> {
+        // The new state shares the snapshot's value files, and needs only its tree.
+        let state = if self.has_hard_links() { size / 8 } else { size };
+        let needed = size.saturating_add(state).saturating_add(self.budget.log_floor());
         match self.fs.free_bytes(&self.dir) {
-            Ok(free) if free < needed => Err(Status::resource_exhausted(format!(
+            Ok(free) if free < needed => Err(io::Error::other(format!(
                 "no room for a snapshot of {size} bytes: it needs {needed} bytes of disk space, and {free} \
                  are free"
             ))),
@@ -456,9 +332,14 @@ impl SnapshotStore {
         {
             return self.make_current(file.clone(), meta).map(drop);
         }
-        let copied = self.new_temp_file(meta);
-        let file = file.copy_to(&self.fs, &copied.path)?;
-        self.make_current(file, meta).map(drop)
+        self.make_current(self.copy(file, meta)?.snapshot, meta).map(drop)
+    }
+
+    /// Copies a snapshot into this directory. When this returns the copy is durable, but not current.
+    pub fn copy(&self, file: &SnapshotFile, meta: &SnapshotMeta) -> io::Result<Snapshot> {
+        let mut copy = self.draft(file.format()?, meta.clone())?;
+        file.records()?.try_for_each(|record| copy.add(&record?))?;
+        copy.finish()
     }
 
     /// Whether the current snapshot is at least as new as `meta`.
@@ -467,16 +348,10 @@ impl SnapshotStore {
             .is_some_and(|current| current.meta.last_log_id >= meta.last_log_id)
     }
 
-    fn new_temp_file(&self, meta: &SnapshotMeta) -> TempFile {
+    fn temp_path(&self, meta: &SnapshotMeta) -> PathBuf {
         let number = self.next_temp.fetch_add(1, Ordering::Relaxed);
-        TempFile {
-            fs: self.fs.clone(),
-            path: self
-                .dir
-                .join(format!("{}.{number}{TEMP_EXTENSION}", file_name(meta))),
-            value_files: Arc::default(),
-            names: None,
-        }
+        self.dir
+            .join(format!("{}.{number}{TEMP_EXTENSION}", file_name(meta)))
     }
 
     /// Renames a complete and verified file, makes it current, and removes the previous snapshot. If the
@@ -491,12 +366,9 @@ impl SnapshotStore {
 
     /// The caller holds `adopt_lock`.
     fn replace_current(&self, file: SnapshotFile, meta: &SnapshotMeta) -> io::Result<Snapshot> {
-        let target = self.dir.join(file_name(meta));
-        self.fs.rename(&file.path, &target)?;
-        self.fs.sync_dir(&self.dir)?;
         let snapshot = Snapshot {
             meta: meta.clone(),
-            snapshot: file.renamed(target),
+            snapshot: file.rename(self.dir.join(file_name(meta)))?,
         };
         let old = self.current.lock().replace(snapshot.clone());
         if let Some(old) = old {
@@ -512,30 +384,6 @@ impl SnapshotStore {
         }
         Ok(snapshot)
     }
-}
-
-fn check_chunk(chunk: &SnapshotChunk, offset: u64, size: u64) -> Result<(), Status> {
-    if crc32c::crc32c(&chunk.data) != chunk.crc {
-        return Err(Status::data_loss(format!(
-            "a snapshot chunk at {offset} was damaged in transit"
-        )));
-    }
-    if chunk.offset != offset || offset + chunk.data.len() as u64 > size {
-        return Err(Status::invalid_argument("snapshot chunks are out of order"));
-    }
-    Ok(())
-}
-
-fn data_loss(error: io::Error) -> Status {
-    Status::data_loss(error.to_string())
-}
-
-fn disk_error(error: io::Error) -> Status {
-    Status::internal(format!("cannot store the snapshot: {error}"))
-}
-
-fn format_of(source: &SnapshotSource) -> Format {
-    Format::for_level(feature_level::of_snapshot(source))
 }
 
 #[cfg(test)]

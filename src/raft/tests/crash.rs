@@ -9,18 +9,19 @@ use openraft::entry::RaftEntry;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use pontoon_proto::pb::pontoon::command::Command;
+use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_store::state::{EntryPosition, Options, State};
-use pontoon_store::storage::Sizes;
 use pontoon_store::storage::fs::{Disk, Fs, RealFs, SimFs, crash_states};
 use pontoon_store::storage::open_small_engine;
 use pontoon_store::storage::wal::{Wal, WalOptions};
+use pontoon_store::storage::{DiskBudget, Sizes};
 use prost::Message;
 
 use super::{put, state_machine};
 use crate::raft::apply::state_machine::StateMachine;
 use crate::raft::entry::{encode_log_id, new_log_id};
 use crate::raft::log::log_store::LogStore;
-use crate::raft::snapshot::{Need, SnapshotStore};
+use crate::raft::snapshot::{Format, Need, SnapshotStore};
 use crate::raft::{Entry, LogId, Snapshot, SnapshotMeta};
 
 fn open_wal(fs: &SimFs) -> Wal {
@@ -174,13 +175,8 @@ fn opened_snapshot_survives_power_loss() {
         last_log_id: Some(at),
         ..SnapshotMeta::default()
     };
-    let written = open(&fs)
-        .prepare(
-            crate::raft::snapshot::Format::for_level(1),
-            meta,
-            std::iter::empty(),
-        )
-        .unwrap();
+    let draft = open(&fs).draft(Format::for_level(1), meta);
+    let written = draft.unwrap().finish().unwrap();
     let unnamed = dir.join(written.snapshot.name());
     fs.rename(&unnamed, &dir.join("9.snapshot")).unwrap();
     assert!(open(&fs).current().is_some());
@@ -247,15 +243,76 @@ fn snapshot_always_has_its_value_files() {
         let (restored, mark) = State::restore(super::memory(), Options::small(), records.map(Ok)).unwrap();
         assert_eq!(mark, vec![index as u8; 3]);
         assert_eq!(restored.reader().revision(), 1 + 5 * index as i64);
-        // A copy has all records inline, and the size that was reported.
-        let fs: Arc<dyn Fs> = Arc::new(fs);
-        let copy = PathBuf::from("/copy");
-        current.snapshot.copy_to(&fs, &copy).unwrap();
-        let length = fs.open(&copy).unwrap().length().unwrap();
-        assert_eq!(length, sizes[index as usize - 1]);
+        assert_eq!(current.snapshot.size(), sizes[index as usize - 1]);
     });
     println!("{count} states");
     assert!(count > 50);
+}
+
+/// A snapshot is received twice, into several value files, and then written again from the state.
+#[test]
+fn snapshot_of_one_entry_is_replaced_atomically() {
+    let (mut state, _) = State::open(super::memory(), Options::small()).unwrap();
+    for key in 0..8 {
+        let Op::Put(mut request) = put(key, 0) else {
+            unreachable!()
+        };
+        request.value = vec![key as u8; 4000].into();
+        let command = Command::decode(super::command(Op::Put(request)).0).unwrap();
+        state
+            .apply(EntryPosition { term: 1, index: 1 }, &command)
+            .unwrap();
+    }
+    state.publish(Bytes::from_static(b"mark"));
+    state.persister().save().unwrap();
+    let records = Vec::from_iter(state.snapshot().records().map(Result::unwrap));
+    let meta = SnapshotMeta {
+        last_log_id: Some(new_log_id(1, 1, 1)),
+        ..SnapshotMeta::default()
+    };
+
+    let fs = SimFs::default();
+    fs.record();
+    let dir = PathBuf::from("/snapshots");
+    let open = |fs: &SimFs| SnapshotStore::open(Arc::new(fs.clone()), &dir).unwrap();
+    let store = open(&fs).with_budget(DiskBudget {
+        value_file_bytes: 10_000,
+        ..DiskBudget::default()
+    });
+    for _ in 0..2 {
+        let mut draft = store.draft(Format::for_level(1), meta.clone()).unwrap();
+        records.iter().for_each(|record| draft.add(record).unwrap());
+        let received = draft.finish().unwrap().snapshot;
+        assert!(received.value_files().len() > 1);
+        store.mark_installed(&received, &meta).unwrap();
+        fs.mark(1);
+    }
+    store.rewrite(&meta, state.snapshot()).unwrap();
+    assert_eq!(
+        fs.list(&dir).unwrap().len(),
+        2,
+        "only the last snapshot has files"
+    );
+
+    let count = crash_states(&fs.recorded(), &Disk::default(), 4, |disk, installed| {
+        let fs = SimFs::with(disk);
+        let current = open(&fs).current().map(|current| current.snapshot);
+        assert!(current.is_some() || installed == 0);
+        let files = current
+            .as_ref()
+            .map_or(0, |current| 1 + current.value_files().len());
+        assert_eq!(fs.list(&dir).unwrap().len(), files);
+        if let Some(current) = current {
+            assert!(
+                current
+                    .records()
+                    .unwrap()
+                    .map(Result::unwrap)
+                    .eq(records.iter().cloned())
+            );
+        }
+    });
+    assert!(count > 100, "{count} states");
 }
 
 /// While a snapshot is built the engine may create value files. Links to them would never be removed.

@@ -15,12 +15,13 @@ use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
-use pontoon_store::storage::fs::{Fs, SimFs};
+use pontoon_store::storage::fs::SimFs;
 use tokio::sync::{oneshot, watch};
 
 use crate::raft::log::log_store::LogStore;
 use crate::raft::read_index::VoteClient;
 use crate::raft::snapshot::SnapshotFile;
+use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{LogId, Node, Raft, Snapshot, Types, Vote};
 
 /// The requests that are acknowledged without being delivered. All other entries are lost.
@@ -264,24 +265,18 @@ impl RaftNetworkV2<Types> for Link {
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let unreachable = |error: String| StreamingError::Unreachable(Unreachable::from_string(error));
         let Peer { raft, disk, .. } = self.network.reach(self.me, self.target)?;
-        let sent = snapshot
-            .snapshot
-            .copy_to(&(Arc::new(disk) as Arc<dyn Fs>), &received_path())
-            .map_err(|error| unreachable(error.to_string()))?;
-        let sent = Snapshot {
-            snapshot: sent,
-            ..snapshot
-        };
+        let sent = copy(&snapshot, disk).map_err(|error| unreachable(error.to_string()))?;
         raft.install_full_snapshot(vote, sent)
             .await
             .map_err(|fatal| unreachable(fatal.to_string()))
     }
 }
 
-/// A unique name for each received snapshot.
-fn received_path() -> PathBuf {
+/// Writes a snapshot to a new directory of the receiver's disk.
+fn copy(snapshot: &Snapshot, disk: SimFs) -> std::io::Result<Snapshot> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    PathBuf::from(format!("/received/{}", NEXT.fetch_add(1, Ordering::Relaxed)))
+    let dir = PathBuf::from(format!("/received/{}", NEXT.fetch_add(1, Ordering::Relaxed)));
+    SnapshotStore::open(Arc::new(disk), &dir)?.copy(&snapshot.snapshot, &snapshot.meta)
 }
 
 /// Vote requests of read-index rounds.

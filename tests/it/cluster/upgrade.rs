@@ -31,7 +31,7 @@ use rand::{Rng, SeedableRng};
 use crate::api::history::{all_changes, summaries};
 use crate::faults::crash::{assert_members_equal, await_progress, check_history};
 use crate::faults::failover::move_leader;
-use crate::storage::backup::succeeds;
+use crate::storage::backup::{all, fill, succeeds};
 use crate::storage::fixtures::unpack;
 use crate::storage::memory::{LONG_KEYS, kv};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
@@ -453,6 +453,48 @@ async fn previous_release_and_this_one_exchange_their_data() {
     cluster.restart(joining).await;
     let history = all_changes(channel(&cluster.members[joining].client_url), 0).await;
     assert_eq!(summaries(&history), expected);
+}
+
+/// Each release restores the other's backup, alongside a member of the other release that restored the same
+/// file. That member compares their hashes, and receives a snapshot.
+#[test(multi_thread)]
+#[ignore = "needs the previous release"]
+async fn backups_and_snapshots_go_both_ways() {
+    let previous = previous_release();
+    for binaries in [[&previous[..], BINARY], [BINARY, &previous[..]]] {
+        let dir = tempfile::tempdir().unwrap();
+        let backup = dir.path().join("backup.db");
+        let backup = backup.to_str().unwrap();
+        let expected = {
+            let mut source = Cluster::prepare(1, &[]).await;
+            source.members[0].binary = binaries[1].into();
+            source.restart(0).await;
+            let url = &source.members[0].client_url;
+            fill(url).await;
+            succeeds(&["snapshot", "save", backup, "--endpoints", url]);
+            all(&mut source.client(0), 0).await.unwrap()
+        };
+        let mut cluster = Cluster::prepare(2, &[]).await;
+        for (member, binary) in cluster.members.iter_mut().zip(binaries) {
+            member.binary = binary.into();
+            let mut restore = std::process::Command::new(binary);
+            restore.args([
+                "snapshot",
+                "restore",
+                backup,
+                "--name",
+                &member.name,
+                "--data-dir",
+            ]);
+            let restored = restore.arg(member.data_dir()).output().unwrap();
+            assert!(restored.status.success(), "{restored:?}");
+        }
+        (0..2).for_each(|member| cluster.spawn(member));
+        cluster.await_ready().await;
+        for member in 0..2 {
+            assert!(all(&mut cluster.client(member), 0).await.unwrap() == expected);
+        }
+    }
 }
 
 /// A follower of either release repeats the command as a large one, which the leader of the other requires.

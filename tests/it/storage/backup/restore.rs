@@ -1,10 +1,105 @@
 //! `pontoon snapshot restore`.
 
+use std::path::Path;
+use std::time::Duration;
+
 use super::{all, compare, fails, fill, hash, leases, pontoon_as_etcd, restore, restored, save, text};
+use crate::overload::connection::Dialer;
+use crate::overload::dataset::Dataset;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::memory::memory_dir;
+use crate::support::power::PoweredCluster;
 use crate::support::process::{tail, wait_for};
+use crate::support::small_disk::SmallDisk;
+
+/// The size of the values of [`large_backup`].
+const LARGE_BYTES: u64 = 48 << 20;
+
+/// Saves a backup that takes a while to load, and returns its revision and its hash.
+async fn large_backup(file: &Path) -> (i64, u32) {
+    let cluster = Cluster::start(1).await;
+    let endpoint = &cluster.members[0].client_url;
+    let data = Dataset::new("data/", LARGE_BYTES as usize / 2048, 2048);
+    data.store(&Dialer::new(endpoint).connect().await.unwrap())
+        .await
+        .unwrap();
+    save(endpoint, file);
+    let revision = cluster.status(0).await.header.unwrap().revision;
+    (revision, hash(endpoint, revision).await)
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn restored_member_and_new_member_write_each_value_once() {
+    let dir = memory_dir();
+    let file = dir.path().join("backup");
+    let (revision, expected) = large_backup(&file).await;
+    let mut cluster = restored(1, &file, &[]).await;
+    // An election that starts during the load cannot end, and is repeated.
+    assert_eq!(cluster.status(0).await.raft_term, 2);
+    let joining = cluster.one_more().await;
+    let url = cluster.members[0].peer_url.clone();
+    cluster.set_bootstrap_flags(joining, &["--join", &url]);
+    cluster.restart(joining).await;
+    // The restore tool has written the first member's values, which that member sends to the second.
+    for member in &cluster.members {
+        assert_eq!(hash(&member.client_url, revision).await, expected);
+        let written = member.bytes_written();
+        assert!(
+            written < LARGE_BYTES * 3 / 2,
+            "{} wrote {written} bytes",
+            member.name
+        );
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn restored_members_survive_power_cuts_during_their_first_start() {
+    let dir = memory_dir();
+    let file = dir.path().join("backup");
+    let (revision, expected) = large_backup(&file).await;
+    let mut powered = PoweredCluster::prepare(2, &[]).await;
+    restore(&powered.cluster, [0], &file, &[]);
+    // Each start gets a little further, until both members serve.
+    for attempt in 0.. {
+        (0..2).for_each(|member| powered.cluster.spawn(member));
+        let delay = Duration::from_millis(100 * attempt);
+        let is_ready = tokio::time::timeout(delay, powered.cluster.await_ready())
+            .await
+            .is_ok();
+        powered.cut(&[0, 1]);
+        if is_ready {
+            break;
+        }
+    }
+    (0..2).for_each(|member| powered.cluster.spawn(member));
+    powered.cluster.await_ready().await;
+    for member in &powered.cluster.members {
+        assert_eq!(hash(&member.client_url, revision).await, expected);
+        let files = std::fs::read_dir(member.own_path("")).unwrap().flatten();
+        let names = Vec::from_iter(files.map(|file| file.file_name().into_string().unwrap()));
+        assert!(!names.iter().any(|name| name.ends_with(".values")), "{names:?}");
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn restore_reports_the_space_that_it_needs() {
+    let dir = memory_dir();
+    let file = dir.path().join("backup");
+    large_backup(&file).await;
+    let disk = SmallDisk::new("32m");
+    let error = fails(&[
+        "snapshot",
+        "restore",
+        text(&file),
+        "--data-dir",
+        text(disk.path()),
+    ]);
+    assert!(error.contains("needs about 6"), "{error}");
+}
 
 /// Restores a snapshot of `source` into clusters of one and three members, and compares their histories.
 async fn check_restore_from(source: Etcd) {

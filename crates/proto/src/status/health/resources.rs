@@ -94,7 +94,7 @@ fn memory(status: &MemberStatus) -> Option<Finding> {
 
 fn snapshot(status: &MemberStatus) -> Option<Finding> {
     let free = ByteSize(status.resources.free_disk?);
-    let needed = ByteSize(2 * status.bytes + LOG_FLOOR);
+    let needed = ByteSize(status.bytes + status.bytes / 8 + LOG_FLOOR);
     (needed > free).then(|| {
         Finding::warn(
             Check::CatchUp,
