@@ -2,7 +2,8 @@
 //! and then [purges](crate::raft::log::purge) the log.
 //!
 //! Both can pin disk space: the log retains old entries, and the snapshot retains value files that the state
-//! has removed. [`Housekeeping::reclaim_disk_space`] releases them early when the disk is low.
+//! has removed. [`Housekeeping::reclaim_disk_space`] releases them early when the disk is low. After a
+//! defragmentation, the snapshot retains the whole old engine, so it is replaced at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use pontoon_store::storage::wal::Wal;
 use tokio::sync::{Notify, watch};
 
 use crate::raft::apply::defragmenter::Defragmenter;
+use crate::raft::apply::state_machine::rewrite_snapshot;
 use crate::raft::disk_space::{DiskSpace, Headroom};
 use crate::raft::leadership::Link;
 use crate::raft::log::purge::{self, Constraints};
@@ -26,6 +28,10 @@ use crate::raft::{Raft, Types};
 use crate::tasks::tick;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the snapshot is checked while a defragmentation waits for it.
+const REPLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// After this long, the replacement of the snapshot is left to the policy.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Takes snapshots, purges the log and reclaims disk space.
 pub struct Housekeeping {
@@ -41,6 +47,8 @@ pub struct Housekeeping {
     pub(super) budget: DiskBudget,
     /// See [`Housekeeping::reclaim_disk_space`].
     pub(super) reclaim: Notify,
+    /// Counts the defragmentations whose old engine the snapshot has released.
+    pub(super) released: watch::Sender<u64>,
 }
 
 impl Housekeeping {
@@ -50,6 +58,14 @@ impl Housekeeping {
         snapshot_count: u64,
         limits: purge::Limits,
     ) -> Result<(), Fatal<Types>> {
+        tokio::select! {
+            biased;
+            stopped = self.poll(snapshot_count, limits) => stopped,
+            () = self.release_old_engines() => Ok(()),
+        }
+    }
+
+    async fn poll(&self, snapshot_count: u64, limits: purge::Limits) -> Result<(), Fatal<Types>> {
         let mut policy = SnapshotPolicy::new(snapshot_count, self.budget);
         loop {
             let request = tokio::time::timeout_at(tick::next(POLL_INTERVAL), self.reclaim.notified());
@@ -67,6 +83,9 @@ impl Housekeeping {
             };
             if policy.is_due(&seen) {
                 self.raft.trigger().snapshot().await?;
+            } else if seen.is_urgent {
+                // A full disk refuses the entry that a new snapshot would need.
+                self.rewrite_snapshot().await;
             }
             let Some(covered) = seen.snapshot else { continue };
             let needs = Constraints {
@@ -79,6 +98,62 @@ impl Housekeeping {
                 self.raft.trigger().purge_log(purge.upto).await?;
                 self.peers.send_snapshots_before(&purge);
             }
+        }
+    }
+
+    /// Runs here rather than in the request, because clients often time out before a defragmentation ends.
+    async fn release_old_engines(&self) {
+        let mut completed = self.defragmenter.completed();
+        while completed.changed().await.is_ok() {
+            let count = *completed.borrow_and_update();
+            let _ = tokio::time::timeout(REPLACEMENT_TIMEOUT, self.replace_snapshot()).await;
+            self.released.send_replace(count);
+        }
+    }
+
+    /// Replaces the current snapshot, and any that is being written, unless the disk has no room for that.
+    async fn replace_snapshot(&self) {
+        let is_old = self.snapshots.has_earlier_links();
+        while self.snapshots.current().as_ref().is_some_and(&is_old) && self.can_take_snapshot() {
+            if self.rewrite_snapshot().await || self.raft.trigger().snapshot().await.is_err() {
+                return;
+            }
+            tokio::time::sleep(REPLACEMENT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Writes the current snapshot again if no entry has been applied since. Returns whether it has tried.
+    async fn rewrite_snapshot(&self) -> bool {
+        let is_newest = *self.applied.borrow() <= self.snapshot_index();
+        let Some(current) = self
+            .snapshots
+            .current()
+            .filter(|_| is_newest && self.can_take_snapshot())
+        else {
+            return false;
+        };
+        let written = rewrite_snapshot(&self.raft, self.snapshots.clone(), current.meta).await;
+        if let Some(Err(error)) = &written {
+            tracing::warn!(%error, "failed to release the value files that only the snapshot needs");
+        }
+        written.is_some()
+    }
+
+    /// During a repair, the current snapshot may have the only copy of a version.
+    fn can_take_snapshot(&self) -> bool {
+        let (total, exclusive) = self.reader.snapshot_bytes();
+        !self.reader.store().is_repairing() && self.snapshots.has_space(total, exclusive)
+    }
+
+    /// Waits until the snapshot has released the engines that defragmentation has replaced so far.
+    pub(super) async fn wait_for_release(&self) {
+        let completed = *self.defragmenter.completed().borrow();
+        let mut released = self.released.subscribe();
+        let stopped = self.raft.wait(None);
+        tokio::select! {
+            biased;
+            _ = released.wait_for(|count| *count >= completed) => {}
+            _ = stopped.metrics(|metrics| metrics.running_state.is_err(), "stopped") => {}
         }
     }
 
@@ -103,24 +178,18 @@ impl Housekeeping {
         can_reclaim
     }
 
-    /// Whether a snapshot would free space, but cannot be taken until another entry is applied.
-    pub fn is_snapshot_waiting_for_entry(&self) -> bool {
-        self.snapshot_index() >= *self.applied.borrow() && self.would_snapshot_free_space()
-    }
-
     /// The last entry in the current snapshot; 0 without one.
     fn snapshot_index(&self) -> u64 {
         self.snapshots.last_log_id().map_or(0, |log_id| log_id.index)
     }
 
-    /// Whether a snapshot would free more than a segment, and the disk has room for it.
+    /// Whether a snapshot would free more than a segment, and can be taken.
     fn would_snapshot_free_space(&self) -> bool {
         let segment = self.budget.segment_bytes;
         let applied = *self.applied.borrow();
         let (kept_from, _) = self.wal.newest(u64::MAX, segment);
         let frees_log = self.snapshot_index() + 1 < kept_from.min(applied);
-        let (total, exclusive) = self.reader.snapshot_bytes();
-        (frees_log || self.snapshots.stale_bytes() > segment) && self.snapshots.has_space(total, exclusive)
+        (frees_log || self.snapshots.stale_bytes() > segment) && self.can_take_snapshot()
     }
 
     /// The lowest index after which a member that is catching up needs this member's log.

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::message;
 use pontoon_store::state::{DefragResult, Persister};
 use pontoon_store::storage::{Engine, EngineDirs};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 
 /// Why the state was not defragmented. Nothing has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +45,7 @@ pub struct Defragmenter {
     /// Requests that arrive during a defragmentation share its result.
     waiting: Arc<Mutex<Vec<oneshot::Sender<DefragmentResult>>>>,
     requested: Arc<Notify>,
+    completed: watch::Sender<u64>,
 }
 
 impl Defragmenter {
@@ -55,6 +56,7 @@ impl Defragmenter {
             fresh_engine,
             waiting: Arc::default(),
             requested: Arc::default(),
+            completed: watch::Sender::default(),
         }
     }
 
@@ -69,6 +71,11 @@ impl Defragmenter {
         self.waiting().push(tx);
         self.requested.notify_one();
         rx.await.unwrap_or(Err(DefragmentError::Stopped))
+    }
+
+    /// Counts the defragmentations that have completed.
+    pub fn completed(&self) -> watch::Receiver<u64> {
+        self.completed.subscribe()
     }
 
     /// Waits for the next request.
@@ -99,6 +106,7 @@ impl Defragmenter {
                     bytes_after = done.after,
                     "defragmented the applied state"
                 );
+                self.completed.send_modify(|count| *count += 1);
                 self.respond(Ok(done));
                 return Ok(false);
             }

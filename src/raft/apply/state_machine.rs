@@ -408,6 +408,21 @@ pub async fn backup(raft: &Raft) -> Result<(SnapshotSource, Option<LogId>), Stri
         .map_err(|error| error.to_string())
 }
 
+/// Writes the current snapshot, whose metadata is `meta`, again from the state. openraft takes no snapshot
+/// without a new entry. Returns `None` if one has been applied, or if Raft has stopped.
+pub async fn rewrite_snapshot(
+    raft: &Raft,
+    snapshots: Arc<SnapshotStore>,
+    meta: SnapshotMeta,
+) -> Option<io::Result<()>> {
+    let (source, last) = backup(raft).await.ok()?;
+    if last != meta.last_log_id {
+        return None;
+    }
+    let written = threads::spawn_blocking(move || snapshots.rewrite(&meta, source));
+    written.await.ok()
+}
+
 #[cfg(test)]
 mod tests {
     use openraft::EntryPayload;

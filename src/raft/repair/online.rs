@@ -34,7 +34,7 @@ use super::decision::online::{
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
-use crate::raft::apply::state_machine::backup;
+use crate::raft::apply::state_machine::rewrite_snapshot;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::Peers;
 use crate::raft::snapshot::SnapshotStore;
@@ -213,13 +213,9 @@ impl OnlineRepair {
                     // An error means that Raft has stopped, which ends the loop.
                     let _ = self.raft.trigger().snapshot().await;
                 }
-                SnapshotStep::Rewrite if self.snapshots.has_space(total, total) => {
-                    if let Ok((source, last)) = backup(&self.raft).await
-                        && last == old.last_log_id
-                    {
-                        let snapshots = self.snapshots.clone();
-                        let written =
-                            threads::spawn_blocking(move || snapshots.rewrite(&old, source)).await?;
+                SnapshotStep::Rewrite if self.snapshots.has_space(total, exclusive) => {
+                    let written = rewrite_snapshot(&self.raft, self.snapshots.clone(), old.clone());
+                    if let Some(written) = written.await {
                         let has_new_damage = self.reader.store().is_repairing();
                         return if has_new_damage { Ok(()) } else { written };
                     }

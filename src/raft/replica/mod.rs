@@ -396,6 +396,7 @@ impl Replica {
     pub async fn defragment(&self) -> Result<DefragResult, DefragmentError> {
         let began = std::time::Instant::now();
         let done = self.inner.defragmenter.defragment().await?;
+        self.housekeeping().wait_for_release().await;
         self.metrics().defragmentations.observe(began.elapsed());
         Ok(done)
     }

@@ -130,6 +130,7 @@ impl Parts {
             peers: peers.clone(),
             headroom: headroom.clone(),
             budget,
+            released: tokio::sync::watch::Sender::default(),
             reclaim: Default::default(),
         });
         let repair = Arc::new(OnlineRepair {

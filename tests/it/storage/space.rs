@@ -1,5 +1,6 @@
 //! Small quotas and volumes work, and space is reclaimed after they fill up.
 
+use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -105,7 +106,7 @@ async fn doctor_warns_when_a_volume_cannot_receive_a_snapshot() {
     };
     assert!(!warns().await);
     let value = "v".repeat(100_000);
-    for number in 0..250 {
+    for number in 0..450 {
         cluster.client(0).put(&number.to_string(), &value).await.unwrap();
     }
     wait_for(PATIENCE, "the warning", || async { warns().await.then_some(()) }).await;
@@ -113,20 +114,61 @@ async fn doctor_warns_when_a_volume_cannot_receive_a_snapshot() {
 
 #[test]
 #[ignore = "needs root"]
-async fn concurrent_backups_do_not_fill_the_volume() {
+async fn concurrent_backups_succeed_on_a_full_volume() {
     let (_disks, cluster) = start_on_volumes(1, "96m").await;
     let value = "v".repeat(500_000);
-    for number in 0..40 {
-        cluster.client(0).put(&number.to_string(), &value).await.unwrap();
+    let mut stored = 0;
+    while cluster.client(0).put(&stored.to_string(), &value).await.is_ok() {
+        stored += 1;
     }
+    assert!(stored > 100, "{stored}");
     let backups = (0..4).map(|_| async {
         let mut client = MaintenanceClient::new(channel(&cluster.members[0].client_url));
-        client.snapshot(SnapshotRequest {}).await
+        let mut stream = client.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+        let mut bytes = 0;
+        while let Some(message) = stream.message().await.unwrap() {
+            bytes += message.blob.len();
+        }
+        assert!(bytes > stored * value.len());
     });
-    let backups = join_all(backups).await;
-    assert!(backups.iter().any(Result::is_ok) && backups.iter().any(Result::is_err));
-    for error in backups.iter().filter_map(|backup| backup.as_ref().err()) {
-        assert!(error.message().contains("--disk-reserve-bytes"), "{error}");
+    join_all(backups).await;
+}
+
+/// The old snapshot links all files of the old engine. The second round has no entry to take a new snapshot of.
+#[test]
+#[ignore = "gate"]
+async fn defragmentation_frees_its_space_before_it_returns() {
+    let cluster = Cluster::start_with(1, &["--snapshot-count=10"]).await;
+    for number in 0..15 {
+        cluster
+            .client(0)
+            .put(&number.to_string(), &"v".repeat(100_000))
+            .await
+            .unwrap();
+    }
+    let links = || {
+        let files = std::fs::read_dir(cluster.members[0].own_path("snapshots"))
+            .unwrap()
+            .flatten();
+        let values = files.filter(|file| file.path().extension().is_some_and(|it| it == "values"));
+        Vec::from_iter(values.filter_map(|file| Some(file.metadata().ok()?.nlink())))
+    };
+    wait_for(PATIENCE, "a snapshot", || async {
+        cluster.client(0).put("small", "v").await.unwrap();
+        let count = cluster
+            .metric(0, "etcd_debugging_snap_save_total_duration_seconds_count")
+            .await;
+        (count > 0 && !links().is_empty()).then_some(())
+    })
+    .await;
+    cluster.client(0).put("small", "v").await.unwrap();
+    for _ in 0..2 {
+        cluster.pontoon(0, &["defrag"]).await;
+        assert_eq!(
+            links(),
+            [2],
+            "the snapshot shares its only value file with the state"
+        );
     }
 }
 

@@ -40,8 +40,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmType};
-use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::etcdserverpb::AlarmType;
 use pontoon_store::storage::fs::Fs;
 use tokio::time::Instant;
 
@@ -229,13 +228,6 @@ impl QuotaGuard {
         let mut recovery = Recovery::new(replica.clone(), limits);
         loop {
             tick::wait(REFRESH_INTERVAL).await;
-            if replica.headroom().disk_space() != DiskSpace::Enough
-                && replica.housekeeping().is_snapshot_waiting_for_entry()
-            {
-                // Listing the alarms appends an entry that changes nothing. On failure, the next round
-                // retries.
-                let _ = proposer.propose(Op::Alarm(AlarmRequest::default())).await;
-            }
             let is_needed = self.inner.is_needed.load(Ordering::Relaxed);
             recovery.step(&mut alarm, is_needed).await;
             if replica.space().space().is_exhausted() {
