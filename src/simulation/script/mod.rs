@@ -16,6 +16,9 @@
 //! leader is member 0. The simulator's usual checks run throughout, and the cluster must recover at the end.
 //!
 //! `fails_with` shows that a plan still reaches its bug: with that bug injected, it must fail at that step.
+//!
+//! `$SEED` stands for the seed. A plan that cuts the power after that many disk operations is run with every seed
+//! up to [`MAX_OPERATIONS`], and so interrupts an operation at each of its steps.
 
 mod requests;
 mod steps;
@@ -38,6 +41,11 @@ use super::runner::{filter_map_in_parallel, number};
 const CPU_LIMIT_SECONDS: u64 = 30;
 /// Marks the start of a step in the trace.
 const STEP: &str = "step: ";
+/// A member logs this when it starts after a power cut.
+const CUT: &str = "after the machine stopped";
+const SEED: &str = "$SEED";
+/// More than any plan with [`SEED`] performs.
+const MAX_OPERATIONS: u64 = 100;
 
 struct Script {
     name: String,
@@ -75,13 +83,17 @@ impl Script {
 
     /// Runs the plan in a child process. `bug` may be empty.
     fn execute(&self, bug: &str, entropy: &Path) -> Outcome {
+        self.execute_with_seed(seed(), bug, entropy)
+    }
+
+    fn execute_with_seed(&self, seed: u64, bug: &str, entropy: &Path) -> Outcome {
         let variables = [
             ("PONTOON_PLAN", self.name.clone()),
             ("PONTOON_INJECTED_BUG", bug.to_string()),
         ];
         process::spawn(
             "simulation::script::written_plans_pass",
-            seed(),
+            seed,
             &variables,
             entropy,
         )
@@ -92,7 +104,8 @@ impl Script {
         let mut driver = Driver::start(settings(&mut Args::parse(commands.next().unwrap())))?;
         for step in commands {
             driver.world.record(&format!("{STEP}{step}"));
-            let mut args = Args::parse(step);
+            let step = step.replace(SEED, &seed().to_string());
+            let mut args = Args::parse(&step);
             args.option::<String>("fails_with");
             driver.execute(&mut args)?;
         }
@@ -161,6 +174,35 @@ fn written_plans_pass() {
     let failures = filter_map_in_parallel(Script::all().into_iter(), usize::MAX, |script| {
         let outcome = script.execute("", &entropy);
         (!outcome.has_passed).then(|| describe(&script, "", &outcome))
+    });
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn written_plans_pass_with_a_power_cut_at_every_step() {
+    let (_dir, entropy) = entropy();
+    let scripts = Vec::from_iter(
+        Script::all()
+            .into_iter()
+            .filter(|script| script.text.contains(SEED)),
+    );
+    let runs = scripts
+        .iter()
+        .flat_map(|script| (0..=MAX_OPERATIONS).map(move |seed| (script, seed)));
+    let failures = filter_map_in_parallel(runs, 3, |(script, seed)| {
+        let outcome = script.execute_with_seed(seed, "", &entropy);
+        let (operation, _) = outcome
+            .trace
+            .split_once("step: inject PowerCut ")
+            .unwrap_or_default();
+        if !outcome.has_passed {
+            Some(format!("PONTOON_SEED={seed}: {}", describe(script, "", &outcome)))
+        } else if seed == MAX_OPERATIONS && operation.contains(CUT) {
+            Some(format!("{} has more steps: raise MAX_OPERATIONS", script.name))
+        } else {
+            (seed == 1 && !operation.contains(CUT)).then(|| format!("{} was not interrupted", script.name))
+        }
     });
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
