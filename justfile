@@ -10,7 +10,7 @@ previous_release := "b1f8514"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
 # The commands, packages and modules in bench/ that have type annotations. Unit tests are checked only if they are named here.
-typed_bench_scripts := "{count,large,sweep,*.py,lib/{compare,control_plane,failover,overload,scaling,soak,sweep},lib/soak/test_verdict.py,lib/common/{cgroups,limits,scripts,security}.py}"
+typed_bench_scripts := "{count,large,sizing,sweep,*.py,lib/{compare,control_plane,failover,overload,scaling,soak,sweep},lib/soak/test_verdict.py,lib/common/{cgroups,limits,scripts,security}.py}"
 
 [private]
 list:

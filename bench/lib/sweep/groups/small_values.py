@@ -39,6 +39,6 @@ class SmallValues(Store):
             Row("list all", self.listing),
             Row("keys only", partial(self.listing, options=KEYS_ONLY)),
             Row("count only, 3 times", partial(self.listing, options=COUNT_ONLY, times=3)),
-            *self.maintenance_rows(),
+            *self.maintenance_rows(Row("new member catches up", self.join)),
             Row("delete a prefix of 100,000 keys", self.delete_tenth),
         ]
