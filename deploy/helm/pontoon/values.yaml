@@ -25,7 +25,7 @@ maxFeatureLevel: 0
 
 # Each member's volume. Kubernetes does not allow changes to these values after the installation.
 persistence:
-  # At least four times quota-backend-bytes, plus 512Mi.
+  # At least three times quota-backend-bytes, plus 512Mi.
   size: 10Gi
   # The default is the cluster's default class.
   storageClass: ""
