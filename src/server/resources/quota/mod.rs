@@ -167,10 +167,15 @@ impl QuotaGuard {
             return;
         }
         let deadline = Instant::now() + MAX_WAIT;
-        while self.refresh().is_exhausted() {
+        loop {
+            // Data counts twice while it is being persisted.
+            let is_persisting = replica.reader().unsaved_bytes() > 0;
+            if !self.refresh().is_exhausted() {
+                return;
+            }
             if replica.reader().has_alarm(AlarmType::Nospace)
                 || Instant::now() >= deadline
-                || !self.request_space()
+                || !(self.request_space() || is_persisting)
             {
                 return self.raise_alarm(alarm).await;
             }
