@@ -5,7 +5,6 @@
 //! [repair](super) is the same as after any other read. The log has [its own
 //! scrubber](super::log_scrub).
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,16 +62,12 @@ impl Scrubber {
     }
 }
 
-type Records = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
-
 /// The progress of the two passes. A failed read ends its pass, and the engine or snapshot records any damage
 /// that it found.
 #[derive(Default)]
 struct Passes {
     next_key: Bytes,
     state_pause: u32,
-    /// The name of the snapshot that is being read, and its remaining records.
-    snapshot: Option<(String, Records)>,
     snapshot_pause: u32,
 }
 
@@ -91,33 +86,15 @@ impl Passes {
     }
 
     fn read_snapshot(&mut self, snapshots: &SnapshotStore, budget: u64) -> u64 {
-        let Some(current) = snapshots.current().map(|current| current.snapshot) else {
-            return 0;
-        };
-        // The open files of a snapshot that was replaced would keep their disk space.
-        self.snapshot.take_if(|(name, _)| *name != current.name());
         if is_pausing(&mut self.snapshot_pause) {
             return 0;
         }
         let mut bytes = 0;
-        let mut read = || -> io::Result<()> {
-            let (name, mut records) = match self.snapshot.take() {
-                Some(opened) => opened,
-                None => (current.name(), Box::new(current.records()?) as Records),
-            };
-            while let Some(record) = records.next() {
-                bytes += record?.len() as u64;
-                if bytes >= budget {
-                    self.snapshot = Some((name, records));
-                    break;
-                }
-            }
-            Ok(())
-        };
-        if let Err(error) = unless_damaged(read()) {
+        let has_more = unless_damaged(snapshots.scrub(budget, &mut bytes)).unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to verify the snapshot; retrying");
-        }
-        if self.snapshot.is_none() {
+            None
+        });
+        if has_more != Some(true) {
             self.snapshot_pause = SLICES_BETWEEN_PASSES;
         }
         bytes

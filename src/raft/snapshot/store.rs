@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use pontoon_store::state::{SnapshotSource, feature_level};
@@ -35,7 +36,12 @@ pub struct SnapshotStore {
     /// See [`SnapshotStore::leave_free`].
     promised: AtomicU64,
     numbers: ValueFileNumbers,
+    /// The records of the current snapshot that the scrubber has yet to read. Its open files would keep their
+    /// disk space, so it ends when the snapshot is replaced.
+    unscrubbed: Mutex<Option<Records>>,
 }
+
+type Records = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 
 /// Whether this member can continue without a new snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,6 +99,25 @@ impl SnapshotStore {
             .try_for_each(|record| record.map(drop))
     }
 
+    /// Continues to read the current snapshot until `bytes` has reached the `budget`. Returns false at its end.
+    /// After that, or after an error, the next call starts over.
+    pub fn scrub(&self, budget: u64, bytes: &mut u64) -> io::Result<bool> {
+        let mut unscrubbed = self.unscrubbed.lock();
+        let mut records = match (unscrubbed.take(), self.current()) {
+            (Some(records), _) => records,
+            (None, Some(current)) => Box::new(current.snapshot.records()?),
+            (None, None) => return Ok(true),
+        };
+        while *bytes < budget {
+            let Some(record) = records.next() else {
+                return Ok(false);
+            };
+            *bytes += record?.len() as u64;
+        }
+        *unscrubbed = Some(records);
+        Ok(true)
+    }
+
     /// Opens a directory whose newest snapshot is damaged or unreadable, in order to install another that is
     /// at least as new. There is no current snapshot. The old files stay until the directory is opened again
     /// after the install.
@@ -136,6 +161,7 @@ impl SnapshotStore {
             adopt_lock: Mutex::default(),
             promised: AtomicU64::new(0),
             next_temp: AtomicU64::default(),
+            unscrubbed: Mutex::default(),
             numbers: ValueFileNumbers::after(last_number.unwrap_or(0)),
         }
     }
@@ -371,6 +397,7 @@ impl SnapshotStore {
             snapshot: file.rename(self.dir.join(file_name(meta)))?,
         };
         let old = self.current.lock().replace(snapshot.clone());
+        *self.unscrubbed.lock() = None;
         if let Some(old) = old {
             // If it is being sent, its open files stay readable.
             let paths = std::iter::once(&old.snapshot.path).chain(old.snapshot.value_files.values());

@@ -138,7 +138,7 @@ async fn concurrent_backups_succeed_on_a_full_volume() {
 #[test]
 #[ignore = "gate"]
 async fn defragmentation_frees_its_space_before_it_returns() {
-    let cluster = Cluster::start_with(1, &["--snapshot-count=10"]).await;
+    let cluster = Cluster::start_with(1, &["--snapshot-count=10", "--scrub-bytes-per-second=1000"]).await;
     for number in 0..15 {
         cluster
             .client(0)
@@ -162,8 +162,27 @@ async fn defragmentation_frees_its_space_before_it_returns() {
     })
     .await;
     cluster.client(0).put("small", "v").await.unwrap();
+    let descriptors = format!("/proc/{}/fd", cluster.members[0].process_id().unwrap());
+    let open_files = || {
+        let links = std::fs::read_dir(&descriptors).unwrap().flatten();
+        Vec::from_iter(
+            links.filter_map(|link| Some(std::fs::read_link(link.path()).ok()?.display().to_string())),
+        )
+    };
     for _ in 0..2 {
+        wait_for(PATIENCE, "the scrubber to open the snapshot", || async {
+            open_files()
+                .iter()
+                .any(|file| file.ends_with(".snapshot"))
+                .then_some(())
+        })
+        .await;
         cluster.pontoon(0, &["defrag"]).await;
+        let open = open_files();
+        assert!(
+            !open.iter().any(|file| file.ends_with(".values (deleted)")),
+            "{open:?}"
+        );
         assert_eq!(
             links(),
             [2],
