@@ -80,7 +80,7 @@ impl RestoreSummary {
 
 /// Writes the state of a backup into `dir`, as a snapshot that belongs to no cluster yet. Returns its hash. The
 /// snapshot is complete and durable once it has its name.
-pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) -> io::Result<String> {
+pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) -> anyhow::Result<String> {
     remove_state(dir)?;
     let budget = DiskBudget::new(volume_bytes(dir).unwrap_or(u64::MAX), None);
     let destination = Destination {
@@ -89,7 +89,7 @@ pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) 
         numbers: ValueFileNumbers::default(),
         value_file_bytes: budget.value_file_bytes,
     };
-    let write = || {
+    let write = || -> io::Result<String> {
         let format = Format::for_level(feature_level_of(backup));
         let mut draft = Draft::create(destination, format, SnapshotMeta::default())?;
         let hash = write_and_hash(&mut draft, records(backup, summary)?)?;
@@ -98,11 +98,11 @@ pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) 
     };
     write().map_err(|error| {
         if !is_disk_full(&error) {
-            return error;
+            return error.into();
         }
         let needed = ByteSize(summary.bytes + budget.reserve());
-        let text = format!("{error}: this backup needs about {needed} of free space, including the reserve");
-        io::Error::new(error.kind(), text)
+        let text = format!("this backup needs about {needed} of free space, including the reserve");
+        anyhow::Error::from(error).context(text)
     })
 }
 

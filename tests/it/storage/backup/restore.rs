@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::{all, compare, fails, fill, hash, leases, pontoon_as_etcd, restore, restored, save, text};
 use crate::overload::connection::Dialer;
 use crate::overload::dataset::Dataset;
+use crate::support::cli::pontoon;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::memory::memory_dir;
@@ -91,14 +92,16 @@ async fn restore_reports_the_space_that_it_needs() {
     let file = dir.path().join("backup");
     large_backup(&file).await;
     let disk = SmallDisk::new("32m");
-    let error = fails(&[
+    let output = pontoon(&[
         "snapshot",
         "restore",
         text(&file),
         "--data-dir",
         text(disk.path()),
     ]);
+    let error = String::from_utf8_lossy(&output.stderr);
     assert!(error.contains("needs about 6"), "{error}");
+    assert_eq!(output.status.code(), Some(6));
 }
 
 /// Restores a snapshot of `source` into clusters of one and three members, and compares their histories.
