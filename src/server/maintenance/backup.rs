@@ -1,10 +1,10 @@
 //! Online backups of this member's state.
 //!
-//! A backup is streamed from a pinned view of the state, and takes no disk space. One thread reads the next
-//! chunk and another hashes the last one, while the client receives it.
+//! A backup is streamed from a [frozen](pontoon_store::mvcc::FrozenStore) state, and writes nothing to disk. One
+//! thread reads the next chunk and another hashes the last one, while the client receives it.
 //!
-//! The view keeps versions that a later compaction would free, so a slow client could fill the store. Its
-//! backup is then [canceled](must_cancel).
+//! A slow client can keep space in use that the member would have freed. Its backup is
+//! [canceled](must_cancel) if the member needs that space.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use pontoon_archive::backup::{BackupStream, Origin};
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{Parent, RestoreDetails};
-use pontoon_store::mvcc::Placeholder;
+use pontoon_store::mvcc::{Placeholder, Retained};
 use pontoon_store::{storage, threads};
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -23,6 +23,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::damaged_versions::DamagedVersions;
+use crate::raft::disk_space::DiskSpace;
 use crate::raft::replica::Replica;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
@@ -31,10 +32,22 @@ use crate::server::resources::quota::QuotaGuard;
 const MAX_CONCURRENT_BACKUPS: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Whether to cancel a backup that has held back garbage collection for this long. A backup is worth a few
-/// seconds of refused writes.
-fn must_cancel(held_for: Duration, is_space_short: bool) -> bool {
-    let limit_seconds = if is_space_short { 10 } else { 12 * 3600 };
+/// What this member is short of.
+#[derive(Clone, Copy)]
+struct Shortage {
+    of_disk: bool,
+    /// Of disk space, quota or memory.
+    of_anything: bool,
+}
+
+/// Whether to cancel a backup that has `retained` space for this long.
+fn must_cancel(retained: Retained, held_for: Duration, shortage: Shortage) -> bool {
+    let limit_seconds = match retained {
+        // Versions keep accumulating. NOSPACE waits only a few seconds for their collection.
+        Retained::Versions if shortage.of_anything => 1,
+        Retained::Files if shortage.of_disk => 10,
+        Retained::Versions | Retained::Files => 12 * 3600,
+    };
     held_for.as_secs() >= limit_seconds
 }
 
@@ -117,7 +130,7 @@ impl Backups {
         tracing::info!(revision, bytes = remaining, "started sending a backup");
         let stream = Arc::new(Mutex::new(Some(stream)));
         let (running, ended) = oneshot::channel();
-        tokio::spawn(supervise(stream.clone(), self.quota_guard.clone(), ended));
+        tokio::spawn(self.clone().supervise(stream.clone(), ended));
         Ok(RunningBackup {
             skipped,
             revision,
@@ -140,19 +153,23 @@ impl Backups {
             BackupError::Failed(error)
         }
     }
-}
 
-/// Releases the view when the backup has `ended`, or must be canceled.
-async fn supervise(stream: SharedStream, quota_guard: QuotaGuard, mut ended: oneshot::Receiver<()>) {
-    let mut held_since = None;
-    while timeout(POLL_INTERVAL, &mut ended).await.is_err() {
-        let stream = stream.lock().await;
-        if stream
-            .as_ref()
-            .is_some_and(|stream| stream.source().retains_garbage())
-        {
+    /// Releases the backup's files when it has `ended`, or must be canceled.
+    async fn supervise(self, stream: SharedStream, mut ended: oneshot::Receiver<()>) {
+        let mut held_since = None;
+        while timeout(POLL_INTERVAL, &mut ended).await.is_err() {
+            let stream = stream.lock().await;
+            let store = self.replica.reader().store();
+            let Some(retained) = stream.as_ref().and_then(|stream| stream.retained(&store)) else {
+                held_since = None;
+                continue;
+            };
             let held_for = held_since.get_or_insert_with(Instant::now).elapsed();
-            if must_cancel(held_for, quota_guard.shortage().is_some()) {
+            let shortage = Shortage {
+                of_disk: self.replica.headroom().disk_space() != DiskSpace::Enough,
+                of_anything: self.quota_guard.shortage().is_some(),
+            };
+            if must_cancel(retained, held_for, shortage) {
                 tracing::warn!(
                     ?held_for,
                     "canceled a slow backup that held back garbage collection"
@@ -160,9 +177,9 @@ async fn supervise(stream: SharedStream, quota_guard: QuotaGuard, mut ended: one
                 break;
             }
         }
+        // Closing a removed file frees its blocks, which can take a second per GiB.
+        threads::drop_in_background(stream.lock().await.take());
     }
-    // The view may be the last user of an engine, whose files are then removed.
-    threads::drop_in_background(stream.lock().await.take());
 }
 
 /// The task returns `None` if the backup is canceled.

@@ -7,7 +7,7 @@
 use std::io;
 
 use bytes::Bytes;
-use pontoon_store::mvcc::{EncodedEntry, Placeholder, Revision, SnapshotSource, Version};
+use pontoon_store::mvcc::{EncodedEntry, FrozenStore, Placeholder, Retained, SnapshotSource, Store, Version};
 use pontoon_store::progress::Progress;
 use pontoon_store::storage;
 
@@ -20,13 +20,12 @@ const SCAN_BYTES: usize = CHUNK_BYTES / 4 * 3;
 
 /// The database of a backup, without its checksum.
 pub struct BackupStream {
-    source: SnapshotSource,
+    source: FrozenStore,
     origin: Origin,
     skips_damaged: bool,
     layout: Layout,
     writer: BackupWriter,
-    /// Where the scan continues. `None` once all pages are encoded.
-    next: Option<Revision>,
+    has_more_pages: bool,
     /// Encoded bytes that have not been returned yet.
     pending: Bytes,
     remaining: u64,
@@ -44,25 +43,20 @@ impl BackupStream {
     ) -> io::Result<BackupStream> {
         let skips_damaged = skipped.is_some();
         let mut writer = BackupWriter::measuring();
-        let progress = Progress::start("measuring a backup", source.stored_bytes());
-        let mut next = Some(Revision::default());
-        while let Some(from) = next {
-            next = source.visit_versions(from, 16 * SCAN_BYTES, |entry| {
-                if let (EncodedEntry::Damaged(placeholder), Some(skipped)) = (&entry, &mut skipped) {
-                    skipped(placeholder);
-                }
-                add(&mut writer, entry, skips_damaged)
-            })?;
-            progress.advance(16 * SCAN_BYTES);
-        }
-        let layout = writer.finish(source.all_unversioned_records(), source.compacted(), &origin)?;
+        let source = source.freeze(&mut |entry| {
+            if let (EncodedEntry::Damaged(placeholder), Some(skipped)) = (&entry, &mut skipped) {
+                skipped(placeholder);
+            }
+            add(&mut writer, entry, skips_damaged)
+        })?;
+        let layout = writer.finish(&source.records, source.compacted, &origin)?;
         Ok(BackupStream {
             source,
             origin,
             skips_damaged,
             layout,
             writer: BackupWriter::default(),
-            next: Some(Revision::default()),
+            has_more_pages: true,
             pending: layout.header(),
             remaining: layout.size(),
             progress: Progress::start("sending a backup", layout.size()),
@@ -74,15 +68,18 @@ impl BackupStream {
         self.layout.size()
     }
 
-    pub fn source(&self) -> &SnapshotSource {
-        &self.source
+    /// What `store` would have freed by now without this backup.
+    pub fn retained(&self, store: &Store) -> Option<Retained> {
+        self.source.retained(store)
     }
 
     /// Returns the next part of the database, or `None` at its end.
     pub fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         while self.pending.is_empty() {
-            let Some(from) = self.next else { return Ok(None) };
-            self.encode(from)?;
+            if !self.has_more_pages {
+                return Ok(None);
+            }
+            self.encode()?;
         }
         let chunk = self.pending.split_to(self.pending.len().min(CHUNK_BYTES));
         self.remaining -= chunk.len() as u64;
@@ -90,17 +87,13 @@ impl BackupStream {
         Ok(Some(chunk))
     }
 
-    fn encode(&mut self, from: Revision) -> io::Result<()> {
-        let (source, writer) = (&self.source, &mut self.writer);
+    fn encode(&mut self) -> io::Result<()> {
+        let (source, writer) = (&mut self.source, &mut self.writer);
         writer.reserve(CHUNK_BYTES.min(self.remaining as usize));
-        self.next =
-            source.visit_versions(from, SCAN_BYTES, |entry| add(writer, entry, self.skips_damaged))?;
-        let layout = match self.next {
-            Some(_) => None,
-            None => {
-                Some(writer.finish(source.all_unversioned_records(), source.compacted(), &self.origin)?)
-            }
-        };
+        self.has_more_pages =
+            source.visit_next(SCAN_BYTES, &mut |entry| add(writer, entry, self.skips_damaged))?;
+        let finish = || writer.finish(&source.records, source.compacted, &self.origin);
+        let layout = (!self.has_more_pages).then(finish).transpose()?;
         self.pending = writer.take();
         let is_as_measured = match layout {
             Some(layout) => layout == self.layout,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
-use pontoon_store::mvcc::{Options, Store, Version, snapshot_records};
-use pontoon_store::storage::{MemoryEngine, keys};
+use pontoon_store::mvcc::{Options, Retained, Store, Version, snapshot_records};
+use pontoon_store::storage::{MemoryEngine, keys, open_small_engine};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -109,34 +109,45 @@ fn restored(backup: &Backup) -> Arc<Store> {
     restore(backup).unwrap()
 }
 
+/// An engine in memory has all blocks in its tree, as earlier releases had the small ones.
 #[test]
 fn backup_is_unaffected_by_writes_and_garbage_collection() {
-    for seed in 0..3 {
+    for (seed, retained) in (0..).zip([Retained::Files, Retained::Versions].repeat(2)) {
         println!("seed {seed}");
-        let mut rng = StdRng::seed_from_u64(seed);
-        let store = store();
-        fill(&store, &mut rng);
+        let dir = tempfile::tempdir().unwrap();
+        let store = match retained {
+            Retained::Files => {
+                Store::open(open_small_engine(dir.path()).unwrap(), Options::small())
+                    .unwrap()
+                    .0
+            }
+            Retained::Versions => store(),
+        };
+        fill(&store, &mut StdRng::seed_from_u64(seed));
         let persister = store.persister();
         let start = || BackupStream::new(store.snapshot(), origin(), None).unwrap();
         let (mut undisturbed, mut stream) = (start(), start());
         let expected = Vec::from_iter(std::iter::from_fn(|| undisturbed.next_chunk().unwrap()));
-        assert!(!stream.source().retains_garbage());
-        let mut found = Vec::new();
-        while let Some(chunk) = stream.next_chunk().unwrap() {
-            assert!(chunk.len() <= CHUNK_BYTES);
-            found.push(chunk);
-            let mut write = store.write();
-            write.put("later".into(), "value".into(), 0);
-            let revision = write.finish();
-            let mut write = store.write();
-            write.compact(revision);
-            write.finish();
-            store.publish(Bytes::from_static(b"mark"));
-            persister.save().unwrap();
-            while persister.gc_step(10).unwrap() {}
-            assert!(stream.source().retains_garbage());
+        assert_eq!(stream.retained(&store), None);
+
+        let mut write = store.write();
+        for key in (b'a'..b'a' + 20).flat_map(|first| (b'a'..b'd').map(move |second| vec![first, second])) {
+            write.put(key.into(), "later".into(), 0);
         }
+        let revision = write.finish();
+        let mut write = store.write();
+        write.compact(revision);
+        write.finish();
+        store.publish(Bytes::from_static(b"mark"));
+        persister.save().unwrap();
+        while persister.gc_step(10).unwrap() | persister.collect_garbage().unwrap() {}
+        assert_eq!(stream.retained(&store), Some(retained));
+        assert_eq!(store.gc_revision() == revision, retained == Retained::Files);
+
+        let found = Vec::from_iter(std::iter::from_fn(|| stream.next_chunk().unwrap()));
+        assert!(found.iter().all(|chunk| chunk.len() <= CHUNK_BYTES));
         assert!(found.concat() == expected.concat());
+        assert_eq!(stream.retained(&store), None);
     }
 }
 

@@ -10,13 +10,12 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::persist::{decode_store_meta, encode_store_meta};
-use super::revision_set::RevisionSet;
-use super::versions::block::{self, Block, BlockBuilder, EncodedEntry};
+use super::versions::block::{Block, BlockBuilder};
 use super::versions::recent_versions::Slot;
 use super::versions::version::Version;
 use super::{PublishedState, Revision, Store, View};
@@ -44,7 +43,6 @@ impl Store {
             records,
             unsaved,
             view,
-            oldest_readable: OnceLock::new(),
         }
     }
 }
@@ -72,16 +70,14 @@ pub enum StoredRecord {
 /// A store's contents, to be written to a snapshot.
 pub struct SnapshotSource {
     published: PublishedState,
-    records: Vec<Pair>,
+    pub(super) records: Vec<Pair>,
     /// Versions up to this one are in the engine, later ones in `unsaved`.
     saved: Revision,
-    unsaved: Vec<Slot>,
+    pub(super) unsaved: Vec<Slot>,
     /// The engine at the time the snapshot was started. A defragmentation may replace the store's engine
     /// later.
-    engine: Arc<dyn Engine>,
-    view: View,
-    /// One scan of the index is much faster than a lookup for each version.
-    oldest_readable: OnceLock<RevisionSet>,
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) view: View,
 }
 
 impl SnapshotSource {
@@ -99,73 +95,9 @@ impl SnapshotSource {
         self.published.compacted
     }
 
-    /// All unversioned records, in key order.
-    pub fn all_unversioned_records(&self) -> &[Pair] {
-        &self.records
-    }
-
     /// The unversioned records of a key space.
     pub fn unversioned_records(&self, space: Range<Bytes>) -> impl Iterator<Item = &Pair> {
         self.records.iter().filter(move |(key, _)| space.contains(key))
-    }
-
-    /// The approximate size of all blocks.
-    pub fn stored_bytes(&self) -> u64 {
-        self.engine.usage().live_bytes()
-    }
-
-    /// Whether this keeps data that the store would otherwise free.
-    pub fn retains_garbage(&self) -> bool {
-        let store = &self.view.store;
-        let is_compacted = store.read().published.compacted > self.view.compacted;
-        is_compacted || !Arc::ptr_eq(&self.engine, &store.engine()) || *store.is_discarded.lock()
-    }
-
-    /// Visits the versions that can be read or watched, in revision order. They are the same on every member,
-    /// regardless of how far each has collected garbage. A call reads about `max_bytes`, and returns the
-    /// `from` of the next call, or `None` at the end. The first call starts from the default revision.
-    /// A storage error is the source of the returned one.
-    pub fn visit_versions(
-        &self,
-        from: Revision,
-        max_bytes: usize,
-        mut visit: impl FnMut(EncodedEntry<'_>) -> io::Result<()>,
-    ) -> io::Result<Option<Revision>> {
-        let mut bytes = 0;
-        for block in self
-            .saved_blocks(from)
-            .chain(pack_blocks(self.unsaved(from).map(Ok)))
-        {
-            let block = block.inspect(|block| bytes += block.len());
-            let block = block.and_then(Block::parse).map_err(io::Error::other)?;
-            for entry in block.encoded(|revision| self.is_live(revision)) {
-                visit(entry.map_err(io::Error::other)?)?;
-            }
-            if bytes >= max_bytes {
-                return Ok(Some(block.span().map_err(io::Error::other)?.end().next()));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The engine's blocks that begin at `from` or later. An unreadable one has what is known of its entries.
-    fn saved_blocks(&self, from: Revision) -> impl Iterator<Item = Result<Bytes>> + '_ {
-        let range = from.block_key()..self.blocks().end;
-        let pairs = (!range.is_empty()).then(|| self.engine.scan(range));
-        pairs.into_iter().flatten().map(|pair| match pair {
-            Ok((_, block)) => Ok(block),
-            Err(error) => {
-                let store = &self.view.store;
-                let known = error.block_key().and_then(|key| store.unreadable_entries(key));
-                known.map(|entries| block::encode(&entries)).ok_or(error)
-            }
-        })
-    }
-
-    /// Whether a version can be read, or watched from the compacted revision on.
-    fn is_live(&self, revision: Revision) -> bool {
-        let oldest_readable = || self.oldest_readable.get_or_init(|| self.view.oldest_readable());
-        revision.main >= self.view.compacted || oldest_readable().contains(revision)
     }
 
     /// Returns all records inline, without references to value files.
@@ -211,11 +143,7 @@ impl SnapshotSource {
 
     /// Blocks of the versions that are not in the engine.
     fn tail(&self) -> impl Iterator<Item = Result<Bytes>> + '_ {
-        pack_blocks(self.unsaved(Revision::default()).map(Ok)).map(|block| block.map(block_record))
-    }
-
-    fn unsaved(&self, from: Revision) -> impl Iterator<Item = Version> + '_ {
-        self.unsaved.iter().flat_map(move |slot| slot.versions(from))
+        unsaved_blocks(&self.unsaved, Revision::default()).map(|block| block.map(block_record))
     }
 
     fn head(&self) -> Bytes {
@@ -228,7 +156,7 @@ impl SnapshotSource {
 
     /// The key range of the engine's blocks at the time the snapshot was started. Versions that are persisted
     /// later are in `unsaved`. The range is bounded because an export links whole files.
-    fn blocks(&self) -> Range<Bytes> {
+    pub(super) fn blocks(&self) -> Range<Bytes> {
         keys::blocks_until(self.saved.main, self.saved.sub)
     }
 }
@@ -282,6 +210,11 @@ pub fn stored_block(record: &Bytes) -> Result<Option<Pair>> {
     let block = record.slice(1..);
     let key = Block::parse(block.clone())?.span()?.start().block_key();
     Ok(Some((key, block)))
+}
+
+/// Packs the versions that are not before `from`.
+pub(super) fn unsaved_blocks(slots: &[Slot], from: Revision) -> impl Iterator<Item = Result<Bytes>> + '_ {
+    pack_blocks(slots.iter().flat_map(move |slot| slot.versions(from)).map(Ok))
 }
 
 /// Packs versions into blocks as they arrive.

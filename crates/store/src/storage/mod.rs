@@ -34,6 +34,7 @@ pub use self::disk_budget::DiskBudget;
 pub use self::engine::dirs::EngineDirs;
 use self::engine::disk::DiskEngine;
 pub use self::engine::memory::MemoryEngine;
+pub(crate) use self::engine::readahead::ReadAhead;
 pub use self::engine::sled::sled_trees;
 pub use self::engine::tree::{OpenTree, Tree};
 pub use self::engine::value_log::writer::ValueFileWriter;
@@ -181,9 +182,9 @@ pub trait Engine: Send + Sync {
     /// Calls `observer` from now on whenever a block of versions is written to a value file, or moved.
     fn observe_blocks(&self, observer: BlockObserver);
 
-    /// Reads part of a value file. Returns `None` if the file has been removed, or if the read fails. The
-    /// caller must verify the bytes.
-    fn read_unverified(&self, file: u32, offset: u32, length: usize) -> Option<Bytes>;
+    /// Returns a value file, unless it has been removed. It stays readable for as long as it is held. The caller
+    /// must verify the bytes that it reads.
+    fn value_file(&self, number: u32) -> Option<Arc<dyn fs::File>>;
 
     /// Visits the key-value pairs of a range, in order, without copying large values. The files that contain
     /// those values are hard-linked to `targets`, and exist until the links are removed. The file contents

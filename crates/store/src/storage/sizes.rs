@@ -36,6 +36,8 @@ pub struct Sizes {
     pub(crate) min_packing_changes: u32,
     /// Bytes that one slice of a defragmentation copies.
     pub(crate) defrag_slice_bytes: usize,
+    /// Bytes of blocks that a backup copies out of the tree, so that it need not pin their versions.
+    pub(crate) backup_copy_bytes: usize,
     /// The average number of versions in a cached segment of an encoded range.
     pub(crate) segment_versions: u64,
     /// A step of a usage scan ends once its children take this much memory.
@@ -59,6 +61,7 @@ impl Sizes {
         delete_slice_keys: 1000,
         min_packing_changes: 256,
         defrag_slice_bytes: 1 << 20,
+        backup_copy_bytes: 2 << 20,
         segment_versions: 32,
         usage_batch_bytes: 256 << 10,
     };
@@ -79,6 +82,7 @@ impl Sizes {
         delete_slice_keys: 5,
         min_packing_changes: 3,
         defrag_slice_bytes: 500,
+        backup_copy_bytes: 20_000,
         segment_versions: 4,
         usage_batch_bytes: 1,
     };

@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
-use pontoon::pb::etcdserverpb::SnapshotRequest;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use tonic::{Code, Status, Streaming};
 
 use super::{all, call, fill, save, save_under_load, status, text};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
@@ -18,35 +19,59 @@ async fn backup_under_load_has_the_hash_of_its_member() {
     save_under_load(&cluster, &cluster.dir().join("backup")).await;
 }
 
-/// The client stops reading, and the versions that only its backup needs fill the quota.
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn stalled_backup_is_canceled_when_it_holds_back_needed_space() {
-    let cluster = Cluster::start_with(1, &["--quota-backend-bytes=64MiB"]).await;
-    let value = "v".repeat(1 << 20);
-    let mut client = cluster.client(0);
-    // More than flow control allows in flight.
-    for key in 0..24 {
-        client.put(&key.to_string(), &value).await.unwrap();
-    }
+async fn start_backup(cluster: &Cluster) -> Streaming<SnapshotResponse> {
     let mut maintenance = MaintenanceClient::new(channel(&cluster.members[0].client_url));
-    let mut stream = maintenance
+    maintenance
         .snapshot(SnapshotRequest {})
         .await
         .unwrap()
-        .into_inner();
-    for _ in 0..60 {
-        let put = || async { cluster.client(0).put("0", &value).await.ok() };
-        let revision = wait_for(2 * PATIENCE, "the space to be freed", put).await;
+        .into_inner()
+}
+
+/// Writes 24 MiB, which is more than flow control allows in flight.
+async fn overwrite_and_compact(cluster: &Cluster) {
+    let mut client = cluster.client(0);
+    for key in 0..24 {
+        let revision = client.put(&key.to_string(), &"v".repeat(1 << 20)).await.unwrap();
         client.compact(revision).await.unwrap();
     }
-    let error = loop {
-        match stream.message().await {
-            Ok(message) => assert!(message.unwrap().remaining_bytes > 0),
-            Err(error) => break error,
-        }
-    };
-    assert_eq!(error.code(), tonic::Code::Aborted);
+}
+
+async fn read_to_end(mut stream: Streaming<SnapshotResponse>) -> Result<Vec<u8>, Status> {
+    let mut bytes = Vec::new();
+    while let Some(message) = stream.message().await? {
+        bytes.extend_from_slice(&message.blob);
+    }
+    Ok(bytes)
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn stalled_backup_does_not_use_up_the_quota() {
+    let cluster = Cluster::start_with(1, &["--quota-backend-bytes=64MiB"]).await;
+    overwrite_and_compact(&cluster).await;
+    let stream = start_backup(&cluster).await;
+    for _ in 0..4 {
+        overwrite_and_compact(&cluster).await;
+    }
+    let file = cluster.dir().join("backup");
+    std::fs::write(&file, read_to_end(stream).await.unwrap()).unwrap();
+    assert_eq!(status(&file)["revision"], 25);
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn stalled_backup_is_canceled_when_its_files_fill_the_disk() {
+    let mut cluster = Cluster::start(1).await;
+    overwrite_and_compact(&cluster).await;
+    cluster.kill(0);
+    cluster.set_flags(&["--disk-reserve-bytes", "9000000000000000"]);
+    cluster.restart(0).await;
+    let stream = start_backup(&cluster).await;
+    cluster.pontoon(0, &["defrag"]).await;
+    cluster.await_logged(0, "canceled a slow backup").await;
+    let error = read_to_end(stream).await.unwrap_err();
+    assert_eq!(error.code(), Code::Aborted);
     assert!(
         error.message().contains("held back garbage collection"),
         "{error}"

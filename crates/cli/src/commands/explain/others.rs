@@ -176,7 +176,7 @@ pub(super) const OTHERS: &[Other] = &[
     Other {
         topic: Topic::BackupTooSlow,
         grpc: "Aborted",
-        meaning: "The member canceled a backup, to free the space of versions that only the backup still needed.",
+        meaning: "The member canceled a backup, to free space that only the backup still needed.",
         cause: "The store was compacted or defragmented during a slow transfer, and the member ran short of space.",
         next: "Save the backup on a machine close to the member, and copy the file afterward.",
     },

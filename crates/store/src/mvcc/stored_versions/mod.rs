@@ -108,7 +108,8 @@ impl StoredVersions {
             (run, rest) = rest.split_at(run_len(rest, free_gap));
             let start = first.location.offset;
             let len = (run[run.len() - 1].end - start) as usize;
-            let Some(buffer) = self.engine.read_unverified(first.location.file, start, len) else {
+            let file = self.engine.value_file(first.location.file);
+            let Some(buffer) = file.and_then(|file| file.read_at(start.into(), len).ok()) else {
                 continue;
             };
             for extent in run {

@@ -56,7 +56,7 @@ impl Engine for MemoryEngine {
 
     fn observe_blocks(&self, _: BlockObserver) {}
 
-    fn read_unverified(&self, _file: u32, _offset: u32, _length: usize) -> Option<Bytes> {
+    fn value_file(&self, _: u32) -> Option<std::sync::Arc<dyn crate::storage::fs::File>> {
         None
     }
 

@@ -29,7 +29,7 @@ use super::tree::{OpenTree, Tree};
 use super::value_log::ValueLog;
 use super::value_pointer::ValuePointer;
 use crate::injected_bugs::{InjectedBug, is_injected};
-use crate::storage::fs::Fs;
+use crate::storage::fs::{File, Fs};
 use crate::storage::{
     Batch, BlockObserver, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair,
     PlacedPair, Result, Sizes, Usage, keys,
@@ -275,9 +275,8 @@ impl Engine for DiskEngine {
         *self.observer.lock() = Some(observer);
     }
 
-    fn read_unverified(&self, file: u32, offset: u32, length: usize) -> Option<Bytes> {
-        let (file, _) = self.values.file(file)?;
-        file.read_at(offset.into(), length).ok()
+    fn value_file(&self, number: u32) -> Option<Arc<dyn File>> {
+        self.values.file(number).map(|(file, _)| file)
     }
 
     fn export_linked(
