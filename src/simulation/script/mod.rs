@@ -88,6 +88,7 @@ impl Script {
 
     fn execute_with_seed(&self, seed: u64, bug: &str, entropy: &Path) -> Outcome {
         let variables = [
+            ("PONTOON_SEED", seed.to_string()),
             ("PONTOON_PLAN", self.name.clone()),
             ("PONTOON_INJECTED_BUG", bug.to_string()),
         ];
