@@ -85,7 +85,7 @@ async fn snapshot_transfer_progresses_on_a_slow_link() {
     cluster.spawn(behind);
     let snapshots = cluster.members[behind].own_path("snapshots");
     wait_for(4 * PATIENCE, "16 MiB to arrive", || async {
-        let mut files = files_below(&snapshots, "new").into_iter();
+        let mut files = files_below(&snapshots, "values").into_iter();
         files.find(|file| file.metadata().is_ok_and(|file| file.len() > 16 << 20))
     })
     .await;
