@@ -80,5 +80,5 @@ class LargeDelete(Store):
     def rows(self) -> list[Row]:
         return [
             Row("load 100,000 keys in txns of 128", self.load, is_set_up=True),
-            Row("20 watchers with prev_kv beside 20 puts/s", self.watch_delete),
+            Row("20 watchers with prev_kv during 20 puts/s", self.watch_delete),
         ]
