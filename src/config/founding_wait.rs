@@ -8,7 +8,7 @@
 //!
 //! The only initial member may also advertise a loopback address, as in clusters on one machine. Its former
 //! peers then reach it without delays from DNS or the network, so it waits for just over one
-//! [redial interval](Timing::max_redial_interval).
+//! [redial interval](crate::raft::Timing::max_redial_interval).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,7 +17,6 @@ use http::Uri;
 
 use super::kind;
 use super::sources::Values;
-use crate::raft::Timing;
 
 const MIN_WAIT: Duration = Duration::from_secs(2);
 
@@ -28,11 +27,7 @@ impl Values {
         } else if self.is_only_member() && self.lacks_peer_address() {
             Duration::ZERO
         } else if self.is_only_member() && self.every_url("initial-advertise-peer-urls", is_loopback) {
-            let timing = Timing {
-                heartbeat: self.duration("heartbeat-interval"),
-                election: self.duration("election-timeout"),
-            };
-            timing.max_redial_interval() * 6 / 5
+            self.duration("election-timeout").max(Duration::from_secs(1)) * 3 / 10
         } else {
             // Enough for the other members to elect a leader.
             MIN_WAIT.max(2 * self.duration("election-timeout"))
@@ -73,6 +68,7 @@ fn is_loopback(url: &Uri) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::config::tests::gather;
+    use crate::raft::Timing;
 
     #[test]
     fn only_member_on_loopback_waits_for_one_redial() {
@@ -97,6 +93,11 @@ mod tests {
         ] {
             let values = gather(&Vec::from_iter(flags.split(' ')), &[]).unwrap();
             assert_eq!(values.founding_wait().as_millis(), millis, "{flags}");
+            let timing = Timing {
+                heartbeat: values.duration("heartbeat-interval"),
+                election: values.duration("election-timeout"),
+            };
+            assert!(values.founding_wait() > timing.max_redial_interval(), "{flags}");
         }
     }
 

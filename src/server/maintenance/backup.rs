@@ -16,7 +16,8 @@ use pontoon_proto::error::Error;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{Parent, RestoreDetails};
 use pontoon_store::mvcc::{Placeholder, Retained};
-use pontoon_store::{storage, threads};
+use pontoon_store::storage::Error as StorageError;
+use pontoon_store::threads;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinHandle;
@@ -147,7 +148,7 @@ impl Backups {
 
     fn read_error(&self, error: io::Error) -> BackupError {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-        if cause.is_some_and(storage::Error::is_repairable) {
+        if cause.is_some_and(StorageError::is_repairable) {
             BackupError::Refused(self.replica.reader().damage_error())
         } else {
             BackupError::Failed(error)

@@ -282,7 +282,7 @@ const CONSTANTS: [(&str, &str, &str); 21] = [
         "MAX_METRICS_CONNECTIONS",
     ),
     ("Web pages", "server/cluster_monitor.rs", "MAX_SUBSCRIBERS"),
-    ("Metadata", "port/listen/protocol.rs", "MAX_HTTP2_HEAD_BYTES"),
+    ("Metadata", "port/listen/frames.rs", "MAX_HEAD_BYTES"),
     (
         "Head of an HTTP/1.1",
         "port/listen/protocol.rs",
