@@ -59,8 +59,8 @@ impl Replica {
                 (details.restored_ms, details.restored_cluster_id) = (now_ms, cluster_id);
             })
         };
-        // openraft makes this member a voter at the start of an install, but cannot persist a vote before its end.
-        // With the load in between, the member would start one election after another.
+        // openraft makes this member a voter at the start of an install, but cannot persist a vote before its
+        // end. With the load in between, the member would start one election after another.
         let loader = self.installer().loader().clone();
         let prepared = threads::spawn_blocking(move || {
             let meta = meta(members)?;

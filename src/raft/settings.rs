@@ -31,7 +31,8 @@ impl Timing {
         self.election.max(Duration::from_secs(1))
     }
 
-    /// The longest pause between attempts to connect to a peer. Every member makes them, with or without a leader.
+    /// The longest pause between attempts to connect to a peer. Every member makes them, with or without a
+    /// leader.
     pub fn max_redial_interval(&self) -> Duration {
         self.patience() / 4
     }

@@ -78,8 +78,8 @@ impl RestoreSummary {
     }
 }
 
-/// Writes the state of a backup into `dir`, as a snapshot that belongs to no cluster yet. Returns its hash. The
-/// snapshot is complete and durable once it has its name.
+/// Writes the state of a backup into `dir`, as a snapshot that belongs to no cluster yet. Returns its hash.
+/// The snapshot is complete and durable once it has its name.
 pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) -> anyhow::Result<String> {
     remove_state(dir)?;
     let budget = DiskBudget::new(volume_bytes(dir).unwrap_or(u64::MAX), None);

@@ -26,8 +26,8 @@
 //! T-I.00000007.values    a hard link to state/1/values/00000007.values
 //! ```
 //!
-//! The links keep the contents even if the engine is deleted or defragmented. They are made durable before the
-//! snapshot is renamed, and are removed after the snapshot.
+//! The links keep the contents even if the engine is deleted or defragmented. They are made durable before
+//! the snapshot is renamed, and are removed after the snapshot.
 //!
 //! A peer receives all records inline, and writes the blocks to value files of its own. Its new engine links
 //! these files, so each value is written once. A restored backup is stored in the same way.

@@ -44,8 +44,8 @@ pub fn parse_value_file_name(name: &str) -> Option<u32> {
 
 /// Numbers the value files of a directory. Clones share the counter.
 ///
-/// Several snapshots of one entry can exist at a time: a leader resends its snapshot if it misses the response,
-/// and the current snapshot may be written again. Their value files differ in these numbers.
+/// Several snapshots of one entry can exist at a time: a leader resends its snapshot if it misses the
+/// response, and the current snapshot may be written again. Their value files differ in these numbers.
 #[derive(Clone, Default)]
 pub struct ValueFileNumbers(Arc<AtomicU32>);
 

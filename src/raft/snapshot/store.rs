@@ -99,8 +99,8 @@ impl SnapshotStore {
             .try_for_each(|record| record.map(drop))
     }
 
-    /// Continues to read the current snapshot until `bytes` has reached the `budget`. Returns false at its end.
-    /// After that, or after an error, the next call starts over.
+    /// Continues to read the current snapshot until `bytes` has reached the `budget`. Returns false at its
+    /// end. After that, or after an error, the next call starts over.
     pub fn scrub(&self, budget: u64, bytes: &mut u64) -> io::Result<bool> {
         let mut unscrubbed = self.unscrubbed.lock();
         let mut records = match (unscrubbed.take(), self.current()) {

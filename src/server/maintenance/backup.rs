@@ -1,7 +1,7 @@
 //! Online backups of this member's state.
 //!
-//! A backup is streamed from a [frozen](pontoon_store::mvcc::FrozenStore) state, and writes nothing to disk. One
-//! thread reads the next chunk and another hashes the last one, while the client receives it.
+//! A backup is streamed from a [frozen](pontoon_store::mvcc::FrozenStore) state, and writes nothing to disk.
+//! One thread reads the next chunk and another hashes the last one, while the client receives it.
 //!
 //! A slow client can keep space in use that the member would have freed. Its backup is
 //! [canceled](must_cancel) if the member needs that space.

@@ -17,8 +17,8 @@
 //!
 //! `fails_with` shows that a plan still reaches its bug: with that bug injected, it must fail at that step.
 //!
-//! `$SEED` stands for the seed. A plan that cuts the power after that many disk operations is run with every seed
-//! up to [`MAX_OPERATIONS`], and so interrupts an operation at each of its steps.
+//! `$SEED` stands for the seed. A plan that cuts the power after that many disk operations is run with every
+//! seed up to [`MAX_OPERATIONS`], and so interrupts an operation at each of its steps.
 
 mod requests;
 mod steps;

@@ -134,7 +134,8 @@ async fn concurrent_backups_succeed_on_a_full_volume() {
     join_all(backups).await;
 }
 
-/// The old snapshot links all files of the old engine. The second round has no entry to take a new snapshot of.
+/// The old snapshot links all files of the old engine. The second round has no entry to take a new snapshot
+/// of.
 #[test]
 #[ignore = "gate"]
 async fn defragmentation_frees_its_space_before_it_returns() {

@@ -33,9 +33,9 @@ pub struct BackupStream {
 }
 
 impl BackupStream {
-    /// Reads the whole source to compute the layout. Without `skipped`, a damaged version is an error. With it,
-    /// such a version is reported, and becomes a deletion of its key. If it were only left out, an older value
-    /// would take its place.
+    /// Reads the whole source to compute the layout. Without `skipped`, a damaged version is an error. With
+    /// it, such a version is reported, and becomes a deletion of its key. If it were only left out, an older
+    /// value would take its place.
     pub fn new(
         source: SnapshotSource,
         origin: Origin,

@@ -1,8 +1,9 @@
 //! A store's contents that can be read again at any pace, as a backup needs for a slow client.
 //!
-//! A [`View`] would stop garbage collection for that long, and the store would grow with every write. But value
-//! files never change. So the first scan records where each block is, and keeps those files open. The store
-//! then collects garbage as usual, and only the disk space of the files stays in use until they have been read.
+//! A [`View`] would stop garbage collection for that long, and the store would grow with every write. But
+//! value files never change. So the first scan records where each block is, and keeps those files open. The
+//! store then collects garbage as usual, and only the disk space of the files stays in use until they have
+//! been read.
 //!
 //! Releases up to 0.5.0 keep small blocks in the engine's tree. If there are too many to copy, the view stays
 //! until they have been read.

@@ -182,8 +182,8 @@ pub trait Engine: Send + Sync {
     /// Calls `observer` from now on whenever a block of versions is written to a value file, or moved.
     fn observe_blocks(&self, observer: BlockObserver);
 
-    /// Returns a value file, unless it has been removed. It stays readable for as long as it is held. The caller
-    /// must verify the bytes that it reads.
+    /// Returns a value file, unless it has been removed. It stays readable for as long as it is held. The
+    /// caller must verify the bytes that it reads.
     fn value_file(&self, number: u32) -> Option<Arc<dyn fs::File>>;
 
     /// Visits the key-value pairs of a range, in order, without copying large values. The files that contain
