@@ -154,7 +154,7 @@ impl UnopenedStore {
         Ok(has_repaired)
     }
 
-    /// Like [`Store::copies`].
+    /// Like [`Store::copies`](crate::mvcc::Store::copies).
     pub fn copies(&self, spans: &[Span]) -> Result<Vec<Version>> {
         let salvaged = |span: &Span| {
             self.salvaged
