@@ -67,7 +67,7 @@ fn each_reported_problem_gives_one_finding() {
             "warn space: n3: the disk has 500.0 MiB left",
         ),
         (
-            json!({"bytes": GIB, "free_disk": 2 * GIB}),
+            json!({"bytes": 2 * GIB, "free_disk": 2 * GIB}),
             "warn catch-up: n3: needs up to",
         ),
         (
