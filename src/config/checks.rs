@@ -63,6 +63,7 @@ impl Values {
             force_new_cluster: self.boolean("force-new-cluster"),
             heartbeat_interval: self.duration("heartbeat-interval"),
             election_timeout: self.duration("election-timeout"),
+            is_default_election_timeout: self.is_default("election-timeout"),
             snapshot_count: self.number("snapshot-count")?,
             max_request_bytes: MAX_REQUEST_BYTES.min(self.number("max-request-bytes")?),
             max_txn_ops: self.number("max-txn-ops")?,

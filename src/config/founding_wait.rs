@@ -96,6 +96,7 @@ mod tests {
             let timing = Timing {
                 heartbeat: values.duration("heartbeat-interval"),
                 election: values.duration("election-timeout"),
+                is_adaptive: false,
             };
             assert!(values.founding_wait() > timing.max_redial_interval(), "{flags}");
         }

@@ -161,6 +161,8 @@ pub struct Config {
     pub heartbeat_interval: Duration,
     /// `--election-timeout`.
     pub election_timeout: Duration,
+    /// Whether `--election-timeout` is unset.
+    pub is_default_election_timeout: bool,
     /// `--snapshot-count`.
     pub snapshot_count: u64,
     /// `--max-request-bytes`.

@@ -308,7 +308,7 @@ pub const SETTINGS: &[Setting] = &[
         Millis,
         "1000ms",
         "How long followers wait for a heartbeat before starting an election (a bare number means \
-         milliseconds)",
+         milliseconds). If unset, they adapt their wait, from 250ms up to the default",
     ),
     served(
         "leader-priority",

@@ -204,6 +204,7 @@ fn timing(config: &Config) -> Timing {
     Timing {
         heartbeat: config.heartbeat_interval,
         election: config.election_timeout,
+        is_adaptive: config.is_default_election_timeout,
     }
 }
 
@@ -285,6 +286,7 @@ pub fn bootstrap_config(
     let earlier_last_entry = set_aside.and_then(|old| force_new_cluster::last_entry(&old.path));
     let peer_info = PeerInfo {
         name: config.name.clone(),
+        peer_urls: config.initial_advertise_peer_urls.clone(),
         token: config.initial_cluster_token.clone(),
         initial_cluster: config::initial_cluster_text(&members),
         restored: data_dir

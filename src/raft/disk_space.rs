@@ -176,6 +176,7 @@ impl Headroom {
     async fn has_disk_space(&self, id: u64, node: &Node) -> bool {
         let request = ConfirmVoteRequest {
             target: Some(self.peers.target(id)),
+            ..Default::default()
         };
         let Ok(mut client) = self.peers.client(id, node, ChannelKind::Control) else {
             return false;

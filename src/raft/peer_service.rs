@@ -36,6 +36,8 @@ const MAX_CONCURRENT: usize = 64;
 pub struct PeerInfo {
     /// `--name`.
     pub name: String,
+    /// `--initial-advertise-peer-urls`.
+    pub peer_urls: Vec<String>,
     /// `--initial-cluster-token`.
     pub token: String,
     /// `--initial-cluster`, sorted, as text.
@@ -83,7 +85,17 @@ impl PeerInfo {
             last_entry: last_entry.as_ref().map(to_wire_log_id),
             earlier_last_entry: self.earlier_last_entry,
             voter_sets: voter_sets.map(|ids| peer::VoterSet { ids }).collect(),
+            peer_urls: Vec::new(),
         }
+    }
+
+    /// The URLs that this member advertises. An operator may have changed its record with `member update`.
+    /// The flag takes precedence only if it has changed since then (see `state/cluster.rs`).
+    pub fn advertised_urls(&self, replica: &Replica) -> Vec<String> {
+        let me = replica.identity().member_id();
+        let mut records = replica.reader().members().into_iter();
+        let own = records.find(|record| record.id == me && record.told_peer_urls == self.peer_urls);
+        own.map_or_else(|| self.peer_urls.clone(), |own| own.peer_urls)
     }
 }
 
@@ -198,17 +210,19 @@ impl Peer for PeerService {
         if !is_ours && request.token != self.info.token {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
         }
-        let replica = self.replica.clone();
+        let (replica, info) = (self.replica.clone(), self.info.clone());
         let checked = self.run_in_background(async move {
             if !is_ours {
-                return (false, None);
+                return Default::default();
             }
             let original_url = update_addresses(&replica, &request).await;
-            (replica.reader().is_removed(request.member_id), original_url)
+            let removed = replica.reader().is_removed(request.member_id);
+            (removed, original_url, info.advertised_urls(&replica))
         });
-        let (removed, original_url) = checked.await?;
+        let (removed, original_url, peer_urls) = checked.await?;
         Ok(Response::new(peer::IdentifyReply {
             removed,
+            peer_urls,
             original_url: original_url.unwrap_or_default(),
             ..self.info.reply(&self.replica)
         }))
@@ -295,9 +309,11 @@ impl Peer for PeerService {
         &self,
         request: Request<peer::ConfirmVoteRequest>,
     ) -> Result<Response<peer::ConfirmVoteReply>, Status> {
-        check_target(&self.replica, request.into_inner().target)?;
+        let peer::ConfirmVoteRequest { target, padding } = request.into_inner();
+        check_target(&self.replica, target)?;
         let vote = self.replica.vote()?;
         Ok(Response::new(peer::ConfirmVoteReply {
+            padding,
             vote: vote.as_ref().map(to_wire_vote),
             disk_is_low: self.replica.headroom().disk_space() != DiskSpace::Enough,
         }))

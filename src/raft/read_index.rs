@@ -89,6 +89,7 @@ impl VoteClient for Peers {
     async fn vote_of(&self, id: u64, node: &Node, limit: Duration) -> Option<Vote> {
         let request = ConfirmVoteRequest {
             target: Some(self.target(id)),
+            ..Default::default()
         };
         let mut client = self.client(id, node, ChannelKind::Control).ok()?;
         let reply = with_timeout(limit, client.confirm_vote(request)).await.ok()?;

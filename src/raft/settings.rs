@@ -21,6 +21,8 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// `--election-timeout`: how long a leader may be silent before it is replaced.
     pub election: Duration,
+    /// Whether that flag is unset, so that a failed leader may be replaced sooner (`leadership/timeout.rs`).
+    pub is_adaptive: bool,
 }
 
 impl Timing {

@@ -4,6 +4,7 @@
 //! it is safe to expose to anyone who may read the metrics.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_proto::message::Topic;
@@ -17,6 +18,7 @@ use super::maintenance::damaged_versions::DamagedVersions;
 use crate::journal::Id;
 use crate::journal::status::member::{DescribedProblem, LinkStatus, MemberStatus, TailEntry};
 use crate::metrics::peer_traffic::PeerTraffic;
+use crate::raft::leadership::Basis;
 use crate::raft::replica::Replica;
 use crate::raft::{Entry, EntryPayload};
 
@@ -74,6 +76,8 @@ impl ReportStatus for Replica {
             voted_for: progress.voted_for,
             leader: status.leader.filter(|_| self.health().has_leader()).map(Id),
             silence_ms: health.contact_at.map(age_ms),
+            election_timeout_ms: Some(health.election_timeout.length.as_millis() as u64),
+            election_timeout_reason: describe_basis(health.election_timeout.basis),
             first: progress.first,
             last: progress.last,
             committed: status.committed,
@@ -106,6 +110,19 @@ impl ReportStatus for Replica {
             footprint: reader.footprint(),
             resources: self.resources(),
         }
+    }
+}
+
+fn describe_basis(basis: Basis) -> Option<String> {
+    match basis {
+        Basis::Shortest => None,
+        Basis::Setting => Some("election-timeout is set".to_string()),
+        Basis::RoundTrip(time) => Some(format!("a round trip takes {} ms", time.as_millis())),
+        Basis::Stall(stall) => Some(format!(
+            "a leader stalled for {} ms, {} ago",
+            stall.length.as_millis(),
+            humantime::format_duration(Duration::from_secs(stall.ended_at.elapsed().as_secs()))
+        )),
     }
 }
 

@@ -82,10 +82,16 @@ pub enum InjectedBug {
     MoveKeepsTarget,
     /// A canceled lock request deletes the key with which a repeated request has acquired the lock.
     LateWaiterUnlocks,
+    /// The member that responds at a URL gets that URL, although it only has the address of its owner.
+    DialedUrlAdopted,
+    /// The election timeout does not grow after a leader was replaced for a short stall.
+    StallForgotten,
+    /// A member with a high priority does not test whether its large packets pass.
+    MtuUntested,
 }
 
 impl InjectedBug {
-    pub const ALL: [InjectedBug; 35] = [
+    pub const ALL: [InjectedBug; 38] = [
         InjectedBug::ReadFromEarlierRound,
         InjectedBug::ReadWithoutQuorum,
         InjectedBug::ReadFromFollower,
@@ -121,6 +127,9 @@ impl InjectedBug {
         InjectedBug::RetrySpinsAfterStop,
         InjectedBug::MoveKeepsTarget,
         InjectedBug::LateWaiterUnlocks,
+        InjectedBug::DialedUrlAdopted,
+        InjectedBug::StallForgotten,
+        InjectedBug::MtuUntested,
     ];
 }
 

@@ -55,7 +55,7 @@ function lossSteps(model, { leader, term, at, noticed_at: noticedAt, cause }) {
   const detected =
     loss.why === "crashed"
       ? `detects that its connections to ${name} have closed`
-      : `has received no heartbeat from ${name} for ${formatDuration(loss.silent_ms)}`;
+      : `has waited ${formatDuration(loss.silent_ms)} for a heartbeat from ${name}, and gives up`;
   const messages = [{ from: leader, to: loss.member, kind: "none" }];
   return [...steps, { at: loss.at, says: `${model.name(loss.member)} ${detected}.`, messages }];
 }

@@ -34,6 +34,11 @@ function roleSuffix(member) {
   return member.voter ? "" : ", non-voting";
 }
 
+function electionTimeout({ election_timeout_ms: ms, election_timeout_reason: reason }) {
+  if (ms === undefined) return "";
+  return `election timeout ${formatDuration(ms)}${reason ? `, because ${reason}` : ""}`;
+}
+
 export class Members {
   /** `faults` adds its buttons to the cards; null for a read-only view. */
   draw(sample, leader, faults) {
@@ -73,7 +78,7 @@ export class Members {
       ),
       el("ul", { class: "problems" }),
       el("div", { class: "bars" }, ...bar("Log"), ...bar("Committed"), ...bar("Applied")),
-      el("p", { class: "facts" }, ...Array.from({ length: 7 }, () => el("span"))),
+      el("p", { class: "facts" }, ...Array.from({ length: 8 }, () => el("span"))),
       el("div", { class: "acts" }),
       el("div", { class: "acts devices" }),
     );
@@ -128,6 +133,7 @@ export class Members {
       facts[6],
       expires ? `certificate expires ${new Date(expires * 1000).toISOString().slice(0, 10)}` : "",
     );
+    setText(facts[7], member.alive && member.voter ? electionTimeout(figures) : "");
     const [acts, devices] = card.querySelectorAll(".acts");
     const hadFocus = card.contains(document.activeElement);
     if (this.faults) {

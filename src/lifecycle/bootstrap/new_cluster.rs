@@ -64,6 +64,7 @@ async fn assign_cluster_id(replica: &Replica, members: &BTreeMap<u64, Node>) -> 
     {
         let request = peer::ConfirmVoteRequest {
             target: Some(replica.peers().target(*id)),
+            ..Default::default()
         };
         let response = async {
             let mut client = replica.peers().client(*id, node, ChannelKind::Control)?;

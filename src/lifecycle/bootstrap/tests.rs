@@ -76,6 +76,7 @@ async fn member_without_cluster(
     let timing = Timing {
         heartbeat: Duration::from_millis(100),
         election: Duration::from_secs(1),
+        is_adaptive: false,
     };
     let options = Options {
         wal_dir: dir.join(name).join("wal"),

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Machine;
 use super::cluster::Cluster;
+use super::{Machine, Timeout};
 use crate::journal::event::{LeaderLossReason, Problem};
 use crate::raft::entry::LeaderId;
 
@@ -39,6 +39,8 @@ pub struct State {
     pub is_lagging: bool,
     /// The round-trip time to the leader, or to the nearest quorum on the leader. Zero if it is unknown.
     pub round_trip: Duration,
+    /// How long this member waits for a silent leader.
+    pub election_timeout: Timeout,
     /// The lasting problems of all members.
     pub problems: Vec<Problem>,
 }
@@ -73,6 +75,7 @@ impl Machine {
         };
         let cluster = self.cluster(now);
         let deposal = (self.local.leader).and_then(|leader| self.placement.deposal(leader, self.timing));
+        let round_trip = self.round_trip();
         let mut state = State {
             leader,
             loss_reason,
@@ -80,7 +83,8 @@ impl Machine {
             is_leader_unfit: deposal.is_some(),
             unavailable: self.unavailable(now, &cluster),
             is_lagging: cluster.lags(self.me, patience),
-            round_trip: self.round_trip(),
+            round_trip,
+            election_timeout: self.timeout(now, round_trip),
             problems: cluster.problems(),
         };
         let key = |problem: &Problem| (problem.member, problem.problem);
@@ -125,11 +129,13 @@ impl Machine {
         let is_current = self.local.leader == Some(leader);
         let report = self.peer_report(now, leader.node_id);
         let support = self.support_for(now, leader, now);
+        let early = (self.link(leader.node_id)).and_then(|link| self.silent_early_at(now, link));
+        let is_silent = !self.has_contact(now) || early.is_some_and(|at| at <= now);
         match support.reason {
             _ if leader.node_id == self.me && is_current => LeaderLossReason::NoMajority,
             _ if leader.node_id == self.me => LeaderLossReason::SteppedDown,
             _ if report.is_some_and(|report| report.has_lost_quorum) => LeaderLossReason::NoMajority,
-            LeaderLossReason::Silent if !self.has_contact(now) => LeaderLossReason::Silent,
+            LeaderLossReason::Silent if is_silent => LeaderLossReason::Silent,
             reason if reason != LeaderLossReason::Silent && support.until <= now => reason,
             _ => LeaderLossReason::Superseded,
         }

@@ -37,6 +37,8 @@ pub struct Successor {
     pub reason: TransferReason,
     /// Whether the leader cannot commit the writes of a majority.
     pub is_urgent: bool,
+    /// Whether clients have already waited for the [adaptive timeout](super::timeout).
+    pub is_overdue: bool,
 }
 
 fn is_up(link: &LinkReport) -> bool {
@@ -61,6 +63,7 @@ impl Cluster<'_> {
                 id,
                 reason,
                 is_urgent,
+                is_overdue: is_urgent && (self.is_unresponsive(leader) || self.is_blocked(leader)),
             })
         });
         successors.max_by_key(|successor| (successor.is_urgent, self.rank(successor.id), successor.id))
@@ -117,15 +120,26 @@ impl Cluster<'_> {
         };
         let can_forward =
             |link: &LinkReport| self.link(link.peer, leader).is_none_or(|it| !it.cannot_connect);
-        if !self.has_quorum(leader, can_forward) {
+        let is_stalled = self.lags(leader, self.stall_limit()) || self.is_blocked(leader);
+        if !self.has_quorum(leader, can_forward) || self.is_unresponsive(leader) {
             Some(TransferReason::Connectivity)
-        } else if self.lags(leader, self.stall_limit()) && self.reaches(leader, successor) {
+        } else if is_stalled && self.reaches(leader, successor) {
             Some(TransferReason::Stalled)
         } else if wait >= self.stall_limit() && self.is_quorum(could_commit) {
             Some(TransferReason::CannotCommit)
         } else {
             None
         }
+    }
+
+    /// Whether a majority receives the messages of `leader`, but no responses.
+    fn is_unresponsive(&self, leader: u64) -> bool {
+        self.is_quorum(|id, _| self.link(id, leader).is_some_and(|link| link.is_overdue))
+    }
+
+    /// Whether proposals wait for the disk of `leader`, while the disks of a majority keep up.
+    fn is_blocked(&self, leader: u64) -> bool {
+        (self.reports.get(&leader)).is_some_and(|report| report.is_blocked && self.is_outlier(lag(report)))
     }
 
     /// Why `id` is better placed than a leader that can commit. The criteria are in order of importance, and
@@ -315,6 +329,7 @@ mod tests {
                 timing: Timing {
                     heartbeat: Duration::from_millis(100),
                     election: Duration::from_secs(1),
+                    is_adaptive: false,
                 },
                 voters: &self.voters,
                 reports: self.reports.iter().map(|(id, report)| (*id, report)).collect(),

@@ -8,6 +8,9 @@
 //! show each of them how many others rank higher, by log, then priority, then id. It waits one heartbeat
 //! interval for each of those. So the most up-to-date survivor campaigns alone, and wins in one round.
 //!
+//! After a restart, connections open one by one, so a voter may reach a candidate that cannot reach it yet.
+//! Its own pre-vote request then shows its rank. The failed leader is ranked too, once it is a candidate.
+//!
 //! **A proxy that resets all connections** makes a healthy leader look crashed to every follower. But it also
 //! resets the connections between the followers, which a crash of the leader does not. So after a crash, only
 //! voters whose connections stayed open count towards the quorum.
@@ -23,7 +26,7 @@ use super::{Action, Machine};
 use crate::journal::event::LeaderLossReason;
 use crate::raft::entry::LeaderId;
 use crate::raft::quorum::is_quorum;
-use crate::raft::{Timing, Types};
+use crate::raft::{LogId, Timing, Types};
 
 /// The first pause between two pre-vote requests to one voter, which may notice a crash a little later.
 const FIRST_RETRY: Duration = Duration::from_millis(1);
@@ -158,17 +161,28 @@ impl Machine {
         granted.map(|(id, _)| id).chain([self.me]).collect()
     }
 
-    /// The number of voters that responded and rank higher than this member, except the failed leader.
+    /// The number of other candidates that rank higher than this member.
     fn better_candidates(&self, now: Instant, round: &PreVote, support: Support) -> u32 {
+        let is_failed_leader = |id| {
+            support.leader.is_some_and(|leader| leader.node_id == id)
+                && self.peer_report(now, id).is_none_or(|report| report.is_leader)
+        };
+        let responders = round.responders().filter(|(id, _)| !is_failed_leader(*id));
+        let responders = responders.map(|(id, response)| (id, response.last_log_id));
+        // A candidate repeats its requests at least once per heartbeat interval.
+        let rivals = (self.rivals.iter()).filter(|(_, (at, _))| now < *at + 2 * self.timing.heartbeat);
+        let rivals = rivals.map(|(id, (_, last_log_id))| (*id, *last_log_id));
+        let candidates: BTreeMap<u64, Option<LogId>> = rivals.chain(responders).collect();
+
         // A candidate with the entries that reach no quorum would be stuck with them too.
         let prefers_shorter_log = support.reason == LeaderLossReason::CannotCommit;
         let own = (self.local.priority, self.me);
-        let is_better = |(id, response): &(u64, &VoteResponse<Types>)| {
-            let log = response.last_log_id.cmp(&self.local.last_log_id);
+        let is_better = |(id, last_log_id): &(u64, Option<LogId>)| {
+            let log = last_log_id.cmp(&self.local.last_log_id);
             let priority = self.peer_report(now, *id).map_or(0, |report| report.priority);
             let log = if prefers_shorter_log { log.reverse() } else { log };
-            support.leader.is_none_or(|it| it.node_id != *id) && log.then((priority, *id).cmp(&own)).is_gt()
+            log.then((priority, *id).cmp(&own)).is_gt()
         };
-        round.responders().filter(is_better).count() as u32
+        candidates.into_iter().filter(is_better).count() as u32
     }
 }

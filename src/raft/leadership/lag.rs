@@ -90,6 +90,7 @@ mod tests {
     const TIMING: Timing = Timing {
         heartbeat: Duration::from_millis(100),
         election: SECOND,
+        is_adaptive: false,
     };
 
     #[test]

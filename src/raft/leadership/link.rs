@@ -57,6 +57,10 @@ pub struct Link {
     /// When the peer's last probe arrived.
     probed_at: Option<Instant>,
     inbound_closed_at: Option<Instant>,
+    /// When the peer's last request or probe arrived, if it sent that as the leader.
+    leader_seen_at: Option<Instant>,
+    /// When the first probe since its last response was sent, if it was the leader then.
+    unanswered_since: Option<Instant>,
     /// When a stream in either direction last ended.
     reset_at: Option<Instant>,
     /// When either direction was last seen down.
@@ -82,6 +86,8 @@ impl Link {
             can_forward: true,
             probed_at: None,
             inbound_closed_at: None,
+            leader_seen_at: None,
+            unanswered_since: None,
             reset_at: None,
             down_at: now,
             round_trips: VecDeque::with_capacity(LOSS_WINDOW),
@@ -95,9 +101,13 @@ impl Link {
         match event {
             LinkEvent::Response => self.responded_at = Some(now),
             LinkEvent::ProbeReply(round_trip, run, report) => {
+                let is_overdue = report.links.iter().any(|link| link.is_overdue);
                 self.record_round_trip((!is_busy && !report.is_busy).then_some(round_trip));
                 (self.responded_at, self.run, self.report) = (Some(now), run, Some((now, report)));
                 (self.outbound_closed_at, self.failed_dials, self.probe_error) = (None, 0, None);
+                if is_overdue {
+                    return true;
+                }
             }
             LinkEvent::ProbesFailed {
                 why,
@@ -129,6 +139,55 @@ impl Link {
             LinkEvent::InboundClosed(_) => {}
         }
         self.responds(now) && !matches!(self.status, Some((true, _)))
+    }
+
+    /// If the event ends a wait for the peer as the leader, returns when that began. A wait for a response
+    /// counts only while the peer's probes arrive, as it is otherwise part of a silence.
+    pub(super) fn end_wait(&mut self, now: Instant, event: &LinkEvent) -> Option<Instant> {
+        if !self.is_sending(now) {
+            self.unanswered_since = None;
+        }
+        match event {
+            LinkEvent::Probe(_, report) => self.end_silence(now, report.is_leader),
+            LinkEvent::Response | LinkEvent::ProbeReply(..) => {
+                let since = self.unanswered_since.take();
+                since.filter(|since| self.has_stayed_open(*since))
+            }
+            _ => None,
+        }
+    }
+
+    fn is_sending(&self, now: Instant) -> bool {
+        self.was_probed_within(now, 2 * self.timing.heartbeat)
+    }
+
+    /// Records a request or a probe of the peer. If it sent the last one as the leader, returns that time.
+    pub(super) fn end_silence(&mut self, now: Instant, is_leader: bool) -> Option<Instant> {
+        let since = std::mem::replace(&mut self.leader_seen_at, is_leader.then_some(now));
+        since.filter(|since| self.has_stayed_open(*since))
+    }
+
+    /// A peer that has restarted quickly was not stalled.
+    fn has_stayed_open(&self, since: Instant) -> bool {
+        self.reset_at
+            .is_none_or(|at| at + self.timing.link_timeout() < since)
+    }
+
+    /// Records that a probe is sent. A leader that has just started may not be reachable yet, so the wait
+    /// counts only if it has responded before.
+    pub(super) fn begin_wait(&mut self, now: Instant) {
+        if self.leader_seen_at.is_some() && self.is_recent(self.responded_at, now) {
+            self.unanswered_since.get_or_insert(now);
+        }
+    }
+
+    pub(super) fn leader_seen_at(&self) -> Option<Instant> {
+        self.leader_seen_at
+    }
+
+    /// Since when the peer has not responded, although it sends as the leader.
+    pub(super) fn unanswered_since(&self, now: Instant) -> Option<Instant> {
+        (self.unanswered_since).filter(|_| self.leader_seen_at.is_some() && self.is_sending(now))
     }
 
     /// Updates the status, and returns its change.
@@ -217,6 +276,7 @@ impl Link {
             is_stable: now >= self.down_at + 3 * self.timing.patience(),
             loss_percent: self.loss_percent(),
             cannot_connect: self.connect_error.is_some(),
+            is_overdue: false,
         }
     }
 
@@ -263,6 +323,7 @@ mod tests {
     const TIMING: Timing = Timing {
         heartbeat: Duration::from_millis(100),
         election: Duration::from_secs(1),
+        is_adaptive: false,
     };
 
     fn reply(link: &mut Link, now: Instant, round_trip_ms: u32, is_busy: bool) {

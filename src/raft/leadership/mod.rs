@@ -16,6 +16,7 @@
 //! | `lag` | how long the log, the apply loop and commits wait |
 //! | `cluster` | compares the reports: problems, and a better-placed voter |
 //! | `support` | when this member stops supporting its leader |
+//! | `timeout` | how long it waits for a leader that may only be stalled |
 //! | `election` | the pre-vote, and the choice of the candidate |
 //! | `placement` | when leadership moves, and the backoff between moves |
 //! | `pace` | how often to poll and to probe |
@@ -37,12 +38,13 @@ mod placement;
 #[cfg(test)]
 mod scripts;
 mod support;
+mod timeout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use openraft::raft::VoteResponse;
-use pontoon_proto::pb::pontoon::peer::HealthReport;
+use pontoon_proto::pb::pontoon::peer::{HealthReport, LinkReport};
 use tokio::time::Instant;
 
 pub use self::availability::{Leader, State};
@@ -54,6 +56,8 @@ use self::pace::MAX_TICK;
 pub use self::pace::Pace;
 use self::placement::Placement;
 pub use self::support::TransferStage;
+use self::timeout::Stall;
+pub use self::timeout::{Basis, Timeout};
 use super::entry::LeaderId;
 use super::log::log_store::VoteWrite;
 use super::{LogId, Timing, Types};
@@ -87,6 +91,8 @@ pub struct Local {
     pub large_frames: u64,
     /// How long the oldest write to the log has waited.
     pub log_lag: Duration,
+    /// Since when new entries have waited for room in the log's backlog, without progress.
+    pub log_blocked_since: Option<Instant>,
     pub disk_is_low: bool,
     pub priority: i32,
 }
@@ -108,8 +114,8 @@ pub enum Event {
     LeaderRequest(LeaderId),
     /// The target of a leadership transfer is this candidate.
     Transfer(LeaderId, TransferStage),
-    /// This member granted a pre-vote for this term.
-    PreVoteGranted(u64),
+    /// This member granted a pre-vote to this candidate, whose log ends with this entry.
+    PreVoteGranted(LeaderId, Option<LogId>),
     /// The result of [`Action::RequestPreVote`]; `None` if the request failed.
     PreVoteResponse(u64, Option<VoteResponse<Types>>),
     /// Something happened on the link to this peer.
@@ -153,12 +159,20 @@ pub struct Machine {
     successor: Option<(LeaderId, TransferStage)>,
     /// The last term for which this member granted a pre-vote.
     pre_voted_term: Option<u64>,
+    /// The voters to which it has granted a pre-vote: when it last did, and the end of their logs.
+    rivals: BTreeMap<u64, (Instant, Option<LogId>)>,
     started_at: Instant,
     polled_at: Instant,
     probed_at: Instant,
     /// When a poll last was late, and when it last was so late that the process was probably paused.
     delayed_at: Option<Instant>,
     resumed_at: Option<Instant>,
+    /// When a poll last was late while this member was waiting for its leader.
+    woke_at: Option<Instant>,
+    /// The recent stall that calls for the longest timeout.
+    stall: Option<Stall>,
+    /// [`Local::log_blocked_since`], if this member has been the leader since then.
+    log_blocked_since: Option<Instant>,
     lags: Lags,
     /// This member's report, as of the last poll.
     report: HealthReport,
@@ -184,11 +198,15 @@ impl Machine {
             contact: None,
             successor: None,
             pre_voted_term: None,
+            rivals: BTreeMap::new(),
             started_at: now,
             polled_at: now,
             probed_at: now,
             delayed_at: None,
             resumed_at: None,
+            woke_at: None,
+            stall: None,
+            log_blocked_since: None,
             lags: Lags::default(),
             report: HealthReport::default(),
             pre_vote: None,
@@ -213,10 +231,17 @@ impl Machine {
             }
             Event::LeaderRequest(leader) => {
                 self.record_contact(leader, now);
+                let link = self.links.get_mut(&leader.node_id);
+                let since = link.and_then(|link| link.end_silence(now, true));
+                self.end_wait(now, since);
                 return self.state.leader != Leader::Established(leader);
             }
             Event::Transfer(candidate, stage) => self.successor = Some((candidate, stage)),
-            Event::PreVoteGranted(term) => self.pre_voted_term = Some(term),
+            Event::PreVoteGranted(candidate, last_log_id) => {
+                self.pre_voted_term = Some(candidate.term);
+                self.rivals.insert(candidate.node_id, (now, last_log_id));
+                self.rivals.retain(|id, _| self.local.is_voter(*id));
+            }
             Event::PreVoteResponse(voter, response) => {
                 if let Some(pre_vote) = &mut self.pre_vote {
                     pre_vote.record(now, self.timing, voter, response);
@@ -225,8 +250,13 @@ impl Machine {
             Event::Link(peer, event) => {
                 let is_busy = self.is_busy(now);
                 let is_tick = matches!(event, LinkEvent::Probe(..)) && self.pace == Pace::QuietFollower(peer);
-                let link = self.links.get_mut(&peer);
-                return link.is_some_and(|link| link.handle(now, event, is_busy)) || is_tick;
+                let Some(link) = self.links.get_mut(&peer) else {
+                    return is_tick;
+                };
+                let since = link.end_wait(now, &event);
+                let is_urgent = link.handle(now, event, is_busy);
+                self.end_wait(now, since);
+                return is_urgent || is_tick;
             }
         }
         false
@@ -236,8 +266,11 @@ impl Machine {
     pub fn poll(&mut self, now: Instant) -> Vec<Action> {
         let mut actions = Vec::new();
         let elapsed = now - self.polled_at;
-        if elapsed > self.tick() + LATE_POLL {
+        if self.is_late(now) {
             self.delayed_at = Some(now);
+        }
+        if self.interrupts_wait(now) {
+            self.woke_at = Some(now);
         }
         if self.is_resuming(now) {
             // All links look dead until the peers' messages are read, but there may have been a leader all
@@ -323,6 +356,12 @@ impl Machine {
                 .is_none_or(|report| report.apply_lag_ms <= max_lag_ms)
     }
 
+    /// Whether this member has a higher priority than its leader.
+    pub fn outranks_leader(&self) -> bool {
+        let leader = (self.local.leader).and_then(|it| self.peer_report(self.polled_at, it.node_id));
+        leader.is_some_and(|leader| self.local.priority > leader.priority)
+    }
+
     fn record_contact(&mut self, leader: LeaderId, at: Instant) {
         self.contact = self.contact.max(Some((leader, at)));
     }
@@ -333,8 +372,12 @@ impl Machine {
 
     /// Whether this member's own tasks ran late recently. A late probe then does not indicate packet loss.
     fn is_busy(&self, now: Instant) -> bool {
+        self.is_late(now) || self.delayed_at.is_some_and(|at| now < at + 6 * MAX_TICK)
+    }
+
+    /// Whether the next poll is overdue.
+    fn is_late(&self, now: Instant) -> bool {
         now > self.polled_at + self.tick() + LATE_POLL
-            || self.delayed_at.is_some_and(|at| now < at + 6 * MAX_TICK)
     }
 
     /// Whether the process was paused, and has not been polled since.
@@ -367,9 +410,14 @@ impl Machine {
         self.lags.update(now, self.timing, &self.local, committed);
         let (moves, since_move) = self.placement.backoff(now);
         let is_leader = self.is_leader();
+        let is_blocked = self.track_blocked_log(now);
         let error = self.links.values().find_map(|link| link.connect_error(now));
+        let link_report = |(id, link): (&u64, &Link)| LinkReport {
+            is_overdue: self.is_overdue(now, link),
+            ..link.report(*id, now)
+        };
         self.report = HealthReport {
-            links: self.links.iter().map(|(id, it)| it.report(*id, now)).collect(),
+            links: self.links.iter().map(link_report).collect(),
             connect_error: error.unwrap_or_default().to_string(),
             log_lag_ms: self.lags.log_peak.millis(),
             apply_lag_ms: self.lags.apply_peak.millis(),
@@ -379,6 +427,7 @@ impl Machine {
             is_busy: false,
             is_receiving: self.lags.is_receiving,
             is_leader,
+            is_blocked,
             has_leader: self.has_contact(now),
             has_lost_quorum: is_leader && self.support(now).until <= now,
             priority: self.local.priority,

@@ -67,6 +67,7 @@ impl Machine {
             return;
         }
         self.probed_at = now;
+        self.links.values_mut().for_each(|link| link.begin_wait(now));
         actions.extend((pace == Pace::QuietLeader).then_some(Action::Heartbeat));
         actions.push(Action::Probe);
     }

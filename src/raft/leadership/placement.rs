@@ -5,6 +5,7 @@
 //! | the leader cannot commit (urgent) | its log or apply loop is stalled | 0.5 |
 //! | | its entries reach no quorum | 0.5, doubled for each recent move |
 //! | | it is not connected to a quorum | 1 |
+//! | | clients have waited for the [adaptive timeout](super::timeout) | 0 |
 //! | the leader commits slowly | it loses packets; it is slow | 1; 2 |
 //! | a voter cannot reach it | the successor is connected to more voters | 1 |
 //! | priority | the successor has a higher `--leader-priority` | 10 |
@@ -73,6 +74,7 @@ impl Placement {
             return None;
         };
         let required = match best.reason {
+            _ if best.is_overdue => Duration::ZERO,
             TransferReason::Stalled => patience / 2,
             // If the entries are too large for every member, another leader does no better.
             TransferReason::CannotCommit => patience / 2 * 2u32.pow(moves.min(3)),

@@ -6,15 +6,18 @@
 //!
 //! | command | |
 //! |---|---|
-//! | `cluster [voters=3] [replicas=0] [election=1000] [heartbeat=100]` | starts a cluster that m1 leads |
+//! | `cluster [voters=3] [replicas=0] [election=MS] [heartbeat=100]` | starts a cluster that m1 leads |
 //! | `run MS` | prints what happens during this time |
 //! | `count MS` | like `run`, and prints how often each member polls and probes |
 //! | `status M` | prints a member's state |
+//! | `timeouts` | prints each member's election timeout |
+//! | `stall M MS [times=1] [every=5000]` | pauses a member repeatedly; `leader` is the current one |
 //! | `crash M [silently]` | its connections close; new ones are refused, or get no response |
 //! | `pause M`, `resume M` | `resume` also restarts a member that has crashed |
+//! | `restart M` | starts a member that has crashed, with nothing but its vote and its log |
 //! | `block A B`, `partition A B`, `heal` | drops the connections that A dials to B, or both directions |
 //! | `reset A B` | closes the connections between two members, which reconnect after `for=` |
-//! | `set M …` | `log_lag=`, `priority=`, `last=` (log index), `vote_sync=`, `lossy`, `small_mtu`, … |
+//! | `set M …` | `log_lag=`, `blocked=`, `priority=`, `last=` (log index), `vote_sync=`, `lossy`, … |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +26,7 @@ use openraft::raft::VoteResponse;
 use pontoon_test::script::{Args, outline, run_all};
 use tokio::time::Instant;
 
-use super::{Action, Event, Leader, LinkEvent, Local, Machine};
+use super::{Action, Basis, Event, Leader, LinkEvent, Local, Machine};
 use crate::raft::entry::{LeaderId, leader_id, new_log_id};
 use crate::raft::log::log_store::VoteWrite;
 use crate::raft::quorum::is_quorum;
@@ -84,6 +87,8 @@ impl World {
             }
             "count" => return self.count(args.number()),
             "status" => return self.status(args.number()),
+            "timeouts" => return self.timeouts(),
+            "stall" => return self.stall(args),
             "crash" => {
                 let (id, is_silent) = (args.number(), args.flag("silently"));
                 self.member(id).is_running = false;
@@ -91,6 +96,7 @@ impl World {
                     .for_each(|other| self.close(other, id, !is_silent));
             }
             "pause" | "resume" => self.member(args.number()).is_running = command == "resume",
+            "restart" => self.restart(args.number()),
             "block" => drop(self.blocked.insert((args.number(), args.number()), u32::MAX)),
             "partition" | "reset" => {
                 let (one, other) = (args.number(), args.number());
@@ -114,8 +120,10 @@ impl World {
     fn start(&mut self, args: &mut Args) {
         let voters: u64 = args.option("voters").unwrap_or(3);
         let count = voters + args.option("replicas").unwrap_or(0);
+        let election_ms = args.option::<u32>("election");
         let timing = Timing {
-            election: args.option("election").unwrap_or(1000) * MS,
+            election: election_ms.unwrap_or(1000) * MS,
+            is_adaptive: election_ms.is_none(),
             heartbeat: args.option("heartbeat").unwrap_or(100) * MS,
         };
         let start = Instant::now();
@@ -157,8 +165,11 @@ impl World {
     }
 
     fn set(&mut self, args: &mut Args) {
+        let now = self.now();
         let member = self.member(args.number());
         let local = &mut member.local;
+        let is_blocked = args.option::<bool>("blocked");
+        local.log_blocked_since = is_blocked.map_or(local.log_blocked_since, |it| it.then_some(now));
         local.log_lag = args.option("log_lag").map_or(local.log_lag, |ms: u32| ms * MS);
         local.priority = args.option("priority").unwrap_or(local.priority);
         local.last_log_id = (args.option("last").map(|index| new_log_id(1, 1, index))).or(local.last_log_id);
@@ -169,6 +180,42 @@ impl World {
         member.is_unreachable |= args.flag("unreachable");
         member.is_receiving |= args.flag("receiving");
         member.misses_transfer |= args.flag("misses_transfer");
+    }
+
+    fn restart(&mut self, id: u64) {
+        let now = self.now();
+        let member = self.member(id);
+        member.machine.handle(now, Event::Started);
+        (member.is_running, member.next_poll) = (true, None);
+        let local = &mut member.local;
+        local.leader.take_if(|leader| leader.node_id == id);
+        (local.vote_write, local.quorum_ack, local.may_campaign) = (None, None, local.is_voter(id));
+    }
+
+    fn stall(&mut self, args: &mut Args) -> String {
+        let (target, length_ms) = (args.word(), args.number::<u32>());
+        let period_ms = args.option("every").unwrap_or(5000);
+        for _ in 0..args.option("times").unwrap_or(1) {
+            let leader = self.members.values().filter_map(|it| it.local.leader).max();
+            let id = target.parse().unwrap_or_else(|_| leader.unwrap().node_id);
+            for ms in 0..period_ms {
+                self.member(id).is_running = ms >= length_ms;
+                self.step();
+            }
+        }
+        outline(format!("at {} ms", self.elapsed_ms), self.output.drain(..))
+    }
+
+    fn timeouts(&self) -> String {
+        let lines = self.members.iter().map(|(id, member)| {
+            let timeout = member.machine.state.election_timeout;
+            let basis = match timeout.basis {
+                Basis::Stall(stall) => format!("Stall({:?})", stall.length),
+                other => format!("{other:?}"),
+            };
+            format!("m{id} {} ms {basis}", timeout.length.as_millis())
+        });
+        outline("timeouts".to_string(), lines)
     }
 
     fn count(&mut self, millis: u32) -> String {
@@ -418,12 +465,16 @@ impl World {
 
     fn pre_vote(&mut self, voter: u64, candidate: u64) -> VoteResponse<crate::raft::Types> {
         let (Member { machine, local, .. }, now) = (&self.members[&voter], self.now());
-        let candidate = &self.members[&candidate].local;
+        let (id, candidate) = (candidate, &self.members[&candidate].local);
         let is_granted = machine.support(now).until <= now && candidate.last_log_id >= local.last_log_id;
-        let response = VoteResponse::new(local.vote_write.unwrap().vote, local.last_log_id, is_granted);
+        let vote = Vote {
+            leader_id: local.voted_for.unwrap(),
+            committed: local.leader.is_some(),
+        };
+        let response = VoteResponse::new(vote, local.last_log_id, is_granted);
         if is_granted {
-            let term = candidate.voted_for.unwrap().term + 1;
-            self.deliver(voter, Event::PreVoteGranted(term));
+            let vote = leader_id(candidate.voted_for.unwrap().term + 1, id);
+            self.deliver(voter, Event::PreVoteGranted(vote, candidate.last_log_id));
         }
         response
     }

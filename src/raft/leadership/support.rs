@@ -4,7 +4,7 @@
 //! connection cannot depose a healthy leader (Raft thesis §9.6). Support for a leader ends at the first of
 //! these:
 //!
-//! * the leader is silent for an election timeout;
+//! * the leader is silent for an election timeout, which is usually [adaptive](super::timeout);
 //! * its connections close, and it does not accept a new one: it crashed;
 //! * it cannot commit, and has not transferred leadership ([`placement`](super::placement));
 //! * it reports that it is not the leader.
@@ -77,17 +77,16 @@ impl Machine {
         support.leader.is_some() && support.until > now && self.pre_voted_term != Some(term)
     }
 
-    /// The support for `leader`. Silence alone does not end it before `at_least`.
+    /// The support for `leader`. The fixed election timeout does not end it before `at_least`.
     pub(super) fn support_for(&self, now: Instant, leader: LeaderId, at_least: Instant) -> Support {
         let timing = self.timing;
-        let contact = self.contact.filter(|(from, _)| *from == leader).map(|(_, at)| at);
-        let resumed_at = self.is_resuming(now).then_some(now).or(self.resumed_at);
-        let silent_at = [
-            contact.map(|at| at + timing.election),
-            resumed_at.map(|at| at + 2 * timing.heartbeat),
-        ];
-        let silent_at = silent_at.into_iter().flatten().fold(at_least, Instant::max);
         let link = self.links.get(&leader.node_id);
+        let contact = self.contact.filter(|(from, _)| *from == leader).map(|(_, at)| at);
+        let fixed = contact.map_or(at_least, |at| at_least.max(at + timing.election));
+        let early = link.and_then(|link| self.silent_early_at(now, link));
+        let silent_at = early.map_or(fixed, |early| early.min(fixed));
+        let resumed_at = self.is_resuming(now).then_some(now).or(self.resumed_at);
+        let silent_at = resumed_at.map_or(silent_at, |at| silent_at.max(at + 2 * timing.heartbeat));
         // A report may be a little older than a heartbeat that arrived before it.
         let is_later = |at| contact.is_some_and(|contact| at > contact + 2 * timing.heartbeat);
         let denial = link.and_then(|link| link.peer_report(now));
@@ -145,6 +144,7 @@ mod tests {
         let timing = Timing {
             heartbeat: 100 * MS,
             election: 1000 * MS,
+            is_adaptive: false,
         };
         let mut machine = Machine::new(1, timing, now);
         let vote = Vote::new(5, 2);

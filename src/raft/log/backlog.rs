@@ -19,6 +19,7 @@ struct Writes {
     queue: VecDeque<(Instant, usize)>,
     bytes: usize,
     max_bytes: usize,
+    blocked_since: Option<Instant>,
 }
 
 impl Writes {
@@ -34,14 +35,17 @@ impl Backlog {
             queue: VecDeque::new(),
             bytes: 0,
             max_bytes,
+            blocked_since: None,
         }))
     }
 
     /// Adds a write.
     pub(super) fn push(&self, bytes: usize) {
         self.0.send_if_modified(|writes| {
-            writes.queue.push_back((Instant::now(), bytes));
+            let now = Instant::now();
+            writes.queue.push_back((now, bytes));
             writes.bytes += bytes;
+            writes.blocked_since = writes.blocked_since.or(writes.is_full().then_some(now));
             false
         });
     }
@@ -51,6 +55,7 @@ impl Backlog {
         self.0.send_if_modified(|writes| {
             let was_full = writes.is_full();
             writes.bytes -= writes.queue.pop_front().map_or(0, |(_, bytes)| bytes);
+            writes.blocked_since = writes.is_full().then(Instant::now);
             was_full
         });
     }
@@ -64,6 +69,11 @@ impl Backlog {
     pub fn lag(&self) -> Duration {
         let oldest = self.0.borrow().queue.front().copied();
         oldest.map_or(Duration::ZERO, |(queued_at, _)| queued_at.elapsed())
+    }
+
+    /// Since when the backlog has been full, without a write that completed.
+    pub fn blocked_since(&self) -> Option<Instant> {
+        self.0.borrow().blocked_since
     }
 
     /// Waits until the backlog is within its bound.
@@ -90,11 +100,12 @@ mod tests {
         backlog.push(1);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(backlog.lag(), Duration::from_secs(3));
+        assert_eq!(backlog.blocked_since().unwrap().elapsed(), Duration::from_secs(1));
 
         let mut waiting = std::pin::pin!(backlog.wait_for_room());
         assert!(waiting.as_mut().now_or_never().is_none());
         backlog.pop();
-        assert!(waiting.now_or_never().is_some());
+        assert!(waiting.now_or_never().is_some() && backlog.blocked_since().is_none());
         assert_eq!(backlog.lag(), Duration::from_secs(1));
         backlog.pop();
         assert_eq!(backlog.lag(), Duration::ZERO);

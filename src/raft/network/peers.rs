@@ -273,13 +273,15 @@ impl Peers {
         self.client_over(channel, Some(to))
     }
 
-    /// Sends a request to member `id`. Only a response shows that a connection works, as TLS 1.3 rejects a
-    /// client after the handshake.
-    pub async fn ping(&self, id: u64, channel: PeerChannel) -> Result<(), Status> {
-        let target = Some(self.target(id));
-        let mut client = self.client_over(channel, None);
-        client
-            .confirm_vote(peer::ConfirmVoteRequest { target })
+    /// Exchanges `padding` bytes with member `id`. Only a response shows that a connection works, as TLS 1.3
+    /// rejects a client after the handshake.
+    pub async fn ping(&self, id: u64, channel: PeerChannel, padding: usize) -> Result<(), Status> {
+        let request = peer::ConfirmVoteRequest {
+            target: Some(self.target(id)),
+            padding: vec![0; padding].into(),
+        };
+        self.client_over(channel, None)
+            .confirm_vote(request)
             .await
             .map(drop)
     }
@@ -395,6 +397,7 @@ mod tests {
         let timing = Timing {
             heartbeat: second / 10,
             election: second,
+            is_adaptive: false,
         };
         Peers::new(identity(1), timing, None, Arc::default())
     }
@@ -412,7 +415,7 @@ mod tests {
             server.serve_connection(stream, service_fn(respond)).await
         });
         let channel = peers.channel_at(&url, ChannelKind::Forward).unwrap();
-        let error = peers.ping(2, channel.clone()).await.unwrap_err();
+        let error = peers.ping(2, channel.clone(), 0).await.unwrap_err();
         assert_eq!(error.message(), "request for member 2 reached member 3");
         assert!(!channel.is_open());
     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use pontoon_proto::pb::pontoon::peer::{ProbeReply, ProbeRequest};
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{oneshot, watch};
@@ -21,8 +22,11 @@ use tonic::{Code, Status};
 
 use super::Replica;
 use crate::raft::Node;
-use crate::raft::leadership::{Event, LinkEvent};
+use crate::raft::leadership::{Event, LinkEvent, Machine};
 use crate::raft::network::ChannelKind;
+
+/// More bytes than a jumbo packet has.
+const MTU_TEST_BYTES: usize = 9_500;
 
 /// Probes `peer` until the task is aborted.
 pub(super) async fn run(replica: Replica, peer: u64) {
@@ -113,7 +117,7 @@ async fn wait_until_stalled(replica: &Replica, peer: u64, url: &str, mut replies
         loop {
             let deadline = Instant::now() + limit;
             if let Ok(channel) = peers.channel_at(url, ChannelKind::Control)
-                && let Ok(Ok(())) = timeout(limit, peers.ping(peer, channel.duplicate())).await
+                && let Ok(Ok(())) = timeout(limit, peers.ping(peer, channel.duplicate(), 0)).await
             {
                 // A peer that was paused responds on both connections.
                 return sleep(limit / 10).await;
@@ -148,13 +152,21 @@ async fn keep_connected(
             // A large packet that is always dropped blocks the writes after it, but not the probes.
             let is_in_use =
                 kind == ChannelKind::Forward && replica.leader().is_some_and(|(id, _)| id == peer);
-            if !is_needed || (channel.is_open() && !is_in_use) {
+            // Leadership must not move to such a member for its priority. A follower sends no entries, so
+            // the test blocks nothing.
+            let tests_mtu = kind == ChannelKind::Replication
+                && replica.health().read(Machine::outranks_leader)
+                && !is_injected(InjectedBug::MtuUntested);
+            if !is_needed || (channel.is_open() && !is_in_use && !tests_mtu) {
                 return None;
             }
-            let pinged = timeout(replica.timing().stream_idle(), peers.ping(peer, channel)).await;
-            pinged.map_or(Some("request timed out".to_string()), |it| {
-                Some(root_cause(&it.err()?))
-            })
+            let (padding, timed_out) = if tests_mtu {
+                (MTU_TEST_BYTES, "a large request timed out; check the MTU")
+            } else {
+                (0, "request timed out")
+            };
+            let pinged = timeout(replica.timing().stream_idle(), peers.ping(peer, channel, padding)).await;
+            pinged.map_or(Some(timed_out.to_string()), |it| Some(root_cause(&it.err()?)))
         };
         let (forward, replication, control) = tokio::join!(
             open(ChannelKind::Forward, may_lead(peer)),

@@ -134,6 +134,7 @@ impl Replica {
             quorum_ack,
             large_frames: traffic.map_or(0, |traffic| traffic.large_request_frames.get()),
             log_lag: self.log().backlog().lag(),
+            log_blocked_since: self.log().backlog().blocked_since(),
             disk_is_low: self.headroom().disk_space() != DiskSpace::Enough,
             priority: self.leader_priority(),
         }

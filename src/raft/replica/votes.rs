@@ -38,7 +38,8 @@ impl Replica {
                 && request.last_log_id >= response.last_log_id
                 && request.vote >= response.vote;
             if response.vote_granted {
-                self.health().handle(Event::PreVoteGranted(term));
+                let granted = Event::PreVoteGranted(request.vote.leader_id, request.last_log_id);
+                self.health().handle(granted);
             }
             return Ok(response);
         }

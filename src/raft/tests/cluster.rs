@@ -71,6 +71,7 @@ impl Cluster {
         let timing = Timing {
             heartbeat: election / 10,
             election,
+            is_adaptive: false,
         };
         let mut cluster = Cluster {
             members: Vec::new(),

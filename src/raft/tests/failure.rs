@@ -53,6 +53,7 @@ async fn single_member_on(consensus: Handle, dir: &Path) -> Replica {
         timing: Timing {
             heartbeat: Duration::from_millis(50),
             election: Duration::from_millis(500),
+            is_adaptive: false,
         },
         leader_priority: 0,
         peer_tls: None,

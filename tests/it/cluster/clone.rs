@@ -113,7 +113,10 @@ async fn requests_from_another_run_of_a_running_member_are_refused() {
     };
     let peer = PeerClient::new(channel(&cluster.members[0].peer_url));
     wait_for(PATIENCE, "a reply to a probe of the original", || async {
-        let request = ConfirmVoteRequest { target: Some(target) };
+        let request = ConfirmVoteRequest {
+            target: Some(target),
+            ..Default::default()
+        };
         peer.clone().confirm_vote(request).await.err()
     })
     .await;
@@ -146,6 +149,7 @@ async fn requests_from_another_run_of_a_running_member_are_refused() {
     });
     let accusation = ConfirmVoteRequest {
         target: Some(Target { seen, ..target }),
+        ..Default::default()
     };
     let refusals = [
         peer.clone().vote(campaign).await.unwrap_err(),

@@ -24,6 +24,12 @@ pub struct MemberStatus {
     pub leader: Option<Id>,
     /// Time since the last contact with the leader or, on the leader, with a majority.
     pub silence_ms: Option<u64>,
+    /// How long it currently waits for a silent leader. Not reported by 0.5.0 and earlier.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub election_timeout_ms: Option<u64>,
+    /// Why that time is not the shortest one, as a clause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub election_timeout_reason: Option<String>,
     /// The first index in the log.
     pub first: u64,
     /// The last index in the log.

@@ -1,5 +1,7 @@
 //! Whether the cluster serves, which members do not, and why.
 
+use std::collections::BTreeMap;
+
 use super::{Check, ClusterHealth, Finding, Reports, names};
 use crate::status::cluster::MemberSnapshot;
 use crate::status::event::ProblemKind::{InboundBlocked, OutboundBlocked, Partitioned};
@@ -13,6 +15,7 @@ pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
     findings.push(voters.quorum());
     findings.extend(reach(reports));
     findings.extend(voters.leader());
+    findings.extend(voters.election_timeout());
     findings.push(voters.serving());
     findings.extend(read_replicas(reports));
     findings.extend(problems(reports, voters.leader.map(|(id, _)| id)));
@@ -164,6 +167,27 @@ impl<'a> Voters<'a> {
                 "retry in a few seconds; if this persists, check for a network partition",
             )
         })
+    }
+
+    /// Voters with the same timeout and reason are listed together.
+    fn election_timeout(&self) -> Option<Finding> {
+        let mut groups: BTreeMap<_, Vec<&MemberSnapshot>> = BTreeMap::new();
+        for (member, status) in &self.running {
+            if let Some(ms) = status.election_timeout_ms {
+                let group = groups.entry((ms, status.election_timeout_reason.as_ref()));
+                group.or_default().push(member);
+            }
+        }
+        let texts = groups.into_iter().map(|((ms, reason), members)| {
+            let mut text = format!("{ms} ms");
+            if members.len() < self.running.len() {
+                text += &format!(" on {}", names(members.into_iter()));
+            }
+            reason.map_or(text.clone(), |reason| format!("{text}, because {reason}"))
+        });
+        let texts = Vec::from_iter(texts).join("; ");
+        let found = format!("the election timeout is {texts}");
+        (self.count > 1 && !texts.is_empty()).then(|| Finding::ok(Check::Timeout, found))
     }
 
     fn serving(&self) -> Finding {

@@ -18,6 +18,7 @@ pub enum Check {
     Quorum,
     Reach,
     Leader,
+    Timeout,
     Serving,
     Replicas,
     Health,
