@@ -302,7 +302,6 @@ fn start_monitor(server: &Server, bootstrap: &BootstrapConfig) -> JoinSet<Shutdo
 fn track_removal(replica: Replica, bootstrap: &BootstrapConfig, data_dir: PathBuf) -> watch::Receiver<bool> {
     let own_addresses = AdvertisedPeers {
         peer_info: bootstrap.peer_info.clone(),
-        peer_urls: bootstrap.peer_urls.clone(),
         known_peer_urls: bootstrap.known_peer_urls(),
         join: bootstrap.join.clone(),
     };

@@ -11,6 +11,7 @@ use pontoon_proto::pb::pontoon::client::IdentifyRequest;
 use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_proto::pb::pontoon::command::MemberRecord;
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 
 use super::RESPONSE_TIMEOUT;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
@@ -28,8 +29,6 @@ const WARNING_SECONDS: u64 = 30;
 pub struct AdvertisedPeers {
     /// The identity that this member sends to its peers.
     pub peer_info: PeerInfo,
-    /// `--initial-advertise-peer-urls`.
-    pub peer_urls: Vec<String>,
     /// The peer URLs of other members, from the configuration.
     pub known_peer_urls: Vec<String>,
     /// `--join`, whose URLs may be client URLs.
@@ -133,20 +132,14 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
     urls.extend(others.flat_map(|record| record.peer_urls.clone()));
     urls.sort();
     urls.dedup();
-    let own = records.iter().find(|record| record.id == me);
-    // An operator may have changed the record with `member update`. The flag takes precedence only if it has
-    // changed since then (see `state/cluster.rs`).
-    let peer_urls = match own {
-        Some(own) if own.told_peer_urls == own_addresses.peer_urls => &own.peer_urls,
-        _ => &own_addresses.peer_urls,
-    };
+    let peer_urls = own_addresses.peer_info.advertised_urls(replica);
     urls.retain(|url| !peer_urls.contains(url));
     let request = peer::IdentifyRequest {
         token: own_addresses.peer_info.token.clone(),
         name: own_addresses.peer_info.name.clone(),
         cluster_id: replica.identity().cluster_id(),
         member_id: me,
-        peer_urls: peer_urls.clone(),
+        peer_urls,
         run: replica.identity().run(),
     };
     let (request, records) = (&request, &records);
@@ -169,7 +162,7 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
     other_cluster
 }
 
-/// Sends `request` to `url`, and uses that URL for the member there if it has moved.
+/// Sends `request` to `url`, and updates the URLs of the member there if it has moved.
 async fn query_url(
     replica: &Replica,
     url: &String,
@@ -189,16 +182,31 @@ async fn query_url(
     if !reply.original_url.is_empty() {
         return Some(Finding::Excluded(Exclusion::CopyOf(reply.original_url)));
     }
-    let id = reply.member_id;
-    let known = records.iter().find(|record| record.id == id);
-    if known.is_some_and(|record| id != request.member_id && !record.peer_urls.contains(url)) {
+    let is_peer = |record: &MemberRecord| record.id == reply.member_id && record.id != request.member_id;
+    if let Some(urls) = new_urls(url, &reply, records).filter(|_| records.iter().any(is_peer)) {
         let run = reply.position.map_or(0, |position| position.run);
-        replica
-            .duplicates()
-            .move_member(id, run, std::slice::from_ref(url))
-            .await;
+        replica.duplicates().move_member(reply.member_id, run, urls).await;
     }
     None
+}
+
+/// The URLs for the member that responded at `dialed`, unless its record has that URL.
+///
+/// A host name may still resolve to an address that another member has taken over, so only the responder's
+/// own claim is evidence. 0.5.0 makes none, and gets the dialed URL unless that belongs to another member.
+fn new_urls<'a>(
+    dialed: &'a String,
+    reply: &'a peer::IdentifyReply,
+    records: &[MemberRecord],
+) -> Option<&'a [String]> {
+    let owner = records.iter().find(|record| record.peer_urls.contains(dialed));
+    let dialed = std::slice::from_ref(dialed);
+    match owner {
+        Some(owner) if owner.id == reply.member_id => None,
+        _ if is_injected(InjectedBug::DialedUrlAdopted) => Some(dialed),
+        _ if reply.peer_urls.is_empty() => owner.is_none().then_some(dialed),
+        _ => Some(&reply.peer_urls),
+    }
 }
 
 /// The peer URLs of the member that serves clients at `client_url`, or none if it does not respond.
@@ -210,4 +218,36 @@ pub async fn fetch_peer_urls(peers: &Peers, client_url: &str) -> Vec<String> {
     let mut client = DiscoveryClient::with_origin(channel, origin);
     let own = with_timeout(RESPONSE_TIMEOUT, client.identify(IdentifyRequest {})).await;
     own.map(|own| own.peer_urls).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_never_gets_a_url_that_it_does_not_claim() {
+        let record = |id, url: &str| MemberRecord {
+            id,
+            peer_urls: vec![url.to_string()],
+            ..MemberRecord::default()
+        };
+        let records = [record(2, "two"), record(3, "three")];
+        for (dialed, claimed, expected) in [
+            ("two", Some("two"), None),
+            ("three", Some("two"), Some("two")),
+            ("removed", Some("two"), Some("two")),
+            // The members have swapped their URLs.
+            ("three", Some("three"), Some("three")),
+            ("three", None, None),
+            ("new", None, Some("new")),
+        ] {
+            let reply = peer::IdentifyReply {
+                member_id: 2,
+                peer_urls: Vec::from_iter(claimed.map(String::from)),
+                ..peer::IdentifyReply::default()
+            };
+            let url = new_urls(&dialed.to_string(), &reply, &records).map(|urls| urls.join(","));
+            assert_eq!(url.as_deref(), expected, "{dialed}, {claimed:?}");
+        }
+    }
 }
