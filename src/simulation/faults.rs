@@ -128,6 +128,7 @@ impl World {
                 self.members[*member].replace_disk();
             }
             Fault::Replace(member, as_learner) => self.replace(*member, *as_learner),
+            Fault::SmallMtu(member) => (self.network.faults).send_modify(|it| it.small_mtu = Some(*member)),
             Fault::Transfer => self.transfer(),
             Fault::Defragment(member) => {
                 let client = self.clients.client(*member);
@@ -143,7 +144,7 @@ impl World {
             Fault::PowerCut(all) => all.iter().for_each(|member| self.start(*member)),
             Fault::Pause(member) => self.members[*member].resume(),
             Fault::CutOneWay(from, to) => self.network.set_link(*from, *to, true),
-            Fault::Cut(..) | Fault::Isolate(..) => self.network.restore(),
+            Fault::Cut(..) | Fault::Isolate(..) | Fault::SmallMtu(_) => self.network.restore(),
             Fault::FallBehind(member, kills_leader) => {
                 self.network.restore();
                 self.schedule_follow_up(Duration::ZERO, Fault::SlowDisk(*member, SNAPSHOT_STEP_MS), false);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand::Rng;
 
 use super::network::SMALL_MTU;
-use super::plan::LastingFault;
+use super::plan::{Fault, LastingFault};
 use super::world::World;
 
 /// The time limit for the first write of each healthy member, in election timeouts for a failure
@@ -113,7 +113,7 @@ impl World {
         Ok(())
     }
 
-    fn abandon_lease(&mut self, ttl: Duration) -> Result<(), String> {
+    pub(super) fn abandon_lease(&mut self, ttl: Duration) -> Result<(), String> {
         let limit = self.now + 30 * SECOND;
         loop {
             let mut grant = self.spawn(self.clients.abandon_lease(ttl));
@@ -155,9 +155,7 @@ impl World {
                 self.kill(target);
             }
             LastingFault::WrongMtu => {
-                self.network
-                    .faults
-                    .send_modify(|faults| faults.small_mtu = Some(target));
+                self.begin(&Fault::SmallMtu(target));
                 drop(self.spawn(self.clients.put_value(target, "large", &[0; 2 * SMALL_MTU])));
             }
             LastingFault::SlowDisk => self.members[target].disk_delay = election,

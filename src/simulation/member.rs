@@ -270,6 +270,23 @@ impl Member {
         self.config.data_dir.join("member/pontoon").join(name)
     }
 
+    /// Checks that this member files each of the others under that member's own URL.
+    pub fn check_addresses(&self) -> Result<(), String> {
+        let Some(replica) = self.replica() else {
+            return Ok(());
+        };
+        for (id, node) in replica.membership_status().nodes {
+            if let Some(urls) = replica
+                .peers()
+                .addresses(id)
+                .filter(|urls| *urls != *node.peer_urls)
+            {
+                return Err(format!("{} files {} under {urls:?}", self.name(), node.name));
+            }
+        }
+        Ok(())
+    }
+
     pub fn name(&self) -> String {
         format!("m{}", self.number)
     }
@@ -297,15 +314,18 @@ fn settings(number: usize, plan: &Plan) -> Config {
         ("--initial-advertise-peer-urls", url(number)),
         (flag, cluster.join(",")),
         ("--read-replica", is_read_replica.to_string()),
-        ("--heartbeat-interval", ms(plan.election / 5)),
-        ("--election-timeout", ms(plan.election)),
         ("--snapshot-count", plan.snapshot_count.to_string()),
         ("--disk-reserve-bytes", "0".to_string()),
         ("--founding-wait", "0s".to_string()),
         ("--bcrypt-cost", "4".to_string()),
     ];
+    let timing = [
+        ("--heartbeat-interval", ms(plan.election / 5)),
+        ("--election-timeout", ms(plan.election)),
+    ];
     let arguments = settings
         .into_iter()
+        .chain(timing.into_iter().filter(|_| !plan.has_default_timing))
         .flat_map(|(name, value)| [name.to_string(), value]);
     let flags = plan.flags.iter().filter(|(member, _)| *member == number);
     let arguments = arguments.chain(flags.map(|(_, flag)| flag.clone()));

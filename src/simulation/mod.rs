@@ -7,6 +7,7 @@
 //! | [`plan`] | derives the settings, load and faults of a run from its seed |
 //! | [`world`], `faults` | the main loop, and fault injection |
 //! | [`lasting_fault`] | a lasting fault, during which the healthy members must serve |
+//! | `stalls` | short stalls, which must not cause needless elections |
 //! | [`member`], [`network`] | a member with its own disk and clock; the links between members and clients |
 //! | `files` | corrupts value files and snapshots, and checks the files on a disk |
 //! | [`trees`] | the in-memory replacement for sled's tree |
@@ -34,6 +35,7 @@ mod plan;
 mod process;
 mod runner;
 mod script;
+mod stalls;
 #[allow(dead_code, reason = "shared with the integration tests, which use all of it")]
 mod support;
 mod trace;

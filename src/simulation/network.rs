@@ -11,6 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
+use super::plan::Plan;
+
 /// The origin of a connection: a member, by its number, or any client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum From {
@@ -58,8 +60,9 @@ pub struct Network {
 
 impl Network {
     /// Starts the proxies as tasks of the current runtime. Each link has a delay between 1 ms and
-    /// `max_delay_ms`.
-    pub fn open(members: usize, max_delay_ms: u64, rng: &mut StdRng) -> Network {
+    /// [`Plan::max_delay_ms`].
+    pub fn open(plan: &Plan, rng: &mut StdRng) -> Network {
+        let members = plan.members;
         let mut network = Network {
             faults: watch::Sender::default(),
             resets: (0..members).map(|_| watch::Sender::new(())).collect(),
@@ -72,16 +75,18 @@ impl Network {
             if from == From::Member(to) {
                 continue;
             }
-            let delay = Duration::from_millis(rng.random_range(1..=max_delay_ms));
+            let delay = Duration::from_millis(rng.random_range(1..=plan.max_delay_ms));
             let outbound = watch::Sender::new(slow(delay));
             let inbound = watch::Sender::new(slow(delay));
             let ends = match from {
                 From::Member(from) => vec![from, to],
                 From::Clients => Vec::new(),
             };
+            let may_reuse = |_: &usize| plan.reuses_addresses && from != From::Clients;
             let route = Route {
                 from,
                 to,
+                successor: Some((to + 1) % members).filter(may_reuse),
                 outbound: outbound.subscribe(),
                 inbound: inbound.subscribe(),
                 faults: network.faults.subscribe(),
@@ -159,6 +164,8 @@ fn slow(delay: Duration) -> LinkState {
 struct Route {
     from: From,
     to: usize,
+    /// The member that takes over the address while `to` is down, as a container does. It may be the dialer.
+    successor: Option<usize>,
     outbound: watch::Receiver<LinkState>,
     inbound: watch::Receiver<LinkState>,
     faults: watch::Receiver<ConnectionFaults>,
@@ -172,8 +179,12 @@ impl Route {
             if self.from != From::Clients && self.faults.borrow().refuses_new {
                 continue;
             }
-            // If the member is down, the connection is closed.
-            if let Ok(member) = UnixStream::connect(socket(self.to, self.from)).await {
+            let mut member = UnixStream::connect(socket(self.to, self.from)).await;
+            if let Some(successor) = self.successor.filter(|_| member.is_err()) {
+                member = UnixStream::connect(socket(successor, self.from)).await;
+            }
+            // If no member has the address, the connection is closed.
+            if let Ok(member) = member {
                 tokio::spawn(self.clone().proxy(dialer, member));
             }
         }

@@ -10,6 +10,7 @@ use serde::Deserialize;
 
 /// The number of read replicas, for consecutive seeds.
 const READ_REPLICAS: [usize; 6] = [1, 0, 0, 0, 2, 0];
+const DEFAULT_ELECTION: Duration = Duration::from_secs(1);
 
 /// The parts to omit from a run, to test whether it still fails without them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -148,6 +149,8 @@ pub enum Fault {
     LostDisk(usize),
     /// The member is removed, and added again with an empty disk: first as a learner, if true.
     Replace(usize, bool),
+    /// The member's large packets are dropped. Only written plans use this.
+    SmallMtu(usize),
     /// The leader transfers leadership.
     Transfer,
     /// The member copies its state into a new engine.
@@ -178,6 +181,7 @@ impl Fault {
             | Fault::LostDisk(member)
             | Fault::Replace(member, _)
             | Fault::Defragment(member)
+            | Fault::SmallMtu(member)
             | Fault::Drift(member, _) => (member, None),
             Fault::CutOneWay(member, other) | Fault::Cut(member, other) => (member, Some(other)),
             Fault::PowerCut(all) => match &mut all[..] {
@@ -293,6 +297,10 @@ pub struct Plan {
     /// How far each member's clock advances in one step.
     pub tick: Duration,
     pub election: Duration,
+    /// Whether the timing flags are unset, so that `election` is the limit of an adaptive timeout.
+    pub has_default_timing: bool,
+    /// Whether the address of a member that is down leads to another member.
+    pub reuses_addresses: bool,
     pub max_delay_ms: u64,
     pub snapshot_count: u64,
     pub segment_bytes: u64,
@@ -320,6 +328,7 @@ impl Plan {
         let voters = if rng.random_ratio(1, 5) { 5 } else { 3 };
         let members = voters + READ_REPLICAS[seed as usize % READ_REPLICAS.len()];
         let election = Duration::from_millis(rng.random_range(3..=10) * 100);
+        let has_default_timing = seed % 4 >= 2;
         let length = Duration::from_secs(rng.random_range(5..=10));
         let count = rng.random_range(2..=7);
         let mut disks = 0;
@@ -362,7 +371,13 @@ impl Plan {
             members,
             voters,
             tick: Duration::from_millis(rng.random_range(2..=5)),
-            election,
+            election: if has_default_timing {
+                DEFAULT_ELECTION
+            } else {
+                election
+            },
+            has_default_timing,
+            reuses_addresses: seed % 5 == 4,
             max_delay_ms: rng.random_range(1..=election.as_millis() as u64 / 25),
             snapshot_count: [0, 10, 10, 20, 100][rng.random_range(0..5)],
             kept_entries: [5, 5, 20, 20, 10_000][rng.random_range(0..5)],

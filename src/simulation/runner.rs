@@ -261,7 +261,7 @@ enum Checker {
     LogAfterSnapshot,
     /// Healthy members serve during a lasting fault.
     Progress,
-    /// Leadership does not flap during a lasting fault.
+    /// Leadership does not flap during a lasting fault, or because of short stalls.
     Stability,
 }
 
@@ -306,7 +306,7 @@ impl Checker {
 }
 
 /// Each injected bug that has no written plan, the check that must report it, and a seed with which it does.
-const FOUND_BY: [(InjectedBug, Checker, u64); 26] = [
+const FOUND_BY: [(InjectedBug, Checker, u64); 27] = [
     (InjectedBug::ReadFromEarlierRound, Checker::History, 5),
     (InjectedBug::ReadWithoutQuorum, Checker::History, 10),
     (InjectedBug::ReadFromFollower, Checker::History, 1),
@@ -332,6 +332,7 @@ const FOUND_BY: [(InjectedBug, Checker, u64); 26] = [
     (InjectedBug::LogPurgedInTransit, Checker::LogAfterSnapshot, 21),
     (InjectedBug::SickLeaderStays, Checker::Progress, 10),
     (InjectedBug::MovesWithoutBackoff, Checker::Stability, 77),
+    (InjectedBug::StallForgotten, Checker::Stability, 2),
     (InjectedBug::StampFromOwnClock, Checker::Stamps, 2),
 ];
 

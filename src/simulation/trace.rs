@@ -45,10 +45,11 @@ impl Trace {
             outdated,
             ..
         } = plan;
+        let adaptive = if plan.has_default_timing { " at most" } else { "" };
         // End the line that the test harness has started.
         println!();
         self.print(&format!(
-            "seed {seed}: {members} members, {voters} of them voters, election timeout {election:?}, disk delay {disk_delay:?}, a \
+            "seed {seed}: {members} members, {voters} of them voters, election timeout{adaptive} {election:?}, disk delay {disk_delay:?}, a \
              snapshot every {snapshot_count} entries, {kept_entries} entries kept, segments of \
              {segment_bytes} bytes, clients {clients:?}, members on the previous version {outdated:?}"
         ));

@@ -102,6 +102,9 @@ impl World {
             world.wait_until_settled()?;
             world.check_progress_during(lasting_fault)?;
             world.recover()?;
+        } else if world.plan.has_default_timing && world.plan.voters > 1 {
+            world.wait_until_settled()?;
+            world.check_elections_during_stalls()?;
         }
         world.check_clients()
     }
@@ -120,7 +123,7 @@ impl World {
         members.iter_mut().for_each(Member::start);
         let (network, clients) = {
             let _guard = client_runtime.enter();
-            let network = Network::open(plan.members, plan.max_delay_ms, &mut rng);
+            let network = Network::open(&plan, &mut rng);
             (network, Clients::start(&plan))
         };
         let mut trace = Trace::default();
@@ -262,6 +265,7 @@ impl World {
                 if replica.is_leader() {
                     self.leaders.insert((replica.term(), number));
                 }
+                member.check_addresses()?;
                 if member.lags_feature_level() {
                     return Err(format!(
                         "the cluster has a feature level that m{number} does not support"

@@ -129,7 +129,7 @@ fn seed() -> u64 {
     number("PONTOON_SEED").unwrap_or(1)
 }
 
-/// Parses `cluster voters=N [auth] [snapshot_count=N] [kept_entries=N] [flags(MEMBER FLAG, …)]`.
+/// Parses `cluster voters=N [auth] [reuses_addresses] [snapshot_count=N] [kept_entries=N] [flags(MEMBER FLAG, …)]`.
 fn settings(args: &mut Args) -> Plan {
     assert_eq!(args.word(), "cluster", "a plan begins with its settings");
     let voters = args.option("voters").expect("the number of voters");
@@ -139,6 +139,8 @@ fn settings(args: &mut Args) -> Plan {
         voters,
         tick: Duration::from_millis(5),
         election: Duration::from_secs(1),
+        has_default_timing: true,
+        reuses_addresses: args.flag("reuses_addresses"),
         max_delay_ms: 5,
         snapshot_count: args.option("snapshot_count").unwrap_or(10_000),
         segment_bytes: 4096,

@@ -1,0 +1,49 @@
+//! Needless elections: with the adaptive timeout, short stalls must not keep replacing the leader.
+
+use std::time::Duration;
+
+use super::world::World;
+
+const STALL: Duration = Duration::from_millis(400);
+const BETWEEN_STALLS: Duration = Duration::from_millis(900);
+const LEADER_STALLS: usize = 5;
+const MAX_LEADER_CHANGES: usize = 2;
+/// Expires before the last stall ends, unless the later stalls replace the leader too.
+const LEASE_TTL: Duration = Duration::from_secs(2);
+
+impl World {
+    /// Stalls all followers, then all members, and then the leader repeatedly.
+    pub(super) fn check_elections_during_stalls(&mut self) -> Result<(), String> {
+        let earlier_leaders = self.leaders.len();
+        self.stall(|is_leader| !is_leader)?;
+        self.stall(|_| true)?;
+        if self.leaders.len() > earlier_leaders {
+            return Err("the leader changed because its followers were stalled".to_string());
+        }
+        self.abandon_lease(LEASE_TTL)?;
+        for _ in 0..LEADER_STALLS {
+            self.stall(|is_leader| is_leader)?;
+        }
+        let changes = self.leaders.len() - earlier_leaders;
+        if changes > MAX_LEADER_CHANGES {
+            return Err(format!(
+                "the leader changed {changes} times in {LEADER_STALLS} stalls"
+            ));
+        }
+        if self.clients.has_abandoned_lease(&self.ledger) {
+            return Err("an abandoned lease still exists after the stalls".to_string());
+        }
+        Ok(())
+    }
+
+    /// `selects` receives whether a member is the leader.
+    fn stall(&mut self, selects: fn(bool) -> bool) -> Result<(), String> {
+        let leader = self.leader();
+        let members = Vec::from_iter((0..self.members.len()).filter(|it| selects(leader == Some(*it))));
+        self.record(&format!("stalled {members:?} for {STALL:?}"));
+        members.iter().for_each(|member| self.members[*member].pause());
+        self.run_for(STALL)?;
+        members.iter().for_each(|member| self.members[*member].resume());
+        self.run_for(BETWEEN_STALLS)
+    }
+}
