@@ -7,17 +7,17 @@ writes on the worst of these members (the median, if there are several trials), 
 trials, and the throughput while the fault lasts as a share of that before it. Each trial is also reported on
 standard error.
 
-  bench/failover.py                        all faults except `throttle`, on both stores
+  bench/failover.py                        all faults except the long ones, on both stores
   bench/failover.py --rows kill,loss --stores pontoon --trials 5
   bench/failover.py --baseline OLD --pontoon NEW --rows kill,dns --trials 10 --repeat 3
-  bench/failover.py --rows throttle --stores pontoon --minutes 10
+  bench/failover.py --baseline OLD --rows stalls,lossy --minutes 10
   bench/failover.py compose                `docker compose kill` of the leader
   bench/failover.py stability              leader changes under heavy load, with no fault
 
 Needs Python 3.11. `compose` needs Docker. The other modes need root, Linux 5.19, iproute2, nftables,
-util-linux and a C compiler, and run the members in network namespaces of their own. `throttle` also needs the
-CPU controller of cgroups. The exit status is 1 if something could not be measured; a store that does not
-recover is a result.
+util-linux and a C compiler, and run the members in network namespaces of their own. CPU limits also need the
+CPU controller of cgroups, and `distance` needs /dev/net/tun. The exit status is 1 if something could not be
+measured; a store that does not recover is a result.
 """
 
 from __future__ import annotations
@@ -50,7 +50,6 @@ from lib.common.clusters import (
 from lib.failover.analysis import Claim, Trial, as_json, cells, elections, plural, table
 from lib.failover.clusters import ComposeCluster, NamespaceCluster, Setup, Store
 from lib.failover.faults import (
-    DEFAULT_ROWS,
     LARGE_VALUES,
     ROWS,
     Outage,
@@ -60,7 +59,9 @@ from lib.failover.faults import (
     warm_up,
 )
 from lib.failover.load import leader_claims
+from lib.failover.long_rows import LONG_ROWS
 
+ALL_ROWS = ROWS | LONG_ROWS
 COMPOSE_TRIALS = 10
 # Without --trials, no trial starts after this time. Compose itself is slow on a busy machine.
 COMPOSE_LIMIT_S = 90.0
@@ -104,7 +105,7 @@ class Benchmark:
     def sickness_trials(self, name: str, row: Sickness, store: Store) -> list[Trial]:
         if self.options.disk_seconds and row.workload is LARGE_VALUES:
             row = dataclasses.replace(row, length_s=max(row.window_s, self.options.disk_seconds))
-        if self.options.minutes and name == "throttle":
+        if self.options.minutes and name in LONG_ROWS:
             row = dataclasses.replace(row, length_s=max(row.window_s, 60 * self.options.minutes))
         trials = []
         for _ in range(self.options.repeat):
@@ -114,7 +115,7 @@ class Benchmark:
         return trials
 
     def trials(self, name: str, store: Store) -> list[Trial]:
-        row = ROWS[name]
+        row = ALL_ROWS[name]
         try:
             if isinstance(row, Outage):
                 return self.outage_trials(name, row, store)
@@ -126,7 +127,7 @@ class Benchmark:
 
     def faults(self, stores: list[Store]) -> None:
         rows = [
-            (ROWS[name].title, [self.trials(name, store) for store in stores]) for name in self.options.rows
+            (ALL_ROWS[name].title, [self.trials(name, store) for store in stores]) for name in self.options.rows
         ]
         print(table([store.name for store in stores], rows))
         if self.options.json:
@@ -214,14 +215,14 @@ def parse_options() -> argparse.Namespace:
     add(
         "--rows",
         metavar="LIST",
-        default=",".join(DEFAULT_ROWS),
-        help=f"separated by commas: {', '.join(ROWS)} [all except throttle]",
+        default=",".join(ROWS),
+        help=f"separated by commas: {', '.join(ROWS)} [all of these]; or long ones: {', '.join(LONG_ROWS)}",
     )
     add(
         "--trials",
         type=positive,
         metavar="N",
-        help="of kill, kill-five [50], stop, pause, partition [3], the -fast rows and compose [10]",
+        help="of kill, kill-five [50], stop [3], the pauses and partitions, and compose [10]",
     )
     add(
         "--etcd-trials",
@@ -231,7 +232,7 @@ def parse_options() -> argparse.Namespace:
     )
     add("--repeat", type=positive, default=1, metavar="N", help="trials of each other row [1]")
     add("--disk-seconds", type=positive, metavar="N", help="length of hung-disk and slow-log [10]")
-    add("--minutes", type=float, metavar="N", help="length of throttle [10] and of the stability run [20]")
+    add("--minutes", type=float, metavar="N", help="length of the long rows [10] and of the stability run [20]")
     add("--json", type=Path, metavar="FILE", help="faults: also save all trials, for bar_charts.py")
     add("--logs", type=Path, metavar="DIRECTORY", help="keep the members' logs here")
     options = parser.parse_args()
@@ -241,7 +242,7 @@ def parse_options() -> argparse.Namespace:
     options.stores = options.stores.split(",") if options.stores else ["pontoon", *reference]
     known_stores = ["pontoon"] if options.mode == "compose" else ["pontoon", "etcd", *baseline]
     for flag, given, known in (
-        ("--rows", options.rows, list(ROWS)),
+        ("--rows", options.rows, list(ALL_ROWS)),
         ("--stores", options.stores, known_stores),
     ):
         if unknown := [name for name in given if name not in known]:

@@ -12,14 +12,13 @@ import itertools
 import os
 import signal
 import subprocess
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from time import monotonic
 
-from lib.common.cgroups import CpuLimits
 from lib.common.clusters import Failed
-from lib.common.processes import cpu_s, status
+from lib.common.processes import status
 from lib.failover.analysis import (
     Claim,
     Timeline,
@@ -44,15 +43,14 @@ HEALTH_LIMIT_S = 30.0
 # An outage counts as "no recovery" after this time.
 OUTAGE_LIMIT_S = 8.0
 OUTAGE_WINDOW_S = 0.3
+# A leader that returns within a second was only stalled, and Pontoon would wait longer in the next trial.
+MIN_OUTAGE_S = 1.2
 LEADER_POLL_S = 0.1
 WARMUP_S = 0.5
 MAX_PACKET_BYTES = 1400
 # A flaky link stalls for longer than an election timeout, and then all links work for a while.
 STALL_S = 2.5
 BETWEEN_STALLS_S = 3.5
-# Like a CPU limit of 200m in Kubernetes.
-THROTTLE_SHARE = 0.2
-THROTTLE_PERIOD_US = 100_000
 
 # The clients need no keep-alives to match, because none of them is connected to the faulty member.
 FAST = Setup(flags=("--heartbeat-interval=50", "--election-timeout=250"))
@@ -100,6 +98,17 @@ async def load_others(
         await asyncio.gather(*(load.stop() for load in loads))
 
 
+@contextlib.asynccontextmanager
+async def in_background(work: Coroutine[None, None, None]) -> AsyncIterator[None]:
+    task = asyncio.create_task(work)
+    try:
+        yield
+    finally:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+
 async def window(seconds: float) -> tuple[float, float]:
     start = monotonic()
     await asyncio.sleep(seconds)
@@ -127,6 +136,7 @@ async def measure_outage(addresses: Sequence[Address], remove: Callable[[int], N
         resumed = monotonic()
         await wait_until(lambda: all(sent > resumed for load in loads for sent in load.pending), deadline)
         during = await window(OUTAGE_WINDOW_S)
+    await asyncio.sleep(removed + MIN_OUTAGE_S - monotonic())
     return leader.member, analyze(
         [load.record for load in loads], Timeline(before, during, during[1]), remarks
     )
@@ -299,13 +309,8 @@ async def stall_links_in_turn(scene: Scene) -> AsyncIterator[None]:
             await asyncio.to_thread(remove_rules)
             await asyncio.sleep(BETWEEN_STALLS_S)
 
-    task = asyncio.create_task(stall())
-    try:
+    async with in_background(stall()):
         yield
-    finally:
-        task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await task
 
 
 @contextlib.asynccontextmanager
@@ -321,17 +326,6 @@ async def kill_during_dns_outage(scene: Scene) -> AsyncIterator[None]:
     scene.cluster.name_server.is_down = True
     await asyncio.to_thread(scene.cluster.kill, scene.leader.member)
     yield
-
-
-@contextlib.asynccontextmanager
-async def throttle_leader(scene: Scene) -> AsyncIterator[None]:
-    """The limit stays on this member if leadership moves."""
-    pid = scene.cluster.processes[scene.leader.member].pid
-    CpuLimits(scene.cluster.cleanup, THROTTLE_SHARE, THROTTLE_PERIOD_US).limit(pid)
-    started, used_s = monotonic(), cpu_s(pid)
-    yield
-    share = (cpu_s(pid) - used_s) / (monotonic() - started)
-    scene.remarks.append(f"the throttled member used {share:.0%} of a core")
 
 
 @contextlib.asynccontextmanager
@@ -404,8 +398,10 @@ ROWS: dict[str, Outage | Sickness] = {
         "`kill -9`, five members", NamespaceCluster.kill, NamespaceCluster.start, Setup(members=5), 50, 5
     ),
     "stop": Outage("Graceful stop", stop, NamespaceCluster.start),
-    "pause": Outage("Pause", pause, resume),
-    "partition": Outage("Full partition", partition, heal),
+    "pause": Outage("Pause, three members", pause, resume, trials=10),
+    "pause-five": Outage("Pause, five members", pause, resume, Setup(members=5), trials=10),
+    "partition": Outage("Full partition, three members", partition, heal, trials=10),
+    "partition-five": Outage("Full partition, five members", partition, heal, Setup(members=5), trials=10),
     "pause-fast": Outage("Pause, with an election timeout of 250 ms", pause, resume, FAST, trials=10),
     "partition-fast": Outage(
         "Full partition, with an election timeout of 250 ms", partition, heal, FAST, trials=10
@@ -448,13 +444,4 @@ ROWS: dict[str, Outage | Sickness] = {
         keeps_leader=True,
     ),
     "watch": Sickness("The leader is paused for 5 s", pause_with_watches, length_s=5),
-    "throttle": Sickness(
-        f"The leader is throttled to {THROTTLE_SHARE:.0%} of a core, with an election timeout of 250 ms",
-        throttle_leader,
-        length_s=600,
-        setup=FAST,
-        keeps_leader=True,
-    ),
 }
-# `throttle` is too long to run by default.
-DEFAULT_ROWS = [name for name in ROWS if name != "throttle"]

@@ -35,6 +35,8 @@ class Workload:
     min_probe_interval_s: float = 0.005
     # Whether each member also serves linearizable reads.
     reads: bool = False
+    # Between the writes of each writer.
+    pause_s: float = 0.0
 
 
 class RequestFailed(Exception):
@@ -191,6 +193,8 @@ class MemberLoad:
         while not self.is_stopped:
             if await self.send(message):
                 self.record.completed.append(monotonic())
+                if self.workload.pause_s:
+                    await asyncio.sleep(self.workload.pause_s)
             else:
                 await asyncio.sleep(RETRY_PAUSE_S)
 
