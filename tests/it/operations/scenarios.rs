@@ -65,10 +65,9 @@ async fn make_node1_leader(playground: &Playground) -> u64 {
     .await
 }
 
-/// Waits for the result of a failover whose description matches `pattern`. It must be visible without
-/// scrolling.
-async fn shows_no_lost_writes(browser: &Browser, pattern: &str) {
-    let result = format!("^0 writes lost, of [1-9].* {pattern}");
+/// Waits for the result of node1's failover, which must be visible without scrolling.
+async fn shows_no_lost_writes(browser: &Browser, term: u64) {
+    let result = format!(r"^0 writes lost, of [1-9].* node1 \(term {term}\)");
     shows(browser, "#failover", &result).await;
     for (width, height) in [PHONE, LAPTOP] {
         browser.resize(width, height).await;
@@ -105,7 +104,7 @@ async fn play_all_scenarios(member: u16) {
         open(&browser, &page).await;
         shows(&browser, "#head-term", &format!("^{term}$")).await;
         play(&browser, scenario).await;
-        shows_no_lost_writes(&browser, &format!(r"node1 \(term {term}\)")).await;
+        shows_no_lost_writes(&browser, term).await;
         shows(&browser, "#head-leader", "node[23]").await;
         let loss = format!("^before node1 is the leader in term {term}. .0 ms node1 {cause}");
         shows(&browser, "#steps", &format!("{loss}.*{ELECTION}")).await;
@@ -126,9 +125,7 @@ async fn play_all_scenarios(member: u16) {
     assert_eq!(playground.member_state(member).await["state"], "running");
     assert!(!put(member), "a minority accepted a write");
     play(&browser, "heal").await;
-    // Members that start together can both pass a pre-vote, so a second election may replace the first
-    // winner. The page shows the last failover, which is then later than the outage above.
-    shows_no_lost_writes(&browser, r"node\d \(term \d+\)").await;
+    shows_no_lost_writes(&browser, term).await;
     wait_until_enabled(&browser, "kill").await;
     assert!((1..=3).all(put), "all members accept writes again");
     assert_no_script_errors(&browser).await;

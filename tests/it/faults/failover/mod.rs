@@ -1,5 +1,6 @@
 //! A cluster survives the loss of a member: killed, shut down gracefully, paused, partitioned or wiped.
 
+mod adaptive_timeout;
 mod connections;
 mod crash_detection;
 mod pre_vote;

@@ -1,0 +1,56 @@
+//! Unless `--election-timeout` is set, followers give up on a silent leader early, and learn from stalls.
+
+use std::time::Duration;
+
+use super::{await_links, await_status, put_somewhere, term};
+use crate::support::cluster::Cluster;
+
+const STALL: Duration = Duration::from_millis(500);
+
+async fn stall_leader(cluster: &Cluster) -> usize {
+    let leader = cluster.leader().await;
+    cluster.pause(leader);
+    tokio::time::sleep(STALL).await;
+    cluster.resume(leader);
+    put_somewhere(cluster, "key", "value").await;
+    leader
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn stalling_leader_is_replaced_early_but_not_repeatedly() {
+    let cluster = Cluster::start(3).await;
+    await_links(&cluster).await;
+    for member in 0..3 {
+        await_status(&cluster, member, "the shortest timeout", |status| {
+            status["election_timeout_ms"] == 250
+        })
+        .await;
+    }
+    let first_term = term(&cluster, 0).await;
+    let stalled = stall_leader(&cluster).await;
+    let follower = (stalled + 1) % 3;
+    assert!(term(&cluster, follower).await > first_term, "the leader was not replaced");
+    await_status(&cluster, follower, "a longer timeout", |status| {
+        status["election_timeout_ms"].as_u64() > Some(STALL.as_millis() as u64)
+    })
+    .await;
+    let report = cluster.try_pontoon(follower, &["doctor"]).await;
+    let report = report.unwrap_or_else(|report| report);
+    assert!(report.contains("because a leader stalled for"), "{report}");
+
+    for _ in 0..5 {
+        stall_leader(&cluster).await;
+    }
+    assert!(term(&cluster, follower).await <= first_term + 2);
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn election_timeout_that_is_set_is_not_shortened() {
+    let cluster = Cluster::start_with(3, &["--election-timeout=1000"]).await;
+    await_links(&cluster).await;
+    let first_term = term(&cluster, 0).await;
+    let stalled = stall_leader(&cluster).await;
+    assert_eq!(term(&cluster, (stalled + 1) % 3).await, first_term);
+}
