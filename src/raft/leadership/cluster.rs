@@ -137,7 +137,7 @@ impl Cluster<'_> {
         self.is_quorum(|id, _| self.link(id, leader).is_some_and(|link| link.is_overdue))
     }
 
-    /// Whether proposals wait for the disk of `leader`, while the disks of a majority keep up.
+    /// Whether writes wait for the disk of `leader`, while the disks of a majority keep up.
     fn is_blocked(&self, leader: u64) -> bool {
         (self.reports.get(&leader)).is_some_and(|report| report.is_blocked && self.is_outlier(lag(report)))
     }

@@ -19,12 +19,16 @@ pub struct Lags {
     /// On the leader: how long the oldest uncommitted entry has waited, since replication last advanced.
     /// Time in a queue that moves does not count, so that load does not look like a fault.
     pub commit: Duration,
+    /// Since when writes have waited for this member's disk, without progress.
+    pub blocked_since: Option<Instant>,
     /// Whether large frames have arrived from the leader recently, so that its entries are on their way.
     pub is_receiving: bool,
     pub log_peak: RecentPeak,
     pub apply_peak: RecentPeak,
     /// Commit indexes that are not applied yet, and when each was first seen.
     unapplied: VecDeque<(u64, Instant)>,
+    /// The applied index, and since when later committed entries have waited.
+    stalled: Option<(u64, Instant)>,
     /// The index that a quorum has, and since when later entries have waited.
     uncommitted: Option<(u64, Instant)>,
     /// The leader, and the number of large frames from it.
@@ -45,12 +49,20 @@ impl Lags {
         let age = |oldest: Option<&(u64, Instant)>| oldest.map_or(Duration::ZERO, |(_, since)| now - *since);
         self.apply = age(self.unapplied.front());
 
-        let last = local.last_log_id.map_or(0, |log_id| log_id.index);
-        self.uncommitted = local.replicated.filter(|index| *index < last).map(|index| {
-            let ongoing = self.uncommitted.filter(|(before, _)| *before == index);
+        let since = |known: Option<(u64, Instant)>, index| {
+            let ongoing = known.filter(|(before, _)| *before == index);
             ongoing.unwrap_or((index, now))
-        });
+        };
+        let last = local.last_log_id.map_or(0, |log_id| log_id.index);
+        let uncommitted = local.replicated.filter(|index| *index < last);
+        self.uncommitted = uncommitted.map(|index| since(self.uncommitted, index));
         self.commit = age(self.uncommitted.as_ref());
+
+        // The leader responds to a write when it has applied it. If the log is stalled too, the disk is the
+        // cause, and not a large transaction.
+        self.stalled = (local.applied < local.committed).then(|| since(self.stalled, local.applied));
+        let stalled = self.stalled.filter(|(_, at)| local.log_lag > (now - *at) / 2);
+        self.blocked_since = stalled.map(|(_, at)| at).or(local.log_blocked_since);
 
         // Each leader has its own count, so the count also changes with the leader.
         let (leader, frames) = std::mem::replace(&mut self.large_frames, (local.leader, local.large_frames));

@@ -171,8 +171,8 @@ pub struct Machine {
     woke_at: Option<Instant>,
     /// The recent stall that calls for the longest timeout.
     stall: Option<Stall>,
-    /// [`Local::log_blocked_since`], if this member has been the leader since then.
-    log_blocked_since: Option<Instant>,
+    /// [`Lags::blocked_since`], if this member has been the leader since then.
+    blocked_since: Option<Instant>,
     lags: Lags,
     /// This member's report, as of the last poll.
     report: HealthReport,
@@ -206,7 +206,7 @@ impl Machine {
             resumed_at: None,
             woke_at: None,
             stall: None,
-            log_blocked_since: None,
+            blocked_since: None,
             lags: Lags::default(),
             report: HealthReport::default(),
             pre_vote: None,
@@ -410,7 +410,7 @@ impl Machine {
         self.lags.update(now, self.timing, &self.local, committed);
         let (moves, since_move) = self.placement.backoff(now);
         let is_leader = self.is_leader();
-        let is_blocked = self.track_blocked_log(now);
+        let is_blocked = self.track_blocked_writes(now);
         let error = self.links.values().find_map(|link| link.connect_error(now));
         let link_report = |(id, link): (&u64, &Link)| LinkReport {
             is_overdue: self.is_overdue(now, link),

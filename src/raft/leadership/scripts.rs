@@ -47,6 +47,7 @@ struct Member {
     probes: u32,
     has_heartbeat_timer: bool,
     is_running: bool,
+    is_applying: bool,
     is_lossy: bool,
     /// While it is the leader, its last entry reaches no follower.
     has_small_mtu: bool,
@@ -146,6 +147,7 @@ impl World {
                 probes: 0,
                 has_heartbeat_timer: true,
                 is_running: true,
+                is_applying: true,
                 is_lossy: false,
                 has_small_mtu: false,
                 cannot_connect: false,
@@ -171,8 +173,10 @@ impl World {
         let is_blocked = args.option::<bool>("blocked");
         local.log_blocked_since = is_blocked.map_or(local.log_blocked_since, |it| it.then_some(now));
         local.log_lag = args.option("log_lag").map_or(local.log_lag, |ms: u32| ms * MS);
+        local.committed = args.option("committed").unwrap_or(local.committed);
         local.priority = args.option("priority").unwrap_or(local.priority);
         local.last_log_id = (args.option("last").map(|index| new_log_id(1, 1, index))).or(local.last_log_id);
+        member.is_applying &= !args.flag("stalled");
         member.vote_sync_ms = args.option("vote_sync").unwrap_or(member.vote_sync_ms);
         member.is_lossy |= args.flag("lossy");
         member.has_small_mtu |= args.flag("small_mtu");
@@ -414,10 +418,12 @@ impl World {
             polls,
             has_small_mtu,
             is_receiving,
+            is_applying,
             ..
         } = self.member(id);
         let is_leader = local.leader.is_some_and(|leader| leader.node_id == id);
         local.replicated = (is_leader && *has_small_mtu).then_some(0);
+        local.applied = if *is_applying { u64::MAX } else { 0 };
         local.large_frames += u64::from(*is_receiving);
         let before = machine.state.clone();
         machine.handle(now, Event::Observed(Box::new(local.clone())));

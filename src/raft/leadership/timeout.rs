@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | a follower | any request or probe of the leader | its [support](super::support) ends |
 //! | a follower | a response of a leader that still sends | it reports the link as overdue |
-//! | the leader | its own disk, while proposals are blocked | it reports that it is blocked |
+//! | the leader | its own disk, while that blocks writes | it reports that it is blocked |
 //!
 //! The reports make the leader [transfer leadership](super::placement). Every case needs a majority.
 //!
@@ -140,13 +140,13 @@ impl Machine {
         self.has_timed_out(now, link.unanswered_since(now), link.round_trip())
     }
 
-    /// Tracks how long this leader's disk has blocked proposals. Returns whether that has timed out.
-    pub(super) fn track_blocked_log(&mut self, now: Instant) -> bool {
-        let since = self.local.log_blocked_since;
-        let ended = self.log_blocked_since.take_if(|known| Some(*known) != since);
+    /// Tracks how long this leader's disk has blocked writes. Returns whether that has timed out.
+    pub(super) fn track_blocked_writes(&mut self, now: Instant) -> bool {
+        let since = self.lags.blocked_since;
+        let ended = self.blocked_since.take_if(|known| Some(*known) != since);
         self.end_wait(now, ended);
         if self.is_leader() {
-            self.log_blocked_since = since;
+            self.blocked_since = since;
         }
         self.is_leader() && self.has_timed_out(now, since, self.state.round_trip)
     }

@@ -30,7 +30,10 @@ async fn stalling_leader_is_replaced_early_but_not_repeatedly() {
     let first_term = term(&cluster, 0).await;
     let stalled = stall_leader(&cluster).await;
     let follower = (stalled + 1) % 3;
-    assert!(term(&cluster, follower).await > first_term, "the leader was not replaced");
+    assert!(
+        term(&cluster, follower).await > first_term,
+        "the leader was not replaced"
+    );
     await_status(&cluster, follower, "a longer timeout", |status| {
         status["election_timeout_ms"].as_u64() > Some(STALL.as_millis() as u64)
     })
