@@ -48,9 +48,11 @@ pub struct Span {
 pub struct Period {
     pub first: i64,
     pub last: i64,
-    /// When its first base was taken, and the latest time in it.
+    /// The earliest time that is known to be restorable, and the latest time in it.
     pub first_time_ms: i64,
     pub last_time_ms: i64,
+    /// Whether its first base has earlier revisions whose times its manifest lacks.
+    pub starts_earlier: bool,
 }
 
 fn link_to(segment: SegmentName) -> Link {
@@ -264,6 +266,7 @@ impl<'a> Coverage<'a> {
         let mut periods: Vec<Period> = Vec::new();
         for span in spans {
             let last_time_ms = span.end.map_or(span.base.time_ms, |end| end.time_ms);
+            let recorded_ms = Some(self.timeline.bases[&span.base].first_time_ms).filter(|ms| *ms > 0);
             match periods.last_mut().filter(|period| span.first <= period.last + 1) {
                 Some(period) if span.last > period.last => {
                     period.last = span.last;
@@ -273,7 +276,8 @@ impl<'a> Coverage<'a> {
                 None => periods.push(Period {
                     first: span.first,
                     last: span.last,
-                    first_time_ms: span.base.time_ms.min(last_time_ms),
+                    first_time_ms: recorded_ms.unwrap_or(span.base.time_ms).min(last_time_ms),
+                    starts_earlier: recorded_ms.is_none() && span.first < span.base.revision,
                     last_time_ms,
                 }),
             }
@@ -348,6 +352,7 @@ pub(super) mod tests {
                 anchor: anchor.to_string(),
                 includes_anchor: anchor.last == revision,
                 stored_ms: revision,
+                first_time_ms: 0,
             };
             self.0.bases.insert(name, manifest);
             self.0

@@ -115,4 +115,7 @@ pub struct Manifest {
     /// When the base was finished. Retention counts from here.
     #[prost(int64, tag = "5")]
     pub stored_ms: i64,
+    /// The time of the revision after `first_revision`, or 0 if it is unknown. Only the status uses it.
+    #[prost(int64, tag = "6")]
+    pub first_time_ms: i64,
 }

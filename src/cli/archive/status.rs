@@ -124,7 +124,11 @@ impl<'a> Status<'a> {
             let times = [period.first_time_ms, period.last_time_ms]
                 .map(format_time)
                 .join(" to ");
-            ranges.push((first, format!("restorable  revisions {first} to {last}, {times}")));
+            let before = if period.starts_earlier { "from before " } else { "" };
+            ranges.push((
+                first,
+                format!("restorable  revisions {first} to {last}, {before}{times}"),
+            ));
         }
         for (first, last) in &self.gaps {
             ranges.push((*first, format!("gap         revisions {first} to {last}")));

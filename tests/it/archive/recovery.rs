@@ -104,6 +104,22 @@ async fn time_resolves_to_the_revision_that_was_current() {
 
 #[test]
 #[ignore = "gate"]
+async fn status_includes_the_times_before_the_first_base() {
+    let cluster = Cluster::start(1).await;
+    cluster.client(0).put("k", "first").await.unwrap();
+    let before_base = jiff::Timestamp::now();
+    let last = cluster.client(0).put("k", "second").await.unwrap();
+    let archive = Archive::of(&cluster);
+    let _archiver = archive.start(&[]);
+    archive.await_revision(last).await;
+    let status = archive.status().await;
+    let first_time = status["periods"][0]["first_time"].as_str().unwrap();
+    assert!(first_time.parse::<jiff::Timestamp>().unwrap() <= before_base);
+    assert_eq!(pairs_in(&archive.extract(&["--at", first_time]).await).len(), 1);
+}
+
+#[test]
+#[ignore = "gate"]
 async fn compacted_keys_are_listed_and_reverted_from_the_archive() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
     let last = write_history(&cluster, &archive).await;

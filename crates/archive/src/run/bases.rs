@@ -9,12 +9,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt;
+use futures::future::OptionFuture;
 use futures::stream::BoxStream;
 use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::SnapshotResponse;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{Changes, read_current};
+use super::cluster::{Changes, Member, read_current};
 use super::ids::id_path;
 use super::session::Session;
 use super::{Settings, expiry, millis};
@@ -22,7 +23,7 @@ use crate::base::{BaseWriter, read_through};
 use crate::coverage::Coverage;
 use crate::files::READ_PATIENCE;
 use crate::fingerprint::Digest;
-use crate::names::{BaseName, SegmentName, auth_version, revision_prefix};
+use crate::names::{BaseName, ClusterId, SegmentName, auth_version, revision_prefix};
 use crate::records::Manifest;
 use crate::segment::{ChainEnd, Segment};
 use crate::storage::Transient;
@@ -61,6 +62,18 @@ pub fn is_due(coverage: &Coverage<'_>, settings: Settings, now_ms: i64) -> bool 
     (has_changed && is_large) || (age >= settings.base_interval && is_useful)
 }
 
+/// The time of a revision, unless it is compacted, has no time, or cannot be read.
+async fn time_of(member: &dyn Member, cluster: ClusterId, revision: i64) -> Option<i64> {
+    let mut changes = Changes::open(member, cluster, revision, None).await.ok()?;
+    // Responses without changes do not extend the wait.
+    let opened = Instant::now();
+    loop {
+        if let Some(change) = changes.receive(opened).await.ok()?.changes.into_iter().next() {
+            return Some(change.stamp?.time_ms);
+        }
+    }
+}
+
 pub async fn take(session: &Session, attempt: usize) -> Result<()> {
     let archiver = &session.archiver;
     let cluster = session.timeline.cluster;
@@ -94,10 +107,13 @@ pub async fn take(session: &Session, attempt: usize) -> Result<()> {
         let patient = archiver.archive.clone().with_retries(READ_PATIENCE, |_| ());
         read_through(&patient, session.timeline, name, writer.parts()).await?;
         let anchor = find_anchor(session, before, revision, (witness, auth), fingerprint).await?;
+        // A later compaction only makes this conservative.
+        let first_revision = start.map_or(revision, |start| start.compact_revision.clamp(1, revision));
+        let first_time = (first_revision < revision).then(|| time_of(&*member, cluster, first_revision + 1));
         let manifest = Manifest {
             parts: writer.parts(),
-            // A later compaction only makes this conservative.
-            first_revision: start.map_or(revision, |start| start.compact_revision.clamp(1, revision)),
+            first_revision,
+            first_time_ms: OptionFuture::from(first_time).await.flatten().unwrap_or(0),
             anchor: anchor.to_string(),
             includes_anchor: anchor == before.tip,
             stored_ms: archiver
