@@ -1,8 +1,9 @@
 //! For each fault, the page, `top` and `doctor` name the fault, and agree with a real client on whether the cluster
-//! serves, whichever member they start from.
+//! serves, whichever member they start from. For the faults of a local cluster, the advice of `doctor` is followed.
 
 use std::process::Command;
 
+use pontoon_proto::status::health::{Check, Finding, Verdict};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -14,6 +15,8 @@ use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
 use crate::support::http;
 use crate::support::playground::Playground;
 use crate::support::process::{kill_and_reap, spawn_logged, wait_for};
+
+const NAMES: [&str; 3] = ["node1", "node2", "node3"];
 
 /// What a tool shows.
 #[derive(Debug)]
@@ -85,7 +88,7 @@ impl Tools {
         let output = tokio::task::block_in_place(|| pontoon(&self.urls[member], &args));
         let text = String::from_utf8(output.stdout).unwrap();
         Shown {
-            is_available: text.contains(" quorum    ") && !text.contains("fail  quorum"),
+            is_available: text.contains(" voters are reachable") && !text.contains("fail  quorum"),
             text,
         }
     }
@@ -121,6 +124,72 @@ impl Tools {
         }
         assert_eq!(self.client_is_served(), is_available);
     }
+
+    /// The warnings and failures of `doctor` about the cluster, as evidence and next step.
+    fn problems(&self, member: usize) -> Vec<(String, String)> {
+        let args = [
+            "doctor",
+            "--command-timeout=2s",
+            "--dial-timeout=1s",
+            "-w",
+            "json",
+        ];
+        let output = tokio::task::block_in_place(|| pontoon(&self.urls[member], &args));
+        let findings: Vec<Finding> = serde_json::from_slice(&output.stdout).unwrap();
+        let is_problem =
+            |it: &Finding| it.verdict != Verdict::Ok && ![Check::Files, Check::Syncs].contains(&it.check);
+        Vec::from_iter(
+            findings
+                .into_iter()
+                .filter(is_problem)
+                .map(|it| (it.found, it.next)),
+        )
+    }
+
+    /// Waits until `doctor` has a single finding with this evidence, and does what its next step says.
+    async fn follow_advice(&self, playground: &Playground, member: usize, evidence: &str) {
+        let (found, next) = wait_for(PATIENCE, "a single finding", || async {
+            let mut problems = self.problems(member);
+            println!("{problems:?}");
+            problems
+                .pop()
+                .filter(|(found, _)| problems.is_empty() && found.contains(evidence))
+        })
+        .await;
+        let step = next.split(". ").next().unwrap();
+        let named = |text: &str| Vec::from_iter(NAMES.into_iter().filter(|name| text.contains(name)));
+        let links = if step.starts_with("start ") {
+            return playground
+                .act(json!({"act": "start", "member": named(step)[0]}))
+                .await;
+        } else if step.contains("between these members") {
+            named(&found)
+        } else if step.contains("its network to the other members") {
+            NAMES.to_vec()
+        } else {
+            panic!("cannot follow {next:?}");
+        };
+        set_links(playground, named(&found)[0], &links, "up").await;
+    }
+
+    async fn assert_healthy(&self, member: usize) {
+        wait_for(PATIENCE, "no findings", || async {
+            self.problems(member).is_empty().then_some(())
+        })
+        .await;
+        assert!(self.client_is_served());
+    }
+}
+
+/// Sets both directions of the links between `member` and each of `others`.
+async fn set_links(playground: &Playground, member: &str, others: &[&str], mode: &str) {
+    for other in others.iter().copied().filter(|other| *other != member) {
+        for (from, to) in [(member, other), (other, member)] {
+            playground
+                .act(json!({"act": "link", "from": from, "to": to, "mode": mode}))
+                .await;
+        }
+    }
 }
 
 /// A local cluster whose leader is node1, and the tools.
@@ -144,6 +213,25 @@ async fn tools_show_a_killed_leader_and_then_a_lost_quorum() {
     tools
         .assert_verdict(false, &["1 of 3 voters are reachable"], &[0, 1])
         .await;
+    tools.follow_advice(&playground, 2, "none can serve").await;
+    tools
+        .follow_advice(&playground, 2, "node2 is not responding")
+        .await;
+    tools.assert_healthy(2).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn tools_show_one_broken_link_once() {
+    let _machine = machine().await;
+    let (playground, tools) = local_cluster().await;
+    // The second link is the leader's.
+    for member in ["node2", "node1"] {
+        set_links(&playground, member, &["node3"], "cut").await;
+        tools.assert_verdict(true, &["is partitioned from"], &[]).await;
+        tools.follow_advice(&playground, 1, "is partitioned from").await;
+        tools.assert_healthy(1).await;
+    }
 }
 
 #[test(multi_thread)]
@@ -162,17 +250,13 @@ async fn tools_show_a_paused_leader() {
 async fn tools_follow_the_majority_of_a_partition() {
     let _machine = machine().await;
     let (playground, tools) = local_cluster().await;
-    for other in ["node2", "node3"] {
-        for (from, to) in [("node1", other), (other, "node1")] {
-            playground
-                .act(json!({"act": "link", "from": from, "to": to, "mode": "cut"}))
-                .await;
-        }
-    }
+    set_links(&playground, "node1", &NAMES, "cut").await;
     // Only `doctor` queries both sides.
     tools
         .assert_verdict(true, &["node1 is not responding", "node1 cannot serve"], &[])
         .await;
+    tools.follow_advice(&playground, 0, "node1 cannot serve").await;
+    tools.assert_healthy(0).await;
 }
 
 #[test(multi_thread)]

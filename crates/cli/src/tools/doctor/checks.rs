@@ -25,10 +25,8 @@ pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
     for finding in &mut findings {
         add_evidence(cluster, finding);
     }
-    let election = cluster.last_election().map(|headline| match health.spare {
-        Some(_) => Finding::ok(Check::Election, headline),
-        None => Finding::ok(Check::Election, format!("the last that is known: {headline}")),
-    });
+    let election = cluster.last_election().filter(|_| health.spare.is_some());
+    let election = election.map(|headline| Finding::ok(Check::Election, headline));
     findings.extend(election);
     let direct = [urls, other_clusters, lag, versions, clocks, disks, files];
     findings.extend(direct.iter().filter_map(|check| check(cluster)));
@@ -40,7 +38,8 @@ fn add_evidence(cluster: &ClusterView, finding: &mut Finding) {
     match (finding.check, member) {
         (Check::Reach, Some(member)) => {
             let failures = url_failures(cluster, member).unwrap_or_default();
-            finding.found += &format!(" ({failures})");
+            let responding = format!("responding ({failures})");
+            finding.found = finding.found.replacen("responding", &responding, 1);
         }
         (Check::Quorum, _) if !cluster.is_listed && finding.verdict != Verdict::Fail => {
             let found = "the member list is not available, so only --endpoints were checked";
@@ -75,7 +74,7 @@ fn url_failures(cluster: &ClusterView, member: &MemberSnapshot) -> Option<String
     })
 }
 
-/// In a container, this is expected, so it is only a warning.
+/// Through a tunnel or in a container, this is expected, so it is only a warning.
 fn urls(cluster: &ClusterView) -> Option<Finding> {
     let running = cluster.members.iter().filter(|member| member.running().is_some());
     let failures = running.filter_map(|member| Some((member.label(), url_failures(cluster, member)?)));
@@ -84,8 +83,8 @@ fn urls(cluster: &ClusterView) -> Option<Finding> {
         Finding::warn(
             Check::Urls,
             format!("running, but not reachable from here at the advertised URL: {failures}"),
-            "this is expected inside a container whose ports are published on the host. Otherwise correct \
-             --advertise-client-urls. To check clocks, versions and syncs of all members, list them in --endpoints",
+            "inside a container whose ports are published on the host, list the members' host names in \
+             --endpoints. Otherwise correct --advertise-client-urls",
         )
     })
 }
@@ -259,6 +258,7 @@ mod tests {
     use crate::terminal::error::CommandError;
 
     const NAMES: [&str; 3] = ["a", "b", "c"];
+    const NO_SPARE: &str = "voters are reachable, and one more failure loses quorum";
 
     fn probe(url: &str, member_id: u64) -> Probe {
         let status = StatusResponse {
@@ -346,16 +346,21 @@ mod tests {
     #[test]
     fn failed_read_means_that_the_member_cannot_serve() {
         let found = problems(|probes| probes[1].read = Some(Err(CommandError::other("timed out"))));
-        assert_eq!(found[1..], ["fail serving: b cannot serve: timed out"]);
+        assert_eq!(
+            found,
+            [format!(
+                "fail serving: b cannot serve: timed out; 3 of 3 {NO_SPARE}"
+            )]
+        );
     }
 
     #[test]
     fn member_of_another_cluster_is_not_counted() {
         let found = problems(|probes| status(&mut probes[2]).header.as_mut().unwrap().cluster_id = 8);
         assert_eq!(
-            found[1..],
+            found,
             [
-                "warn reach: c is not responding (c leads to another cluster)",
+                &format!("warn reach: c is not responding (c leads to another cluster); 2 of 3 {NO_SPARE}"),
                 "warn urls: not checked, because they belong to another cluster: c"
             ]
         );
@@ -378,8 +383,7 @@ mod tests {
         assert_eq!(
             found,
             [
-                "warn quorum: 2 of 3 voters are reachable; one more failure loses quorum",
-                "warn reach: a is not responding (a leads to b)",
+                &format!("warn reach: a is not responding (a leads to b); 2 of 3 {NO_SPARE}"),
                 "warn urls: running, but not reachable from here at the advertised URL: b: b refused, c: c refused"
             ]
         );

@@ -6,6 +6,7 @@
 
 mod archive;
 mod availability;
+mod causes;
 mod data;
 mod finding;
 mod resources;

@@ -129,13 +129,13 @@ fn verdict_fails_exactly_if_no_reachable_voter_serves() {
         }));
         let health = assess(&members);
         let serving = chosen.iter().filter(|state| **state == 0).count();
-        let expected = match serving {
-            0 => (None, Verdict::Fail),
-            1..=3 => (Some(0), Verdict::Warn),
-            _ => (Some(serving - 3), Verdict::Ok),
-        };
-        assert_eq!((health.spare, health.findings[0].verdict), expected, "{chosen:?}");
-        assert_eq!(health.problems().next().is_none(), serving == 5, "{chosen:?}");
+        let spare = (serving > 0).then(|| serving.saturating_sub(3));
+        assert_eq!(health.spare, spare, "{chosen:?}");
+        let has_failed = |it: &Finding| it.check == Check::Quorum && it.verdict == Verdict::Fail;
+        assert_eq!(health.findings.iter().any(has_failed), serving == 0, "{chosen:?}");
+        // Each voter that does not serve is one cause, and a lost quorum is a single one.
+        let causes = if serving == 0 { 1 } else { 5 - serving };
+        assert_eq!(health.problems().count(), causes, "{chosen:?}");
     }
 }
 
@@ -143,6 +143,31 @@ fn verdict_fails_exactly_if_no_reachable_voter_serves() {
 fn broken_link_between_followers_reduces_the_fault_tolerance() {
     let problem = json!({"member": "3", "problem": "partitioned", "peers": ["2"], "says": "text"});
     assert_eq!(assess(&cluster(json!({"problems": [problem]}))).spare, Some(0));
+}
+
+#[test]
+fn one_broken_link_gives_one_finding_from_every_side() {
+    let end =
+        |member, peer, kind| json!({"member": member, "problem": kind, "peers": [peer], "says": "link"});
+    for kinds in [["partitioned"; 2], ["outbound-blocked", "inbound-blocked"]] {
+        for (is_reached, unavailable) in [(true, None), (true, Some("no leader")), (false, None)] {
+            let reported = [end("1", "3", kinds[0]), end("3", "1", kinds[1])];
+            let mut members = cluster(json!({"unavailable": unavailable}));
+            members[1] = voter(2, json!({"problems": reported}));
+            members[2].poll_failed = !is_reached;
+            let health = assess(&members);
+            let found = Vec::from_iter(health.problems());
+            assert!(found.len() == 1 && found[0].found.contains("link"), "{found:?}");
+            assert!(
+                found[0].found.ends_with("one more failure loses quorum"),
+                "{found:?}"
+            );
+            assert!(
+                found[0].next.contains("firewall") || found[0].next.contains("outgoing"),
+                "{found:?}"
+            );
+        }
+    }
 }
 
 #[test]
@@ -156,8 +181,8 @@ fn deposed_leader_does_not_count_for_the_quorum() {
     assert_eq!(
         problems(&cluster(json!({"leader": "3", "term": 3}))),
         [
-            "warn quorum: 3 of 3 voters are reachable, but n3 cannot serve; one more failure loses quorum",
-            "warn leader: members report different leaders: n1: n1, n2: n1, n3: n3"
+            "warn leader: members report different leaders: n1: n1, n2: n1, n3: n3; 3 of 3 voters are reachable, \
+             and one more failure loses quorum"
         ]
     );
 }
@@ -168,12 +193,10 @@ fn isolated_member_does_not_claim_that_the_others_are_down() {
     members[0].poll_failed = true;
     members[1].status = None;
     assert_eq!(
-        problems(&members)[..3],
+        problems(&members),
         [
             "fail quorum: 1 of 3 voters are reachable, and none can serve; n1, n2 may be down, or serving behind a \
-             network partition",
-            "warn reach: n1 is not responding",
-            "warn reach: n2 is not responding"
+             network partition"
         ]
     );
 }
