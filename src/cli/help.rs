@@ -27,7 +27,9 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Coordination", &["lease", "lock", "elect"]),
     (
         "Monitoring",
-        &["health", "endpoint", "top", "events", "doctor", "explain"],
+        &[
+            "leader", "health", "endpoint", "top", "events", "doctor", "explain",
+        ],
     ),
     (
         "Maintenance",

@@ -11,6 +11,7 @@ mod docs;
 mod entry_point;
 mod etcdutl;
 mod faulty_disk;
+mod guesses;
 mod help;
 mod local_data;
 mod logging;
@@ -117,6 +118,9 @@ fn parse(mut args: Vec<OsString>) -> Result<Invocation, clap::Error> {
         }
     }
     let line = go_flags::normalize(&root, words, program);
+    if program != Program::Etcdutl {
+        guesses::check(&line.typed)?;
+    }
     let matches = root.try_get_matches_from(args.into_iter().chain(line.words))?;
     Ok(match matches.subcommand() {
         _ if program == Program::Etcdutl => Invocation::Etcdutl(etcdutl::Args::from_arg_matches(&matches)?),
@@ -158,7 +162,9 @@ fn report_usage(error: &clap::Error) -> Exit {
 
 fn pontoon_command() -> Command {
     let serve = config::arguments(Command::new("serve").about("Run one member of a cluster"));
-    let serve = serve.after_help("Exits with 6 if the member was permanently removed from its cluster.");
+    let serve = serve
+        .after_help("All settings: pontoon serve --help. To try three members: pontoon cluster")
+        .after_long_help("Exits with 6 if the member was permanently removed from its cluster.");
     root_command::<PontoonCommand>(Command::new("pontoon").subcommand(serve))
         .about("A replicated key-value store that speaks the etcd v3 API")
         .mut_subcommand("archive", |archive| {

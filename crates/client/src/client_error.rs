@@ -23,7 +23,7 @@ pub enum ClientError {
     #[error("{}", .0.message())]
     Server(Status),
     /// An endpoint is not a valid address.
-    #[error("{0:?} is not an address such as 127.0.0.1:2379 or http://host:2379")]
+    #[error("{:?} {}", .0, address_problem(.0))]
     Address(String),
     /// Authentication failed, so nothing was sent. Either the server rejected the credentials or the
     /// certificate, or the client rejected the server.
@@ -100,4 +100,20 @@ fn with_plain_message(status: Status) -> Status {
         _ => return status,
     };
     Status::new(status.code(), text)
+}
+
+/// The number, if an endpoint has nothing else but a scheme.
+pub(crate) fn bare_port(endpoint: &str) -> Option<&str> {
+    let rest = ["http://", "https://"]
+        .iter()
+        .find_map(|scheme| endpoint.strip_prefix(scheme));
+    let rest = rest.unwrap_or(endpoint).trim().trim_end_matches('/');
+    (!rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_digit())).then_some(rest)
+}
+
+fn address_problem(endpoint: &str) -> String {
+    match bare_port(endpoint) {
+        Some(port) => format!("is a port without a host; use an address such as 127.0.0.1:{port}"),
+        None => "is not an address such as 127.0.0.1:2379 or http://host:2379".to_string(),
+    }
 }

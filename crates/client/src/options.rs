@@ -10,6 +10,7 @@ use pontoon_transport::tls::{ClientStream, ClientTls, Files};
 use pontoon_transport::{CoalescingWriter, tls};
 use tonic::transport::{Channel, Endpoint};
 
+use super::client_error::bare_port;
 use super::{ClientError, Identity};
 
 /// An etcd server closes the connection if it is pinged more often than this.
@@ -108,14 +109,17 @@ impl Options {
             (None, Some(_)) => ("https", endpoint),
             (None, None) => ("http", endpoint),
         };
-        // A bare port refers to localhost.
+        // `:2379` refers to localhost.
         let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
         format!("{scheme}://{host}{address}")
     }
 
     /// Parses an endpoint into an address.
     pub fn address(&self, endpoint: &str) -> Result<Address, ClientError> {
-        Address::parse(&self.url(endpoint)).map_err(|_| ClientError::Address(endpoint.to_string()))
+        // The resolver would take a bare number for an IPv4 address.
+        let address = Address::parse(&self.url(endpoint)).ok();
+        (address.filter(|_| bare_port(endpoint).is_none()))
+            .ok_or_else(|| ClientError::Address(endpoint.to_string()))
     }
 
     /// Opens a gRPC channel to an endpoint. `limit` is a timeout for each call, enforced only by the client.

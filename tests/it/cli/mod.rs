@@ -5,6 +5,7 @@ mod chaos;
 mod commands;
 mod doctor;
 mod events;
+mod first_steps;
 mod history;
 pub mod kubernetes;
 mod local_cluster;

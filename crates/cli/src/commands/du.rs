@@ -1,5 +1,6 @@
 //! `du`: the sizes of a prefix's children.
 
+use std::cmp::Reverse;
 use std::process::ExitCode;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -11,20 +12,19 @@ use serde_json::{Value, json};
 use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
-use crate::terminal::format::{Printable, Style, key_label, table};
+use crate::terminal::format::{OutputFormat, Printable, Style, key_label, table};
 use crate::terminal::shown::shown_key;
 
 const HELP: &str = "\
-Groups the keys under PREFIX up to the next slash, largest first. Live data is the current keys and values. \
-Retained data also includes old versions and deleted keys, until they are compacted. Only keys that you may \
-read are counted.
+Groups the keys under PREFIX up to the next slash, largest first. If many keys have no further slash, those that \
+start alike share a row, such as session-*. Live data is the current keys and values. Retained data also includes \
+old versions and deleted keys, until they are compacted. Only keys that you may read are counted.
 
   pontoon du
-  pontoon du /registry/
+  pontoon du /registry/";
 
-No values are transferred, but the member reads all of them. A store of many GiB needs a longer \
---command-timeout.";
-
+/// With more single keys than this, they are grouped.
+const MAX_SINGLE_KEYS: u64 = 20;
 const COLUMNS: [&str; 5] = ["RETAINED", "VERSIONS", "LIVE", "KEYS", "PREFIX"];
 
 /// Show which prefixes take the most space
@@ -39,24 +39,70 @@ pub struct Args {
 
 pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     let prefix = args.prefix.unwrap_or_default();
-    let request = UsageRequest {
-        prefix: prefix.clone(),
-        ..UsageRequest::default()
+    let measure = async |by_next_byte| {
+        let request = UsageRequest {
+            prefix: prefix.clone(),
+            by_next_byte,
+            ..UsageRequest::default()
+        };
+        let usage = context.client.usage(request).await;
+        usage.map_err(|error| CommandError::of_extension(error, "du"))
     };
-    let usage = context.client.usage(request).await;
-    let usage = usage.map_err(|error| CommandError::of_extension(error, "du"))?;
+    let usage = measure(false).await?;
+    let single_keys = usage.children.iter().filter(|child| !is_folder(child)).count() as u64;
+    // JSON lists every child.
+    let groups = if single_keys > MAX_SINGLE_KEYS && context.format != OutputFormat::Json {
+        Some(measure(true).await?.children)
+    } else {
+        None
+    };
     let report = Report {
         prefix,
         usage,
+        groups,
         style: context.style,
     };
     context.print(report.lines().into_bytes(), &report)?;
     Ok(ExitCode::SUCCESS)
 }
 
+fn is_folder(child: &KeyUsage) -> bool {
+    child.name.ends_with(b"/")
+}
+
+/// The folders among `children`, and the rest of each of `groups`, largest first. The flag marks a row that
+/// stands for several names.
+fn merge(children: &[KeyUsage], groups: &[KeyUsage]) -> Vec<(KeyUsage, bool)> {
+    let folders = || children.iter().filter(|child| is_folder(child));
+    let mut rows = Vec::from_iter(folders().map(|folder| (folder.clone(), false)));
+    for group in groups {
+        let is_within = |child: &&KeyUsage| child.name.first() == group.name.first();
+        // The two scans may have different revisions.
+        let rest = folders()
+            .filter(is_within)
+            .fold(group.clone(), |rest, folder| KeyUsage {
+                keys: rest.keys.saturating_sub(folder.keys),
+                live_bytes: rest.live_bytes.saturating_sub(folder.live_bytes),
+                versions: rest.versions.saturating_sub(folder.versions),
+                retained_bytes: rest.retained_bytes.saturating_sub(folder.retained_bytes),
+                ..rest
+            });
+        let mut keys = children.iter().filter(is_within).filter(|it| !is_folder(it));
+        match keys.find(|key| key.versions >= rest.versions) {
+            Some(only) => rows.push((only.clone(), false)),
+            None if rest.versions > 0 => rows.push((rest, true)),
+            None => {}
+        }
+    }
+    rows.sort_by_key(|(row, _)| Reverse(row.retained_bytes));
+    rows
+}
+
 struct Report {
     prefix: Bytes,
     usage: UsageResponse,
+    /// The keys by their next byte, if there are too many to list.
+    groups: Option<Vec<KeyUsage>>,
     style: Style,
 }
 
@@ -74,13 +120,28 @@ impl Report {
     }
 
     fn rows(&self) -> impl Iterator<Item = [String; 5]> {
-        let label = match self.usage.omitted {
+        let UsageResponse {
+            children,
+            total,
+            omitted,
+            ..
+        } = &self.usage;
+        let (rows, omitted) = match &self.groups {
+            Some(groups) => (merge(children, groups), 0),
+            None => (
+                Vec::from_iter(children.iter().map(|it| (it.clone(), false))),
+                *omitted,
+            ),
+        };
+        let label = match omitted {
             0 => "(total)".to_string(),
             omitted => format!("(total, with {omitted} smaller rows)"),
         };
-        let children = self.usage.children.iter().map(|child| (child, self.label(child)));
-        children
-            .chain(self.usage.total.iter().zip([label]))
+        let rows = rows.into_iter().map(|(usage, is_group)| {
+            let label = self.label(&usage) + if is_group { "*" } else { "" };
+            (usage, label)
+        });
+        rows.chain(total.clone().map(|total| (total, label)))
             .map(|(usage, name)| {
                 [
                     ByteSize(usage.retained_bytes).to_string(),

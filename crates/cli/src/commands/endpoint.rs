@@ -60,7 +60,8 @@ pub async fn endpoints(context: &Context, cluster: bool) -> Result<Vec<String>, 
     let members = list
         .map_err(|error| CommandError::from(error).in_etcd(Exit::Error))?
         .members;
-    Ok(members
+    Ok(context
+        .reachable(members)
         .into_iter()
         .flat_map(|member| member.client_ur_ls)
         .collect())

@@ -1,17 +1,12 @@
-//! `alarm`, `defrag`, `move-leader`, `downgrade`.
+//! `alarm`, `defrag`, `downgrade`.
 
 use std::process::ExitCode;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::downgrade_request::DowngradeAction;
-use pontoon_proto::pb::etcdserverpb::{
-    AlarmRequest, AlarmResponse, DefragmentRequest, DowngradeRequest, MoveLeaderRequest,
-};
+use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmResponse, DefragmentRequest, DowngradeRequest};
 
 use super::endpoint::endpoints;
-use super::member_id;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::alarm_lines;
@@ -60,13 +55,6 @@ pub enum DowngradeCommand {
     },
     /// Cancel a downgrade
     Cancel,
-}
-
-/// Transfer leadership to another member; --endpoints must include the current leader
-#[derive(clap::Args)]
-pub struct MoveLeaderArgs {
-    /// Name or hexadecimal ID of the new leader, as shown by `member list`
-    member: String,
 }
 
 pub async fn alarm(context: &Context, command: AlarmCommand) -> Result<ExitCode, CommandError> {
@@ -141,35 +129,4 @@ pub async fn defrag(context: &Context, args: DefragArgs) -> Result<ExitCode, Com
         }
     }
     Ok(ExitCode::from(if failed { Exit::Error } else { Exit::Success }))
-}
-
-/// Only the leader accepts this request, so this looks for the leader among the endpoints.
-pub async fn move_leader(context: &Context, args: MoveLeaderArgs) -> Result<ExitCode, CommandError> {
-    let mut statuses = FuturesUnordered::new();
-    for endpoint in context.client.endpoints() {
-        let client = context.client.of(endpoint)?;
-        statuses.push(async move { (client.status().await, client) });
-    }
-    let mut failure = None;
-    while let Some((status, client)) = statuses.next().await {
-        let Ok(status) = status.map_err(|error| failure = Some(error)) else {
-            continue;
-        };
-        let member_id = status.header.as_ref().map_or(0, |header| header.member_id);
-        if member_id != status.leader {
-            continue;
-        }
-        let target_id = member_id::resolve(&client, &args.member).await?;
-        let response = client.move_leader(MoveLeaderRequest { target_id }).await?;
-        let message = format!("Leadership transferred from {member_id:x} to {target_id:x}");
-        context.print_line(message, &response)?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    if let Some(error) = failure {
-        return Err(error.into());
-    }
-    let endpoint_list = context.client.endpoints().join(", ");
-    Err(CommandError::bad_arguments(format!(
-        "no leader endpoint given at [{endpoint_list}]"
-    )))
 }

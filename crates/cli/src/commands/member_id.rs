@@ -14,7 +14,7 @@ pub async fn resolve(client: &Client, argument: &str) -> Result<u64, CommandErro
     select(&list.members, argument).map_err(CommandError::bad_arguments)
 }
 
-fn select(members: &[Member], argument: &str) -> Result<u64, String> {
+pub fn select(members: &[Member], argument: &str) -> Result<u64, String> {
     let id = u64::from_str_radix(argument, 16).ok();
     if let Some(member) = members.iter().find(|member| Some(member.id) == id) {
         return Ok(member.id);

@@ -11,6 +11,7 @@ mod endpoint;
 mod explain;
 mod history;
 mod kv;
+mod leader;
 mod lease;
 mod local_data;
 mod lock;
@@ -74,7 +75,9 @@ pub enum Command<External: Subcommand> {
     Defrag(maintenance::DefragArgs),
     #[command(subcommand)]
     Downgrade(maintenance::DowngradeCommand),
-    MoveLeader(maintenance::MoveLeaderArgs),
+    /// Print the name of the leader
+    Leader,
+    MoveLeader(leader::MoveArgs),
     #[command(name = "snapshot", subcommand, arg_required_else_help = false)]
     External(External),
     #[command(subcommand)]
@@ -172,7 +175,8 @@ impl<External: Subcommand> Command<External> {
             Self::Defrag(args) if args.is_offline() => offline_defrag(),
             Self::Defrag(args) => maintenance::defrag(&context().await?, args).await,
             Self::Downgrade(command) => maintenance::downgrade(&context().await?, command).await,
-            Self::MoveLeader(args) => maintenance::move_leader(&context().await?, args).await,
+            Self::Leader => leader::show(&context().await?).await,
+            Self::MoveLeader(args) => leader::move_to(&context().await?, args).await,
             Self::External(command) => run_external(global, command).await.map(success),
             Self::Auth(command) => auth::run_auth(&context().await?, command).await.map(success),
             Self::User(command) => auth::run_user(&patient().await?, command).await.map(success),

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_client::{Client, Identity, Label, Options};
+use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_transport::address::is_encrypted;
 use pontoon_transport::dns::{Resolver, parse_servers};
 use pontoon_transport::tls::{ClientTls, Files};
 
+use super::client_urls::replace_loopback_urls;
 use super::error::{CommandError, Exit};
 use super::format::{self, OutputFormat, Printable, Style};
 use super::global_options::GlobalOptions;
@@ -110,6 +112,13 @@ impl Context {
                 ..Style::default()
             },
         })
+    }
+
+    /// The members, with the client URLs that work from here.
+    pub fn reachable(&self, mut members: Vec<Member>) -> Vec<Member> {
+        let endpoints = self.client.endpoints().iter();
+        replace_loopback_urls(&mut members, endpoints.map(|it| self.options.url(it)));
+        members
     }
 
     /// Applies `--write-label` to the client of another cluster.

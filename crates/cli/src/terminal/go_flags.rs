@@ -22,7 +22,7 @@ use super::output;
 use super::program::Program;
 
 /// The subcommands of etcdctl whose abbreviations also match one of Pontoon's. etcdctl's take precedence.
-const ETCDCTL_NAMES: [&str; 12] = [
+const ETCDCTL_NAMES: [&str; 13] = [
     "add",
     "check",
     "compaction",
@@ -30,6 +30,7 @@ const ETCDCTL_NAMES: [&str; 12] = [
     "del",
     "elect",
     "endpoint",
+    "lease",
     "list",
     "lock",
     "revoke-role",
@@ -58,6 +59,8 @@ pub struct Normalized {
     pub words: Vec<OsString>,
     /// The switches that were set to false, which clap has no syntax for.
     pub disabled: Vec<String>,
+    /// The subcommands as they were typed, and the first argument.
+    pub typed: Vec<OsString>,
 }
 
 pub fn normalize(root: &Command, words: impl IntoIterator<Item = OsString>, program: Program) -> Normalized {
@@ -70,8 +73,9 @@ pub fn normalize(root: &Command, words: impl IntoIterator<Item = OsString>, prog
         disabled: Vec::new(),
     };
     let mut words = VecDeque::from_iter(words);
+    let mut typed = Vec::new();
     while let Some((at, subcommand)) = line.find_subcommand(&words) {
-        words.remove(at);
+        typed.extend(words.remove(at));
         line.path.push(subcommand);
     }
     while let Some(word) = words.pop_front() {
@@ -80,7 +84,8 @@ pub fn normalize(root: &Command, words: impl IntoIterator<Item = OsString>, prog
     if program.is_etcds() {
         line.drop_surplus();
     }
-    line.write()
+    typed.extend(line.arguments.first().cloned());
+    line.write(typed)
 }
 
 struct Line<'a> {
@@ -265,7 +270,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    fn write(mut self) -> Normalized {
+    fn write(mut self, typed: Vec<OsString>) -> Normalized {
         let mut words = Vec::new();
         for (level, command) in self.path.iter().enumerate() {
             words.extend((level > 0).then(|| command.get_name().into()));
@@ -279,6 +284,7 @@ impl<'a> Line<'a> {
         Normalized {
             words,
             disabled: self.disabled,
+            typed,
         }
     }
 }

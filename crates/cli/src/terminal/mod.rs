@@ -6,6 +6,7 @@
 //! Data goes to stdout, everything else to stderr.
 
 pub(crate) mod args;
+mod client_urls;
 pub mod context;
 pub mod error;
 pub mod format;

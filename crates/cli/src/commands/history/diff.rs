@@ -29,6 +29,7 @@ Examples:
 #[derive(clap::Args)]
 #[group(skip)]
 #[command(after_help = EXAMPLES, group = clap::ArgGroup::new("then").required(true))]
+#[command(mut_arg("key", |key| key.required(true)))]
 pub struct Args {
     #[command(flatten)]
     keys: Keys,

@@ -7,6 +7,7 @@ use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{Change, ListHistoryResponse, RevisionSummary};
 
 use super::by_label::Grouping;
+use super::canary::CanaryFilter;
 use super::filter::Filter;
 use super::namespace_deletions::{Deletion, Versions};
 use super::search::Search;
@@ -21,9 +22,10 @@ use crate::terminal::output;
 
 const EXAMPLES: &str = "\
 Examples:
+  pontoon history                              all keys
   pontoon history app/db/host
   pontoon history app/ --prefix --since 1h
-  pontoon history '' --prefix --deletes --summary
+  pontoon history --deletes --summary
   pontoon history app/ --prefix --author deploy --since 09:00 --until 09:30
   pontoon history app/ --prefix --by-label
   pontoon history app/ --prefix --label deploy-42
@@ -32,7 +34,7 @@ Examples:
 
 /// Show who changed a key and when, newest first
 #[derive(clap::Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, mut_arg("key", |key| key.help("The key; all keys if omitted")))]
 pub struct Args {
     #[command(flatten)]
     keys: Keys,
@@ -63,6 +65,7 @@ pub async fn run(
     // One more than the limit shows whether there are older changes.
     let limit = args.limit as usize + 1;
     let mut grouping = Grouping::default();
+    let canary = CanaryFilter::new(&args.keys);
     if let Some(location) = &args.archive {
         let has_label = |change: &Change| change.stamp.as_ref().is_some_and(|stamp| !stamp.label.is_empty());
         let query = ArchiveQuery {
@@ -72,7 +75,9 @@ pub async fn run(
             limit: if args.by_label { usize::MAX } else { limit },
             min_time_ms: args.filter.since.map(|since| since.millis),
             is_selected: &|change| {
-                args.filter.selects_archived(change) && (!args.by_label || has_label(change))
+                args.filter.selects_archived(change)
+                    && (!args.by_label || has_label(change))
+                    && !canary.hides_change(change)
             },
         };
         let changes = local_data.archived_changes(&query).await?.changes;
@@ -86,11 +91,12 @@ pub async fn run(
             };
             print_changes(context, &args, history)?
         };
+        canary.print_note();
         notes.print(&args, 0);
         return Ok(ExitCode::SUCCESS);
     }
     args.archive_options.reject()?;
-    let search = Search::new(context, args.keys.range(), &args.filter).await?;
+    let search = Search::new(context, args.keys.range(), &args.filter, &canary).await?;
     let notes = if args.by_label {
         let found = search.for_each_summary(usize::MAX, |summary| {
             grouping.add_summary(summary);
@@ -103,6 +109,7 @@ pub async fn run(
     } else {
         print_changes(context, &args, search.changes(limit).await?)?
     };
+    canary.print_note();
     notes.print(&args, search.min_revision);
     Ok(ExitCode::SUCCESS)
 }
@@ -114,7 +121,7 @@ fn print_changes(
 ) -> Result<Notes, CommandError> {
     history.more = history.changes.len() > args.limit as usize;
     history.changes.truncate(args.limit as usize);
-    let lines = history_lines(&history.changes, args.keys.prefix, context.style);
+    let lines = history_lines(&history.changes, args.keys.is_prefix(), context.style);
     context.print(lines.into_bytes(), &history)?;
     Ok(Notes {
         is_empty: history.changes.is_empty(),
@@ -194,7 +201,7 @@ impl Notes {
             } else {
                 "no changes found"
             });
-            if !args.keys.prefix {
+            if !args.keys.is_prefix() {
                 output::error_line(ADD_PREFIX);
             }
             if args.by_label || !args.filter.writers.labels.is_empty() {

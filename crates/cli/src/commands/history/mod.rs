@@ -5,6 +5,7 @@
 //! they also work against etcd.
 
 mod by_label;
+mod canary;
 pub mod diff;
 mod differences;
 mod filter;
@@ -41,25 +42,34 @@ const HIDDEN_AUTHORS: &str = "with authentication, only root can search for othe
 struct Keys {
     /// The key
     #[arg(value_parser = bytes_parser())]
-    key: Bytes,
+    key: Option<Bytes>,
     /// Select all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
 }
 
 impl Keys {
+    fn key(&self) -> Bytes {
+        self.key.clone().unwrap_or_default()
+    }
+
+    /// Without a key, all keys are selected.
+    fn is_prefix(&self) -> bool {
+        self.prefix || self.key.is_none()
+    }
+
     fn range(&self) -> KeyRange {
-        let (key, range_end) = if self.prefix {
-            prefix_range(self.key.clone())
+        let (key, range_end) = if self.is_prefix() {
+            prefix_range(self.key())
         } else {
-            (self.key.clone(), Bytes::new())
+            (self.key(), Bytes::new())
         };
         KeyRange { key, range_end }
     }
 
     /// Call this when nothing was found: a forgotten `--prefix` would look like there was no change.
     fn suggest_prefix(&self) {
-        if !self.prefix && self.key.ends_with(b"/") {
+        if !self.is_prefix() && self.key().ends_with(b"/") {
             output::error_line(ADD_PREFIX);
         }
     }

@@ -21,11 +21,16 @@ pub async fn revision_at(context: &Context, time: Time) -> Result<i64, CommandEr
     report(time, &look_up(context, time).await?)
 }
 
-/// Like [`revision_at`], but rejects a time that is probably a mistake or that has two meanings.
-pub(super) async fn revision_to_restore(context: &Context, time: Time) -> Result<i64, CommandError> {
+/// Like [`revision_at`], but rejects a time that is probably a mistake or that has two meanings. With a
+/// selection, a time before the first write is no mistake, as only the selected changes are undone.
+pub(super) async fn revision_to_restore(
+    context: &Context,
+    time: Time,
+    is_selective: bool,
+) -> Result<i64, CommandError> {
     let found = look_up(context, time).await?;
     match report(time, &found)? {
-        1 => Err(before_first_write(time)),
+        1 if !is_selective => Err(before_first_write(time)),
         _ if found.clock_set_back_revision != 0 => Err(CommandError::other(format!(
             "{time} is ambiguous; find the revision with `pontoon history KEY`, and use --rev"
         ))),
@@ -34,9 +39,9 @@ pub(super) async fn revision_to_restore(context: &Context, time: Time) -> Result
 }
 
 /// Like [`revision_to_restore`], for a time that an archive has resolved.
-pub(super) fn report_archived(time: Time, revision: i64) -> Result<(), CommandError> {
+pub(super) fn report_archived(time: Time, revision: i64, is_selective: bool) -> Result<(), CommandError> {
     output::error_line(format!("{time} is revision {revision}"));
-    if revision == 1 {
+    if revision == 1 && !is_selective {
         Err(before_first_write(time))
     } else {
         Ok(())

@@ -10,6 +10,7 @@ use pontoon_proto::pb::pontoon::client::{
     SummarizeResponse,
 };
 
+use super::canary::CanaryFilter;
 use super::filter::Filter;
 use super::{is_unimplemented, key_span, resolve, service_error};
 use crate::commands::KeyRange;
@@ -23,6 +24,7 @@ pub struct Search<'a> {
     context: &'a Context,
     range: KeyRange,
     filter: &'a Filter,
+    canary: &'a CanaryFilter,
     /// The bounds of the revisions, or 0 for none.
     pub min_revision: i64,
     before_revision: i64,
@@ -33,6 +35,7 @@ impl<'a> Search<'a> {
         context: &'a Context,
         range: KeyRange,
         filter: &'a Filter,
+        canary: &'a CanaryFilter,
     ) -> Result<Search<'a>, CommandError> {
         let min_revision = match filter.since {
             Some(since) => resolve::first_revision_since(context, since).await?.unwrap_or(0),
@@ -46,6 +49,7 @@ impl<'a> Search<'a> {
             context,
             range,
             filter,
+            canary,
             min_revision,
             before_revision,
         })
@@ -104,7 +108,8 @@ impl<'a> Search<'a> {
                 if limit == 0 || self.is_too_old(summary.revision, stamp, page.compact_revision) {
                     return Ok(found);
                 }
-                if writers.include(stamp) && visit(summary) {
+                let is_hidden = self.canary.hides(&summary.first_key, &summary.last_key);
+                if writers.include(stamp) && !is_hidden && visit(summary) {
                     limit -= 1;
                 }
             }
@@ -142,8 +147,8 @@ impl<'a> Search<'a> {
         limit: usize,
         found: &mut ListHistoryResponse,
     ) -> Result<(), CommandError> {
+        request.limit = limit.saturating_sub(found.changes.len()) as i64;
         while found.changes.len() < limit {
-            request.limit = (limit - found.changes.len()) as i64;
             let page = self.context.client.history(request.clone()).await;
             let page = page.map_err(service_error)?;
             found.header = found.header.or(page.header);
@@ -157,10 +162,13 @@ impl<'a> Search<'a> {
                 ) {
                     return Ok(());
                 }
-                if change.deleted || !self.filter.deletes {
+                let is_wanted = change.deleted || !self.filter.deletes;
+                if is_wanted && found.changes.len() < limit && !self.canary.hides_change(&change) {
                     found.changes.push(change);
                 }
             }
+            // Many changes may be hidden, so further pages are full.
+            request.limit = 0;
             if !page.more {
                 break;
             }

@@ -53,7 +53,7 @@ impl ClusterView {
         let request = MemberListRequest { linearizable: false };
         let (members, cluster_id) = match context.client.member_list_as(request).await {
             Ok(list) => (
-                list.members.into_iter().map(listed).collect(),
+                context.reachable(list.members).into_iter().map(listed).collect(),
                 list.header.map(|header| header.cluster_id),
             ),
             // The login before the request does need a quorum.

@@ -31,13 +31,13 @@ impl CommandLines {
             .collect();
         end += &format!(" --cluster-id={cluster_id:x}");
         end += &archive_options(args);
-        let key = shell_quote(&args.keys.key);
-        if args.keys.key.starts_with(b"-") {
+        let key = shell_quote(&args.keys.key());
+        if args.keys.key().starts_with(b"-") {
             end += &format!(" -- {key}");
         } else {
             start += &format!(" {key}");
         }
-        if args.keys.prefix {
+        if args.keys.is_prefix() {
             start += " --prefix";
         }
         match args.leases() {

@@ -40,13 +40,16 @@ use self::run::{Run, Work};
 use self::selection::Selection;
 use self::undo_id::UndoId;
 use self::writer::Write;
+use super::canary::CanaryFilter;
+use super::filter::Filter;
+use super::search::Search;
 use super::{Keys, Record, count_keys, resolve};
 use crate::commands::{ArchiveOptions, IntervalQuery, LocalData, Point};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::output;
-use crate::terminal::time::Time;
+use crate::terminal::time::{Time, format_time};
 
 /// A larger plan is not kept in memory, and needs `--in-batches` whatever the server's limits are.
 const MAX_TRANSACTION_BYTES: usize = 32 << 20;
@@ -57,25 +60,28 @@ changes in the meantime. Keys that had a lease then, or have one now, are skippe
 large plan, only the first keys of each kind are listed; -w json lists all. Kubernetes objects are \
 written one per revision, and skipped if their UID has changed or their deletion has begun.
 
-With --author, --label or --revisions, only the matching changes are undone, and all other writes are kept.
+With --author, --label or --revisions, only the matching changes are undone, and all other writes are kept. \
+--label needs no key and no time.
 
 Examples:
   pontoon revert app/ --prefix --at 15m              print the plan
   pontoon revert app/ --prefix --rev 9119 --yes
   pontoon revert app/ --prefix --at 15m --author deploy
-  pontoon revert app/ --prefix --at 15m --label deploy-42
+  pontoon revert --label deploy-42
   pontoon revert app/ --prefix --at 2d --author deploy --archive /var/backups/pontoon
   pontoon revert app/ --prefix --from backup.db --in-batches --yes";
 
 /// Restore keys to their values at a time, at a revision or in a backup
 #[derive(clap::Args)]
 #[group(skip)]
-#[command(after_help = HELP, group = clap::ArgGroup::new("target").required(true))]
+#[command(after_help = HELP, group = clap::ArgGroup::new("target"))]
+#[command(mut_arg("key", |key| key.required_unless_present("label").help("The key; with --label, all keys if omitted")))]
 pub struct Args {
     #[command(flatten)]
     keys: Keys,
     /// Restore the values at this time, such as 15m, 09:14 or 2026-12-19T09:14:00Z
     #[arg(long, value_name = "TIME", group = "target")]
+    #[arg(required_unless_present_any = ["rev", "from", "label"])]
     at: Option<Time>,
     /// Restore the values at this revision
     #[arg(long, value_name = "N", group = "target", value_parser = clap::value_parser!(i64).range(1..))]
@@ -122,6 +128,39 @@ impl Args {
         }
     }
 
+    /// The revision before the first change with one of the labels.
+    async fn revision_before_labels(&self, context: &Context, compacted: i64) -> Result<i64, CommandError> {
+        let filter = Filter {
+            since: None,
+            until: None,
+            writers: self.selection.writers.clone(),
+            deletes: false,
+        };
+        let canary = CanaryFilter::new(&self.keys);
+        let search = Search::new(context, self.keys.range(), &filter, &canary).await?;
+        let mut first = None;
+        let found = search.for_each_summary(usize::MAX, |summary| {
+            first = Some(summary);
+            true
+        });
+        found.await?;
+        if compacted > 1 {
+            output::error_line(format!(
+                "warning: changes up to revision {compacted} are compacted, and cannot be selected without --archive"
+            ));
+        }
+        // The plan reports a label that matches nothing.
+        let Some(first) = first else {
+            return Ok(compacted.max(1));
+        };
+        let time = format_time(first.stamp.unwrap_or_default().time_ms);
+        output::error_line(format!(
+            "the first selected change is revision {}, written at {time}",
+            first.revision
+        ));
+        Ok(first.revision - 1)
+    }
+
     /// Also returns the state to change. With an archive, that is the state which its history was joined to.
     async fn scope(
         &self,
@@ -134,19 +173,21 @@ impl Args {
             revision: 0,
             cluster_id: self.cluster_id,
         };
-        let revision = || self.rev.expect("clap requires --at, --rev or --from");
         let (records, compacted) = Records::of(client, &range).await?;
         if self.archive.is_none() {
             self.archive_options.reject()?;
         }
         // The archive may not have the newest revisions yet.
         let is_retained = self.rev.is_some_and(|revision| revision >= compacted);
+        let is_selective = !self.selection.is_everything();
         let target = if let Some(location) = self.archive.as_ref().filter(|_| !is_retained) {
+            let start = self.at.map(Point::Time).or(self.rev.map(Point::Revision));
+            let needs_start = || CommandError::bad_arguments("--archive needs --at or --rev");
             let query = IntervalQuery {
                 location,
                 options: &self.archive_options,
                 range: &range,
-                start: self.at.map_or_else(|| Point::Revision(revision()), Point::Time),
+                start: start.ok_or_else(needs_start)?,
                 cluster_id: current
                     .pairs(client, &range)
                     .await?
@@ -155,15 +196,18 @@ impl Args {
             };
             let interval = local_data.archived_interval(&query).await?;
             if let Some(time) = self.at {
-                resolve::report_archived(time, interval.start.revision)?;
+                resolve::report_archived(time, interval.start.revision, is_selective)?;
             }
             current.revision = current.pairs(client, &range).await?.revision();
             Target::Archive(Archived::new(interval, client, &range, current.revision).await?)
         } else {
-            match (self.at, &self.from) {
-                (Some(time), _) => Target::Revision(resolve::revision_to_restore(context, time).await?),
-                (_, Some(file)) => Target::Backup(file.clone()),
-                _ => Target::Revision(revision()),
+            match (self.at, self.rev, &self.from) {
+                (Some(time), ..) => {
+                    Target::Revision(resolve::revision_to_restore(context, time, is_selective).await?)
+                }
+                (_, Some(revision), _) => Target::Revision(revision),
+                (.., Some(file)) => Target::Backup(file.clone()),
+                _ => Target::Revision(self.revision_before_labels(context, compacted).await?),
             }
         };
         let scope = Scope {
