@@ -109,6 +109,7 @@ impl Values {
                 gateway: self.boolean("enable-grpc-gateway"),
                 page: self.boolean("enable-web-page"),
                 control: None,
+                is_compose: self.get("initial-cluster-token") == "pontoon-compose",
                 etcd_version: self.etcd_version()?,
                 cors: self.list("cors"),
                 hosts: self.list("host-whitelist"),

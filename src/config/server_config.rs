@@ -47,6 +47,8 @@ pub struct HttpOptions {
     pub page: bool,
     /// The control API of `pontoon cluster`, if that started this member.
     pub control: Option<String>,
+    /// Whether the cluster token is that of `docker-compose.yml`, for which the page has scenarios.
+    pub is_compose: bool,
     /// `--host-whitelist`: the host names that clients may use for this member; `*` allows all.
     pub hosts: Vec<String>,
     /// `--feature-gates`: each of etcd's gates, and whether it is on; for the metrics.

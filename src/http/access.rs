@@ -98,6 +98,7 @@ mod tests {
                 gateway: true,
                 page: true,
                 control: None,
+                is_compose: false,
                 cors: cors.iter().map(ToString::to_string).collect(),
                 hosts: vec!["*".to_string()],
                 feature_gates: Vec::new(),

@@ -7,7 +7,7 @@
 //! GET /ui/journal   {"<member>":[{"seq":1,"at":…,"kind":"started",…},…],…}
 //! GET /ui/events    the last two as server-sent events, for as long as the client stays connected:
 //!
-//! event: hello      data: {"member":"…","cluster":"…","auth":false,"control":null}
+//! event: hello      data: {"member":"…","cluster":"…","auth":false,"control":null,"compose":false}
 //! event: members    data: as /ui/state, four times a second
 //! event: journal    data: as /ui/journal, new records only
 //! ```
@@ -29,6 +29,7 @@ use tonic::body::Body;
 
 use super::query::Query;
 use super::response::{json_response, text_response};
+use crate::config::HttpOptions;
 use crate::server::cluster_monitor::{POLL_INTERVAL, Subscription};
 use crate::server::{Server, activity};
 
@@ -43,7 +44,7 @@ pub fn is_path(path: &str) -> bool {
 }
 
 /// Responds to a request for one of these paths.
-pub async fn respond(server: &Server, control: Option<&str>, path: &str, query: &Query) -> Response<Body> {
+pub async fn respond(server: &Server, options: &HttpOptions, path: &str, query: &Query) -> Response<Body> {
     let Some(mut subscription) = server.cluster_monitor().subscribe() else {
         return text_response(StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_SUBSCRIBERS);
     };
@@ -68,7 +69,8 @@ pub async fn respond(server: &Server, control: Option<&str>, path: &str, query: 
             };
             events(EventStream {
                 server: server.clone(),
-                control: control.map(str::to_string),
+                control: options.control.clone(),
+                is_compose: options.is_compose,
                 subscription,
                 recent,
                 is_started: false,
@@ -107,6 +109,7 @@ struct EventStream {
     server: Server,
     /// The control API of `pontoon cluster`, if it started this member.
     control: Option<String>,
+    is_compose: bool,
     subscription: Subscription,
     /// The number of records per member to send initially.
     recent: usize,
@@ -144,6 +147,7 @@ impl EventStream {
             "cluster": format!("{:x}", self.server.cluster_id()),
             "version": env!("CARGO_PKG_VERSION"),
             "control": self.control,
+            "compose": self.is_compose,
             "auth": self.server.reader().auth().enabled(),
             "election_ms": self.server.replica().timing().election.as_millis() as u64,
         })

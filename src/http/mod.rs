@@ -188,7 +188,7 @@ impl Http {
         match is_read_only(request) {
             false => Some(method_not_allowed()),
             true if is_page => Some(page::respond(&self.server, control, path)),
-            true => Some(cluster_view::respond(&self.server, control, path, &Query::of(request)).await),
+            true => Some(cluster_view::respond(&self.server, &self.options, path, &Query::of(request)).await),
         }
     }
 

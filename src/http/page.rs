@@ -43,6 +43,7 @@ files! {
     "/ui/clients.js", "clients.js", SCRIPT;
     "/ui/confirm.js", "confirm.js", SCRIPT;
     "/ui/connection.js", "connection.js", SCRIPT;
+    "/ui/direct.js", "direct.js", SCRIPT;
     "/ui/dom.js", "dom.js", SCRIPT;
     "/ui/election-player.js", "election-player.js", SCRIPT;
     "/ui/election.js", "election.js", SCRIPT;

@@ -61,7 +61,7 @@ fn refusal_reason(refusal: Option<VoteRefusal>, names: &Names) -> String {
             voter_last,
             candidate_last,
         }) => format!(": it has entries up to {voter_last}, the candidate up to {candidate_last}"),
-        Some(VoteRefusal::HasLeader) => ": it has a leader".to_string(),
+        Some(VoteRefusal::HasLeader) => ": it has not reached its election timeout".to_string(),
     }
 }
 

@@ -28,6 +28,12 @@ const LEASE_SECONDS = 60;
 const HISTORY_MS = 600_000;
 /** Writes may stop this long before a failover starts, as when the leader's disk hangs. */
 const LOOK_BACK_MS = 20_000;
+/** The errors that the user must act on. The page shows an outage in other ways. */
+const REFUSALS = {
+  NoSpace: "The cluster is out of space.",
+  NotLoggedIn: "Log in to write.",
+  PermissionDenied: `You may not write under ${CANARY_PREFIX}.`,
+};
 
 export class Canary {
   constructor(gateway) {
@@ -134,7 +140,7 @@ export class Canary {
       // The browser may be unable to reach a member's advertised URL, which is not the cluster's failure.
       write.state = target.hasWorked || target.url === this.gateway.feed.base ? "failed" : "skipped";
       if (error.kind === "LeaseNotFound") this.reset();
-      if (write.state === "failed") this.lastError = signal.aborted ? "" : error.message;
+      if (write.state === "failed") this.lastError = REFUSALS[error.kind] ?? "";
     }
     target.isBusy = false;
   }

@@ -1,59 +1,41 @@
 // The connection that all views share. If its member fails or loses its quorum, the page switches to another one.
 
+import { DirectStreams } from "./direct.js";
 import { $, announce, el, setText, sync } from "./dom.js";
 import { Feed, GatewayClient, withoutSlash } from "./feed.js";
 import { Model } from "./model.js";
 
 const BANNER_DELAY_MS = 500;
-/** Most elections end sooner, and searches for a quorum are at least this far apart. */
-const SEARCH_DELAY_MS = 1000;
-const SEARCH_TIMEOUT_MS = 3000;
 
 export const feed = new Feed(location.origin);
 export const gateway = new GatewayClient(feed);
 export const model = new Model();
 
+const direct = new DirectStreams(feed, (journal) => model.addRecords(journal));
 let bannerTimer = null;
-let isSearching = false;
 /** A member that had no quorum when the user selected it. The page stays with it. */
 let selected = null;
 
 feed.addEventListener("hello", ({ detail }) => {
-  model.electionMs = detail.election_ms;
   setText($("about"), `Pontoon ${detail.version}, cluster ${detail.cluster}.`);
 });
 
 feed.addEventListener("members", ({ detail }) => {
-  model.addSample(detail);
   feed.addUrls(detail.members.flatMap((member) => member.urls));
+  direct.complete(detail);
+  model.addSample(detail);
   const here = detail.members.find((member) => member.here);
   drawMemberSelect(detail.members, here);
   if (detail.spare !== null && feed.base === selected) selected = null;
-  if (detail.spare === null && feed.base !== selected) findQuorum(detail);
+  // A member without a quorum cannot distinguish a partition from an outage.
+  const isPartitioned = detail.spare === null || here?.isPartitioned;
+  if (isPartitioned && feed.base !== selected && direct.withQuorum()) feed.switchTo(direct.withQuorum());
 });
 
 const firstSample = new Promise((resolve) => feed.addEventListener("members", resolve, { once: true }));
 
 /** Resolves to the time by the member's clock, which stamps the changes. The browser's may be hours off. */
 export const clusterTime = () => firstSample.then(() => model.now());
-
-/** A member without a quorum cannot tell a partition from an outage, so the page looks for one that has a quorum. */
-async function findQuorum(sample) {
-  if (isSearching) return;
-  isSearching = true;
-  await new Promise((resolve) => setTimeout(resolve, SEARCH_DELAY_MS));
-  const isNeeded = () => model.samples.at(-1).spare === null && feed.base !== selected;
-  const withQuorum = async (base) => {
-    const response = await fetch(`${base}/ui/state`, { signal: AbortSignal.timeout(SEARCH_TIMEOUT_MS) });
-    const { spare, members } = await response.json();
-    const isOurs = sample.members.some(({ id }) => id === members.find((member) => member.here).id);
-    return isOurs && spare !== null ? base : Promise.reject(new Error("no quorum"));
-  };
-  const others = isNeeded() ? feed.bases.filter((base) => base !== feed.base) : [];
-  const found = await Promise.any(others.map(withQuorum)).catch(() => null);
-  if (found && isNeeded()) feed.switchTo(found);
-  isSearching = false;
-}
 
 /** Lists the members that the page can connect to. */
 function drawMemberSelect(all, here) {

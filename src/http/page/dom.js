@@ -73,8 +73,8 @@ export function sync(parent, items, key, make, update) {
   for (const child of old.values()) child.remove();
 }
 
-/** Hues that differ clearly from their neighbours, and from the red of warnings. */
-const HUES = [320, 212, 28, 150, 275, 48, 188, 95];
+/** Hues that differ clearly from their neighbours, and from the green, amber and red of health. */
+const HUES = [262, 215, 295, 192];
 
 /** The hue of a term. */
 export const hue = (term) => HUES[term % HUES.length];

@@ -104,10 +104,7 @@ export class ElectionPlayer {
     Object.assign(this, { term, at });
     this.redraw();
     const item = $("steps").children[at];
-    if (!item) return;
-    // `scrollIntoView` would also scroll the page.
-    $("steps").scrollTop = item.offsetTop - ($("steps").clientHeight - item.offsetHeight) / 2;
-    announce(item.textContent);
+    if (item) announce(item.textContent);
   }
 
   /** Gives the ring back to the cluster. */

@@ -72,7 +72,7 @@ function describe(model, failover, { gap, check }, now, isLive) {
   const big = (value, what, kind = "") =>
     el("div", {}, el("span", { class: `big ${kind}` }, value), " ", el("small", {}, what));
   const { elected } = failover;
-  const cause = `${model.name(failover.leader)} (term ${failover.term}) ${failover.cause}.`;
+  const cause = `${model.name(failover.leader)} (term ${failover.term}) ${model.cause(failover)}.`;
   if (!elected) {
     return [
       el(

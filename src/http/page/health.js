@@ -28,7 +28,10 @@ function findings(sample) {
   return (sample.findings ?? [NO_FINDINGS]).map((finding) => {
     let found = finding.found.replace(ALIAS, (alias) => locations[alias] ?? alias);
     const member = sample.members.find(({ id }) => id === finding.member);
-    if (finding.check === "reach" && member) found += ` (${lastContact(member)})`;
+    if (finding.check === "reach" && member) {
+      const detail = member.alive ? "to its peers, but it is running" : `(${lastContact(member)})`;
+      found = found.replace("responding", `responding ${detail}`);
+    }
     return { ...finding, found };
   });
 }

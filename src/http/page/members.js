@@ -11,12 +11,14 @@ import {
   formatDuration,
   sync,
 } from "./dom.js";
+import { isStaleLeader } from "./model.js";
 import { problemLabel, reportedProblems } from "./problems.js";
 
 /** A symbol for each role, so that it does not depend on colour. */
 const ROLE_SYMBOLS = { leader: "★", follower: "●", candidate: "?", learner: "◇", stopped: "■" };
 
-export const roleSymbol = (alive, role) => (alive ? (ROLE_SYMBOLS[role] ?? "") : "✕");
+/** `isStale` is set for a leader without a majority. */
+export const roleSymbol = (alive, role, isStale) => (!alive ? "✕" : isStale ? "☆" : (ROLE_SYMBOLS[role] ?? ""));
 
 /** A member's role or its failure, as text. */
 export function roleText(member) {
@@ -24,6 +26,8 @@ export function roleText(member) {
   if (!member.alive) return "no answer";
   const { role } = member.figures;
   if (member.read_replica) return member.figures.leader ? "read replica" : "read replica without a leader";
+  if (isStaleLeader(member)) return member.isPartitioned ? "old leader, partitioned" : "leader without a majority";
+  if (member.isPartitioned) return "partitioned";
   if (role === "follower" && !member.figures.leader) return "without a leader";
   return role;
 }
@@ -87,10 +91,10 @@ export class Members {
 
   update(card, member, leader, head) {
     const figures = member.figures;
-    const shape = roleSymbol(member.alive, figures?.role);
+    const shape = roleSymbol(member.alive, figures?.role, isStaleLeader(member));
     card.classList.toggle("gone", !member.alive);
     const name = card.querySelector(".role");
-    name.classList.toggle("leader", member.alive && figures.role === "leader");
+    name.classList.toggle("leader", member.alive && figures.role === "leader" && !isStaleLeader(member));
     setText(name, `${shape} ${roleText(member)}${roleSuffix(member)}`);
     setText(card.querySelector(".chip"), figures?.term ? `term ${figures.term}` : "–");
     if (figures) setTermColour(card, figures.term);
@@ -150,8 +154,7 @@ export class Members {
 
 /** Lists a member's problems on its card, and the reason if it cannot serve. */
 function drawProblems(card, member, problems) {
-  const lines = problems.map((problem) => [problemLabel(problem), problem.says]);
-  if (member.alive && member.figures.unavailable) lines.push(["cannot serve", member.figures.unavailable]);
+  const lines = member.minoritySince === undefined ? reported(member, problems) : [minority(member)];
   card.classList.toggle("sick", lines.length > 0);
   sync(
     card.querySelector(".problems"),
@@ -160,6 +163,20 @@ function drawProblems(card, member, problems) {
     ([label]) => el("li", {}, el("strong", {}, `${label}: `), el("span")),
     (item, [, text]) => setText(item.lastChild, text),
   );
+}
+
+function reported(member, problems) {
+  const lines = problems.map((problem) => [problemLabel(problem), problem.says]);
+  if (member.alive && member.figures.unavailable) lines.push(["cannot serve", member.figures.unavailable]);
+  return lines;
+}
+
+/** The cause of all other problems of a member that reaches no majority. */
+function minority({ figures: { role, last, committed } }) {
+  const cause = "it is running, but reaches no majority.";
+  if (role !== "leader") return ["cannot serve", cause];
+  const waiting = last > committed ? ` Entries that it cannot commit: ${formatNumber(last - committed)}.` : "";
+  return ["cannot commit", cause + waiting];
 }
 
 export function lastContact(member) {

@@ -7,6 +7,8 @@ const MAX_RECORDS = 4000;
 export const STALE_MS = 1600;
 /** A link goes down at most this long after the last contact. An older status was not the last contact. */
 const DETECTION_MS = 3000;
+/** A member that fails records nothing this long after its last status. */
+const LAST_RECORD_MS = 400;
 /** Samples that the clock offset is estimated from. */
 const SKEW_SAMPLES = 240;
 /** Clocks that differ by less are treated as equal. */
@@ -28,7 +30,6 @@ export class Model {
     this.failovers = [];
     this.known = new Set();
     this.names = new Map();
-    this.electionMs = 1000;
     /** How far the connected member's clock is ahead of `localTime`. */
     this.skew = 0;
     this.skews = [];
@@ -55,15 +56,16 @@ export class Model {
     this.failovers = sample.leadership?.failovers ?? [];
     delete sample.leadership;
     sample.members.sort((a, b) => (a.name || a.id).localeCompare(b.name || b.id, "en", { numeric: true }));
+    sample.receivedAt = Math.round(localTime());
     const before = this.samples.at(-1);
     for (const member of sample.members) {
       if (member.name) this.names.set(member.id, member.name);
       const known = before?.members.find((other) => other.id === member.id);
-      // After a switch, the newly connected member may not have polled this member yet.
-      if (member.figures === null && known?.figures) {
-        member.figures = known.figures;
-        member.age_ms = known.age_ms + sample.now - before.now;
-      }
+      // After a switch, the newly connected member may have an older status of this member, or none.
+      const knownAge = known?.figures ? known.age_ms + sample.receivedAt - before.receivedAt : Infinity;
+      const isOlder = known?.figures?.run !== member.figures?.run || known?.figures?.now > member.figures?.now;
+      if (knownAge < (member.age_ms ?? Infinity) && isOlder)
+        Object.assign(member, { figures: known.figures, age_ms: knownAge });
       member.alive = member.figures !== null && member.age_ms < STALE_MS && !this.hasCrashed(member, sample);
       member.rate = rate(member, known);
     }
@@ -74,6 +76,8 @@ export class Model {
       const times = links.filter((link) => link?.up === false && link.since).map((link) => link.since);
       const seenAt = member.age_ms === null ? 0 : sample.now - member.age_ms;
       if (Math.max(...times) > seenAt + DETECTION_MS) member.downSince = Math.max(...times);
+      member.minoritySince = minoritySince(member, sample.members);
+      member.isPartitioned = member.minoritySince !== undefined && reporters.some(isUnreachableFrom(member));
     }
     this.samples.push(sample);
     this.cachedOutages = null;
@@ -183,13 +187,15 @@ export class Model {
     return Math.min(first, this.records[0]?.at ?? first);
   }
 
-  /** A member's history, as segments {from, to, role, term, alive}. Samples are a quarter of a second apart,
-   * so the journal supplies the exact time of each change. */
+  /** A member's history, as segments {from, to, role, term, alive, isMinority}. Samples are a quarter of a second
+   * apart, so the journal supplies the exact time of each change. */
   segments(id) {
     const changes = [];
     const losses = this.records.filter(
       (record) => record.kind === "leader-lost" && record.leader === id && record.member !== id,
     );
+    const own = this.records.filter((record) => record.member === id);
+    const links = [];
     let ahead = 0;
     for (const sample of this.samples) {
       const member = sample.members.find((one) => one.id === id);
@@ -199,7 +205,14 @@ export class Model {
       if (member.alive) {
         ahead = Math.abs(now - seenAt) > MIN_CLOCK_DIFFERENCE_MS ? now - seenAt : 0;
         changes.push({ at: now - ahead, role, term, alive: true });
+        const isMinority = member.minoritySince !== undefined;
+        if (isMinority !== (links.at(-1)?.isMinority ?? false))
+          links.push({ at: Math.max((member.minoritySince ?? now) - ahead, links.at(-1)?.at ?? 0), isMinority });
       } else if (changes.at(-1)?.alive !== false) {
+        // The sample may come from the other side of a partition.
+        const isLater = ({ run, at }) =>
+          run === member.figures.run && at - ahead > seenAt + LAST_RECORD_MS && at - ahead < sample.now;
+        if (own.some(isLater)) continue;
         // It failed at some time after its last status. If it was the leader, its followers recorded when.
         const lostAt = losses.map(lossTime).find((at) => at >= seenAt && at < seenAt + STALE_MS);
         const at = lostAt ?? Math.max(member.downSince ?? seenAt, changes.at(-1)?.at ?? 0);
@@ -207,32 +220,42 @@ export class Model {
       }
     }
     const first = this.samples[0]?.now ?? Infinity;
-    const recorded = this.records
-      .filter((record) => record.member === id)
-      .flatMap((record) => {
-        const at = record.at - ahead;
-        if (record.kind === "term") return { at, term: record.to, alive: true };
-        if (record.kind === "role") return { at, role: record.to, term: record.term, alive: true };
-        if (record.kind === "started") return { at, role: "follower", alive: true };
-        return record.kind === "stopping" && at < first ? { at, alive: false } : [];
-      });
-    const all = [...this.reportedTerms(id), ...recorded, ...changes];
+    const recorded = own.flatMap((record) => {
+      const at = record.at - ahead;
+      if (record.kind === "term") return { at, term: record.to, alive: true };
+      if (record.kind === "role") return { at, role: record.to, term: record.term, alive: true };
+      if (record.kind === "started") return { at, role: "follower", alive: true };
+      return record.kind === "stopping" && at < first ? { at, alive: false } : [];
+    });
+    const all = [...this.reportedTerms(id), ...recorded, ...changes, ...links];
     const segments = [];
     for (const { at, ...change } of all.sort((a, b) => a.at - b.at)) {
       const last = segments.at(-1);
       const next = {
         role: "follower",
         term: 0,
+        isMinority: false,
         ...last,
         ...change,
         from: at,
         to: Math.max(at, this.samples.at(-1)?.now ?? at),
       };
-      if (last?.role === next.role && last.term === next.term && last.alive === next.alive) continue;
+      if (["role", "term", "alive", "isMinority"].every((field) => last?.[field] === next[field])) continue;
       if (last) last.to = at;
       segments.push(next);
     }
     return segments;
+  }
+
+  /** Whether the leader of an outage kept running while the others replaced it, on the other side of a partition. */
+  wasPartitioned({ leader, term, elected }) {
+    const segment = this.segments(leader).findLast(({ from }) => from <= elected?.at);
+    return elected?.term > term && Boolean(segment?.alive && segment.isMinority && segment.role === "leader");
+  }
+
+  /** What happened to the leader of an outage, as a predicate. */
+  cause(outage) {
+    return this.wasPartitioned(outage) ? "was partitioned from the majority, and kept running" : outage.cause;
   }
 
   /** The starts and ends of a member's terms as the leader, according to the other members. Its own journal
@@ -251,11 +274,25 @@ export class Model {
 
   /** The leader in a sample: of the members that claim to be the leader, the one in the highest term. */
   static leader(sample) {
-    const isLeader = (member) =>
-      member.alive && member.figures.role === "leader" && member.figures.leader === member.id;
+    const isLeader = (member) => member.alive && member.figures.role === "leader" && !isStaleLeader(member);
     return sample?.members.filter(isLeader).sort((a, b) => b.figures.term - a.figures.term)[0];
   }
 }
+
+const isUnreachableFrom = (member) => (other) => member.figures.links?.[other.id]?.up === false;
+
+/** Since when a running voter has reached no majority, by its own clock; undefined if it reaches one. */
+function minoritySince(member, members) {
+  if (!member.alive || !member.voter) return undefined;
+  const voters = members.filter(({ voter }) => voter);
+  const lost = voters.filter(isUnreachableFrom(member));
+  if (lost.length < voters.length / 2) return undefined;
+  return Math.max(...lost.map(({ id }) => member.figures.links[id].since ?? 0));
+}
+
+/** Whether a member still has the role of leader, but reaches no majority. */
+export const isStaleLeader = (member) =>
+  member.alive && member.figures.role === "leader" && (member.minoritySince !== undefined || !member.figures.leader);
 
 /** Requests per second, smoothed over about two seconds. */
 function rate(member, before) {

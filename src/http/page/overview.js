@@ -138,11 +138,11 @@ function describeArchives(findings) {
 function describeFailover(model, sample) {
   const failover = model.lastFailover(Infinity);
   if (!failover) return [figure("None"), note("The running members have not recorded a failover.")];
-  const { at, leader, term, cause, elected } = failover;
+  const { at, leader, term, elected } = failover;
   const took = elected && formatDuration(Math.max(0, elected.at - at));
   const outcome = elected
     ? `${model.name(elected.leader)} was ${elected.term === term ? "the leader again" : "elected"} after ${took}.`
     : "No leader has been elected since.";
   const since = elected && sample.spare === null ? " No leader is reachable now." : "";
-  return [figure(formatMoment(at)), note(`${model.name(leader)} ${cause}. ${outcome}${since}`)];
+  return [figure(formatMoment(at)), note(`${model.name(leader)} ${model.cause(failover)}. ${outcome}${since}`)];
 }

@@ -13,10 +13,11 @@ const LABELS = {
 
 export const problemLabel = (problem) => LABELS[problem.problem] ?? problem.problem;
 
-/** The problems in a sample. Every member reports on the whole cluster, so duplicates are removed. */
+/** The problems in a sample. Every member reports on the whole cluster, so duplicates are removed. The reports of a
+ * member that reaches no majority are only consequences of that. */
 export function reportedProblems(sample) {
   const reports = sample.members
-    .filter((member) => member.alive)
+    .filter((member) => member.alive && member.minoritySince === undefined)
     .flatMap((member) => member.figures.problems ?? []);
   return [...new Map(reports.map((problem) => [`${problem.member} ${problem.problem}`, problem])).values()];
 }

@@ -7,7 +7,7 @@ import { Model } from "./model.js";
 import { Members } from "./members.js";
 import { drawRing } from "./ring.js";
 import { ElectionPlayer } from "./election-player.js";
-import { Timeline, markLegend } from "./timeline.js";
+import { Timeline } from "./timeline.js";
 import { Canary } from "./canary.js";
 import { Failover } from "./failover.js";
 import { Events } from "./events.js";
@@ -23,7 +23,6 @@ const members = new Members();
 const canary = new Canary(gateway);
 const timeline = new Timeline($("lanes"), $("lanes-hint"), seek);
 timeline.setModel(model, canary, true);
-$("legend").append(...markLegend());
 const scenarios = new Scenarios(faults, () => {
   backToNow();
   return canary.warmUp();
@@ -119,6 +118,8 @@ function drawTimeline(now, allMembers) {
   timeline.draw(end, allMembers, selectedTime);
 }
 
+const mirrors = (member, peer) => (other) => other.member === peer && other.peers?.includes(member);
+
 function drawHeadline(sample, leader) {
   const figures = sample.members.filter((member) => member.alive).map((member) => member.figures);
   setText($("head-leader"), leader ? leader.name : "none");
@@ -132,7 +133,10 @@ function drawHeadline(sample, leader) {
   const { spare, alarms = [], warnings = [] } = sample;
   setText($("head-spare"), spare === undefined ? "–" : spare === null ? "no quorum" : spare);
   $("head-spare").classList.toggle("wrong", spare === null);
-  const problems = reportedProblems(sample).map((problem) => problem.says);
+  // Both ends of a link report its problem.
+  const problems = reportedProblems(sample)
+    .filter(({ member, peers }, at, all) => !(peers?.length === 1 && all.slice(0, at).some(mirrors(member, peers[0]))))
+    .map((problem) => problem.says);
   for (const [id, texts] of [
     ["alarms", alarms],
     ["problems", problems],
@@ -146,13 +150,17 @@ function drawHeadline(sample, leader) {
     : `${leader ? `leader ${leader.name}` : "no leader"} – Pontoon`;
 }
 
-feed.addEventListener("hello", ({ detail }) => faults.connect(detail.control));
-// `pontoon cluster` is for experiments, so canary writes start enabled.
-feed.addEventListener("hello", ({ detail }) => detail.control && setCanary(true), { once: true });
+feed.addEventListener("hello", ({ detail }) => {
+  faults.connect(detail.control);
+  scenarios.isCompose = detail.compose;
+});
+// `pontoon cluster` and docker-compose.yml are for experiments, so canary writes start enabled.
+const isExperiment = ({ control, compose, auth }) => control || (compose && !auth);
+feed.addEventListener("hello", ({ detail }) => isExperiment(detail) && setCanary(true), { once: true });
 
 feed.addEventListener("members", ({ detail }) => {
   const cannotServe = detail.members.filter(
-    (member) => !member.alive || !(member.voter || member.read_replica),
+    (member) => !member.alive || member.isPartitioned || !(member.voter || member.read_replica),
   );
   canary.excluded = new Set(cannotServe.flatMap((member) => member.urls.map(withoutSlash)));
   if (!replay) draw();

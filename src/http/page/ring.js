@@ -2,6 +2,7 @@
 
 import { $, escapeControls, setChildren, setTermColour, svg } from "./dom.js";
 import { roleSymbol, roleText } from "./members.js";
+import { isStaleLeader } from "./model.js";
 
 const NODE_RADIUS = 20;
 
@@ -19,7 +20,7 @@ export function drawRing(sample, leader) {
     }),
   );
   const nodes = members.map((member) => {
-    const state = { ...member.figures, alive: member.alive };
+    const state = { ...member.figures, alive: member.alive, isMinority: isStaleLeader(member) };
     return node(member, state, member === leader, place(member.id));
   });
   show([...links, ...nodes], members.map((member) => `${member.name}: ${roleText(member)}`).join(", "));
@@ -33,7 +34,7 @@ export function drawStep(members, { says, states, messages }) {
     .map(({ from, to, kind }) => arrow(place(from), place(to), kind));
   const nodes = members.map((member) => {
     const state = states.get(member.id) ?? {};
-    return node(member, state, state.alive && state.role === "leader", place(member.id));
+    return node(member, state, state.alive && state.role === "leader" && !state.isMinority, place(member.id));
   });
   const caption = svg("text", { class: "caption", x: 8, y: 16 }, "Replay");
   show([caption, ...arrows, ...nodes], says);
@@ -65,12 +66,12 @@ function linkState(a, b) {
 }
 
 /** A member whose state was not recorded has no symbol. */
-function node({ id, name }, { alive, role, term }, isLeader, [x, y]) {
+function node({ id, name }, { alive, role, term, isMinority }, isLeader, [x, y]) {
   const group = svg(
     "g",
     {},
     svg("circle", { class: alive ? "node" : "node gone", cx: x, cy: y, r: NODE_RADIUS }),
-    svg("text", { class: "in", x, y }, alive === undefined ? "" : roleSymbol(alive, role)),
+    svg("text", { class: "in", x, y }, alive === undefined ? "" : roleSymbol(alive, role, isMinority && role === "leader")),
     svg("text", { x, y: y < 118 ? y - 30 : y + 40 }, escapeControls(name || id)),
   );
   if (isLeader) group.append(svg("circle", { class: "crown", cx: x, cy: y, r: NODE_RADIUS + 5 }));

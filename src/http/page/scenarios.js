@@ -4,10 +4,12 @@
 import { $, announce, el, setChildren, setText } from "./dom.js";
 import { Model } from "./model.js";
 
-/** The services in docker-compose.yml. The page has no other way to recognize that cluster. */
-const COMPOSE_VOTERS = "node1 node2 node3";
-
 const names = (members) => members.map((member) => member.name);
+
+/** Expands to the network between the members, and to this member's container. */
+const networkAndContainer = (member) =>
+  `$(docker inspect -f '{{index .Config.Labels "com.docker.compose.project"}}_default {{.Id}}' ` +
+  `$(docker compose ps -q ${member}))`;
 
 /** `targets` selects the members that fail. The other functions get their names. */
 const SCENARIOS = [
@@ -24,10 +26,8 @@ const SCENARIOS = [
     label: "Isolate the leader",
     targets: (leader) => [leader],
     inject: (faults, [member]) => faults.isolate(member),
-    command: ([member]) =>
-      `docker network disconnect $(docker inspect -f '{{.HostConfig.NetworkMode}} {{.Id}}' ` +
-      `$(docker compose ps -q ${member}))`,
-    says: ([member]) => `Isolated ${member}. The others wait for an election timeout, and then replace it.`,
+    command: ([member]) => `docker network disconnect ${networkAndContainer(member)}`,
+    says: ([member]) => `Isolated ${member}. It keeps running, but only the majority can commit.`,
   },
   {
     id: "majority",
@@ -52,6 +52,8 @@ export class Scenarios {
     this.prepare = prepare;
     /** The description of the scenario that has not been healed yet. */
     this.says = "";
+    /** Whether the members are those of docker-compose.yml. */
+    this.isCompose = false;
     const button = (id, label, click) => el("button", { type: "button", id: `scenario-${id}`, click }, label);
     this.buttons = SCENARIOS.map((one) => button(one.id, one.label, () => this.play(one)));
     this.healButton = button("heal", "Heal all", () => faults.heal());
@@ -62,7 +64,7 @@ export class Scenarios {
     const { control, state } = this.faults;
     this.voters = sample.members.filter((member) => member.voter);
     this.leader = Model.leader(sample);
-    const isCompose = !control && names(this.voters).join(" ") === COMPOSE_VOTERS;
+    const isCompose = !control && this.isCompose;
     const hasButtons = Boolean(state) && this.voters.length >= 3;
     $("scenarios").hidden = !(isCompose || hasButtons || this.faults.isLocked);
     $("scenario-locked").hidden = !this.faults.isLocked;
@@ -112,14 +114,13 @@ export class Scenarios {
 
   drawCommands() {
     const down = names(this.voters.filter((voter) => !voter.alive)).join(" ");
-    const commands = down
-      ? [
-          ["Recover from a kill", `docker compose start ${down}`],
-          ["Recover from isolation", `docker compose up -d --force-recreate ${down}`],
-        ]
-      : this.leader
-        ? SCENARIOS.map((scenario) => [scenario.label, scenario.command(this.targets(scenario))])
-        : [];
+    const reconnect = (member) => `docker network connect --alias ${member} ${networkAndContainer(member)}`;
+    const repairs = [
+      ...(down ? [["Start again", `docker compose start ${down}`]] : []),
+      ...names(this.voters.filter((voter) => voter.isPartitioned)).map((name) => [`Reconnect ${name}`, reconnect(name)]),
+    ];
+    const canPlay = repairs.length === 0 && this.leader;
+    const commands = canPlay ? SCENARIOS.map((one) => [one.label, one.command(this.targets(one))]) : repairs;
     setChildren(
       $("scenario-commands"),
       commands.flatMap(([label, command]) => [el("dt", {}, label), el("dd", {}, el("code", {}, command))]),

@@ -1,24 +1,12 @@
 // A timeline: rows for the cluster's writes and for the canary's, then one for each member, coloured by term.
 // Periods without a leader are shaded. Its window can be as short as some tens of milliseconds.
 
-import { el, formatNumber, formatTime, hue, setText } from "./dom.js";
+import { formatNumber, formatTime, hue, setText } from "./dom.js";
 
 const ROW_HEIGHT = 30;
 const LABEL_WIDTH = 74;
 const AXIS_HEIGHT = 22;
 const DAY = 86_400_000;
-/** The symbol and the meaning of each kind of event that is marked on a row. */
-const MARKS = {
-  campaign: ["?", "requested votes"],
-  "leader-lost": ["!", "lost the leader"],
-  started: ["▸", "started"],
-  stopping: ["■", "shut down"],
-  "link-down": ["↯", "lost a link"],
-  "slow-sync": ["~", "slow disk sync"],
-  problem: ["△", "reported a problem"],
-  "handing-over": ["→", "transferred leadership"],
-  "snapshot-received": ["↓", "received a snapshot"],
-};
 /** Steps of the axis, in milliseconds. */
 const STEPS = [
   5,
@@ -32,10 +20,6 @@ const STEPS = [
 ];
 /** From this scale on, each write is drawn as a bar from request to response. */
 const DETAIL_PIXELS_PER_MS = 0.15;
-
-/** The entries of the legend that explain the symbols. */
-export const markLegend = () =>
-  Object.values(MARKS).map(([symbol, meaning]) => el("li", {}, el("b", {}, symbol), ` ${meaning}`));
 
 export class Timeline {
   /** `hint` is the element that describes the events under the pointer. `seek` gets the time that was
@@ -201,12 +185,19 @@ export class Timeline {
           : segment.role === "candidate"
             ? ROW_HEIGHT - 14
             : 8;
-      ctx.fillStyle = segment.alive ? colours.term(segment.term) : colours.gone;
-      ctx.fillRect(left, y + (ROW_HEIGHT - thick) / 2, right - left, thick);
-      if (isLeader && right - left > 80) {
-        ctx.fillStyle = colours.panel;
+      const bar = [left, y + (ROW_HEIGHT - thick) / 2, right - left, thick];
+      const isHollow = segment.alive && segment.isMinority;
+      ctx.fillStyle = ctx.strokeStyle = segment.alive ? colours.term(segment.term) : colours.gone;
+      if (isHollow) ctx.strokeRect(...bar);
+      else ctx.fillRect(...bar);
+      if (isLeader) {
         ctx.font = '600 12px system-ui, "DejaVu Sans", sans-serif';
-        ctx.fillText(`leader, term ${segment.term}`, left + 6, y + ROW_HEIGHT / 2 + 0.5, right - left - 10);
+        const texts = isHollow
+          ? [`leader of term ${segment.term}, cannot commit`, "cannot commit"]
+          : [`leader, term ${segment.term}`, `term ${segment.term}`];
+        const text = texts.find((text) => ctx.measureText(text).width < right - left - 10) ?? "";
+        if (!isHollow) ctx.fillStyle = colours.panel;
+        ctx.fillText(text, left + 6, y + ROW_HEIGHT / 2 + 0.5);
       }
       if (!segment.alive && segment.from >= begin) {
         ctx.fillStyle = colours.bad;
@@ -214,25 +205,6 @@ export class Timeline {
         ctx.fillText("✕", left + 1, y + ROW_HEIGHT / 2 + 0.5);
       }
     }
-    ctx.textAlign = "center";
-    ctx.font = '600 13px system-ui, "DejaVu Sans", sans-serif';
-    ctx.fillStyle = colours.text;
-    // An outline keeps a symbol readable on a leader's bar.
-    Object.assign(ctx, { strokeStyle: colours.panel, lineWidth: 3, lineJoin: "round" });
-    const drawn = [];
-    const own = this.model.records.filter(
-      (record) => MARKS[record.kind] && record.member === member.id && record.at >= begin && record.at <= end,
-    );
-    // Where symbols would overlap, the one listed first in MARKS is drawn.
-    const rank = (record) => Object.keys(MARKS).indexOf(record.kind);
-    for (const record of own.sort((a, b) => rank(a) - rank(b))) {
-      const at = x(record.at);
-      if (drawn.some((other) => Math.abs(other - at) < 11)) continue;
-      drawn.push(at);
-      ctx.strokeText(MARKS[record.kind][0], at, y + 7);
-      ctx.fillText(MARKS[record.kind][0], at, y + 7);
-    }
-    ctx.textAlign = "left";
   }
 
   drawAxis({ ctx, x, begin, end, height, width, colours }) {

@@ -79,6 +79,28 @@ async fn shows_no_lost_writes(browser: &Browser, term: u64) {
     }
 }
 
+async fn assert_is_above_the_fold(browser: &Browser, selector: &str) {
+    let script =
+        format!("return document.querySelector('{selector}').getBoundingClientRect().bottom < innerHeight");
+    browser
+        .wait(&format!("{selector} to be above the fold"), &script)
+        .await;
+}
+
+/// node1 runs without a majority, and no member is drawn as stopped, whichever side the page started on.
+async fn shows_partitioned_leader(browser: &Browser) {
+    shows(
+        browser,
+        "article[aria-label=node1]",
+        "old leader, partitioned.* cannot commit",
+    )
+    .await;
+    let script = "return import('/ui/connection.js').then(({model}) => model.samples.at(-1).members
+        .filter(({id}) => model.segments(id).some(({from, alive}) => !alive && from >= model.samples[0].now))
+        .map(({name}) => name))";
+    assert_eq!(browser.run(script).await, json!([]));
+}
+
 async fn assert_no_script_errors(browser: &Browser) {
     for error in browser.complaints().await {
         // Requests fail while members are dead or have no leader.
@@ -99,20 +121,33 @@ async fn play_all_scenarios(member: u16) {
             .success()
     };
 
-    for (scenario, process, cause) in [("kill", "stopped", "crashed"), ("isolate", "running", "")] {
+    for (scenario, process, cause) in [
+        ("kill", "stopped", "crashed"),
+        ("isolate", "running", "was partitioned"),
+    ] {
         let term = make_node1_leader(&playground).await;
         open(&browser, &page).await;
         shows(&browser, "#head-term", &format!("^{term}$")).await;
         play(&browser, scenario).await;
         shows_no_lost_writes(&browser, term).await;
         shows(&browser, "#head-leader", "node[23]").await;
-        let loss = format!("^before node1 is the leader in term {term}. .0 ms node1 {cause}");
+        let loss = format!("^before node1 was the leader in term {term}. .0 ms node1 {cause}");
         shows(&browser, "#steps", &format!("{loss}.*{ELECTION}")).await;
         assert_eq!(playground.member_state(1).await["state"], process);
         assert!(put(2) && !put(1), "only the majority accepts writes");
+        assert_is_above_the_fold(&browser, "#steps li:last-child").await;
+        if scenario == "isolate" {
+            shows_partitioned_leader(&browser).await;
+        }
         play(&browser, "heal").await;
         wait_until_enabled(&browser, "kill").await;
     }
+    shows(
+        &browser,
+        "#steps",
+        "node1 cannot commit .*node1 .* steps down.*node1 .* catches up",
+    )
+    .await;
 
     let term = make_node1_leader(&playground).await;
     open(&browser, &page).await;
@@ -237,14 +272,21 @@ async fn failover_is_replayed_by_keyboard_after_the_old_leader_restarted() {
 
 #[test(multi_thread)]
 #[ignore = "needs Chromium"]
-async fn compose_cluster_shows_commands_and_the_writes_of_other_clients() {
+async fn compose_cluster_shows_commands_and_measures_the_first_failover() {
     let mut cluster = Cluster::prepare(3, &[]).await;
     for (at, member) in cluster.members.iter_mut().enumerate() {
         member.name = format!("node{}", at + 1);
     }
     let all = cluster.initial_cluster();
     for member in 0..3 {
-        cluster.set_bootstrap_flags(member, &["--initial-cluster", &all]);
+        cluster.set_bootstrap_flags(
+            member,
+            &[
+                "--initial-cluster",
+                &all,
+                "--initial-cluster-token=pontoon-compose",
+            ],
+        );
         cluster.spawn(member);
     }
     cluster.await_ready().await;
@@ -256,11 +298,37 @@ async fn compose_cluster_shows_commands_and_the_writes_of_other_clients() {
     let commands = format!("compose kill {name} .*disconnect .* {name}.*compose kill {other} {name}$");
     shows(&browser, "#scenarios", &commands).await;
 
+    shows(&browser, "#canary-says", "^[1-9].* acknowledged").await;
+    cluster.kill(leader);
+    shows(&browser, "#scenarios", &format!("docker compose start {name}$")).await;
+    shows(&browser, "#failover", "^0 writes lost").await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn other_cluster_gets_no_canary_writes_and_shows_those_of_its_clients() {
+    let cluster = Cluster::start(3).await;
+    let browser = Browser::open(LAPTOP.0, LAPTOP.1).await;
+    open(&browser, &format!("{}/#/raft", cluster.members[0].client_url)).await;
+    shows(&browser, "#canary-says", "^Turn on canary writes").await;
     let has_writes = has_bar("lanes", "26");
     assert_eq!(browser.run(&has_writes).await, false);
-    cluster.pontoon(leader, &["put", "key", "value"]).await;
+    cluster.pontoon(0, &["put", "key", "value"]).await;
     browser.wait("the write on the timeline", &has_writes).await;
+}
 
-    cluster.kill(leader);
-    shows(&browser, "#scenarios", &format!("docker compose start {name} ")).await;
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn log_position_of_a_dead_member_does_not_go_back_after_a_switch() {
+    let cluster = Cluster::start(1).await;
+    let browser = Browser::open(LAPTOP.0, LAPTOP.1).await;
+    browser.go(&cluster.members[0].client_url).await;
+    let script = "return import('/ui/model.js').then(({Model}) => {
+        const model = new Model();
+        return [[9000, 203, 0], [1000, 5, 8000], [9500, 210, 0]].map(([now, last, age_ms]) => {
+            model.addSample({now: Date.now(), members: [{id: '1', age_ms, figures: {run: 1, now, last}}]});
+            return model.samples.at(-1).members[0].figures.last;
+        });
+    })";
+    assert_eq!(browser.run(script).await, json!([203, 203, 210]));
 }
