@@ -13,11 +13,15 @@ x-node: &node
   init: true
   restart: "no"
   stop_grace_period: 15s
+  # As in the image, but only for this container's member, whatever PONTOONCTL_ENDPOINTS has.
+  healthcheck:
+    test: [CMD, pontoon, health, --endpoints, "127.0.0.1:2379"]
 
 x-env: &env
   PONTOON_DATA_DIR: /var/lib/pontoon
   PONTOON_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   PONTOON_LISTEN_PEER_URLS: http://0.0.0.0:2380
+  # With this token, the web page shows the commands for each failure, and starts its canary writes.
   PONTOON_INITIAL_CLUSTER_TOKEN: pontoon-compose
   PONTOON_LOG_FORMAT: pretty
   # The default filter, without each vote of an election. `pontoon events` and the web page still show those.
@@ -46,6 +50,8 @@ services:
       PONTOON_NAME: node1
       PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:2379
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node1:2380
+      PONTOONCTL_ENDPOINTS: node1:2379,node2:2379,node3:2379
+    networks: [clients1, default]
     ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:2379:2379"]
     volumes: ["node1:/var/lib/pontoon"]
   node2:
@@ -56,6 +62,8 @@ services:
       PONTOON_NAME: node2
       PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:22379
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node2:2380
+      PONTOONCTL_ENDPOINTS: node2:2379,node1:2379,node3:2379
+    networks: [clients2, default]
     ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:22379:2379"]
     volumes: ["node2:/var/lib/pontoon"]
   node3:
@@ -66,6 +74,8 @@ services:
       PONTOON_NAME: node3
       PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:32379
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node3:2380
+      PONTOONCTL_ENDPOINTS: node3:2379,node1:2379,node2:2379
+    networks: [clients3, default]
     ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:32379:2379"]
     volumes: ["node3:/var/lib/pontoon"]
   replica1:
@@ -77,6 +87,7 @@ services:
       PONTOON_NAME: replica1
       PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:32389
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://replica1:2380
+      PONTOONCTL_ENDPOINTS: replica1:2379
     depends_on: [node1, node2, node3]
     ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:32389:2379"]
     volumes: ["replica1:/var/lib/pontoon"]
@@ -89,6 +100,7 @@ services:
       PONTOON_NAME: replica2
       PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:32399
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://replica2:2380
+      PONTOONCTL_ENDPOINTS: replica2:2379
     depends_on: [node1, node2, node3]
     ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:32399:2379"]
     volumes: ["replica2:/var/lib/pontoon"]
@@ -122,6 +134,13 @@ services:
     volumes:
       - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro
       - ./deploy/grafana/dashboard.json:/var/lib/grafana/dashboards/dashboard.json:ro
+
+# The members connect over `default`. Each voter's port is published through a network of its own, so that clients still
+# reach a voter that is disconnected from its peers.
+networks:
+  clients1: {}
+  clients2: {}
+  clients3: {}
 
 volumes:
   node1: {}

@@ -1,25 +1,22 @@
 #!/usr/bin/env bash
-# Runs the README's first section exactly as printed, with the image in PONTOON_IMAGE. It needs grpcurl, and the
-# README's ports on 127.0.0.1.
+# Runs the README's quick start and the tutorial as printed, in one shell and in reading order, with the image in
+# PONTOON_IMAGE. It needs the README's ports on 127.0.0.1.
 set -euo pipefail
+shopt -s expand_aliases
 cd "$(dirname "$0")/.."
 : "${PONTOON_IMAGE:?name the image to test}"
-export COMPOSE_PROJECT_NAME=pontoon-readme
+export COMPOSE_PROJECT_NAME=pontoon-readme COMPOSE_FILE=$PWD/docker-compose.yml
+root=$PWD
+work=$(mktemp -d)
+cd "$work"
 
 if ! docker compose version >/dev/null 2>&1; then
-    # Compose 1 is a separate command, and its `exec` needs an option to run without a terminal.
-    docker() {
-        case "$1 $2" in
-        "compose exec") docker-compose exec -T "${@:3}" ;;
-        compose*) docker-compose "${@:2}" ;;
-        *) command docker "$@" ;;
-        esac
-    }
-    export -f docker
+    # Compose 1 is a separate command. A script keeps the process ID, which the tutorial kills.
+    # shellcheck disable=SC2016
+    printf '#!/bin/sh\n[ "$1" != compose ] || { shift; exec docker-compose "$@"; }\nexec %s "$@"\n' "$(command -v docker)" >docker
+    chmod +x docker
+    PATH=$work:$PATH
 fi
-
-# Prints the shell block with this number.
-block() { awk -v wanted="$1" '/^```/ { inside = /^```sh/ && ++count == wanted; next } inside' README.md; }
 
 fail() {
     echo "$1" >&2
@@ -35,27 +32,47 @@ await() {
     done
 }
 
-log=$(mktemp)
 finish() {
-    [ $? = 0 ] || cat "$log"
+    [ $? = 0 ] || { cat printed && docker compose logs --tail 30; } >&3
     docker compose down -v >/dev/null 2>&1
-    wait
-    rm "$log"
+    rm -r "$work"
 }
+exec 3>&1
 trap finish EXIT
 
-logged() { [ "$(grep -c "$2" "$log")" -ge "$1" ]; }
-bash -euc "$(block 1)" >"$log" 2>&1 </dev/null &
-await "three members to serve" logged 3 "ready to serve client requests"
-if grep -iE 'pull|"level":' "$log"; then fail "Compose pulled an image, or the log is JSON"; fi
+# follow PAGE FENCE NUMBERS EXPECTED: runs the blocks with this opening fence whose numbers match a pattern, and
+# checks that their output, as one line, matches a regular expression.
+follow() {
+    awk -v fence="$2" -v wanted="^($3)\$" '/^```/ { inside = $0 == fence && ++count ~ wanted; next } inside' "$root/$1" >typed
+    [ -s typed ] || fail "$1 has no block $3"
+    # shellcheck source=/dev/null
+    source typed >printed 2>&1 </dev/null
+    [[ $(tr '\n' ' ' <printed) =~ $4 ]] || fail "block $3 of $1 did not print $4"
+}
+readme() { follow README.md '```sh docker' "$@"; }
+in_container() { docker compose exec -T "$1" pontoon "${@:2}" </dev/null; }
 
-[[ $(bash -euc "$(block 2)") == *'"value": "YmFy"'* ]] || fail "the first read did not return the value"
-[[ $(bash -euc "$(block 3)" </dev/null) == *'"value": "YmF6"'* ]] || fail "the read after the kill did not return the value"
-await "the survivors to report the crash" logged 1 "node1, leader of term"
-await "node1 to serve again" logged 4 "ready to serve client requests"
-lines=$(sed -n '/node1, leader of term/,/became leader/p' "$log" | wc -l)
-[ "$lines" -le 8 ] || fail "the failover takes $lines lines of the log"
+readme 1 node3
+readme 2 'OK hello world'
+if docker compose logs | grep '"level":'; then fail "the log is JSON"; fi
+readme 3 '(to node1\)|node1 is already the leader).* OK node[23]'
+readme 4 ''
+has_caught_up() { [ "$(in_container node1 get hello --endpoints :2379 --consistency s --print-value-only)" = "still here" ]; }
+await "node1 to catch up" has_caught_up
+readme 5 'oops +hello +delete .*Reverted 1 key .*hello still here'
 
-has_value() { [ "$(docker compose exec node1 pontoon get foo --consistency s --print-value-only </dev/null)" = baz ]; }
-await "node1 to catch up" has_value
-echo "the README's Compose commands work"
+is_healthy() {
+    local report
+    report=$(in_container "$1" doctor) && ! grep -E '^(warn|fail) +[a-z-]+' <<<"$report" | grep -v ' files ' &&
+        [ "$(in_container "$1" endpoint health --cluster | grep -c 'node[123]:2379 is healthy')" = 3 ]
+}
+for node in node1 node2 node3; do
+    await "doctor and endpoint health to pass in $node" is_healthy "$node"
+done
+
+# One command of the tutorial fails on purpose, in a pipe.
+set +o pipefail
+follow docs/tutorial.md '```sh' '[0-9]+' 'SUCCESS .*FAILURE .*DELETE app/size .*already expired .*has been compacted'
+set -o pipefail
+readme 6 ''
+echo "the README's quick start and the tutorial work"

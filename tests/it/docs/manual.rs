@@ -4,8 +4,8 @@
 //! The word after `sh` in a block's opening fence is its kind: a third-party program that the block needs, or
 //! one of [`ELSEWHERE`]. Blocks that need a program run only in the ignored tests.
 //!
-//! The blocks in README.md run in sequence against the cluster that the first one starts. Those that need a
-//! program run separately, so they and the others must not depend on each other. Every other page runs in
+//! README.md's blocks run against its local cluster, in one shell with the tutorial; those that need a program run
+//! separately. `scripts/check-readme-compose.sh` does the same for Compose. Every other page runs in
 //! one shell, after the set-up that it links to ([`SETUPS`]). A `text` block directly after a shell block is
 //! its expected output, in which `…` matches anything. `MANUAL_PAGE=tls.md` selects one page.
 
@@ -80,10 +80,11 @@ struct Block {
 }
 
 impl Block {
-    /// Returns the third-party program that the block needs. `break` and `undo` mark sections of the README.
+    /// Returns the third-party program that the block needs. `break` marks a section of the README, and
+    /// `single` the blocks that a reader with a cluster skips.
     fn program(&self) -> Option<&str> {
         let kind = self.kind.as_str();
-        (!["", "break", "undo"].contains(&kind)).then_some(kind)
+        (!["", "break", "single"].contains(&kind)).then_some(kind)
     }
 }
 
@@ -172,59 +173,52 @@ fn start(dir: &Path, ports: &Ports, block: &str) -> Cluster {
     }
 }
 
-/// Starts the README's cluster, runs the selected blocks against it, and returns their kinds.
-async fn follow_readme(is_selected: impl Fn(&Block) -> bool) -> Vec<String> {
+/// Starts the README's local cluster, and runs the steps against it in one shell.
+async fn follow_readme(steps: &[Block]) {
     let _ports = PORTS.lock().await;
     let _machine = machine().await;
-    let ports = Ports::choose();
-    let dir = memory_dir();
-    let readme = root().join("README.md");
+    let (ports, dir, readme) = (Ports::choose(), memory_dir(), root().join("README.md"));
     let starts_cluster = |block: &Block| block.text.starts_with("cargo run");
     let _cluster = start(
         dir.path(),
         &ports,
         &runnable_blocks(&readme, starts_cluster)[0].text,
     );
-    let mut kinds = Vec::new();
-    for Block { kind, text, .. } in
-        runnable_blocks(&readme, |block| !starts_cluster(block) && is_selected(block))
-    {
-        let expected = match kind.as_str() {
-            "" if text == "cargo test" => continue,
-            "grpcurl" => "…\n…\"value\": \"YmFy\"\n…",
-            "break" => "OK\nOK\nhello\nstill here",
-            "undo" => "1\nREVISION…\n…\ncreate…still here…\n…\nReverted 1 key at revision …",
-            "etcdctl" => "OK\nhello\nagain",
-            "curl" => "OK\nblue\ncolour\tblue\n{\"header\":{\"cluster_id\":…",
-            other => panic!("unknown block kind {other}"),
-        };
-        // An open web page writes too, so no block may rely on a revision number.
-        let other_write = "pontoon put canary 1 --endpoints 127.0.0.1:22379";
-        let written = shell(dir.path(), &ports, other_write).output().unwrap();
-        assert!(written.status.success(), "{written:?}");
-        let output = shell(dir.path(), &ports, &text).output().unwrap();
-        let stdout = String::from_utf8_lossy(&output.stdout);
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            output.status.success() && output_matches(&stdout, expected),
-            "{text}\n{stdout}{stderr}"
-        );
-        kinds.push(kind);
-    }
-    kinds
+    // An open web page writes too, so no block may rely on a revision number.
+    let written = shell(dir.path(), &ports, "pontoon put canary 1")
+        .output()
+        .unwrap();
+    assert!(written.status.success(), "{written:?}");
+    run_steps(&readme, steps, dir.path(), ports.0[0], |text| {
+        ports.substitute(text)
+    });
 }
 
 #[test]
-async fn readme_shell_blocks_produce_the_expected_output() {
-    let kinds = follow_readme(|block| block.program().is_none()).await;
-    assert_eq!(kinds, ["break", "undo"]);
+async fn readme_and_tutorial_run_in_one_shell() {
+    let mut steps = runnable_blocks(&root().join("README.md"), |block| block.kind == "break");
+    steps.extend(runnable_blocks(&root().join("docs/tutorial.md"), |block| {
+        block.kind.is_empty()
+    }));
+    assert!(steps[0].output.is_some() && steps.len() > 5);
+    follow_readme(&steps).await;
 }
 
 #[test]
 #[ignore = "needs grpcurl, etcdctl and curl"]
 async fn readme_blocks_with_other_programs_produce_the_expected_output() {
-    let kinds = follow_readme(|block| block.program().is_some()).await;
-    assert_eq!(kinds, ["grpcurl", "etcdctl", "curl"]);
+    let mut steps = runnable_blocks(&root().join("README.md"), |block| block.program().is_some());
+    let expected = [
+        ("etcdctl", "OK\nhello\nagain"),
+        ("grpcurl", "…\n…\"value\": \"YmFy\"\n…"),
+        ("curl", "OK\nblue\ncolour\tblue\n{\"header\":{\"cluster_id\":…"),
+    ];
+    assert_eq!(steps.len(), expected.len());
+    for (step, (kind, output)) in steps.iter_mut().zip(expected) {
+        assert_eq!(step.kind, kind);
+        step.output = Some(output.to_string());
+    }
+    follow_readme(&steps).await;
 }
 
 /// Block kinds that need more than a shell: root and a running systemd, containers, or Kubernetes.
@@ -352,23 +346,28 @@ fn follow(page: &Path, steps: &[Block]) {
     let dir = memory_dir();
     std::os::unix::fs::symlink(root().join("deploy"), dir.path().join("deploy")).unwrap();
     let ports = free_ports();
-    let printed = |number: usize| dir.path().join(format!("printed.{number}"));
-    let typed = steps.iter().enumerate().map(|(number, step)| {
-        format!(
-            "exec > printed.{number} 2>&1\n{}\n",
-            with_ports(&step.text, ports)
-        )
-    });
+    run_steps(page, steps, dir.path(), ports, |text| with_ports(text, ports));
+}
+
+/// Runs blocks in one shell, and checks their output. `localize` replaces their ports, and `port` is the default
+/// endpoint's.
+fn run_steps(page: &Path, steps: &[Block], dir: &Path, port: u16, localize: impl Fn(&str) -> String) {
+    let printed = |number: usize| dir.join(format!("printed.{number}"));
+    let typed = steps.iter().enumerate();
+    let typed =
+        typed.map(|(number, step)| format!("exec > printed.{number} 2>&1\n{}\n", localize(&step.text)));
     // The final `:` keeps the shell from exec'ing the last command, which would leave no parent to reap
     // exited members.
     let script = typed.collect::<String>() + ":";
-    let mut command = shell(dir.path(), &Ports(CLIENT_PORTS), &script);
-    for endpoints in ["PONTOONCTL_ENDPOINTS", "ETCDCTL_ENDPOINTS"] {
-        command.env(endpoints, format!("127.0.0.1:{ports}"));
+    let mut command = shell(dir, &Ports(CLIENT_PORTS), &script);
+    command.env("PONTOONCTL_ENDPOINTS", format!("127.0.0.1:{port}"));
+    // The README passes --endpoints to etcdctl, which rejects a flag if the matching variable is also set.
+    if !page.ends_with("README.md") {
+        command.env("ETCDCTL_ENDPOINTS", format!("127.0.0.1:{port}"));
     }
     let mut session = Session {
         shell: command.spawn().unwrap(),
-        dir: dir.path().canonicalize().unwrap(),
+        dir: dir.canonicalize().unwrap(),
     };
     let exit_status = session.exit_status(PAGE);
     let page = page.display();
@@ -383,7 +382,7 @@ fn follow(page: &Path, steps: &[Block]) {
         assert!(has_succeeded, "{page}: {exit_status:?}\n{text}\n{actual}");
         if let Some(expected) = &step.output {
             assert!(
-                output_matches(&actual, &with_ports(expected, ports)),
+                output_matches(&actual, &localize(expected)),
                 "{page}:\n{text}\n{actual}\nexpected:\n{expected}"
             );
         }
