@@ -262,8 +262,8 @@ def table(columns: dict[str, Column]) -> str:
     rows: dict[str, list[str]] = {}
     for column in columns.values():
         for row, results in column.items():
-            ratios = (f"{result.latency_s / result.round_trip_s:.2f}" for result in results)
-            rows.setdefault(row, []).append(" · ".join(ratios))
+            one, eight = (result.latency_s / result.round_trip_s for result in results)
+            rows.setdefault(row, []).append(f"{one:.2f} ({eight:.2f})")
         measured = median(result.round_trip_s for results in column.values() for result in results)
         rows.setdefault("measured round trip", []).append(f"{measured * 1000:.2f} ms")
     head = [f"| | {' | '.join(columns)} |", "|---" * (len(columns) + 1) + "|"]
@@ -320,7 +320,7 @@ def main() -> None:
             except RequestFailed as error:
                 raise Failed(f"{title}: {error}") from None
     print(table(columns))
-    print(f"\nMedian latency in peer round trips, with one client · eight clients (seed {options.seed}).")
+    print(f"\nMedian latency in peer round trips, with one client (and with eight). Seed: {options.seed}.")
 
 
 if __name__ == "__main__":

@@ -24,12 +24,12 @@ class Shortages(unittest.TestCase):
 
 
 class Tables(unittest.TestCase):
-    def test_cell_has_both_medians_and_their_ratio(self) -> None:
+    def test_row_has_both_medians_and_their_ratio(self) -> None:
         rates = {"etcd": [900, 1000, 5000], "pontoon": [3290]}
         systems = {name: [{"ops_per_s": rate} for rate in runs] for name, runs in rates.items()}
         lines = compare.markdown({"put, 1": systems}, [compare.THROUGHPUT]).splitlines()
-        self.assertEqual(lines[0], "| workload | throughput, ops/s |")
-        self.assertEqual(lines[2], "| put, 1 | 1,000 · 3,290 (**3.29×**) |")
+        self.assertEqual(lines[0], "| workload | throughput, ops/s: etcd | pontoon | ratio |")
+        self.assertEqual(lines[2], "| put, 1 | 1,000 | 3,290 | **3.29×** |")
 
     def test_rate_that_was_not_sustained_is_reported(self) -> None:
         report = {"operations": 1000, "errors": {}, "missed": 0, "not_started": 0}

@@ -148,15 +148,14 @@ def cells(trials: Sequence[Trial]) -> list[str]:
 def table(stores: Sequence[str], rows: Sequence[tuple[str, Sequence[Sequence[Trial]]]]) -> str:
     """Each row has a title and the trials of each store. No trials means that the measurement failed. The
     remarks follow as a list."""
-    all_stores = " · ".join(stores)
-    columns = [f"longest gap: {store}" for store in stores]
-    columns += [f"failed requests: {all_stores}", f"throughput: {all_stores}"]
+    figure_names = ("longest gap", "failed requests", "throughput")
+    columns = [f"{figure}: {store}" for figure in figure_names for store in stores]
     lines = [["fault", *columns], ["---", *["---:"] * len(columns)]]
     notes = []
     for title, results in rows:
         figures = (cells(trials) if trials else ["not measured", "n/a", "n/a", ""] for trials in results)
         gaps, errors, shares, remarks = zip(*figures, strict=True)
-        lines.append([title, *gaps, " · ".join(errors), " · ".join(shares)])
+        lines.append([title, *gaps, *errors, *shares])
         notes += [f"- {title}, {store}: {text}." for store, text in zip(stores, remarks, strict=True) if text]
     text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
     return "\n".join([text, "", *notes]) if notes else text

@@ -126,8 +126,8 @@ class Table(unittest.TestCase):
         self.assertEqual(
             table(["A", "B"], rows).splitlines()[2:],
             [
-                "| Pause | 50 ms | **no recovery** | 0 · 4 | 100% · 0% |",
-                "| Loss | not measured | 1.00 s | n/a · 0 | n/a · 100% |",
+                "| Pause | 50 ms | **no recovery** | 0 | 4 | 100% | 0% |",
+                "| Loss | not measured | 1.00 s | n/a | 0 | n/a | 100% |",
                 "",
                 "- Pause, B: no leader.",
             ],

@@ -20,7 +20,7 @@ class RoundTrips(unittest.TestCase):
         expected = [
             "| | 2 ms | 60 ms |",
             "|---|---|---|",
-            "| put, leader | 1.50 · 1.00 | 1.10 · 2.00 |",
+            "| put, leader | 1.50 (1.00) | 1.10 (2.00) |",
             "| measured round trip | 2.50 ms | 60.00 ms |",
         ]
         self.assertEqual(table(columns).splitlines(), expected)
