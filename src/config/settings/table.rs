@@ -1,37 +1,10 @@
 //! The table of all settings: name, type, default and help text.
 
-use clap::{Arg, ArgAction, Command};
-
-use super::kind::Kind::{
+use super::{Setting, Support};
+use crate::config::kind::Kind::{
     self, Bool, Choice, Custom, GoDuration, Integer, List, Millis, Seconds, Secret, Size, SizeLimit, Text,
     Urls,
 };
-
-/// How this version supports a setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Support {
-    /// The setting works as documented.
-    Served,
-    /// Accepted because compose files set it, but has no effect.
-    Ignored,
-    /// Rejected if enabled, because ignoring it would be harmful. Holds the reason and the alternative.
-    Refused(&'static str),
-}
-
-/// One setting.
-pub struct Setting {
-    /// The flag name, without the leading dashes.
-    pub name: &'static str,
-    pub(super) kind: Kind,
-    /// The default value, as text.
-    pub default: &'static str,
-    /// Whether the zero value of its type (empty, `0` or `0s`) selects the default.
-    pub zero_is_default: bool,
-    /// The description for `--help`.
-    pub help: &'static str,
-    /// Whether the setting is supported, ignored or rejected.
-    pub effect: Support,
-}
 
 impl Setting {
     const fn zero_is_default(mut self) -> Setting {
@@ -824,7 +797,7 @@ pub const SETTINGS: &[Setting] = &[
 ];
 
 /// Settings that etcd once spelled with `experimental-`, as compose files still do.
-const FORMERLY_EXPERIMENTAL: &[&str] = &[
+pub(super) const FORMERLY_EXPERIMENTAL: &[&str] = &[
     "backend-bbolt-freelist-type",
     "bootstrap-defrag-threshold-megabytes",
     "compact-hash-check-enabled",
@@ -854,7 +827,7 @@ const FORMERLY_EXPERIMENTAL: &[&str] = &[
 ];
 
 /// The settings that etcd does not have, besides those for restores.
-const PONTOONS_OWN: &[&str] = &[
+pub(super) const PONTOONS_OWN: &[&str] = &[
     "auto-compaction-interval",
     "auto-recover-space",
     "bulk-read-cpu-percent",
@@ -882,98 +855,3 @@ const PONTOONS_OWN: &[&str] = &[
     "termination-grace-period",
     "volume-claim-template",
 ];
-
-pub(super) fn is_pontoons_own(name: &str) -> bool {
-    PONTOONS_OWN.contains(&name) || name.starts_with("restore-")
-}
-
-/// The names of a setting, starting with the canonical one.
-pub fn spellings(name: &str) -> impl Iterator<Item = String> {
-    let once = FORMERLY_EXPERIMENTAL
-        .contains(&name)
-        .then(|| format!("experimental-{name}"));
-    std::iter::once(name.to_string()).chain(once)
-}
-
-/// Finds a setting by any of its names.
-pub fn find(name: &str) -> Option<&'static Setting> {
-    let is_match = |setting: &&Setting| spellings(setting.name).any(|spelling| spelling == name);
-    SETTINGS.iter().find(is_match)
-}
-
-/// The prefixes of environment variables.
-pub const PREFIXES: [&str; 2] = ["PONTOON_", "ETCD_"];
-
-/// The flag name that corresponds to an environment variable.
-pub fn name_of_variable(variable: &str) -> Option<String> {
-    let rest = PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))?;
-    Some(rest.to_lowercase().replace('_', "-"))
-}
-
-/// Adds the arguments of `pontoon serve` to a command. As with Go's flags, the last value of a repeated flag
-/// wins.
-pub fn arguments(command: Command) -> Command {
-    let switch = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
-    let file = Arg::new("config-file")
-        .long("config-file")
-        .value_name("FILE")
-        .help("Read the settings from a file")
-        .long_help("Configuration file: TOML, YAML or JSON in etcd's format, or KEY=value lines");
-    let print = switch("print-config")
-        .help("Check and print the settings")
-        .long_help("Validate the settings, print each value and its source, and exit");
-    let version = switch("version")
-        .help("Print version information and exit")
-        .hide_short_help(true);
-    command
-        .args(SETTINGS.iter().map(argument))
-        .args([file, print, version])
-        .args_override_self(true)
-}
-
-/// The settings that `-h` shows, each with a summary that fits in a line of 80 columns.
-const SHORT_HELP: [(&str, &str); 7] = [
-    ("name", "This member's name"),
-    ("data-dir", "Directory for its data"),
-    ("listen-client-urls", "URLs to listen on for clients"),
-    ("advertise-client-urls", "URLs at which clients reach it"),
-    ("listen-peer-urls", "URLs to listen on for other members"),
-    ("initial-cluster", "NAME=PEER_URL,… of a new cluster"),
-    ("join", "URL of a running cluster to join"),
-];
-
-fn argument(setting: &Setting) -> Arg {
-    let summary = SHORT_HELP.iter().find(|(name, _)| *name == setting.name);
-    let help = match setting.default {
-        "" => setting.help.to_string(),
-        default => format!("{} [default: {default}]", setting.help),
-    };
-    let argument = Arg::new(setting.name)
-        .long(setting.name)
-        .aliases(spellings(setting.name).skip(1))
-        .value_name("VALUE")
-        .help(summary.map_or(setting.help, |(_, summary)| summary))
-        .long_help(help)
-        .hide_short_help(summary.is_none())
-        .hide(setting.effect != Support::Served)
-        .allow_negative_numbers(true)
-        .action(ArgAction::Set);
-    if matches!(setting.kind, Bool) || matches!(setting.effect, Support::Refused(_)) {
-        // As in etcd, `--flag` alone means true.
-        argument.num_args(0..=1).default_missing_value("true")
-    } else {
-        argument
-    }
-}
-
-/// A "did you mean" suffix with the closest setting, or an empty string if none is close.
-pub fn suggestion(key: &str) -> String {
-    let common = |name: &str| name.chars().zip(key.chars()).take_while(|(a, b)| a == b).count();
-    let closest = SETTINGS
-        .iter()
-        .max_by_key(|setting| common(setting.name))
-        .filter(|setting| common(setting.name) >= 3);
-    closest
-        .map(|setting| format!(": did you mean {:?}?", setting.name))
-        .unwrap_or_default()
-}
