@@ -22,43 +22,62 @@ pub(in crate::raft) enum VoteKind {
 }
 
 impl Replica {
-    /// Handles a vote request. A pre-vote does not change the vote, so it waits for neither openraft nor the
-    /// disk.
+    /// Handles a vote request of any kind.
     pub(in crate::raft) async fn handle_vote(
         &self,
         request: &VoteRequest<Types>,
         kind: VoteKind,
     ) -> Result<VoteResponse<Types>, Status> {
+        // The machine's last observation may be a whole poll interval old.
         self.health().handle(Event::Observed(Box::new(self.observe())));
-        let (now, term) = (Instant::now(), request.vote.leader_id.term);
-        let mut response = self.vote_refusal()?;
-        if kind == VoteKind::PreVote {
-            let support = self.health().read(|machine| machine.support(now));
-            response.vote_granted = support.until <= now
-                && request.last_log_id >= response.last_log_id
-                && request.vote >= response.vote;
-            if response.vote_granted {
-                let granted = Event::PreVoteGranted(request.vote.leader_id, request.last_log_id);
-                self.health().handle(granted);
+        let (now, candidate) = (Instant::now(), request.vote.leader_id);
+        let refusal = self.vote_refusal()?;
+        match kind {
+            VoteKind::PreVote => return Ok(self.handle_pre_vote(request, refusal, now)),
+            // A member that supports its leader ignores candidates, so that one which has lost only its own
+            // connection cannot depose the leader (Raft paper, section 6).
+            VoteKind::Election => {
+                if self.health().read(|it| it.refuses_vote(now, candidate.term)) {
+                    return Ok(refusal);
+                }
             }
-            return Ok(response);
+            // The leader has requested this election, so support for it is no reason to refuse (Raft
+            // dissertation, section 4.2.3). The machine still tracks whether the target can win.
+            VoteKind::Transfer => {
+                let stage = if request.last_log_id < refusal.last_log_id {
+                    TransferStage::Outdated
+                } else {
+                    TransferStage::VoteRequested
+                };
+                self.health().handle(Event::Transfer(candidate, stage));
+            }
         }
-        if kind == VoteKind::Transfer {
-            let stage = if request.last_log_id < response.last_log_id {
-                TransferStage::Outdated
-            } else {
-                TransferStage::VoteRequested
-            };
-            self.health()
-                .handle(Event::Transfer(request.vote.leader_id, stage));
-        } else if self.health().read(|machine| machine.refuses_vote(now, term)) {
-            return Ok(response);
-        }
+        // openraft enforces the safety rules: one vote per term, and only for a log that is at least as recent
+        // (Raft paper, sections 5.2 and 5.4.1).
         let response = vote_despite_lease(self.raft(), request.clone()).await?;
         if response.vote_granted {
             self.log().assert_durable(&request.vote);
         }
         Ok(response)
+    }
+
+    /// Predicts the result of a real request (Raft dissertation, section 9.6). That changes no vote, so it
+    /// waits for neither openraft nor the disk.
+    fn handle_pre_vote(
+        &self,
+        request: &VoteRequest<Types>,
+        mut response: VoteResponse<Types>,
+        now: Instant,
+    ) -> VoteResponse<Types> {
+        let has_given_up = self.health().read(|machine| machine.support(now)).until <= now;
+        let is_up_to_date = request.last_log_id >= response.last_log_id && request.vote >= response.vote;
+        response.vote_granted = has_given_up && is_up_to_date;
+        if response.vote_granted {
+            // The candidate will raise its term now, so this member must not refuse the real request.
+            let granted = Event::PreVoteGranted(request.vote.leader_id, request.last_log_id);
+            self.health().handle(granted);
+        }
+        response
     }
 
     /// Sends a pre-vote request for the next term. Returns `None` if it fails.
