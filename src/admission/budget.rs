@@ -1,14 +1,23 @@
 //! Derives the limits of the memory pool from the memory of the process. This module has no I/O and no clock.
 //!
-//! The pool may grow by whatever the process has left below 76% of its limit. Memory that is *promised*, which
-//! means granted but not allocated yet, counts as used. An estimate that is too high therefore harms no client.
+//! The *used* memory is the resident size, plus what is *promised*: granted, but not allocated yet. The pool may
+//! grow by whatever is unused below 76% of the limit, so an estimate that is too high harms no client. For
+//! example, with a limit of 1,000 MiB, and grants of 200 MiB of which 50 are promised:
 //!
-//! The exception is memory for requests that are still *arriving*. Their clients have announced its size, and send it
-//! whatever else the member holds. It counts toward exhaustion, so that waiting requests cannot fill it first.
-//! Slow clients can hold it for minutes. While uploads hold most of the pool, they must therefore leave some *headroom*.
+//! | resident | used | pool | result |
+//! |---|---|---|---|
+//! | 500 | 550 | 200 + 760 − 550 = 410 | Another 210 MiB can be granted |
+//! | 670 | 720 | 240 | Less than 6% is free, so the caches shrink |
+//! | 730 | 780 | 180 | The pool is overdrawn, so demands wait |
+//! | 800 | 850 | 110 | Memory is exhausted above 82%, so waiting demands are refused |
 //!
-//! The allocator does not return all freed memory to the kernel, so the pool has a minimum size. Grants
-//! within the minimum rely on estimates alone, so it shrinks once the process has exhausted its memory.
+//! Two rules are exceptions:
+//!
+//! - The allocator does not return all freed memory to the kernel, so the pool has a minimum size. Grants
+//!   within the minimum rely on estimates alone, so it shrinks once memory is exhausted.
+//! - Clients send the rest of an upload whatever else the member holds, and may take minutes. The data that is
+//!   still arriving therefore counts toward exhaustion, and while uploads hold most of the pool, they must leave
+//!   *headroom* for other demands.
 
 use super::fair_queue::{Grant, Limits, UNLIMITED};
 
@@ -21,7 +30,9 @@ const EXHAUSTED_PERCENT: u64 = 82;
 /// Above this share, a connection that floods the member is closed. Each one grows a little even if all its requests
 /// are refused, and there can be thousands.
 const CRITICAL_PERCENT: u64 = 85;
+/// What small requests may take beyond the pool.
 const RESERVE_PERCENT: u64 = 6;
+/// What waiting demands may occupy once memory is exhausted.
 const SLACK_PERCENT: u64 = 1;
 const MIN_POOL_PERCENT: u64 = 12;
 const MIN_EXHAUSTED_POOL_PERCENT: u64 = 4;
@@ -140,6 +151,23 @@ mod tests {
             promised,
         };
         BUDGET.limits(Some(resident), granted, Uploads::default())
+    }
+
+    #[test]
+    fn example_of_the_module_comment_holds() {
+        for (resident, pool, caches, refuses) in [
+            (500, 410, 100, false),
+            (670, 240, 50, false),
+            (730, 180, 50, false),
+            (800, 110, 50, true),
+        ] {
+            let limits = limits(resident, 200, 50);
+            let percent = BUDGET.cache_percent(100, limits.shared.saturating_sub(200), limits);
+            assert_eq!(
+                (limits.shared, percent, limits.slack != UNLIMITED),
+                (pool, caches, refuses)
+            );
+        }
     }
 
     #[test]
