@@ -181,10 +181,13 @@ fn opened_snapshot_survives_power_loss() {
     fs.rename(&unnamed, &dir.join("9.snapshot")).unwrap();
     assert!(open(&fs).current().is_some());
     fs.mark(1);
+    let mut checked = 0;
     crash_states(&fs.recorded(), &Disk::default(), 4, |disk, found| {
         let current = open(&SimFs::with(disk)).current();
         assert!(found == 0 || current.is_some_and(|snapshot| self::at(&snapshot) == at));
+        checked += usize::from(found > 0);
     });
+    assert!(checked > 0);
 }
 
 #[test]

@@ -222,8 +222,11 @@ async fn commands(case: &Case) {
         let output = promptly(command.current_dir(&case.dir).kill_on_drop(true).output())
             .await
             .unwrap();
-        // `doctor` may report the fault with its exit code.
-        let is_diagnosis = String::from_utf8_lossy(&output.stdout).contains("of 3 voters");
+        // `doctor` exits with 1 if the faulty member still responds, but must see that the others serve.
+        let report = String::from_utf8_lossy(&output.stdout);
+        let is_diagnosis = output.status.code() == Some(1)
+            && report.contains("fail  serving")
+            && !report.contains("fail  quorum");
         assert!(output.status.success() || is_diagnosis, "{line}: {output:?}");
     }
 }
