@@ -103,7 +103,8 @@ mod tests {
     #[test]
     fn every_suggested_command_parses() {
         for (_, command) in GUESSES.iter().flat_map(|(_, steps)| *steps) {
-            let error = error(command).filter(|error| error.kind() != ErrorKind::DisplayHelp);
+            let error = error(&command.replace("NAME", "name"))
+                .filter(|error| error.kind() != ErrorKind::DisplayHelp);
             assert!(error.is_none(), "{command}: {error:?}");
         }
     }

@@ -320,7 +320,7 @@ fn describe(command: &Command, group: &str, known: &[String], page: &mut String)
     for alias in command.get_visible_aliases() {
         *page += &format!("\nAlias: `{alias}`.\n");
     }
-    if let Some(more) = command.get_after_help() {
+    if let Some(more) = command.get_after_long_help().or(command.get_after_help()) {
         *page += &format!("\n{}", paragraphs(&more.to_string()));
     }
     let known = [known, &own].concat();
@@ -369,7 +369,8 @@ fn synopsis(arg: &Arg) -> String {
 
 /// An argument's description, possible values and default.
 fn description(arg: &Arg) -> String {
-    let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+    let help = arg.get_long_help().or(arg.get_help());
+    let help = help.map(ToString::to_string).unwrap_or_default();
     let (meaning, computed) = without_default(&help);
     let mut text = prose(meaning);
     if !arg.get_action().takes_values() {

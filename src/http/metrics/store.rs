@@ -83,7 +83,9 @@ fn sizes(page: &mut MetricsText, server: &Server) {
 
 fn caches(page: &mut MetricsText, server: &Server) {
     let name = "pontoon_cache_bytes";
-    page.head("gauge", name, "Size of a cache in bytes.");
+    let help =
+        "Size of a cache in bytes: of log entries, recent versions, older pairs, large ranges, or events.";
+    page.head("gauge", name, help);
     let store = server.reader().cache_usage();
     for (cache, bytes) in [
         ("log", server.replica().cached_log_bytes()),

@@ -14,7 +14,7 @@
 //! restored.snapshot   state restored from a backup, kept until its cluster exists
 //! *.values            the value files of that state
 //! restoring           present while a restore is in progress
-//! spool/              backups being sent to clients
+//! spool/              a backup that is being restored from an archive
 //! wal/                the log; with `--wal-dir`, a link to that directory (see `wal_dir`)
 //! snapshots/          snapshot files
 //! state/<n>/          the applied state, which `history_id` ties to the log

@@ -284,9 +284,12 @@ mod tests {
             "{}",
             screen[5]
         );
-        assert_eq!(screen[7], "c is not responding");
-        assert_eq!(screen[10], "22:13:20.123  b         a became leader in term 7");
-        assert_eq!(screen[11], format!("{:24}Why.", ""));
+        assert_eq!(
+            screen[6],
+            "c is not responding; 2 of 3 voters are reachable, and one more failure loses quorum"
+        );
+        assert_eq!(screen[9], "22:13:20.123  b         a became leader in term 7");
+        assert_eq!(screen[10], format!("{:24}Why.", ""));
         assert!(screen[15].starts_with("↑↓ select  k kill"));
         assert_eq!(view.selected().as_deref(), Some("b"));
     }
@@ -377,14 +380,14 @@ mod tests {
         let mut view = View::default();
         view.update_members(&state(json!({"members": members})));
         view.last_election = "b crashed".to_string();
-        let screen = plain(&view.draw(&[], false, 100, 14));
+        let screen = plain(&view.draw(&[], false, 120, 14));
         assert!(screen[4].contains("follower (slow-log)"), "{screen:#?}");
         assert_eq!(
-            screen[7..12],
+            screen[6..10],
             [
+                "b cannot serve: it is behind; the log of b is slow; 2 of 3 voters are reachable, and one more \
+                 failure loses quorum",
                 "c is not responding",
-                "b cannot serve: it is behind",
-                "the log of b is slow",
                 "For the next steps, run pontoon doctor.",
                 "b crashed"
             ]

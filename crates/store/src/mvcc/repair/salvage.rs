@@ -70,7 +70,8 @@ pub fn with_placeholders(remains: &Bytes) -> Option<Vec<Entry>> {
 /// Builds the original block from some of the `candidates`, which are in revision order and follow the
 /// previous block. The original's checksum proves that no version is missing, added or changed.
 pub fn reconstruct(damaged: &DamagedBlock, candidates: &[&Version]) -> Option<Bytes> {
-    // Another member may still have versions that this one has collected.
+    // Another member may still have versions that this one has collected, so the block may be a subset of the
+    // candidates. Its remains list its versions twice, and the damage may have spared either list.
     let block = Block::parse(damaged.remains.clone()).ok();
     let (fingerprints, _) = block
         .and_then(|block| block.stored_checksums())
@@ -87,6 +88,7 @@ pub fn reconstruct(damaged: &DamagedBlock, candidates: &[&Version]) -> Option<By
     ];
     let length = damaged.length;
     for is_selected in selections {
+        // Blocks from before 0.3.0 have no checksums, and the damage may hide which kind this was.
         for mut builder in [BlockBuilder::default(), BlockBuilder::without_checksums()] {
             let mut selected = candidates.iter().filter(|version| is_selected(version));
             while builder.encoded_len() < length
