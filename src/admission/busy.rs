@@ -9,7 +9,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -17,8 +17,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::account::weight_of;
-use super::{Account, Permit, Resource};
+use super::account::{Account, Permit, weight_of};
+use super::resource::Resource;
 
 const LONG_POLL: Duration = Duration::from_millis(1);
 /// A poll with this many bursts counts as long even on a fast machine, where thousands of them would still add up.
@@ -42,7 +42,25 @@ enum Polled {
     Long(Duration),
 }
 
-pub(super) async fn run_in_turns(account: &Account, mut connection: Pin<&mut impl Future>) {
+impl Account {
+    /// Runs the connection in its client's turns, and drops it at once if it is evicted.
+    pub async fn run_connection(&self, connection: impl Future<Output = ()>) {
+        let connection = pin!(connection);
+        let mut connection = pin!(run_in_turns(self, connection));
+        poll_fn(|cx| {
+            self.wake_on_close(cx.waker());
+            // Its own poll can evict it, and hundreds of others may allocate before its next one.
+            if self.is_closed() || connection.as_mut().poll(cx).is_ready() || self.is_closed() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
+    }
+}
+
+async fn run_in_turns(account: &Account, mut connection: Pin<&mut impl Future>) {
     let mut turn = None;
     loop {
         let took = match poll_fn(|cx| poll_once(account, connection.as_mut(), &mut turn, cx)).await {

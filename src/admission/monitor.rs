@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::account::{Account, Admission};
+use super::budget::Budget;
 use super::eviction::{SAMPLE_INTERVAL, STARVATION, Stalls};
-use super::{Account, Admission, Budget, Resource};
+use super::resource::Resource;
 use crate::tasks::tick;
 
 const INTERVAL: Duration = Duration::from_millis(250);

@@ -5,8 +5,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pontoon_proto::pb::pontoon::client::ClientActivity;
 
-use super::Account;
-
 /// [`ClientActivity`] describes the fields.
 #[derive(Default)]
 pub struct Tally {
@@ -16,7 +14,7 @@ pub struct Tally {
     pub(super) read_us: Count,
     pub(super) waits: Count,
     pub(super) refusals: Count,
-    watches: AtomicU64,
+    pub(super) watches: AtomicU64,
 }
 
 impl Tally {
@@ -59,21 +57,5 @@ impl Count {
 
     fn take(&self) -> u64 {
         self.0.swap(0, Relaxed)
-    }
-}
-
-/// Counts as one of a connection's watches until it is dropped.
-pub struct OpenWatch(Account);
-
-impl OpenWatch {
-    pub fn new(account: &Account) -> OpenWatch {
-        account.tally().watches.fetch_add(1, Relaxed);
-        OpenWatch(account.clone())
-    }
-}
-
-impl Drop for OpenWatch {
-    fn drop(&mut self) {
-        self.0.tally().watches.fetch_sub(1, Relaxed);
     }
 }

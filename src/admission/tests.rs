@@ -1,7 +1,9 @@
 //! Script and property tests of the fair queue, and tests of its pool.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 

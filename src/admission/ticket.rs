@@ -9,9 +9,10 @@ use parking_lot::Mutex;
 use pontoon_proto::error::Error;
 use tokio::sync::{Notify, OwnedMutexGuard};
 
+use super::account::{Account, Permit, Transfer};
 use super::budget::Uploads;
-use super::fair_queue::{SMALL_COST, UNLIMITED};
-use super::{Account, Demand, Need, Permit, Resource, Transfer};
+use super::fair_queue::{Demand, Need, SMALL_COST, UNLIMITED};
+use super::resource::Resource;
 use crate::traces::RequestSummary;
 
 /// A response builds its next piece once the client has no more than this left to read.

@@ -14,7 +14,7 @@ use pontoon_store::state::{ReadError, ReadSize, Reader};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Api, credentials, history_follow, read_error, status};
-use crate::server::auth::Credentials;
+use crate::server::credentials::Credentials;
 
 /// A page of about 1 MiB, as structs and encoded. Larger values are an overdraft.
 const PAGE_BYTES: u64 = 2 << 20;

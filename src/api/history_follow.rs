@@ -25,7 +25,7 @@ use super::stall_timeout::MAX_STALL;
 use super::{encoded_stream, header, read_error, status};
 use crate::admission::{Permit, Resource};
 use crate::server::Server;
-use crate::server::auth::Credentials;
+use crate::server::credentials::Credentials;
 use crate::server::runtimes::bulk_throttle::timed;
 
 /// The pause after the stream has caught up. Polling batches the changes, and costs writes nothing.

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::message_size_error::rewrite_limit_status;
 use super::{Api, credentials, header, status};
 use crate::server::Server;
-use crate::server::auth::Credentials;
+use crate::server::credentials::Credentials;
 use crate::server::lessor::renewal_backlog::{MAX_CONCURRENT_RENEWALS, RenewalBacklog};
 
 /// Queued renewals per stream, at 8 bytes each. Further requests wait in the connection.

@@ -28,7 +28,7 @@ use super::stall_timeout::with_stall_timeout;
 use super::{Api, credentials, header, read_error, status, unexpected};
 use crate::admission::Resource;
 use crate::raft::apply::defragmenter::DefragmentError;
-use crate::server::auth::Credentials;
+use crate::server::credentials::Credentials;
 use crate::server::maintenance::backup::{BackupError, RunningBackup};
 
 /// How long a client may hold a backup without reading. The archiver pauses while it uploads a part.

@@ -74,7 +74,7 @@ use tonic::{Code, Status};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::server::auth::Credentials;
+use crate::server::credentials::Credentials;
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 
 /// The pending response of a gRPC call.

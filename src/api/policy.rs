@@ -8,7 +8,7 @@ use pontoon_proto::pb::METHODS;
 use pontoon_proto::pb::Method::{self, *};
 
 use crate::server::Server;
-use crate::server::auth::Credentials;
+use crate::server::credentials::Credentials;
 
 /// The callers that may use a method while authentication is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -28,7 +28,8 @@ use super::streamed::Streamed;
 use super::watch_pieces::in_pieces;
 use super::{credentials, header, message_size_error, status, unknown_method};
 use crate::admission::Ticket;
-use crate::server::auth::{Authenticator, Credentials};
+use crate::server::auth::Authenticator;
+use crate::server::credentials::Credentials;
 use crate::server::watches::{EncodedHeader, Messages, Requests, Responses};
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 

@@ -22,6 +22,7 @@ pub mod activity;
 pub mod auth;
 pub mod cluster_monitor;
 pub mod components;
+pub mod credentials;
 mod leader_request;
 pub mod lessor;
 mod log_positions;
@@ -47,8 +48,9 @@ use pontoon_store::state::Reader;
 use pontoon_store::state::auth::{Auth, Principal};
 use pontoon_transport::tls::ServerTls;
 
-use self::auth::{Authenticator, Credentials};
+use self::auth::Authenticator;
 use self::cluster_monitor::ClusterMonitor;
+use self::credentials::Credentials;
 use self::lessor::Lessor;
 use self::maintenance::backup::Backups;
 use self::members::Members;

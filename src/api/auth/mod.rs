@@ -13,7 +13,7 @@ use pontoon_store::state::auth::MAX_NAME_BYTES;
 use tonic::{Request, Response, Status};
 
 use super::{Api, credentials, status};
-use crate::server::auth::Credentials;
+use crate::server::credentials::Credentials;
 
 impl Api {
     async fn change_auth(

@@ -14,7 +14,8 @@ use pontoon_store::state::USER_KEYS_LEVEL;
 use tonic::{Request, Response, Status};
 
 use crate::api::{Api, credentials, status};
-use crate::server::auth::{Credentials, key_login};
+use crate::server::auth::key_login;
+use crate::server::credentials::Credentials;
 
 impl Api {
     async fn change_keys(

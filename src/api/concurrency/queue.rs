@@ -31,7 +31,7 @@ use crate::admission::Ticket;
 use crate::api::watch_pieces;
 use crate::api::{Api, credentials, header, status};
 use crate::server::Server;
-use crate::server::auth::VerifiedUser;
+use crate::server::credentials::VerifiedUser;
 use crate::server::watches::Responses;
 
 /// The TTL of the lease for callers without one, in seconds.

@@ -42,7 +42,7 @@ use self::reply::KvReply;
 use super::streamed::{Parts, Streamed};
 use super::{Api, credentials, encoded_stream, learner_filter, read_error, status, unexpected};
 use crate::admission::Ticket;
-use crate::server::auth::Credentials;
+use crate::server::credentials::Credentials;
 use crate::traces::{Phase, phase};
 
 /// How often a physical compaction checks whether the space is reclaimed.

@@ -28,15 +28,16 @@ use pontoon_proto::login_proof::LoginProof;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Authenticate, KeyLogin};
-use pontoon_store::state::auth::{Auth, LoginCredentials, Principal};
+use pontoon_store::state::auth::{Auth, Principal};
 use pontoon_store::state::{Reader, TokenChange};
 use pontoon_store::threads;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::jwt::{Claims, Jwt};
+use super::credentials::{Caller, Credentials, VerifiedUser};
 use super::proposals::{OnBehalfOf, Proposer};
-use crate::admission::{Account, Admission, Resource, Ticket};
+use crate::admission::{Account, Admission, Resource};
 use crate::traces::{Phase, phase};
 
 /// The number of random letters in a token, as in etcd. 16 letters from an alphabet of 52 give more than 90
@@ -46,50 +47,6 @@ const SECRET_LETTERS: usize = 16;
 const MAX_LOGIN_ATTEMPTS: usize = 5;
 /// Expired tokens are removed whenever the store has grown by this many.
 const TOKENS_PER_EXPIRY_SCAN: usize = 1024;
-
-/// The credentials that a request carries.
-#[derive(Debug, Clone, Default)]
-pub struct Credentials {
-    /// From the `authorization` header or the `token` field.
-    pub token: Option<String>,
-    /// The common name in the connection's client certificate. With `--client-cert-auth`, it is the user name
-    /// if there is no token.
-    pub common_name: Option<String>,
-    /// The user, if the enclosing call has already authenticated. A blocking call, such as Lock, may outlive
-    /// its token.
-    pub verified_user: Option<VerifiedUser>,
-    /// From the `pontoon-label` header, and not validated yet. It grants no permissions.
-    pub label: Option<Box<str>>,
-    /// The request's memory, and the account of its connection. It grants no permissions.
-    pub ticket: Ticket,
-}
-
-/// An authenticated user and their credentials at that time. The name alone is not enough, as it may later be
-/// reused for a different user.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VerifiedUser {
-    name: String,
-    means: LoginCredentials,
-}
-
-/// An authenticated user, as of an auth revision. Empty while authentication is disabled, and for requests
-/// without credentials.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Caller {
-    user: String,
-    revision: u64,
-}
-
-impl Caller {
-    /// Returns the caller in the form that permission checks take.
-    pub fn principal(&self) -> Principal<'_> {
-        Principal {
-            user: &self.user,
-            revision: self.revision,
-            system: false,
-        }
-    }
-}
 
 /// The simple tokens held by this member.
 pub struct TokenStore {

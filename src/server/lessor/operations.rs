@@ -16,7 +16,7 @@ use super::reply::UNDECIDED;
 use super::{LeaseQuery, LeaseTtl};
 use crate::admission::Ticket;
 use crate::server::Server;
-use crate::server::auth::Credentials;
+use crate::server::credentials::Credentials;
 
 /// How often an undecided renewal is retried.
 const RENEWAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -51,7 +51,7 @@ use tokio::time::Instant;
 
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
 use self::window::Place;
-use super::auth::{Caller, Credentials};
+use super::credentials::{Caller, Credentials};
 use super::{MAX_AUTH_ATTEMPTS, Server};
 use crate::admission::{Account, Permit, Resource, Ticket};
 use crate::metrics::Metrics;

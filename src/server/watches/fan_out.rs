@@ -19,8 +19,8 @@ use pontoon_store::mvcc::{SLICE_BYTES, has_previous};
 use pontoon_store::storage;
 use smallvec::SmallVec;
 
+use super::encoding::{EncodedEvent, Events};
 use super::interval_tree::WatcherIntervalTree;
-use super::message::{EncodedEvent, Events};
 
 /// Events of several revisions are packed into one message up to about this size, which is below the default
 /// message size limit of clients.

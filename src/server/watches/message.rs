@@ -2,34 +2,22 @@
 //! receive it in the same form. A message is a small struct that shares its encoded events with other
 //! messages.
 
-use std::cell::OnceCell;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use pontoon_proto::pb::etcdserverpb::{ResponseHeader, WatchResponse};
-use pontoon_proto::pb::mvccpb::Event;
-use pontoon_store::mvcc::EVENTS_FIELD;
 use prost::Message as _;
-use prost::encoding::{WireType, bool, encode_key, encode_varint, encoded_len_varint, int64, message};
-use smallvec::SmallVec;
+use prost::encoding::{bool, int64};
 
-use super::stored::StoredEvents;
+use super::encoding::{EncodedHeader, Events, MAX_HEADER_LEN, MAX_VARINT_FIELD_LEN};
+use super::fan_out::WatchFilter;
+use super::interval_tree::Keys;
 
 /// Field numbers in `WatchResponse`.
-const HEADER: u32 = 1;
 const WATCH_ID: u32 = 2;
 const FRAGMENT: u32 = 7;
 /// The approximate memory use of a message, excluding its events.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// The approximate memory use of an event, excluding its encoding.
 const EVENT_OVERHEAD_BYTES: usize = 64;
-/// The longest varint field on the wire, with its key.
-const MAX_VARINT_FIELD_LEN: usize = 11;
-/// The maximum size of an encoded header: a key, a length and four varints.
-const MAX_HEADER_LEN: usize = 2 + 4 * MAX_VARINT_FIELD_LEN;
-
-/// Encoded events, each a complete protobuf field. The common case of one
-/// event needs no allocation.
-pub type Events = SmallVec<[Bytes; 1]>;
 
 /// A response on a watch stream. It is kept small, as one thread creates thousands of them for other threads
 /// to send.
@@ -53,6 +41,18 @@ enum Content {
     },
     /// A watcher's events that the stream must read from the store. It is the last message of its batch.
     Stored(Box<StoredEvents>),
+}
+
+/// The events of one watcher, from `filter.next` to `last`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StoredEvents {
+    pub(super) watcher: u64,
+    pub(super) watch_id: i64,
+    pub(super) keys: Keys,
+    pub(super) filter: WatchFilter,
+    pub last: i64,
+    /// Whether the client accepts the events in several messages.
+    pub fragment: bool,
 }
 
 impl Message {
@@ -171,53 +171,6 @@ impl Message {
     }
 }
 
-/// The encoded header field of a stream's responses.
-#[derive(Clone)]
-pub struct EncodedHeader {
-    bytes: [u8; MAX_HEADER_LEN],
-    /// The end of the cluster and member IDs, which never change.
-    ids_end: usize,
-    length: usize,
-}
-
-impl EncodedHeader {
-    pub fn new(header: &ResponseHeader) -> EncodedHeader {
-        let ids = ResponseHeader {
-            revision: 0,
-            raft_term: 0,
-            ..*header
-        };
-        let mut bytes = [0; MAX_HEADER_LEN];
-        message::encode(HEADER, &ids, &mut &mut bytes[..]);
-        let length = message::encoded_len(HEADER, &ids);
-        let mut encoded = EncodedHeader {
-            bytes,
-            ids_end: length,
-            length,
-        };
-        encoded.update(header.revision, header.raft_term);
-        encoded
-    }
-
-    /// Replaces the fields that follow the IDs.
-    pub fn update(&mut self, revision: i64, raft_term: u64) {
-        let rest = ResponseHeader {
-            revision,
-            raft_term,
-            ..ResponseHeader::default()
-        };
-        let mut room = &mut self.bytes[self.ids_end..];
-        rest.encode_raw(&mut room);
-        self.length = MAX_HEADER_LEN - room.len();
-        // The key and the length take one byte each.
-        self.bytes[1] = (self.length - 2) as u8;
-    }
-
-    fn as_slice(&self) -> &[u8] {
-        &self.bytes[..self.length]
-    }
-}
-
 /// Splits a watcher's events into messages of about `limit` bytes. All but the last are marked as fragments.
 pub fn fragments(revision: i64, watch_id: i64, events: Events, limit: usize) -> Vec<Message> {
     let mut fragments = Vec::new();
@@ -236,66 +189,12 @@ pub fn fragments(revision: i64, watch_id: i64, events: Events, limit: usize) -> 
     fragments
 }
 
-/// An event that is encoded when a watcher first needs it.
-pub struct EncodedEvent<'a> {
-    event: &'a Event,
-    plain: OnceCell<Bytes>,
-    with_previous: OnceCell<Bytes>,
-}
-
-impl<'a> EncodedEvent<'a> {
-    /// Wraps an event without encoding it.
-    pub fn new(event: &'a Event) -> Self {
-        EncodedEvent {
-            event,
-            plain: OnceCell::new(),
-            with_previous: OnceCell::new(),
-        }
-    }
-
-    /// The memory of the encodings so far.
-    pub fn size(&self) -> usize {
-        self.plain.get().map_or(0, Bytes::len) + self.with_previous.get().map_or(0, Bytes::len)
-    }
-
-    /// The encoded event without the previous key-value pair.
-    pub fn plain(&self) -> Bytes {
-        self.plain.get_or_init(|| encode_event(self.event)).clone()
-    }
-
-    /// The encoded event with the previous key-value pair, which `previous` reads from the store.
-    pub fn with_previous<E>(
-        &self,
-        previous: impl FnOnce() -> Result<Option<pontoon_proto::pb::mvccpb::KeyValue>, E>,
-    ) -> Result<Bytes, E> {
-        if let Some(bytes) = self.with_previous.get() {
-            return Ok(bytes.clone());
-        }
-        let bytes = match previous()? {
-            Some(kv) => encode_event(&Event {
-                prev_kv: Some(kv),
-                ..self.event.clone()
-            }),
-            None => self.plain(),
-        };
-        Ok(self.with_previous.get_or_init(|| bytes).clone())
-    }
-}
-
-fn encode_event(event: &Event) -> Bytes {
-    let length = event.encoded_len();
-    let mut out = BytesMut::with_capacity(1 + encoded_len_varint(length as u64) + length);
-    encode_key(EVENTS_FIELD, WireType::LengthDelimited, &mut out);
-    encode_varint(length as u64, &mut out);
-    event.encode_raw(&mut out);
-    out.freeze()
-}
-
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::pb::mvccpb::KeyValue;
+    use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 
     use super::*;
+    use crate::server::watches::encoding::EncodedEvent;
 
     fn event(key: &str, value: usize) -> Event {
         let kv = KeyValue {
@@ -396,23 +295,6 @@ mod tests {
             assert_eq!(marks, (1..=count).map(|n| n < count).collect::<Vec<_>>());
             let all = responses.into_iter().flat_map(|response| response.events);
             assert_eq!(all.collect::<Vec<_>>(), events);
-        }
-    }
-
-    #[test]
-    fn updated_header_equals_its_protobuf_encoding() {
-        let mut header = ResponseHeader {
-            cluster_id: u64::MAX,
-            member_id: u64::MAX,
-            ..ResponseHeader::default()
-        };
-        let mut encoded = EncodedHeader::new(&header);
-        for (revision, term) in [(1, 1), (-1, u64::MAX), (300, 2), (0, 0)] {
-            encoded.update(revision, term);
-            (header.revision, header.raft_term) = (revision, term);
-            let mut expected = Vec::new();
-            message::encode(HEADER, &header, &mut expected);
-            assert_eq!(encoded.as_slice(), expected);
         }
     }
 }

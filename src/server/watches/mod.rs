@@ -12,7 +12,8 @@
 //! * [`sweep`] chooses which part of the history is read next
 //! * [`interval_tree`] finds the watchers of a key
 //! * [`fan_out`] groups events by watcher
-//! * [`message`] encodes an event once for all of its watchers
+//! * [`encoding`] encodes an event once for all of its watchers
+//! * [`message`] is a response that shares those events
 //! * [`send_queue`] is the bounded queue to a client
 //! * [`stored`] reads the events that are not queued
 //!
@@ -36,6 +37,7 @@
 //! To wait for a key to change after reading it at revision r, watch it from r + 1, so that no change is
 //! missed.
 
+mod encoding;
 mod fan_out;
 pub mod hub;
 mod interval_tree;
@@ -52,16 +54,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+pub use encoding::EncodedHeader;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-pub use message::{EncodedHeader, Message};
+pub use message::{Message, StoredEvents};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use pontoon_store::state::Reader;
 use pontoon_store::storage;
 use pontoon_store::threads::Thread;
-pub use stored::{EventCursor, StoredEvents};
+pub use stored::EventCursor;
 use tokio::time::{Instant, timeout_at};
 
 use self::hub::{Hub, Options, Owner};
@@ -71,7 +74,7 @@ use crate::admission::{Demand, Need, Permit, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::apply::change_feed::ChangeFeed;
 use crate::raft::fatal_error::FatalErrorSignal;
-use crate::server::auth::Caller;
+use crate::server::credentials::Caller;
 
 /// How often idle watchers are checked, per progress interval.
 const TICKS_PER_INTERVAL: u32 = 10;

@@ -13,12 +13,11 @@ use tokio::time::Instant;
 
 use super::fan_out::{Deferred, WatchFilter};
 use super::interval_tree::{Keys, WatcherIntervalTree};
-use super::message::Message;
+use super::message::{Message, StoredEvents};
 use super::send_queue::SendQueue;
-use super::stored::StoredEvents;
 use super::sweep::{self, Position};
 use crate::admission::{OpenWatch, Permit};
-use crate::server::auth::Caller;
+use crate::server::credentials::Caller;
 
 /// The most watchers that one read serves. Their events are queued under the hub's lock.
 const MAX_GROUP: usize = 16_384;

@@ -10,21 +10,8 @@ use pontoon_store::mvcc::EventSelection;
 use pontoon_store::state::{ReadError, Revision, View};
 use pontoon_transport::grpc_frame::{PREFIX_LEN, write_length_prefix};
 
-use super::fan_out::WatchFilter;
-use super::interval_tree::Keys;
-use super::message::{EncodedHeader, Events, Message};
-
-/// The events of one watcher, from `filter.next` to `last`.
-#[derive(Debug, Clone, PartialEq)]
-pub struct StoredEvents {
-    pub(super) watcher: u64,
-    pub(super) watch_id: i64,
-    pub(super) keys: Keys,
-    pub(super) filter: WatchFilter,
-    pub last: i64,
-    /// Whether the client accepts the events in several messages.
-    pub fragment: bool,
-}
+use super::encoding::{EncodedHeader, Events};
+use super::message::{Message, StoredEvents};
 
 impl StoredEvents {
     pub fn first(&self) -> i64 {

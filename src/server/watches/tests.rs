@@ -28,7 +28,7 @@ use super::hub::{Hub, Options, Owner};
 use super::send_queue::{Messages, SendQueue};
 use crate::admission::{Account, Admission, Ticket};
 use crate::raft::apply::change_feed::{ChangeFeed, FeedItem};
-use crate::server::auth::Caller;
+use crate::server::credentials::Caller;
 
 const PROGRESS: Duration = Duration::from_secs(600);
 const FRAGMENT: usize = 2000;

@@ -42,11 +42,10 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::message::Message;
+use super::message::{Message, StoredEvents};
 pub use super::registry::Owner;
 use super::registry::{Registry, Watcher, cancel_reason};
 use super::send_queue::SendQueue;
-use super::stored::StoredEvents;
 use crate::admission::{Permit, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::apply::change_feed::ChangeFeed;

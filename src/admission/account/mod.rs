@@ -1,13 +1,15 @@
-//! The account of one client connection.
+//! The account of one client connection, its permits, and the member's table of accounts. These refer to each
+//! other, so that a permit or an account can release itself.
+
+mod permit;
+mod table;
 
 use std::fmt;
-use std::future::poll_fn;
 use std::hash::BuildHasher;
-use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Weak};
-use std::task::Poll;
+use std::task::Waker;
 use std::time::Duration;
 
 use futures::task::AtomicWaker;
@@ -15,10 +17,13 @@ use parking_lot::Mutex;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::ClientActivity;
 
+pub use self::permit::Permit;
+pub use self::table::Admission;
 use super::eviction::Sample;
 use super::fair_queue::{Demand, Grant, LAST, Need, Owner, SMALL_COST};
+use super::pool::Pool;
+use super::resource::Resource;
 use super::tally::Tally;
-use super::{Admission, Permit, Pool, Resource, busy};
 
 /// The name is stored with every version, so it is truncated to X.509's limit for a common name.
 const MAX_NAME_CHARS: usize = 64;
@@ -38,7 +43,7 @@ const MAX_PARKED_BYTES: u64 = 4 << 20;
 #[derive(Clone)]
 pub struct Account(Arc<Inner>);
 
-pub(super) struct WeakAccount(Weak<Inner>);
+struct WeakAccount(Weak<Inner>);
 
 struct Inner {
     admission: Arc<Admission>,
@@ -298,21 +303,12 @@ impl Account {
         Transfer(self.clone())
     }
 
-    /// Runs the connection in its client's [turns](busy), and drops it at once if it is evicted.
-    pub async fn run_connection(&self, connection: impl Future<Output = ()>) {
-        let connection = pin!(connection);
-        let mut connection = pin!(busy::run_in_turns(self, connection));
-        let is_evicted = || self.0.is_evicted.load(Relaxed);
-        poll_fn(|cx| {
-            self.0.connection.register(cx.waker());
-            // Its own poll can evict it, and hundreds of others may allocate before its next one.
-            if is_evicted() || connection.as_mut().poll(cx).is_ready() || is_evicted() {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
-            }
-        })
-        .await;
+    pub(super) fn is_closed(&self) -> bool {
+        self.0.is_evicted.load(Relaxed)
+    }
+
+    pub(super) fn wake_on_close(&self, waker: &Waker) {
+        self.0.connection.register(waker);
     }
 
     /// Closes the connection. Returns whether it was still open.
@@ -475,5 +471,21 @@ impl Transfer {
 impl Drop for Transfer {
     fn drop(&mut self) {
         self.0.0.transfers.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Counts as one of a connection's watches until it is dropped.
+pub struct OpenWatch(Account);
+
+impl OpenWatch {
+    pub fn new(account: &Account) -> OpenWatch {
+        account.tally().watches.fetch_add(1, Relaxed);
+        OpenWatch(account.clone())
+    }
+}
+
+impl Drop for OpenWatch {
+    fn drop(&mut self) {
+        self.0.tally().watches.fetch_sub(1, Relaxed);
     }
 }
