@@ -119,7 +119,7 @@ fn describe_basis(basis: Basis) -> Option<String> {
         Basis::Setting => Some("election-timeout is set".to_string()),
         Basis::RoundTrip(time) => Some(format!("a round trip takes {} ms", time.as_millis())),
         Basis::Stall(stall) => Some(format!(
-            "a leader stalled for {} ms, {} ago",
+            "a leader or its link stalled for {} ms, {} ago",
             stall.length.as_millis(),
             humantime::format_duration(Duration::from_secs(stall.ended_at.elapsed().as_secs()))
         )),

@@ -35,6 +35,15 @@ pub enum LinkEvent {
     InboundClosed(u64),
 }
 
+/// A wait for the leader, and when it began.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Wait {
+    /// For any of its messages.
+    Silence(Instant),
+    /// For its response or its disk, while its messages arrive.
+    Work(Instant),
+}
+
 /// The link to one peer.
 pub struct Link {
     timing: Timing,
@@ -141,18 +150,15 @@ impl Link {
         self.responds(now) && !matches!(self.status, Some((true, _)))
     }
 
-    /// If the event ends a wait for the peer as the leader, returns when that began. A wait for a response
+    /// If the event ends a wait for the peer as the leader, returns that wait. A wait for a response
     /// counts only while the peer's probes arrive, as it is otherwise part of a silence.
-    pub(super) fn end_wait(&mut self, now: Instant, event: &LinkEvent) -> Option<Instant> {
+    pub(super) fn end_wait(&mut self, now: Instant, event: &LinkEvent) -> Option<Wait> {
         if !self.is_sending(now) {
             self.unanswered_since = None;
         }
         match event {
             LinkEvent::Probe(_, report) => self.end_silence(now, report.is_leader),
-            LinkEvent::Response | LinkEvent::ProbeReply(..) => {
-                let since = self.unanswered_since.take();
-                since.filter(|since| self.has_stayed_open(*since))
-            }
+            LinkEvent::Response | LinkEvent::ProbeReply(..) => self.unanswered_since.take().map(Wait::Work),
             _ => None,
         }
     }
@@ -161,16 +167,9 @@ impl Link {
         self.was_probed_within(now, 2 * self.timing.heartbeat)
     }
 
-    /// Records a request or a probe of the peer. If it sent the last one as the leader, returns that time.
-    pub(super) fn end_silence(&mut self, now: Instant, is_leader: bool) -> Option<Instant> {
-        let since = std::mem::replace(&mut self.leader_seen_at, is_leader.then_some(now));
-        since.filter(|since| self.has_stayed_open(*since))
-    }
-
-    /// A peer that has restarted quickly was not stalled.
-    fn has_stayed_open(&self, since: Instant) -> bool {
-        self.reset_at
-            .is_none_or(|at| at + self.timing.link_timeout() < since)
+    /// Records a request or a probe of the peer. That ends a wait if it sent the last one as the leader.
+    pub(super) fn end_silence(&mut self, now: Instant, is_leader: bool) -> Option<Wait> {
+        std::mem::replace(&mut self.leader_seen_at, is_leader.then_some(now)).map(Wait::Silence)
     }
 
     /// Records that a probe is sent. A leader that has just started may not be reachable yet, so the wait

@@ -232,8 +232,8 @@ impl Machine {
             Event::LeaderRequest(leader) => {
                 self.record_contact(leader, now);
                 let link = self.links.get_mut(&leader.node_id);
-                let since = link.and_then(|link| link.end_silence(now, true));
-                self.end_wait(now, since);
+                let wait = link.and_then(|link| link.end_silence(now, true));
+                self.end_wait(now, wait);
                 return self.state.leader != Leader::Established(leader);
             }
             Event::Transfer(candidate, stage) => self.successor = Some((candidate, stage)),
@@ -253,9 +253,9 @@ impl Machine {
                 let Some(link) = self.links.get_mut(&peer) else {
                     return is_tick;
                 };
-                let since = link.end_wait(now, &event);
+                let wait = link.end_wait(now, &event);
                 let is_urgent = link.handle(now, event, is_busy);
-                self.end_wait(now, since);
+                self.end_wait(now, wait);
                 return is_urgent || is_tick;
             }
         }

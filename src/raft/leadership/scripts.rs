@@ -16,6 +16,7 @@
 //! | `pause M`, `resume M` | `resume` also restarts a member that has crashed |
 //! | `restart M` | starts a member that has crashed, with nothing but its vote and its log |
 //! | `block A B`, `partition A B`, `heal` | drops the connections that A dials to B, or both directions |
+//! | `reject A B` | like `block`, but A's connections are reset, and new ones are refused |
 //! | `reset A B` | closes the connections between two members, which reconnect after `for=` |
 //! | `set M …` | `log_lag=`, `blocked=`, `priority=`, `last=` (log index), `vote_sync=`, `lossy`, … |
 
@@ -110,6 +111,11 @@ impl World {
                         self.close(from, to, true);
                     }
                 }
+            }
+            "reject" => {
+                let (from, to) = (args.number(), args.number());
+                self.blocked.insert((from, to), u32::MAX);
+                self.fail_probes(from, to, true);
             }
             "heal" => self.blocked.clear(),
             "set" => self.set(args),
@@ -300,6 +306,10 @@ impl World {
             Event::Link(peer, LinkEvent::InboundClosed(stream.unwrap_or(0))),
         );
         self.stream += 1;
+        self.fail_probes(id, peer, refuses);
+    }
+
+    fn fail_probes(&mut self, id: u64, peer: u64, refuses: bool) {
         for is_connect_error in [false, true].into_iter().take(1 + usize::from(refuses)) {
             let why = "connection refused".to_string();
             self.deliver(

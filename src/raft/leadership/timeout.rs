@@ -12,7 +12,8 @@
 //!
 //! **A wait that ends was a stall, not a failure.** The member then waits half as long again as that stall,
 //! whether or not the leader was replaced meanwhile. So a leader that stalls for 400 ms every few seconds
-//! causes one election. A wait longer than the fixed timeout counts as a failure, and changes nothing.
+//! causes one election. Its cause does not matter: a firewall that resets connections counts too, and so
+//! does a quick restart. A wait that even the fixed rules would not have tolerated changes nothing.
 //!
 //! **A member that was stalled itself draws no conclusion,** because the message may be in its socket.
 //!
@@ -24,6 +25,7 @@ use std::time::Duration;
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::time::Instant;
 
+use super::link::Wait;
 use super::{Link, Machine};
 use crate::raft::Timing;
 
@@ -103,15 +105,19 @@ impl Machine {
         Timeout::new(now, self.timing, round_trip, self.stall)
     }
 
-    /// Records the end of a wait that began at `since`.
-    pub(super) fn end_wait(&mut self, now: Instant, since: Option<Instant>) {
-        let Some(since) = since else { return };
+    pub(super) fn end_wait(&mut self, now: Instant, wait: Option<Wait>) {
+        // How long the fixed rules would have waited.
+        let (since, limit) = match wait {
+            Some(Wait::Silence(since)) => (since, self.timing.election),
+            Some(Wait::Work(since)) => (since, 2 * self.timing.election),
+            None => return,
+        };
         let stall = Stall {
             length: now - since,
             ended_at: now,
         };
         let timeout = |stall: Stall| stall.timeout(now, self.timing);
-        if stall.length <= self.timing.election
+        if stall.length <= limit
             && timeout(stall) >= self.stall.map_or(Duration::ZERO, timeout)
             && !self.has_just_woken(now)
             && !is_injected(InjectedBug::StallForgotten)
@@ -144,7 +150,7 @@ impl Machine {
     pub(super) fn track_blocked_writes(&mut self, now: Instant) -> bool {
         let since = self.lags.blocked_since;
         let ended = self.blocked_since.take_if(|known| Some(*known) != since);
-        self.end_wait(now, ended);
+        self.end_wait(now, ended.map(Wait::Work));
         if self.is_leader() {
             self.blocked_since = since;
         }

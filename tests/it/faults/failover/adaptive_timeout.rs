@@ -40,7 +40,10 @@ async fn stalling_leader_is_replaced_early_but_not_repeatedly() {
     .await;
     let report = cluster.try_pontoon(follower, &["doctor"]).await;
     let report = report.unwrap_or_else(|report| report);
-    assert!(report.contains("because a leader stalled for"), "{report}");
+    assert!(
+        report.contains("because a leader or its link stalled for"),
+        "{report}"
+    );
 
     for _ in 0..5 {
         stall_leader(&cluster).await;

@@ -210,10 +210,12 @@ impl<'a> Voters<'a> {
     fn election_timeout(&self) -> Option<Finding> {
         let mut groups: BTreeMap<_, Vec<&MemberSnapshot>> = BTreeMap::new();
         for (member, status) in &self.running {
-            if let Some(ms) = status.election_timeout_ms {
-                let group = groups.entry((ms, status.election_timeout_reason.as_ref()));
-                group.or_default().push(member);
-            }
+            // A voter of an earlier release waits longer, and the election may need it.
+            let group = groups.entry((
+                status.election_timeout_ms?,
+                status.election_timeout_reason.as_ref(),
+            ));
+            group.or_default().push(member);
         }
         let texts = groups.into_iter().map(|((ms, reason), members)| {
             let mut text = format!("{ms} ms");

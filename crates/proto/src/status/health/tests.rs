@@ -236,13 +236,16 @@ fn election_timeout_names_the_members_that_raised_theirs() {
     let shortest = json!({"election_timeout_ms": 250});
     let raised = json!({"election_timeout_ms": 600, "election_timeout_reason": "it stalled"});
     for (third, expected) in [
-        (&shortest, "250 ms"),
-        (&raised, "250 ms on n1, n2; 600 ms on n3, because it stalled"),
-        (&json!({}), "250 ms on n1, n2"),
+        (&shortest, Some("250 ms")),
+        (
+            &raised,
+            Some("250 ms on n1, n2; 600 ms on n3, because it stalled"),
+        ),
+        (&json!({}), None),
     ] {
         let members = [(1, &shortest), (2, &shortest), (3, third)].map(|(id, it)| voter(id, it.clone()));
         let mut findings = assess(&members).findings.into_iter();
-        let finding = findings.find(|it| it.check == Check::Timeout).unwrap();
-        assert_eq!(finding.found, format!("the election timeout is {expected}"));
+        let found = findings.find(|it| it.check == Check::Timeout).map(|it| it.found);
+        assert_eq!(found, expected.map(|it| format!("the election timeout is {it}")));
     }
 }
