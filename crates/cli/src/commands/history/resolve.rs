@@ -88,6 +88,10 @@ pub(super) async fn first_revision_since(context: &Context, time: Time) -> Resul
     Ok(first)
 }
 
+pub(super) async fn is_compacted(context: &Context, time: Time) -> Result<bool, CommandError> {
+    Ok(look_up(context, time).await?.outcome() == Outcome::Compacted)
+}
+
 pub(super) fn reject_future(time: Time) -> Result<(), CommandError> {
     let now = Time::now();
     if time > now {

@@ -53,6 +53,8 @@ use crate::terminal::time::{Time, format_time};
 
 /// A larger plan is not kept in memory, and needs `--in-batches` whatever the server's limits are.
 const MAX_TRANSACTION_BYTES: usize = 32 << 20;
+/// Changes with one label are assumed to be at most this far apart.
+const MAX_DEPLOYMENT_PAUSE_MS: i64 = 10 * 60 * 1000;
 
 const HELP: &str = "\
 Prints a plan, and applies it with --yes. The plan is one transaction, which fails if one of its keys \
@@ -144,20 +146,26 @@ impl Args {
             true
         });
         found.await?;
-        if compacted > 1 {
-            output::error_line(format!(
-                "warning: changes up to revision {compacted} are compacted, and cannot be selected without --archive"
-            ));
-        }
         // The plan reports a label that matches nothing.
         let Some(first) = first else {
             return Ok(compacted.max(1));
         };
-        let time = format_time(first.stamp.unwrap_or_default().time_ms);
+        let millis = first.stamp.unwrap_or_default().time_ms;
         output::error_line(format!(
-            "the first selected change is revision {}, written at {time}",
-            first.revision
+            "the first selected change is revision {}, written at {}",
+            first.revision,
+            format_time(millis)
         ));
+        // A compacted delete leaves no trace, and undoing half of a deployment can be worse than none of it.
+        let earlier = Time {
+            millis: millis - MAX_DEPLOYMENT_PAUSE_MS,
+        };
+        if compacted > 1 && (first.revision <= compacted || resolve::is_compacted(context, earlier).await?) {
+            return Err(CommandError::other(format!(
+                "the compaction at revision {compacted} may have removed some of the selected changes; add \
+                 --rev {compacted} to undo only the later ones, or --archive and --at to undo all"
+            )));
+        }
         Ok(first.revision - 1)
     }
 
