@@ -35,7 +35,7 @@ const DOCTOR: Step = ("check for problems", "doctor");
 
 const GUESSES: [(&[&str], &[Step]); 5] = [
     (
-        &["restore"],
+        &["restore", "restor", "resto", "rest", "res"],
         &[REVERT, FROM_BACKUP, SNAPSHOT, EXTRACT, NAMESPACE, RECOVER],
     ),
     (&["undo", "undelete", "rollback"], &[FIND, REVERT, REVERT_LABEL]),
@@ -77,6 +77,7 @@ mod tests {
         for (line, command) in [
             ("restore backup.db", "pontoon snapshot restore FILE"),
             ("--endpoints 127.0.0.1:1 restore", "pontoon snapshot restore FILE"),
+            ("rest backup.db", "pontoon snapshot restore FILE"),
             ("undo", "pontoon revert"),
             ("undo key --yes", "pontoon revert"),
             ("archive restore dir", "pontoon archive extract"),

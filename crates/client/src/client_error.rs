@@ -102,13 +102,16 @@ fn with_plain_message(status: Status) -> Status {
     Status::new(status.code(), text)
 }
 
-/// The number, if an endpoint has nothing else but a scheme.
+/// The number, if an endpoint has one in place of its host, as in `22379` or Docker's `22379:2379`.
 pub(crate) fn bare_port(endpoint: &str) -> Option<&str> {
     let rest = ["http://", "https://"]
         .iter()
         .find_map(|scheme| endpoint.strip_prefix(scheme));
     let rest = rest.unwrap_or(endpoint).trim().trim_end_matches('/');
-    (!rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_digit())).then_some(rest)
+    let host = rest.split_once(':').map_or(rest, |(host, _)| host);
+    // `0:2379` is short for `0.0.0.0:2379`.
+    let is_number = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_digit());
+    (is_number && !rest.starts_with("0:")).then_some(host)
 }
 
 fn address_problem(endpoint: &str) -> String {

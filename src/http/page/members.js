@@ -114,8 +114,8 @@ export class Members {
       );
     });
     const facts = card.querySelectorAll(".facts span");
-    const rttUs =
-      member.alive && leader && leader.id !== member.id ? leader.figures.links[member.id]?.rtt_us : undefined;
+    const link = member.alive && leader && leader.id !== member.id ? leader.figures.links[member.id] : undefined;
+    const rttUs = link?.up === false ? undefined : link?.rtt_us;
     setText(facts[0], member.alive ? `${formatNumber(member.rate)} req/s` : lastContact(member));
     setText(
       facts[1],

@@ -20,7 +20,7 @@ async fn leader_and_move_leader_print_names() {
 #[test]
 fn port_without_a_host_is_rejected() {
     // `version` checks the endpoints, but connects to none.
-    for endpoints in ["22379", "http://22379", "127.0.0.1:2379,22379"] {
+    for endpoints in ["22379", "http://22379", "22379:2379", "127.0.0.1:2379,22379"] {
         let output = pontoon(&["version", "--endpoints", endpoints]);
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(
@@ -77,7 +77,20 @@ async fn label_alone_selects_an_undo() {
     run("put e 1 --write-label v4").await.unwrap();
     run("compaction 7").await.unwrap();
     let found = run("revert --label v4 --yes").await.unwrap_err();
-    assert!(found.contains("--archive"), "{found}");
+    assert!(
+        found.contains("--rev 7") && found.contains("--archive"),
+        "{found}"
+    );
+
+    // The compacted part is a delete, of which no version remains.
+    run("del a --write-label v5").await.unwrap();
+    run("put other 1").await.unwrap();
+    run("compaction 10").await.unwrap();
+    run("put renamed good --write-label v5").await.unwrap();
+    let found = run("revert --label v5 --yes").await.unwrap_err();
+    assert!(found.contains("--rev 10"), "{found}");
+    let plan = run("revert --label v5 --rev 10").await.unwrap();
+    assert!(plan.contains("1 to delete"), "{plan}");
 }
 
 #[test(multi_thread)]

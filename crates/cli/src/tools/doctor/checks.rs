@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use pontoon_proto::pb::etcdserverpb::StatusResponse;
 use pontoon_proto::status::cluster::MemberSnapshot;
+use pontoon_proto::status::event::ProblemKind::Partitioned;
 use pontoon_proto::status::health::{Check, Finding, MAX_USED_PERCENT, Verdict, assess};
+use pontoon_proto::status::member::reported_problems;
 
 use super::cluster_view::ClusterView;
 use super::machine::SYNC_FAILS_ABOVE;
@@ -76,7 +78,17 @@ fn url_failures(cluster: &ClusterView, member: &MemberSnapshot) -> Option<String
 
 /// Through a tunnel or in a container, this is expected, so it is only a warning.
 fn urls(cluster: &ClusterView) -> Option<Finding> {
-    let running = cluster.members.iter().filter(|member| member.running().is_some());
+    let statuses = cluster.members.iter().filter_map(MemberSnapshot::running);
+    let problems = reported_problems(statuses);
+    // A partition has its own finding, and this machine may be at its other end.
+    let is_partitioned = |member: &MemberSnapshot| {
+        let mut links = problems.iter().map(|it| &it.problem);
+        links.any(|it| it.problem == Partitioned && (it.member == member.id || it.peers.contains(&member.id)))
+    };
+    let running = cluster
+        .members
+        .iter()
+        .filter(|member| member.running().is_some() && !is_partitioned(member));
     let failures = running.filter_map(|member| Some((member.label(), url_failures(cluster, member)?)));
     let failures = per_member(failures);
     (!failures.is_empty()).then(|| {
@@ -364,6 +376,20 @@ mod tests {
                 "warn urls: not checked, because they belong to another cluster: c"
             ]
         );
+    }
+
+    #[test]
+    fn broken_link_is_one_finding_from_its_own_end() {
+        let found = problems(|probes| {
+            let link = json!({"member": "1", "problem": "partitioned", "peers": ["3"], "says": "no link"});
+            let figures = json!({"leader": "2", "term": 4, "problems": [link]});
+            let member = |id| json!({"id": id, "age_ms": 0, "here": id == "2", "figures": figures});
+            let state = json!({"members": (["1", "2", "3"].map(member))});
+            status(&mut probes[0]).leader = 2;
+            probes[1].state = serde_json::from_value(state).unwrap();
+            probes[2] = Probe::new("c", Err(CommandError::other("c timed out")));
+        });
+        assert!(found.len() == 1 && found[0].contains("no link"), "{found:?}");
     }
 
     #[test]
