@@ -16,8 +16,9 @@ use super::time_of_day;
 
 /// The clocks of members may differ this much before their events are no longer related to each other.
 const CLOCK_SLACK_MS: u64 = 2000;
-/// A problem may be recorded this long after the failover that it caused.
-const PROBLEM_DELAY_MS: u64 = 1000;
+/// A problem may be recorded this long after the failover that it caused. It takes a second and a half to confirm
+/// a broken link, and followers may give up after a quarter of a second.
+const PROBLEM_DELAY_MS: u64 = 2000;
 /// The number of failovers that are reported.
 const MAX_FAILOVERS: usize = 16;
 
