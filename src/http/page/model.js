@@ -279,7 +279,11 @@ export class Model {
   }
 }
 
-const isUnreachableFrom = (member) => (other) => member.figures.links?.[other.id]?.up === false;
+/** A link that still works in one direction is a problem of its own, and no partition. */
+const isUnreachableFrom = (member) => (other) => {
+  const link = member.figures.links?.[other.id];
+  return link?.up === false && !link.inbound;
+};
 
 /** Since when a running voter has reached no majority, by its own clock; undefined if it reaches one. */
 function minoritySince(member, members) {

@@ -277,16 +277,10 @@ async fn compose_cluster_shows_commands_and_measures_the_first_failover() {
     for (at, member) in cluster.members.iter_mut().enumerate() {
         member.name = format!("node{}", at + 1);
     }
+    cluster.token = "pontoon-compose".to_string();
     let all = cluster.initial_cluster();
     for member in 0..3 {
-        cluster.set_bootstrap_flags(
-            member,
-            &[
-                "--initial-cluster",
-                &all,
-                "--initial-cluster-token=pontoon-compose",
-            ],
-        );
+        cluster.set_bootstrap_flags(member, &["--initial-cluster", &all]);
         cluster.spawn(member);
     }
     cluster.await_ready().await;
