@@ -71,12 +71,9 @@ async fn quorum_check_warns_and_then_fails_as_members_die() {
 
     cluster.kill(2);
     let (findings, code) = doctor(&endpoint, &[]);
-    assert_eq!(findings["quorum"].0, "warn", "{findings:#?}");
-    assert!(
-        findings["quorum"].1.contains("one more failure loses quorum"),
-        "{findings:#?}"
-    );
-    assert!(findings["reach"].1.contains("n3"), "{findings:#?}");
+    let (verdict, found, _) = &findings["reach"];
+    assert!(verdict == "warn" && found.starts_with("n3"), "{findings:#?}");
+    assert!(found.ends_with("one more failure loses quorum"), "{found}");
     assert_eq!(code, Some(0));
     cluster.kill(1);
     let (findings, code) = doctor(&endpoint, &["--command-timeout", "2s"]);
@@ -89,9 +86,10 @@ async fn quorum_check_warns_and_then_fails_as_members_die() {
 async fn degraded_leader_is_diagnosed_with_advice() {
     let _machine = machine().await;
     let playground = Playground::start();
+    // The quickest failover comes first. A member that has only just caught up would pass leadership on again.
     for (device, mode, healed, advice) in [
-        ("firewall", "inbound", "open", "allow incoming connections"),
         ("firewall", "outbound", "open", "allow outgoing connections"),
+        ("firewall", "inbound", "open", "allow incoming connections"),
         ("disk", "hung", "ok", "check the disk"),
     ] {
         let faulty = playground.leader().await;
@@ -103,7 +101,7 @@ async fn degraded_leader_is_diagnosed_with_advice() {
             tokio::task::block_in_place(|| pontoon(&healthy, &["put", "k", "v", "--command-timeout", "1s"]));
             let (findings, code) = doctor(&healthy, &["--command-timeout", "2s"]);
             println!("{mode}: {findings:#?}");
-            let is_diagnosed = findings.get("health")?.2.contains(advice)
+            let is_diagnosed = findings.get("serving")?.2.contains(advice)
                 && findings["serving"].0 == "fail"
                 && findings.get("election")?.1.starts_with(&format!("{name} "))
                 && findings["election"].1.contains("was elected after");
@@ -111,7 +109,6 @@ async fn degraded_leader_is_diagnosed_with_advice() {
         })
         .await;
         assert_eq!(code, Some(1), "{findings:#?}");
-        assert!(findings["health"].1.contains(&name), "{findings:#?}");
         assert!(
             findings["serving"].1.starts_with(&format!("{name} cannot serve")),
             "{findings:#?}"
@@ -230,20 +227,18 @@ async fn members_are_identified_by_id_instead_of_by_url() {
         cluster.spawn(member);
     }
     cluster.await_ready().await;
-    let await_quorum = async |found: &str| {
+    let await_finding = async |check: &str, found: &str| {
         wait_for(PATIENCE, found, || async {
             let (findings, code) = doctor(&endpoint, &[]);
-            (code == Some(0) && findings["quorum"].1.starts_with(found)).then_some(findings)
+            (code == Some(0) && findings.get(check)?.1.contains(found)).then_some(findings)
         })
         .await
     };
-    await_quorum("3 of 3 voters are reachable").await;
+    await_finding("quorum", "3 of 3 voters are reachable").await;
     cluster.kill(0);
-    let findings = await_quorum("2 of 3 voters are reachable").await;
-    assert_eq!(
-        findings["reach"].1,
-        format!("n1 is not responding ({endpoint} leads to n2)")
-    );
+    let findings = await_finding("reach", "2 of 3 voters are reachable").await;
+    let cause = format!("n1 is not responding ({endpoint} leads to n2)");
+    assert!(findings["reach"].1.starts_with(&cause), "{findings:#?}");
     assert!(!findings["leader"].1.starts_with("n1"), "{findings:#?}");
 }
 

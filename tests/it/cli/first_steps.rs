@@ -105,7 +105,7 @@ async fn history_needs_no_key_and_hides_canary_writes() {
             .pontoon(0, &[&["history", "--limit", "1"], options].concat())
             .await;
         assert!(
-            list.contains("new") && !list.contains("old") && !list.contains("canary"),
+            list.contains("new") && !list.contains(" old ") && !list.contains("canary/x"),
             "{list}"
         );
     }

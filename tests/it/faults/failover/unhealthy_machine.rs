@@ -105,11 +105,12 @@ async fn leader_with_a_hung_disk_is_replaced_and_fails_requests() {
     }
     await_leader_among(&playground, others(faulty)).await;
 
-    let ready = wait_for(PATIENCE, "the member to fail /readyz", || async {
+    // Its reads fail as soon as it has stepped down, which can be before its disk counts as hung.
+    wait_for(PATIENCE, "/readyz to name the disk", || async {
         let ready = http::get(&playground.url(faulty), "/readyz").await;
-        (ready.status == 503).then(|| ready.text())
-    });
-    assert!(ready.await.contains("writes to its log do not complete"));
+        (ready.status == 503 && ready.text().contains("writes to its log do not complete")).then_some(())
+    })
+    .await;
     let refusal = Client::new(&playground.url(faulty))
         .put("key", "other")
         .await
