@@ -15,7 +15,7 @@ from lib.common.cgroups import CpuLimits
 from lib.common.clusters import Failed
 from lib.common.processes import cpu_s
 from lib.failover.analysis import plural
-from lib.failover.clusters import add_rules
+from lib.failover.clusters import Setup, add_rules
 from lib.failover.faults import FAST, Fault, Scene, Sickness, in_background, pause, resume
 from lib.failover.latency import delay_packets
 from lib.failover.load import PROBE, Workload, call_once, put
@@ -108,7 +108,11 @@ LONG_ROWS = {
     "stalls": row("Each leader stalls for 400 ms every 5 s", stall_each_leader, LIGHT),
     "distance": row("Round trips take 50 to 150 ms", add_distance, LIGHT),
     "lossy": row("All links lose 2% of their packets", lose_some_packets, LIGHT),
-    "half-core": row("Each member is limited to half a core", limit_cpu(0.5, False), Workload(64 << 10)),
+    "half-core": dataclasses.replace(
+        row("Each member is limited to half a core", limit_cpu(0.5, False), Workload(64 << 10)),
+        # The old versions would fill the quota.
+        setup=Setup(flags=("--auto-compaction-retention=5s",)),
+    ),
     "snapshots": dataclasses.replace(
         row(f"A follower keeps receiving {SNAPSHOT_MIB} MiB", repeat_snapshots, LIGHT), hits_follower=True
     ),
