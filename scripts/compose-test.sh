@@ -141,7 +141,7 @@ for node in $nodes $replicas; do
 done
 # The two versions of Compose print ports differently.
 addresses=$(PONTOON_PUBLISH_ADDRESS='' COMPOSE_PROFILES=$COMPOSE_PROFILES,monitoring compose config |
-    grep -cE '^ +(host_ip: 127\.0\.0\.1$|- 127\.0\.0\.1:)')
+    grep -cE '^ +(host_ip: 127\.0\.0\.1$|- 127\.0\.0\.1:[0-9]+:)')
 [ "$addresses" -eq "$(grep -c '^ *ports:' docker-compose.yml)" ] || { echo "a port is not on 127.0.0.1"; exit 1; }
 echo "ports are published only on the chosen address, and on 127.0.0.1 by default"
 
