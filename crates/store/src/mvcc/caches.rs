@@ -70,8 +70,8 @@ impl Store {
     pub fn cache_usage(&self) -> CacheUsage {
         // Take one lock at a time.
         let recent = self.read().recent.bytes();
-        let pairs = self.cache().bytes();
-        let ranges = self.encoded_ranges().bytes();
+        let pairs = self.cache.lock().bytes();
+        let ranges = self.encoded_ranges.lock().bytes();
         let events = self.event_pieces.bytes();
         CacheUsage {
             recent,
@@ -85,13 +85,11 @@ impl Store {
     pub fn set_cache_percent(&self, percent: usize) {
         if self.cache_percent.swap(percent, Relaxed) != percent {
             self.evict_recent();
-            let (pairs, ranges) = (
-                self.pairs_limit(),
-                self.cache_limit(self.options.encoded_range_bytes),
-            );
+            let pairs = self.pairs_limit();
+            let ranges = self.cache_limit(self.options.encoded_range_bytes);
             // The items are freed after the locks are released.
-            let _pairs = self.cache().set_limit(pairs);
-            let _ranges = self.encoded_ranges().set_limit(ranges);
+            let _pairs = self.cache.lock().set_limit(pairs);
+            let _ranges = self.encoded_ranges.lock().set_limit(ranges);
             // Pieces are useful only briefly, so they keep their limit, and the unread ones are evicted
             // instead.
             self.event_pieces.age();

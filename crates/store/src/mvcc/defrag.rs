@@ -14,10 +14,9 @@
 //! everything else is on disk. A crash before that leaves the old engine in use, and a crash after it leaves
 //! two complete engines. The unused engine is removed at the next startup.
 
-use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::stored_versions::StoredVersions;
 use super::{Persister, Store};
@@ -65,7 +64,7 @@ impl DefragCopy {
         let mut batch = Batch::default();
         let mut bytes = 0;
         let mut last = None;
-        for pair in engine.scan(self.rest()).take(SLICE_KEYS) {
+        for pair in engine.scan(self.next_key.clone()..keys::END).take(SLICE_KEYS) {
             let (key, value) = pair?;
             bytes += key.len() + value.len();
             last = Some(key.clone());
@@ -79,23 +78,12 @@ impl DefragCopy {
         self.to.engine.commit(batch)?;
         match last {
             Some(last) => {
-                self.next_key = successor(&last);
+                self.next_key = keys::after(&last);
                 Ok(false)
             }
             None => Ok(true),
         }
     }
-
-    fn rest(&self) -> Range<Bytes> {
-        self.next_key.clone()..keys::END
-    }
-}
-
-fn successor(key: &[u8]) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
 }
 
 impl Persister {
@@ -103,7 +91,7 @@ impl Persister {
     /// complete. Only one copy may run at a time.
     pub fn defragment(&self, to: Arc<dyn Engine>) -> Result<()> {
         let bytes_before = self.store.size_on_disk()?;
-        *self.defrag() = Some(DefragCopy {
+        *self.defrag.lock() = Some(DefragCopy {
             to: Arc::new(StoredVersions::new(to)),
             next_key: Bytes::new(),
             bytes_before,
@@ -113,12 +101,12 @@ impl Persister {
     }
 
     pub fn is_defragmenting(&self) -> bool {
-        self.defrag().is_some()
+        self.defrag.lock().is_some()
     }
 
     /// Copies one slice. After the last slice, the copy replaces the old engine.
     pub fn defragment_step(&self) -> Result<Option<DefragResult>> {
-        let mut defrag = self.defrag();
+        let mut defrag = self.defrag.lock();
         let Some(copy) = defrag.as_mut() else {
             return Ok(None);
         };
@@ -136,10 +124,6 @@ impl Persister {
         };
         *defrag = None;
         Ok(Some(done))
-    }
-
-    pub(super) fn defrag(&self) -> parking_lot::MutexGuard<'_, Option<DefragCopy>> {
-        self.defrag.lock()
     }
 }
 

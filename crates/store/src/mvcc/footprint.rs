@@ -50,7 +50,7 @@ impl CompactedTombstones {
     /// Adds a tombstone, without its stamp.
     pub(super) fn add(&mut self, key: SplitKey<'_>) {
         self.count += 1;
-        self.stored_bytes += (TOMBSTONE_BYTES + key.size()) as u64;
+        self.stored_bytes += (TOMBSTONE_BYTES + key.len()) as u64;
         self.footprint += (KEY_BYTES + key.suffix().footprint()) as u64;
     }
 }

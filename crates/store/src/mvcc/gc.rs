@@ -16,16 +16,17 @@
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::Ordering;
 
-use parking_lot::{MutexGuard, RwLockReadGuard};
+use parking_lot::RwLockReadGuard;
 
 use super::footprint::CompactedTombstones;
 use super::gc_survey::Survey;
 use super::index::split_key::Key;
+use super::stored_versions::block_at;
 use super::versions::block::{self, Block};
 use super::versions::entry::Entry;
 use super::view::KEYS_PER_LOCK;
 use super::{Inner, Persister, Revision, Store};
-use crate::storage::{Batch, Error, GcScope, Result, Sizes, keys};
+use crate::storage::{Batch, Error, GcScope, Result, Sizes};
 
 /// How much garbage collection may slow down other work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,10 +91,6 @@ impl Store {
         self.read().gc_revision
     }
 
-    pub(super) fn gc_pace(&self) -> MutexGuard<'_, GcPace> {
-        self.gc_pace.lock()
-    }
-
     /// Requests that everything that is compacted be collected, at least at this pace. A caller that waits for
     /// the collection must keep repeating the request.
     pub fn request_gc(&self, pace: GcPace) {
@@ -101,7 +98,7 @@ impl Store {
             let mut inner = self.lock();
             inner.gc_required = inner.compacted;
         }
-        let mut requested = self.gc_pace();
+        let mut requested = self.gc_pace.lock();
         *requested = pace.max(*requested);
         self.wake_persister();
     }
@@ -192,7 +189,7 @@ impl Persister {
     /// Returns the required pace. This is the highest pace requested since the last call, or full pace if
     /// another compaction is waiting for the current collection or the engine holds too much garbage.
     pub fn take_gc_pace(&self) -> GcPace {
-        let requested = std::mem::take(&mut *self.store.gc_pace());
+        let requested = std::mem::take(&mut *self.store.gc_pace.lock());
         let collecting = match &*self.gc.lock() {
             Some(GcTask::Index { compacted, .. } | GcTask::Blocks { compacted, .. }) => Some(*compacted),
             Some(GcTask::Survey(_)) | None => None,
@@ -330,11 +327,7 @@ impl Persister {
         let mut freed = 0;
         for _ in 0..BLOCKS_PER_STEP {
             let Some(revision) = removed.get(next) else { break };
-            let first = keys::blocks().start;
-            let at = self
-                .store
-                .engine()
-                .floor(&first, &keys::block(revision.main, revision.sub));
+            let at = block_at(&*self.store.engine(), *revision);
             if let Err(Error::DamagedBlock(_) | Error::UnreadableBlock(_)) = at {
                 is_blocked = true;
                 break;
@@ -359,7 +352,7 @@ impl Persister {
             self.commit(batch)?;
         }
         self.store.stored().forget(&removed[start..next]);
-        if let Some(copy) = &*self.defrag() {
+        if let Some(copy) = &*self.defrag.lock() {
             copy.to.forget(&removed[start..next]);
         }
         let mut inner = self.store.lock();

@@ -78,7 +78,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use pontoon_proto::pb::mvccpb::KeyValue;
 
 pub use self::caches::{CacheUsage, Options};
@@ -369,18 +369,6 @@ impl Store {
 
     fn lock(&self) -> RwLockWriteGuard<'_, Inner> {
         self.inner.write()
-    }
-
-    fn pins(&self) -> MutexGuard<'_, BTreeMap<i64, usize>> {
-        self.pins.lock()
-    }
-
-    fn cache(&self) -> MutexGuard<'_, ClockCache<KeyValue>> {
-        self.cache.lock()
-    }
-
-    fn encoded_ranges(&self) -> MutexGuard<'_, ClockCache<EncodedSegment>> {
-        self.encoded_ranges.lock()
     }
 
     fn sizes(&self) -> &Sizes {

@@ -122,7 +122,7 @@ impl Indexer {
         let (engine, mut inner) = (&self.stored.engine, self.inner);
         let store_meta = engine
             .get(keys::STORE_META)?
-            .ok_or_else(|| corrupt("the store's metadata is missing"))?;
+            .ok_or_else(|| Error::corrupt("the store's metadata is missing"))?;
         let (revision, compacted) = decode_store_meta(store_meta)?;
         if inner.saved.main > revision {
             return Err(out_of_order());
@@ -155,9 +155,5 @@ impl Indexer {
 }
 
 fn out_of_order() -> Error {
-    corrupt("versions are not in revision order")
-}
-
-fn corrupt(what: &str) -> Error {
-    Error::Corrupt(what.to_string())
+    Error::corrupt("versions are not in revision order")
 }

@@ -84,7 +84,7 @@ impl Persister {
 
     /// Commits to the engine, and to its copy during a defragmentation.
     pub(super) fn commit(&self, batch: Batch) -> Result<()> {
-        if let Some(copy) = &*self.defrag() {
+        if let Some(copy) = &*self.defrag.lock() {
             copy.mirror(&batch)?;
         }
         self.store.engine().commit(batch)
@@ -163,7 +163,7 @@ impl Persister {
 
 fn put_block(batch: &mut Batch, builder: &mut BlockBuilder) {
     if let Some(first) = builder.first() {
-        batch.put(keys::block(first.main, first.sub), builder.take());
+        batch.put(first.block_key(), builder.take());
     }
 }
 
@@ -187,9 +187,7 @@ pub(super) fn encode_store_meta(revision: i64, compacted: i64) -> Bytes {
 
 pub(super) fn decode_store_meta(mut bytes: Bytes) -> Result<(i64, i64)> {
     if bytes.len() != 16 {
-        return Err(Error::Corrupt(
-            "the store's metadata has the wrong length".to_string(),
-        ));
+        return Err(Error::corrupt("the store's metadata has the wrong length"));
     }
     let revision = bytes.get_i64_le();
     let compacted = bytes.get_i64_le();

@@ -80,7 +80,7 @@ pub(super) fn load_records(
     engine.adopt_values(loader.linked)?;
     let published = loader
         .published
-        .ok_or_else(|| corrupt("the snapshot has no head"))?;
+        .ok_or_else(|| Error::corrupt("the snapshot has no head"))?;
     // Write the metadata last, because an engine without it is treated as empty.
     put_meta(&mut loader.batch, &published);
     engine.commit(loader.batch)?;
@@ -103,7 +103,7 @@ impl Loader<'_, '_> {
     fn load(&mut self, record: &Bytes, place: Option<ValuePointer>) -> Result<()> {
         let kind = *record
             .first()
-            .ok_or_else(|| corrupt("a snapshot record is empty"))?;
+            .ok_or_else(|| Error::corrupt("a snapshot record is empty"))?;
         let body = record.slice(1..);
         self.bytes += body.len().max(Batch::CHANGE_OVERHEAD);
         match kind {
@@ -122,7 +122,7 @@ impl Loader<'_, '_> {
                     None => self.batch.put(key, body),
                 }
             }
-            _ => return Err(corrupt("a snapshot record has an unknown kind")),
+            _ => return Err(Error::corrupt("a snapshot record has an unknown kind")),
         }
         if self.bytes > LOAD_BATCH {
             self.engine.adopt_values(std::mem::take(&mut self.linked))?;
@@ -131,8 +131,4 @@ impl Loader<'_, '_> {
         }
         Ok(())
     }
-}
-
-fn corrupt(what: &str) -> Error {
-    Error::Corrupt(what.to_string())
 }

@@ -179,7 +179,7 @@ pub fn snapshot_records(
 
 /// Encodes an unversioned record for a snapshot.
 pub fn unversioned_record(key: &Bytes, value: &[u8]) -> Bytes {
-    record(RECORD, &[&length(key), key, value])
+    record(RECORD, &[&(key.len() as u32).to_le_bytes(), key, value])
 }
 
 /// Replaces Raft's metadata in the head; other records are unchanged.
@@ -244,10 +244,6 @@ fn head(revision: i64, compacted: i64, raft_meta: &Bytes) -> Bytes {
     record(HEAD, &[&encode_store_meta(revision, compacted), raft_meta])
 }
 
-fn length(key: &Bytes) -> [u8; 4] {
-    (key.len() as u32).to_le_bytes()
-}
-
 fn record(kind: u8, parts: &[&[u8]]) -> Bytes {
     let mut out = BytesMut::with_capacity(1 + parts.iter().map(|part| part.len()).sum::<usize>());
     out.put_u8(kind);
@@ -259,7 +255,7 @@ fn record(kind: u8, parts: &[&[u8]]) -> Bytes {
 
 pub(super) fn parse_head(mut body: Bytes) -> Result<PublishedState> {
     if body.len() < 16 {
-        return Err(corrupt("the snapshot's head is truncated"));
+        return Err(Error::corrupt("the snapshot's head is truncated"));
     }
     let (revision, compacted) = decode_store_meta(body.split_to(16))?;
     Ok(PublishedState {
@@ -271,19 +267,11 @@ pub(super) fn parse_head(mut body: Bytes) -> Result<PublishedState> {
 }
 
 pub(super) fn parse_record(body: Bytes) -> Result<Pair> {
-    let truncated = || corrupt("a snapshot record is truncated");
-    let length = body
-        .get(..4)
-        .and_then(|bytes| bytes.try_into().ok())
-        .map(u32::from_le_bytes)
-        .ok_or_else(truncated)?;
+    let truncated = || Error::corrupt("a snapshot record is truncated");
+    let length = u32::from_le_bytes(*body.first_chunk().ok_or_else(truncated)?);
     let end = 4 + length as usize;
     if body.len() < end {
         return Err(truncated());
     }
     Ok((body.slice(4..end), body.slice(end..)))
-}
-
-fn corrupt(what: &str) -> Error {
-    Error::Corrupt(what.to_string())
 }

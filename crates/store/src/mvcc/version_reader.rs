@@ -114,7 +114,10 @@ impl Store {
                     visit(Pair::Decoded(&version.kv));
                 } else if let Some(Some(encoded)) = loaded.get(visited) {
                     visit(Pair::Encoded(encoded));
-                } else if let Some(pair) = cache.get_or_insert_with(|| self.cache()).get(handle.revision) {
+                } else if let Some(pair) = cache
+                    .get_or_insert_with(|| self.cache.lock())
+                    .get(handle.revision)
+                {
                     visit(Pair::Decoded(pair));
                 } else {
                     return visited;
@@ -127,7 +130,7 @@ impl Store {
 
     /// Returns the positions of the versions to read from the engine, always including the first.
     fn missing(&self, inner: &Inner, handles: &[PairHandle]) -> Vec<usize> {
-        let cache = self.cache();
+        let cache = self.cache.lock();
         let is_missing = |revision| inner.recent.get(revision).is_none() && !cache.contains(revision);
         let later = (1..handles.len()).filter(|at| is_missing(handles[*at].revision));
         std::iter::once(0).chain(later).collect()
@@ -155,7 +158,7 @@ impl Store {
             for (handle, encoded) in handles.iter().zip(&loaded) {
                 if let Some(encoded) = encoded {
                     let pair = Pair::Encoded(encoded).to_key_value();
-                    self.cache().insert_pair(handle.revision, pair);
+                    self.cache.lock().insert_pair(handle.revision, pair);
                 }
             }
         }

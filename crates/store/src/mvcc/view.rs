@@ -27,9 +27,9 @@ impl Store {
         self.view_at(inner.published.revision, inner.published.compacted)
     }
 
-    /// The caller holds the store's lock, so that garbage collection cannot start before the view is pinned.
+    /// The caller holds the store's lock or a view with the same pin, so that no collection can pass the pin.
     pub(super) fn view_at(self: &Arc<Self>, revision: i64, compacted: i64) -> View {
-        *self.pins().entry(compacted).or_default() += 1;
+        *self.pins.lock().entry(compacted).or_default() += 1;
         View {
             store: self.clone(),
             revision,
@@ -42,12 +42,12 @@ impl Store {
     }
 
     pub fn open_views(&self) -> usize {
-        self.pins().values().sum()
+        self.pins.lock().values().sum()
     }
 
     /// The revision beyond which the open views prevent garbage collection.
     pub fn oldest_pin(&self) -> Option<i64> {
-        self.pins().keys().next().copied()
+        self.pins.lock().keys().next().copied()
     }
 }
 
@@ -71,7 +71,7 @@ impl fmt::Debug for View {
 
 impl Drop for View {
     fn drop(&mut self) {
-        let mut pins = self.store.pins();
+        let mut pins = self.store.pins.lock();
         if let Some(count) = pins.get_mut(&self.compacted) {
             *count -= 1;
             if *count == 0 {
@@ -237,16 +237,8 @@ impl View {
 
     /// Returns a view that covers all revisions of this view and those published since.
     pub fn extended(&self) -> View {
-        *self.store.pins().entry(self.compacted).or_default() += 1;
-        View {
-            store: self.store.clone(),
-            revision: self.store.published_revision(),
-            compacted: self.compacted,
-            upto: Revision::end_of(i64::MAX),
-            budget: ReadBudget::default(),
-            loaded_bytes: AtomicU64::new(0),
-            collected_keys: AtomicUsize::new(0),
-        }
+        self.store
+            .view_at(self.store.published_revision(), self.compacted)
     }
 
     /// The versions that the keys had at the compacted revision. All other versions before it are garbage.

@@ -70,11 +70,7 @@ fn check_ops(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     }
     // Nested transactions share the remainder of the limit.
     let remaining = max_ops - ops;
-    request
-        .success
-        .iter()
-        .chain(&request.failure)
-        .try_for_each(|op| check_op(op, remaining))
+    all_ops(request).try_for_each(|op| check_op(op, remaining))
 }
 
 fn check_op(op: &RequestOp, max_ops: usize) -> Result<(), Error> {
@@ -155,7 +151,8 @@ fn add_put<'a>(writes: &mut WriteSet<'a>, key: &'a Bytes) -> Result<(), Error> {
     Ok(())
 }
 
-fn all_ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
+/// The operations of both branches.
+pub(super) fn all_ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
 

@@ -140,9 +140,7 @@ pub fn check_records(store: &Store) -> storage::Result<()> {
 }
 
 pub fn is_removed(state: &Store, id: u64) -> bool {
-    let key = keys::removed(id);
-    let after = Bytes::from([&key[..], &[0]].concat());
-    !state.records(key..after).is_empty()
+    state.record(&keys::removed(id)).is_some()
 }
 
 fn record(write: &Write<'_>, id: u64) -> Option<MemberRecord> {

@@ -12,6 +12,7 @@ use pontoon_proto::pb::etcdserverpb::{Compare, PutRequest, TxnRequest};
 use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::Reader;
+use super::check::all_ops;
 use crate::mvcc::{KeyRange, Versions};
 
 impl Reader {
@@ -48,15 +49,11 @@ impl Reader {
             .iter()
             .filter(|compare| compare.target() == CompareTarget::Value);
         by_value.any(|compare| self.is_damaged(&compare.key, &compare.range_end))
-            || txn
-                .success
-                .iter()
-                .chain(&txn.failure)
-                .any(|op| match &op.request {
-                    Some(Request::RequestPut(put)) => self.put_needs_damaged(put),
-                    Some(Request::RequestTxn(nested)) => self.txn_needs_damaged(nested),
-                    _ => false,
-                })
+            || all_ops(txn).any(|op| match &op.request {
+                Some(Request::RequestPut(put)) => self.put_needs_damaged(put),
+                Some(Request::RequestTxn(nested)) => self.txn_needs_damaged(nested),
+                _ => false,
+            })
     }
 
     /// A range may be the whole store, so it is checked only for known damage. See [`range_value_compares`].
@@ -75,7 +72,7 @@ pub fn range_value_compares(txn: &TxnRequest) -> Vec<Compare> {
     let is_selected =
         |compare: &&Compare| compare.target() == CompareTarget::Value && !compare.range_end.is_empty();
     let mut compares: Vec<Compare> = txn.compare.iter().filter(is_selected).cloned().collect();
-    for op in txn.success.iter().chain(&txn.failure) {
+    for op in all_ops(txn) {
         if let Some(Request::RequestTxn(nested)) = &op.request {
             compares.extend(range_value_compares(nested));
         }

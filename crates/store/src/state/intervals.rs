@@ -8,7 +8,9 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
+
+use crate::storage::keys;
 
 /// A half-open interval of keys. An interval without an end includes all keys from its start onwards.
 pub type Interval = (Bytes, Option<Bytes>);
@@ -19,16 +21,8 @@ pub fn interval(key: &Bytes, range_end: &Bytes) -> Interval {
     match &range_end[..] {
         [0] => (key.clone(), None),
         end if end > &key[..] => (key.clone(), Some(range_end.clone())),
-        _ => (key.clone(), Some(successor(key))),
+        _ => (key.clone(), Some(keys::after(key))),
     }
-}
-
-/// The smallest key after `key`.
-fn successor(key: &Bytes) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
 }
 
 /// Disjoint intervals, stored as a map from start to end. Overlapping and adjacent intervals are merged.

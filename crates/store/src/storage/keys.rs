@@ -73,9 +73,7 @@ pub fn blocks() -> Range<Bytes> {
 
 /// The key range of the blocks whose first version is at or before `main`, `sub`.
 pub fn blocks_until(main: i64, sub: u32) -> Range<Bytes> {
-    // Appending a zero byte gives the immediate successor of a key.
-    let end = [&block(main, sub)[..], &[0]].concat();
-    blocks().start..end.into()
+    blocks().start..after(&block(main, sub))
 }
 
 pub fn member(id: u64) -> Bytes {
@@ -144,10 +142,7 @@ fn name_key(prefix: u8, name: &str) -> Bytes {
 }
 
 pub fn lease(id: i64) -> Bytes {
-    let mut key = BytesMut::with_capacity(9);
-    key.put_u8(LEASE);
-    key.put_i64(id);
-    key.freeze()
+    id_key(LEASE, id as u64)
 }
 
 pub fn parse_lease(key: &[u8]) -> Option<i64> {
@@ -225,7 +220,8 @@ fn id_key(prefix: u8, number: u64) -> Bytes {
 
 /// Returns the next key in byte order, so that `key..after(key)` contains only `key`.
 pub fn after(key: &Bytes) -> Bytes {
-    let mut next = BytesMut::from(&key[..]);
+    let mut next = BytesMut::with_capacity(key.len() + 1);
+    next.put_slice(key);
     next.put_u8(0);
     next.freeze()
 }

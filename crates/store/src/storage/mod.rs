@@ -72,6 +72,10 @@ pub enum Error {
 }
 
 impl Error {
+    pub(crate) fn corrupt(what: &str) -> Error {
+        Error::Corrupt(what.to_string())
+    }
+
     /// Whether the failure is limited to some versions, and may end when they are repaired.
     pub fn is_repairable(&self) -> bool {
         self.block_key().is_some() || matches!(self, Error::DamagedVersion(_))

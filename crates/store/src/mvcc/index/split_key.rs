@@ -63,10 +63,6 @@ impl<'a> SplitKey<'a> {
         [self.prefix, self.rest].concat()
     }
 
-    pub fn size(self) -> usize {
-        self.prefix.len() + self.rest.len()
-    }
-
     pub fn suffix(self) -> Key {
         Key::from(self.rest)
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::salvage::intact_versions;
+use crate::mvcc::stored_versions::block_at;
 use crate::mvcc::versions::block::{Block, BlockBuilder};
 use crate::mvcc::{Revision, Store, Version};
 use crate::storage::{Engine, Error, Result, keys};
@@ -74,7 +75,7 @@ fn blocks_of<'a>(
     engine: &'a dyn Engine,
     span: &Span,
 ) -> Result<impl Iterator<Item = Result<Vec<Version>>> + use<'a>> {
-    let first = match engine.floor(&keys::blocks().start, &span.start().block_key()) {
+    let first = match block_at(engine, *span.start()) {
         Ok(found) => found.map_or(keys::blocks().start, |(key, _)| key),
         Err(error) => error.block_key().cloned().ok_or(error)?,
     };

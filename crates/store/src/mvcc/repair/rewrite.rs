@@ -9,6 +9,7 @@ use super::salvage::{Remnant, remnants, with_placeholders};
 use super::unreadable::{UnreadableBlocks, UnreadableVersion};
 use crate::mvcc::gc::GcTask;
 use crate::mvcc::index::split_key::Key;
+use crate::mvcc::stored_versions::block_at;
 use crate::mvcc::versions::block::{self, Block};
 use crate::mvcc::versions::entry::{Entry, Placeholder};
 use crate::mvcc::view::KEYS_PER_LOCK;
@@ -46,7 +47,7 @@ impl Persister {
         if let Some(first) = rewrites.first() {
             self.store.lock().damage.report(&first.block.what);
             // The repair may have to wait for a running collection.
-            *self.store.gc_pace() = GcPace::Full;
+            *self.store.gc_pace.lock() = GcPace::Full;
             self.retain_in_gc_order(&mut rewrites);
         }
         self.list_expected(&mut rewrites);
@@ -156,10 +157,8 @@ impl Persister {
             }
             None => self.store.read().saved.next().block_key(),
         };
-        let parse = |key| {
-            Revision::of_block_key(key)
-                .ok_or_else(|| Error::Corrupt("a block has an invalid key".to_string()))
-        };
+        let parse =
+            |key| Revision::of_block_key(key).ok_or_else(|| Error::corrupt("a block has an invalid key"));
         Ok(Rewrite {
             revisions: parse(key)?..parse(&next)?,
             block,
@@ -273,11 +272,7 @@ impl Persister {
         let next = || self.store.read().damage.copies.keys().next().copied();
         while let Some(first) = next() {
             let mut written = vec![first];
-            if let Some((key, bytes)) = self
-                .store
-                .engine()
-                .floor(&keys::blocks().start, &first.block_key())?
-            {
+            if let Some((key, bytes)) = block_at(&*self.store.engine(), first)? {
                 let mut entries: Vec<Entry> = Block::parse(bytes)?.entries().collect::<Result<_>>()?;
                 for entry in &mut entries {
                     if let Some(copy) = self.store.read().damage.copies.get(&entry.revision()) {

@@ -206,6 +206,11 @@ fn verify<'a>(buffer: &'a Bytes, start: u32, extent: &Extent, handle: &PairHandl
     })
 }
 
+/// The key and the bytes of the last block that begins at or before a revision.
+pub(super) fn block_at(engine: &dyn Engine, revision: Revision) -> Result<Option<(Bytes, Bytes)>> {
+    engine.floor(&keys::blocks().start, &revision.block_key())
+}
+
 /// Reads versions from whole blocks, and keeps the most recent block.
 pub(super) struct BlockReader<'a> {
     engine: &'a dyn Engine,
@@ -228,7 +233,7 @@ impl<'a> BlockReader<'a> {
             let Revision { main, sub } = revision;
             Error::Corrupt(format!("no version at revision {main}.{sub}"))
         };
-        let found = self.engine.floor(&keys::blocks().start, &revision.block_key())?;
+        let found = block_at(self.engine, revision)?;
         let block = Block::parse(found.ok_or_else(missing)?.1)?;
         let version = block.find(revision)?.ok_or_else(missing)?;
         self.last = Some(block);

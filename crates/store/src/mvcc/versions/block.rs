@@ -89,8 +89,8 @@ impl<'a> Parts<'a> {
     }
 
     fn to_ref(&self) -> Result<EntryRef<'a>> {
-        let pair =
-            pair::decode_ref(self.pair).ok_or_else(|| corrupt("a version has no valid key-value pair"))?;
+        let pair = pair::decode_ref(self.pair)
+            .ok_or_else(|| Error::corrupt("a version has no valid key-value pair"))?;
         let stamp = self.stamp.unwrap_or_default();
         let pair = KeyValueRef { stamp, ..pair };
         let is_placeholder = self.flags & PLACEHOLDER_FLAG != 0;
@@ -286,11 +286,11 @@ impl Block {
     /// Parses the output of [`encode`].
     pub fn parse(mut bytes: Bytes) -> Result<Block> {
         if bytes.len() < 4 {
-            return Err(corrupt("a block is truncated"));
+            return Err(Error::corrupt("a block is truncated"));
         }
         let count = bytes.get_u32_le() as usize;
         if bytes.len() < 4 * count {
-            return Err(corrupt("a block is truncated"));
+            return Err(Error::corrupt("a block is truncated"));
         }
         let offsets = bytes.split_to(4 * count);
         Ok(Block { offsets, body: bytes })
@@ -316,7 +316,7 @@ impl Block {
         Ok(Entry::Intact(Version {
             revision: parts.revision,
             tombstone: parts.flags & TOMBSTONE_FLAG != 0,
-            kv: kv.map_err(|error| corrupt(&error.to_string()))?,
+            kv: kv.map_err(|error| Error::corrupt(&error.to_string()))?,
             stamp: parts.stamp.map(EncodedStamp::from_bytes),
         }))
     }
@@ -337,7 +337,7 @@ impl Block {
 
     fn slice(&self, at: usize) -> Result<&[u8]> {
         let found = self.body.get(self.offset(at)..self.offset(at + 1));
-        found.ok_or_else(|| corrupt("a block's offsets are out of order"))
+        found.ok_or_else(|| Error::corrupt("a block's offsets are out of order"))
     }
 
     pub fn entries(&self) -> impl Iterator<Item = Result<Entry>> + '_ {
@@ -422,11 +422,7 @@ impl Block {
 }
 
 fn truncated() -> Error {
-    corrupt("a version is truncated")
-}
-
-fn corrupt(what: &str) -> Error {
-    Error::Corrupt(what.to_string())
+    Error::corrupt("a version is truncated")
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ impl View {
 
     /// The cached encoding of a segment.
     fn cached(&self, segment: &[PairHandle]) -> Option<Bytes> {
-        let mut segments = self.store.encoded_ranges();
+        let mut segments = self.store.encoded_ranges.lock();
         let cached = segments.get(segment[0].revision)?;
         (*cached.handles == *segment).then(|| cached.encoded.clone())
     }
@@ -101,7 +101,8 @@ impl View {
                 encoded: Bytes::copy_from_slice(encoded),
             };
             self.store
-                .encoded_ranges()
+                .encoded_ranges
+                .lock()
                 .insert(segment[0].revision, size, cached);
         }
         Ok(())

@@ -34,13 +34,6 @@ impl Entry {
         }
     }
 
-    pub fn key(&self) -> &Bytes {
-        match self {
-            Entry::Intact(version) => &version.kv.key,
-            Entry::Damaged(placeholder) => &placeholder.key,
-        }
-    }
-
     /// The size of the key and the value.
     pub fn logical_bytes(&self) -> usize {
         match self {

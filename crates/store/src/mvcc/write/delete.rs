@@ -97,11 +97,11 @@ impl Write<'_> {
         let mut rest = None;
         inner.index.update_range(range.bounds()?, |key, versions| {
             let before = versions.at(main);
-            if !self.budget.spend(before.map_or(0, |_| key.size())) {
+            if !self.budget.spend(before.map_or(0, |_| key.len())) {
                 return ControlFlow::Break(());
             }
             if let Some(before) = before {
-                if !self.effect.spend(effect.of_key(key.size()), &self.budget) {
+                if !self.effect.spend(effect.of_key(key.len()), &self.budget) {
                     return ControlFlow::Break(());
                 }
                 let key = key.to_bytes();

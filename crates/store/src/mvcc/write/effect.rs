@@ -85,7 +85,7 @@ impl Write<'_> {
         let budget = self.budget.clone();
         self.read_unlocked(|view| {
             view.try_find(range, view.revision(), &mut |key, _| {
-                if effect.spend(tombstone.of_key(key.size()), &budget) {
+                if effect.spend(tombstone.of_key(key.len()), &budget) {
                     ControlFlow::Continue(())
                 } else {
                     ControlFlow::Break(())

@@ -105,11 +105,8 @@ impl Auth {
     }
 
     fn user_and_key(&self, request: &UserKey) -> Result<(User, PublicKey), Error> {
-        let user = self.users.get(&request.user).cloned();
-        Ok((
-            user.ok_or(Error::UserNotFound)?,
-            request.key.clone().unwrap_or_default(),
-        ))
+        let user = self.copy_of_user(&request.user)?;
+        Ok((user, request.key.clone().unwrap_or_default()))
     }
 }
 

@@ -292,7 +292,7 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(Error::InvalidAuthManagement);
         }
-        let user = self.users.get(name).cloned().ok_or(Error::UserNotFound)?;
+        let user = self.copy_of_user(name)?;
         self.users.remove_mut(name);
         for key in &user.public_keys {
             login::forget_key_login(write, name, key);
@@ -309,11 +309,7 @@ impl Auth {
         write: &mut Write<'_>,
         request: &AuthUserChangePasswordRequest,
     ) -> Result<(), Error> {
-        let mut user = self
-            .users
-            .get(&request.name)
-            .cloned()
-            .ok_or(Error::UserNotFound)?;
+        let mut user = self.copy_of_user(&request.name)?;
         if !has_no_password(&user) {
             user.password = Bytes::from(request.hashed_password.clone());
         }
@@ -323,7 +319,7 @@ impl Auth {
     }
 
     fn grant_role(&mut self, write: &mut Write<'_>, name: &str, role: &str) -> Result<(), Error> {
-        let mut user = self.users.get(name).cloned().ok_or(Error::UserNotFound)?;
+        let mut user = self.copy_of_user(name)?;
         if role != ROOT && !self.roles.contains_key(role) {
             return Err(Error::RoleNotFound);
         }
@@ -343,7 +339,7 @@ impl Auth {
         if self.enabled && name == ROOT && role == ROOT {
             return Err(Error::InvalidAuthManagement);
         }
-        let mut user = self.users.get(name).cloned().ok_or(Error::UserNotFound)?;
+        let mut user = self.copy_of_user(name)?;
         let at = user
             .roles
             .iter()
@@ -396,11 +392,7 @@ impl Auth {
         if !is_valid(granted) {
             return Err(Error::InvalidAuthManagement);
         }
-        let mut role = self
-            .roles
-            .get(&request.name)
-            .cloned()
-            .ok_or(Error::RoleNotFound)?;
+        let mut role = self.copy_of_role(&request.name)?;
         let range = |permission: &Permission| (permission.key.clone(), permission.range_end.clone());
         let found = role
             .key_permission
@@ -424,11 +416,7 @@ impl Auth {
         write: &mut Write<'_>,
         request: &AuthRoleRevokePermissionRequest,
     ) -> Result<(), Error> {
-        let mut role = self
-            .roles
-            .get(&request.role)
-            .cloned()
-            .ok_or(Error::RoleNotFound)?;
+        let mut role = self.copy_of_role(&request.role)?;
         let at = role
             .key_permission
             .iter()
@@ -438,6 +426,14 @@ impl Auth {
         self.put_role(write, role);
         self.increment_revision(write);
         Ok(())
+    }
+
+    fn copy_of_user(&self, name: &str) -> Result<User, Error> {
+        self.users.get(name).cloned().ok_or(Error::UserNotFound)
+    }
+
+    fn copy_of_role(&self, name: &str) -> Result<Role, Error> {
+        self.roles.get(name).cloned().ok_or(Error::RoleNotFound)
     }
 
     fn users_of(&self, role: &str) -> Vec<User> {

@@ -82,7 +82,7 @@ impl Piece {
                 value_len: 0,
                 ..*meta
             }
-            .handle(key.size()),
+            .handle(key.len()),
         );
         if fits {
             pair::encode_in_range(&meta.without_value(&key.to_bytes()), &mut self.keys);
@@ -198,7 +198,7 @@ impl RangeCursor {
                 if self.request.keys_only {
                     piece.try_add_key(key, meta)
                 } else {
-                    piece.try_add_pair(meta.handle(key.size()))
+                    piece.try_add_pair(meta.handle(key.len()))
                 }
             };
             if visited == PIECE_KEYS || (is_selected && !try_add()) {

@@ -72,7 +72,7 @@ impl SortSize {
                 size.keys += 1;
                 if request.keys_only && place.steps == 0 {
                     size.anchors += 1;
-                    anchor_bytes += size_of::<Box<[u8]>>() + ALLOCATION_BYTES + key.size();
+                    anchor_bytes += size_of::<Box<[u8]>>() + ALLOCATION_BYTES + key.len();
                 }
                 if is_by_value(request) {
                     size.loaded_bytes += meta.value_len as usize;
@@ -110,7 +110,7 @@ impl SortedKeys {
         let is_descending = order(request).0 == SortOrder::Descend;
         for_each_selected(view, request, at, |place, key, meta| {
             if needs_handles(request) {
-                handles.push(meta.handle(key.size()));
+                handles.push(meta.handle(key.len()));
             }
             if request.keys_only {
                 anchors.extend((place.steps == 0).then(|| key.to_vec().into()));

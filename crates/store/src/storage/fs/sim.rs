@@ -97,6 +97,15 @@ impl Disk {
         bytes[offset..offset + data.len()].copy_from_slice(data);
     }
 
+    fn length(&self, file: usize) -> u64 {
+        self.files.get(&file).map_or(0, |bytes| bytes.len() as u64)
+    }
+
+    fn file_at(&self, path: &Path) -> io::Result<usize> {
+        let not_found = || io::Error::new(io::ErrorKind::NotFound, path.display().to_string());
+        self.names.get(path).copied().ok_or_else(not_found)
+    }
+
     pub fn of(&self, path: &Path) -> Option<&Arc<Vec<u8>>> {
         self.files.get(self.names.get(path)?)
     }
@@ -142,13 +151,12 @@ impl Inner {
     /// Total size of all files that have a name.
     fn used(&self) -> u64 {
         let named: BTreeSet<&usize> = self.disk.names.values().collect();
-        let length = |file: &usize| self.disk.files.get(file).map_or(0, |bytes| bytes.len() as u64);
-        named.into_iter().map(length).sum()
+        named.into_iter().map(|file| self.disk.length(*file)).sum()
     }
 
     /// Whether the disk has room for `file` to grow to `length`.
     fn has_room(&self, file: usize, length: u64) -> bool {
-        let now = self.disk.files.get(&file).map_or(0, |bytes| bytes.len() as u64);
+        let now = self.disk.length(file);
         length <= now
             || self
                 .capacity
@@ -353,7 +361,10 @@ impl SimFs {
         let mut inner = self.lock();
         inner.dead = true;
         let ops = inner.log.take().expect("recording must be enabled");
-        let left = SimFs::with(after_power_loss(&ops, &inner.from, keeps));
+        let (mut disk, mut pending) = durable_and_pending(&ops, &inner.from);
+        pending.retain(keeps);
+        pending.iter().for_each(|op| disk.apply(op));
+        let left = SimFs::with(disk);
         left.record();
         left
     }
@@ -377,10 +388,6 @@ impl SimFs {
         }
         Ok(())
     }
-}
-
-fn not_found(path: &Path) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, path.display().to_string())
 }
 
 impl Fs for SimFs {
@@ -425,14 +432,12 @@ impl Fs for SimFs {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        let file = *self.lock().disk.names.get(path).ok_or_else(|| not_found(path))?;
+        let file = self.lock().disk.file_at(path)?;
         Ok(SimFile::boxed(self, file, path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        if !self.lock().disk.names.contains_key(from) {
-            return Err(not_found(from));
-        }
+        self.lock().disk.file_at(from)?;
         self.apply(Op::Rename {
             from: from.to_path_buf(),
             to: to.to_path_buf(),
@@ -443,7 +448,7 @@ impl Fs for SimFs {
         let file = {
             let inner = self.lock();
             inner.check_free(other)?;
-            *inner.disk.names.get(path).ok_or_else(|| not_found(path))?
+            inner.disk.file_at(path)?
         };
         self.apply(Op::Create {
             file,
@@ -452,9 +457,7 @@ impl Fs for SimFs {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        if !self.lock().disk.names.contains_key(path) {
-            return Err(not_found(path));
-        }
+        self.lock().disk.file_at(path)?;
         self.apply(Op::Remove {
             path: path.to_path_buf(),
         })
@@ -467,10 +470,9 @@ impl Fs for SimFs {
 
     fn exclusive_bytes(&self, path: &Path) -> io::Result<u64> {
         let inner = self.lock();
-        let file = inner.disk.names.get(path).ok_or_else(|| not_found(path))?;
-        let links = inner.disk.names.values().filter(|other| *other == file).count();
-        let length = inner.disk.files.get(file).map_or(0, |bytes| bytes.len() as u64);
-        Ok(if links == 1 { length } else { 0 })
+        let file = inner.disk.file_at(path)?;
+        let links = inner.disk.names.values().filter(|other| **other == file).count();
+        Ok(if links == 1 { inner.disk.length(file) } else { 0 })
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -510,13 +512,7 @@ impl SimFile {
 
 impl File for SimFile {
     fn length(&self) -> io::Result<u64> {
-        Ok(self
-            .fs
-            .lock()
-            .disk
-            .files
-            .get(&self.file)
-            .map_or(0, |bytes| bytes.len() as u64))
+        Ok(self.fs.lock().disk.length(self.file))
     }
 
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes> {
@@ -602,26 +598,13 @@ pub fn crash_states(ops: &[Op], from: &Disk, choices: usize, mut check: impl FnM
     let mut count = 0;
     let mut mark = 0;
     for op in ops {
-        match op {
-            Op::Mark { mark: value } => mark = *value,
-            Op::Sync { file } => apply_synced(&mut durable, &mut pending, |op| is_write_of(op, *file)),
-            Op::FailedSync { file } => pending.retain(|op| !is_write_of(op, *file)),
-            Op::SyncDir { dir } => apply_synced(&mut durable, &mut pending, |op| is_name_in(op, dir)),
-            op => pending.push(op.clone()),
+        if let Op::Mark { mark: value } = op {
+            mark = *value;
         }
+        track(op, &mut durable, &mut pending);
         count += pending_subsets(&durable, &pending, choices, &mut |disk| check(disk, mark));
     }
     count
-}
-
-/// Returns the disk with all synced operations and the unsynced ones that `keeps` selects.
-fn after_power_loss(ops: &[Op], from: &Disk, mut keeps: impl FnMut(&Op) -> bool) -> Disk {
-    let (mut disk, pending) = durable_and_pending(ops, from);
-    pending
-        .iter()
-        .filter(|op| keeps(op))
-        .for_each(|op| disk.apply(op));
-    disk
 }
 
 /// Returns the durable state of the disk, and the operations that may or may not be durable.
@@ -629,15 +612,20 @@ fn durable_and_pending(ops: &[Op], from: &Disk) -> (Disk, Vec<Op>) {
     let mut durable = from.clone();
     let mut pending: Vec<Op> = Vec::new();
     for op in ops {
-        match op {
-            Op::Mark { .. } => {}
-            Op::Sync { file } => apply_synced(&mut durable, &mut pending, |op| is_write_of(op, *file)),
-            Op::FailedSync { file } => pending.retain(|op| !is_write_of(op, *file)),
-            Op::SyncDir { dir } => apply_synced(&mut durable, &mut pending, |op| is_name_in(op, dir)),
-            op => pending.push(op.clone()),
-        }
+        track(op, &mut durable, &mut pending);
     }
     (durable, pending)
+}
+
+/// Adds an operation to `pending`, or moves the operations that it syncs from there to `durable`.
+fn track(op: &Op, durable: &mut Disk, pending: &mut Vec<Op>) {
+    match op {
+        Op::Mark { .. } => {}
+        Op::Sync { file } => apply_synced(durable, pending, |op| is_write_of(op, *file)),
+        Op::FailedSync { file } => pending.retain(|op| !is_write_of(op, *file)),
+        Op::SyncDir { dir } => apply_synced(durable, pending, |op| is_name_in(op, dir)),
+        op => pending.push(op.clone()),
+    }
 }
 
 fn is_write_of(op: &Op, file: usize) -> bool {
@@ -694,28 +682,23 @@ fn torn(durable: &Disk, pending: &[Op], check: &mut impl FnMut(Disk)) -> u64 {
     let Some((Op::Write { file, offset, data }, before)) = pending.split_last() else {
         return 0;
     };
+    let offset = *offset as usize;
     let mut count = 0;
-    let first_cut = SECTOR - *offset as usize % SECTOR;
+    let mut check_with = |tear: &dyn Fn(&mut Disk)| {
+        let mut disk = durable.clone();
+        before.iter().for_each(|op| disk.apply(op));
+        tear(&mut disk);
+        check(disk);
+        count += 1;
+    };
+    let first_cut = SECTOR - offset % SECTOR;
     for cut in (first_cut..data.len()).step_by(SECTOR).take(8) {
-        for head in [true, false] {
-            let mut disk = durable.clone();
-            before.iter().for_each(|op| disk.apply(op));
-            if head {
-                disk.write(*file, *offset as usize, &data[..cut])
-            } else {
-                disk.write(*file, *offset as usize + cut, &data[cut..])
-            }
-            check(disk);
-            count += 1;
-        }
+        check_with(&|disk| disk.write(*file, offset, &data[..cut]));
+        check_with(&|disk| disk.write(*file, offset + cut, &data[cut..]));
     }
     if first_cut < data.len() {
         for seed in 0..TORN_CHOICES {
-            let mut disk = durable.clone();
-            before.iter().for_each(|op| disk.apply(op));
-            some_sectors(&mut disk, *file, *offset as usize, data, seed);
-            check(disk);
-            count += 1;
+            check_with(&|disk| some_sectors(disk, *file, offset, data, seed));
         }
     }
     count

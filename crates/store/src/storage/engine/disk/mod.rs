@@ -121,10 +121,6 @@ impl DiskEngine {
         self.gc.lock()
     }
 
-    fn lock_damaged_blocks(&self) -> MutexGuard<'_, BTreeMap<Bytes, BlockFault>> {
-        self.damaged_blocks.lock()
-    }
-
     /// Returns the result of a read unchanged, and records any corruption that it reports.
     fn record_damage<T>(&self, result: Result<T>) -> Result<T> {
         match &result {
@@ -132,11 +128,13 @@ impl DiskEngine {
                 self.damage.get_or_init(|| what.clone());
             }
             Err(Error::DamagedBlock(block)) => {
-                self.lock_damaged_blocks()
+                self.damaged_blocks
+                    .lock()
                     .insert(block.key.clone(), BlockFault::Corrupt);
             }
             Err(Error::UnreadableBlock(block)) => {
-                self.lock_damaged_blocks()
+                self.damaged_blocks
+                    .lock()
                     .entry(block.key.clone())
                     .or_insert(BlockFault::Unreadable);
             }
@@ -221,7 +219,7 @@ impl Stored {
             Some((&POINTER, pointer)) => ValuePointer::decode(pointer).map(Stored::Pointer),
             _ => None,
         };
-        stored.ok_or_else(|| Error::Corrupt("the tree has neither a value nor a pointer".to_string()))
+        stored.ok_or_else(|| Error::corrupt("the tree has neither a value nor a pointer"))
     }
 
     fn encode(&self) -> Bytes {
@@ -347,13 +345,13 @@ impl Engine for DiskEngine {
         }
         for (key, pointer) in &replaced {
             // The replacement may be unreadable too if it is in the same file.
-            if self.lock_damaged_blocks().get(key) == Some(&BlockFault::Unreadable) {
+            if self.damaged_blocks.lock().get(key) == Some(&BlockFault::Unreadable) {
                 self.values.stop_appending_to(pointer.file)?;
             }
         }
         self.record_damage(self.write(&large, changes, &replaced))?;
         for key in repaired {
-            self.lock_damaged_blocks().remove(&key);
+            self.damaged_blocks.lock().remove(&key);
         }
         Ok(())
     }
@@ -391,11 +389,12 @@ impl Engine for DiskEngine {
     }
 
     fn damaged_blocks(&self, limit: usize) -> Vec<Bytes> {
-        self.lock_damaged_blocks().keys().take(limit).cloned().collect()
+        self.damaged_blocks.lock().keys().take(limit).cloned().collect()
     }
 
     fn has_corrupt_blocks(&self) -> bool {
-        self.lock_damaged_blocks()
+        self.damaged_blocks
+            .lock()
             .values()
             .any(|fault| *fault == BlockFault::Corrupt || is_injected(InjectedBug::UnreadableIsCorrupt))
     }
