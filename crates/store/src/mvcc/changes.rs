@@ -264,6 +264,7 @@ impl View {
             }
             let versions = Vec::from_iter(inner.recent.copies(after, end).take(VERSIONS_PER_LOCK));
             drop(inner);
+            // A shorter slice has reached the end.
             after = versions
                 .get(VERSIONS_PER_LOCK - 1)
                 .map_or(end, |last| last.revision);
@@ -285,6 +286,7 @@ impl View {
     ) -> Result<ControlFlow<()>> {
         let engine = self.store.engine();
         let mut later = keys::blocks_until(until.main, until.sub);
+        // A block is keyed by its first version, so the first block may begin before `after`.
         let first = engine.floor(&later.start, &after.next().block_key())?;
         if let Some((key, _)) = &first {
             later.start = keys::after(key);
@@ -324,6 +326,7 @@ impl Listed {
             .insert(meta.revision, version)
             .as_ref()
             .map_or(0, cost);
+        // The next visit lists the dropped versions again. One always stays, so that the scan advances.
         while self.cost > LISTED_COST
             && self.versions.len() > 1
             && let Some((_, newest)) = self.versions.pop_last()

@@ -142,10 +142,12 @@ impl View {
             let Some(pair) = pair.filter(|pair| !is_filtered && selection.keys.contains(&pair.key)) else {
                 return Ok(ControlFlow::Continue(Interest::Unwanted));
             };
+            // A full piece ends only at another selected event, so that `next` never leads to an empty piece.
             if encoded.len() >= SLICE_BYTES {
                 piece.next = Some(last);
                 return Ok(ControlFlow::Break(()));
             }
+            // This follows the filters, so that damage fails only the watchers that need the event.
             if is_damaged {
                 return Err(Error::DamagedVersion(position.main));
             }

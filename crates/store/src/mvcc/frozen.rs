@@ -109,6 +109,7 @@ impl SnapshotSource {
                     let place = frozen.place(&**engine, (&key, &block), pointer, &mut copy_room);
                     (block, place)
                 }
+                // An unreadable block is rebuilt from the copies and placeholders that its repair has listed.
                 Err(error) => {
                     let known = error
                         .block_key()

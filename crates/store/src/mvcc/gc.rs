@@ -50,29 +50,35 @@ const BLOCKS_PER_STEP: usize = 64;
 pub(super) enum GcTask {
     /// Decides whether to collect. Nothing has been removed yet.
     Survey(Survey),
-    /// Removes versions from the index; keys up to `after` are done.
-    Index {
-        compacted: i64,
-        after: Bound<Key>,
-        removed: Vec<Revision>,
-        retained: CompactedTombstones,
-    },
-    /// Rewrites the blocks that contain the `removed` versions.
-    Blocks {
-        compacted: i64,
-        removed: Vec<Revision>,
-        next: usize,
-    },
+    Index(IndexPass),
+    Blocks(BlockPass),
+}
+
+/// The first phase, which removes versions from the index.
+pub(super) struct IndexPass {
+    compacted: i64,
+    /// Keys up to this one are done.
+    after: Bound<Key>,
+    removed: Vec<Revision>,
+    retained: CompactedTombstones,
+}
+
+/// The second phase, which rewrites the blocks that contain the removed versions.
+pub(super) struct BlockPass {
+    compacted: i64,
+    /// In revision order. The versions before the position `next` are done.
+    pub removed: Vec<Revision>,
+    pub next: usize,
 }
 
 impl GcTask {
     fn collect(compacted: i64) -> GcTask {
-        GcTask::Index {
+        GcTask::Index(IndexPass {
             compacted,
             after: Bound::Unbounded,
             removed: Vec::new(),
             retained: CompactedTombstones::default(),
-        }
+        })
     }
 }
 
@@ -147,23 +153,15 @@ impl Persister {
             *gc = match gc.take().or_else(|| self.start_gc()) {
                 None => break,
                 Some(GcTask::Survey(survey)) => self.gc_survey(survey, slice),
-                Some(GcTask::Index {
-                    compacted,
-                    after,
-                    removed,
-                    retained,
-                }) => Some(self.gc_index(compacted, after, removed, retained, slice)),
-                Some(GcTask::Blocks {
-                    compacted,
-                    removed,
-                    next,
-                }) => {
-                    let (task, is_blocked) = self.gc_blocks(compacted, removed, next)?;
+                Some(GcTask::Index(pass)) => Some(self.gc_index(pass, slice)),
+                Some(GcTask::Blocks(pass)) => {
+                    let (task, is_blocked) = self.gc_blocks(pass)?;
                     *gc = task;
                     return Ok(gc.is_some() && !is_blocked);
                 }
             };
-            if let Some(GcTask::Blocks { .. }) = *gc {
+            // `keys` does not measure the disk I/O of a rewrite, so that gets a step of its own.
+            if let Some(GcTask::Blocks(_)) = *gc {
                 break;
             }
         }
@@ -176,7 +174,7 @@ impl Persister {
         let Some(_no_export) = self.store.rewrite_gate.try_write() else {
             return Ok(false);
         };
-        let is_rewriting = matches!(*self.gc.lock(), Some(GcTask::Blocks { .. }));
+        let is_rewriting = matches!(*self.gc.lock(), Some(GcTask::Blocks(_)));
         match self.store.engine().collect_garbage(GcScope {
             is_rewriting,
             ..self.store.gc_scope()
@@ -191,7 +189,8 @@ impl Persister {
     pub fn take_gc_pace(&self) -> GcPace {
         let requested = std::mem::take(&mut *self.store.gc_pace.lock());
         let collecting = match &*self.gc.lock() {
-            Some(GcTask::Index { compacted, .. } | GcTask::Blocks { compacted, .. }) => Some(*compacted),
+            Some(GcTask::Index(pass)) => Some(pass.compacted),
+            Some(GcTask::Blocks(pass)) => Some(pass.compacted),
             Some(GcTask::Survey(_)) | None => None,
         };
         let is_next_waiting =
@@ -213,15 +212,12 @@ impl Persister {
     /// be found again.
     fn start_gc(&self) -> Option<GcTask> {
         let inner = self.store.read();
-        let pinned = self.store.oldest_pin();
-        let compacted = pinned.map_or(inner.published.compacted, |pinned| {
-            pinned.min(inner.published.compacted)
-        });
+        let pinned = self.store.oldest_pin().unwrap_or(i64::MAX);
         let saved = match inner.unsaved_bytes {
             0 => i64::MAX,
             _ => inner.saved.main,
         };
-        let compacted = compacted.min(saved);
+        let compacted = inner.published.compacted.min(pinned).min(saved);
         if compacted <= inner.gc_revision {
             None
         } else if inner.may_defer_gc(self.store.sizes()) {
@@ -232,6 +228,7 @@ impl Persister {
     }
 
     fn gc_survey(&self, mut survey: Survey, keys: usize) -> Option<GcTask> {
+        // A request or damage that arrives during the survey makes its result irrelevant.
         if !self.store.read().may_defer_gc(self.store.sizes()) {
             return self.start_gc();
         }
@@ -245,14 +242,8 @@ impl Persister {
         None
     }
 
-    fn gc_index(
-        &self,
-        compacted: i64,
-        after: Bound<Key>,
-        mut removed: Vec<Revision>,
-        mut retained: CompactedTombstones,
-        keys: usize,
-    ) -> GcTask {
+    fn gc_index(&self, mut pass: IndexPass, keys: usize) -> GcTask {
+        let compacted = pass.compacted;
         let mut inner = self.store.lock();
         let oldest_read = self.store.oldest_pin();
         assert!(
@@ -262,13 +253,13 @@ impl Persister {
         let mut empty = Vec::new();
         let mut last = None;
         let mut visited = 0;
-        let bounds = (after.as_ref().map(|key| &key[..]), Bound::Unbounded);
+        let bounds = (pass.after.as_ref().map(|key| &key[..]), Bound::Unbounded);
         inner.index.update_range(bounds, |key, versions| {
-            versions.compact(compacted, &mut removed);
+            versions.compact(compacted, &mut pass.removed);
             match versions.with_versions(|versions| versions.last().copied()) {
                 None => empty.push(key.to_key()),
                 Some(newest) if newest.is_tombstone() && newest.revision.main == compacted => {
-                    retained.add(key)
+                    pass.retained.add(key)
                 }
                 Some(_) => {}
             }
@@ -283,25 +274,22 @@ impl Persister {
             inner.index.remove(&key);
         }
         self.store.publish_footprint(&inner);
-        match last {
-            Some(last) => GcTask::Index {
-                compacted,
-                after: Bound::Excluded(last),
-                removed,
-                retained,
-            },
-            None => {
-                drop(inner);
-                self.set_compacted_tombstones(compacted, retained);
-                self.reclaimed.fetch_add(removed.len() as u64, Ordering::Relaxed);
-                removed.sort_unstable();
-                GcTask::Blocks {
-                    compacted,
-                    removed,
-                    next: 0,
-                }
-            }
+        if let Some(last) = last {
+            pass.after = Bound::Excluded(last);
+            return GcTask::Index(pass);
         }
+
+        drop(inner);
+        self.set_compacted_tombstones(compacted, pass.retained);
+        let mut removed = pass.removed;
+        self.reclaimed.fetch_add(removed.len() as u64, Ordering::Relaxed);
+        // A put must leave the engine no later than its tombstone, or a crash would bring the key back.
+        removed.sort_unstable();
+        GcTask::Blocks(BlockPass {
+            compacted,
+            removed,
+            next: 0,
+        })
     }
 
     fn set_compacted_tombstones(&self, main: i64, mut tombstones: CompactedTombstones) {
@@ -315,19 +303,16 @@ impl Persister {
     }
 
     /// Returns the remaining work, and whether it begins with a damaged block.
-    fn gc_blocks(
-        &self,
-        compacted: i64,
-        removed: Vec<Revision>,
-        mut next: usize,
-    ) -> Result<(Option<GcTask>, bool)> {
+    fn gc_blocks(&self, pass: BlockPass) -> Result<(Option<GcTask>, bool)> {
+        let removed = &pass.removed;
+        let mut next = pass.next;
         let mut is_blocked = false;
         let mut batch = Batch::default();
-        let start = next;
         let mut freed = 0;
         for _ in 0..BLOCKS_PER_STEP {
             let Some(revision) = removed.get(next) else { break };
             let at = block_at(&*self.store.engine(), *revision);
+            // Skipping the block would break the revision order, so wait for its repair.
             if let Err(Error::DamagedBlock(_) | Error::UnreadableBlock(_)) = at {
                 is_blocked = true;
                 break;
@@ -336,7 +321,7 @@ impl Persister {
                 next += 1;
                 continue;
             };
-            let (retained, last, bytes) = split_block(&Block::parse(bytes)?, &removed)?;
+            let (retained, last, bytes) = split_block(&Block::parse(bytes)?, removed)?;
             freed += bytes;
             if retained.is_empty() {
                 batch.delete(key)
@@ -351,26 +336,24 @@ impl Persister {
         if !batch.is_empty() {
             self.commit(batch)?;
         }
-        self.store.stored().forget(&removed[start..next]);
+
+        let collected = &removed[pass.next..next];
+        self.store.stored().forget(collected);
         if let Some(copy) = &*self.defrag.lock() {
-            copy.to.forget(&removed[start..next]);
+            copy.to.forget(collected);
         }
         let mut inner = self.store.lock();
         inner.bytes = inner.bytes.saturating_sub(freed);
         // All of these versions have been persisted, so they can be evicted from memory.
-        for revision in &removed[start..next] {
+        for revision in collected {
             inner.recent.remove(*revision);
             inner.damage.remove_placeholder(*revision);
         }
         if next < removed.len() {
-            let rest = GcTask::Blocks {
-                compacted,
-                removed,
-                next,
-            };
+            let rest = GcTask::Blocks(BlockPass { next, ..pass });
             return Ok((Some(rest), is_blocked));
         }
-        inner.gc_revision = compacted;
+        inner.gc_revision = pass.compacted;
         Ok((None, false))
     }
 }

@@ -154,6 +154,9 @@ impl View {
             next_time_ms: None,
             clock_set_back: None,
         };
+
+        // A binary search needs one crossing of the time. So it ends before the first set-back whose
+        // predecessor is too late, and a set-back after that may show that the answer is ambiguous.
         let readable = low + 1..=self.revision;
         for &set_back in set_backs.iter().filter(|revision| readable.contains(revision)) {
             let before = self.time_of(set_back - 1)?;
@@ -165,6 +168,8 @@ impl View {
                 found.clock_set_back.get_or_insert(set_back);
             }
         }
+
+        // The time precedes the oldest readable revision.
         if found.time_ms > Some(time_ms) {
             found.next_time_ms = None;
             return Ok(found);

@@ -129,6 +129,8 @@ impl Persister {
                         packed.count += 1;
                     }
                     Slot::Packed(tombstones) => {
+                        // A read finds a version in the last block that begins at or before it, so blocks
+                        // must not overlap. The open block therefore ends here.
                         put_block(batch, &mut builder);
                         batch.put(tombstones.first.block_key(), tombstones.block.clone());
                     }

@@ -94,6 +94,7 @@ impl UsageScan {
             if room == 0 {
                 return Some(range.rest_from(key));
             }
+            // One key may have more versions than there is room for, so a slice can end within a key.
             versions.readable_since(self.view.compacted, |readable| {
                 let start = readable.partition_point(|meta| Some(meta.revision) <= after);
                 let end = readable.partition_point(|meta| meta.revision.main <= self.view.revision);
@@ -137,6 +138,7 @@ impl UsageScan {
 impl Batch {
     fn add(&mut self, key: &[u8], meta: &VersionMeta, is_newest: bool) {
         let rest = &key[self.prefix_len..key.len().min(self.prefix_len + MAX_NAME_BYTES)];
+        // Keys arrive in order, so a key belongs to the last child or starts a new one.
         let name = match self.children.last_mut() {
             Some(child) if self.by_next_byte && child.name.first() == rest.first() => {
                 let common = child.name.iter().zip(rest).take_while(|(a, b)| a == b).count();

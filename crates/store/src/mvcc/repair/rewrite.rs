@@ -100,9 +100,11 @@ impl Persister {
                 Err(error) => return Err(error),
             }
         }
+        // Without a due replacement, this only records that the disk has begun or ceased to fail.
         if is_due || error.is_some() != self.store.unreadable().is_some() {
             self.retain_complete(&mut unreadable, error);
             rewrites.append(&mut unreadable);
+            // `retain_in_gc_order` and `list_expected` rely on this order.
             rewrites.sort_by_key(|rewrite| rewrite.revisions.start);
         }
         Ok(rewrites)
@@ -172,15 +174,17 @@ impl Persister {
     fn retain_in_gc_order(&self, rewrites: &mut Vec<Rewrite>) {
         match &*self.gc.lock() {
             None | Some(GcTask::Survey(_)) => {}
-            Some(GcTask::Index { .. }) => rewrites.clear(),
-            Some(GcTask::Blocks { removed, next, .. }) => {
-                let mut pending = &removed[*next..];
+            // The list of removed versions is not complete yet.
+            Some(GcTask::Index(_)) => rewrites.clear(),
+            Some(GcTask::Blocks(pass)) => {
+                let mut pending = &pass.removed[pass.next..];
                 rewrites.retain(|Rewrite { revisions, .. }| {
                     let start = pending.partition_point(|revision| *revision < revisions.start);
                     let end = pending.partition_point(|revision| *revision < revisions.end);
                     if start == 0 {
                         pending = &pending[end..];
                     }
+                    // Either no uncollected version precedes the block, or the block contains none.
                     start == 0 || start == end
                 });
             }
@@ -247,6 +251,7 @@ impl Persister {
                 return Entry::Intact(version);
             }
             drop(inner);
+            // A remnant that is not the expected version still provides its value as the remains.
             if let Some(Remnant { entry, is_verified }) = remnants.remove(&revision) {
                 placeholder.remains = match entry {
                     // The index has no fingerprint for a tombstone.

@@ -55,6 +55,7 @@ impl View {
         let mut encoded = 0;
         for segment in self.segments(handles) {
             if let Some(cached) = self.cached(&handles[segment.clone()]) {
+                // The extra handle starts this segment, and so completes the one before it.
                 self.encode_uncached(&handles[encoded..=segment.start], segment.start - encoded, out)?;
                 out.put_slice(&cached);
                 encoded = segment.end;

@@ -202,6 +202,7 @@ impl RecentVersions {
             None => self.slots.len() as i64,
         };
         let position = |signed: i64| usize::try_from(signed).unwrap_or(0);
+        // Unless tombstones are packed, the sub revision is the offset within the main revision's slots.
         let unpacked = position(start(number) + i64::from(revision.sub));
         if let Some(slot @ Slot::One(version)) = self.slots.get(unpacked)
             && version.revision == revision

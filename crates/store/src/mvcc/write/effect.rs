@@ -92,6 +92,7 @@ impl Write<'_> {
                 }
             });
         });
+        // The scan charged only copies. If the range fits, the delete itself charges it.
         if budget.is_exhausted() {
             self.effect = effect;
             self.budget = budget;

@@ -243,7 +243,7 @@ impl Write<'_> {
                 self.inner.remove_newest(&version);
                 removed += 1;
             }
-            // Readers would see changed records.
+            // Records have no revisions, so readers must wait until their changes are undone as well.
             if removed >= KEYS_PER_LOCK && self.undo.is_empty() {
                 removed = 0;
                 self.yield_to_readers();

@@ -327,6 +327,8 @@ impl Scan {
             let Some(sync) = next_sync_record(bytes, number, self.log, offset) else {
                 break;
             };
+            // No record precedes the first sync record of the first segment, so a damaged header there leaves
+            // no gap.
             if !is_first || sync.offset > HEADER_LEN {
                 self.skip_gap();
             }
@@ -366,6 +368,7 @@ impl Scan {
             Record::Truncate(last) => {
                 index.truncate(last);
                 let next = last.map_or(0, |last| last + 1);
+                // If the entries up to `last` were not read, only this record shows where the log continues.
                 if !self.has_position || next < index.first {
                     index.first = next.max(index.purged.as_ref().map_or(0, |(upto, _)| upto + 1));
                 }

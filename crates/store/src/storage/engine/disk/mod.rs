@@ -159,6 +159,8 @@ impl DiskEngine {
             if let Some(value) = self.values.read(key, &pointer, readahead)? {
                 return Ok(Some((value, Some(pointer))));
             }
+            // The file is gone. Garbage collection moves a pointer before it removes the file, so an
+            // unchanged pointer means that the file was lost.
             match self.tree.get(key)? {
                 None => return Ok(None),
                 Some(now) if now == stored => {
@@ -326,6 +328,7 @@ impl Engine for DiskEngine {
         let mut replaced = Vec::new();
         // If the batch changes a key several times, write only the last change.
         let last: BTreeMap<Bytes, Option<Bytes>> = batch.changes.into_iter().collect();
+        // Replacing or deleting a block clears its recorded damage, once the write has succeeded.
         let mut repaired = self.damaged_blocks(usize::MAX);
         repaired.retain(|key| last.contains_key(key));
         for (key, value) in last {

@@ -230,12 +230,15 @@ impl ValueLog {
             let (file, length) = self.file(pointer.file)?;
             Some(readahead.read(pointer, &*file, length, self.sizes.readahead_bytes))
         });
+        // A failure is irrelevant if garbage collection has removed the file meanwhile.
         value.transpose().or_else(|error| match self.file(pointer.file) {
             Some((file, _)) => Err(self.read_error(key, pointer, &*file, error)),
             None => Ok(None),
         })
     }
 
+    /// Classifies a failed read. Only a block of versions can be repaired while the member runs. It counts as
+    /// damaged only if its remains can be read, and otherwise as unreadable.
     fn read_error(&self, key: &[u8], pointer: &ValuePointer, file: &dyn File, mut error: io::Error) -> Error {
         let describe = |error: &io::Error| format!("{}: {error}", self.path(pointer.file).display());
         let key = Bytes::copy_from_slice(key);
