@@ -2,7 +2,7 @@
 //! callbacks (group commit). It also rotates segments.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +31,17 @@ pub(super) struct Job {
     pub request: Option<Request>,
 }
 
+impl Job {
+    /// A job for one record that is not an entry.
+    pub fn of(record: Record, done: Option<DurableCallback>) -> Job {
+        Job {
+            records: vec![(record, 0)],
+            done,
+            request: None,
+        }
+    }
+}
+
 /// Work that follows a job's records, and ends its batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request {
@@ -48,6 +59,39 @@ pub(super) struct Tail {
     /// Everything before this position is on disk.
     pub durable: LogPosition,
     pub chain: u32,
+}
+
+impl Tail {
+    /// A segment whose records end at `offset`, where the checksum chain is `chain`.
+    pub fn new(file: Arc<dyn File>, header: &SegmentHeader, offset: u64, chain: u32) -> Tail {
+        let at = LogPosition {
+            segment: header.number,
+            offset,
+        };
+        Tail {
+            file,
+            size: header.size,
+            at,
+            durable: at,
+            chain,
+        }
+    }
+
+    /// Turns the zero-filled [`SPARE_FILE`] into an empty segment.
+    pub fn from_spare(
+        fs: &dyn Fs,
+        dir: &Path,
+        file: Box<dyn File>,
+        header: &SegmentHeader,
+    ) -> io::Result<Tail> {
+        // Recovery treats a segment without a header as corrupt, so the header is durable before the name.
+        file.write_at(0, &header.encode())?;
+        file.sync_data()?;
+        fs.rename(&dir.join(SPARE_FILE), &dir.join(segment_name(header.number)))?;
+        // Otherwise a crash could lose the name, and with it the records that are acknowledged from now on.
+        fs.sync_dir(dir)?;
+        Ok(Tail::new(file.into(), header, HEADER_LEN, header.chain))
+    }
 }
 
 pub(super) struct IoThread {
@@ -103,7 +147,9 @@ impl IoThread {
             let first = match timeout(IDLE_DELAY, queue.recv()).await {
                 Ok(job) => job,
                 Err(_) => {
-                    self.on_idle(shared)?;
+                    if self.needs_durable_mark {
+                        self.write_durable_mark(shared)?;
+                    }
                     queue.recv().await
                 }
             };
@@ -219,6 +265,8 @@ impl IoThread {
         }
         self.tail.file.write_at(self.tail.at.offset, &batch.bytes)?;
         self.tail.file.sync_data()?;
+
+        // The batch is durable. Only now may its entries leave the cache, and its purge remove segments.
         self.tail.chain = chain;
         self.tail.at = at;
         self.tail.durable = at;
@@ -242,19 +290,13 @@ impl IoThread {
         let before = *chain;
         *chain = record.encode(&mut batch.bytes, before, self.log, *at);
         if let Record::Entry(index, _) = record {
-            let segment = at.segment;
-            let offset = at.offset;
-            let length = record.len() as u32;
-            batch.locations.push((
-                *index,
-                append,
-                RecordLocation {
-                    segment,
-                    offset,
-                    length,
-                    chain: before,
-                },
-            ));
+            let location = RecordLocation {
+                segment: at.segment,
+                offset: at.offset,
+                length: record.len() as u32,
+                chain: before,
+            };
+            batch.locations.push((*index, append, location));
         }
         batch.purges |= matches!(record, Record::Purge(..));
         at.offset += record.len() as u64;
@@ -285,32 +327,17 @@ impl IoThread {
         let carried = self.carried.records();
         let carried_bytes: usize = carried.iter().map(|(record, _)| record.len()).sum();
         let needed = HEADER_LEN + record + carried_bytes as u64 + 1024;
-        let file: Arc<dyn File> = self.take_spare(needed)?.into();
-        let size = file.length()?;
+        let file = self.take_spare(needed)?;
         let header = SegmentHeader {
             log: self.log,
             number,
             chain: self.tail.chain,
-            size,
+            size: file.length()?,
         };
-        file.write_at(0, &header.encode())?;
-        file.sync_data()?;
-        self.fs
-            .rename(&self.dir.join(SPARE_FILE), &self.dir.join(segment_name(number)))?;
-        self.fs.sync_dir(&self.dir)?;
-        shared.lock().files.insert(number, file.clone());
+        let tail = Tail::from_spare(&*self.fs, &self.dir, file, &header)?;
+        shared.lock().files.insert(number, tail.file.clone());
         self.vote_file.set_segment(&*self.fs, &self.dir, number)?;
-        let at = LogPosition {
-            segment: number,
-            offset: HEADER_LEN,
-        };
-        self.tail = Tail {
-            file,
-            size,
-            at,
-            durable: at,
-            chain: header.chain,
-        };
+        self.tail = tail;
         self.write_batch(shared, &carried)
     }
 
@@ -381,14 +408,7 @@ impl IoThread {
         self.removal.start("wal-removal", remove)
     }
 
-    /// Writes a sync record that covers the last batch when the log is idle.
-    fn on_idle(&mut self, shared: &Shared) -> io::Result<()> {
-        if self.needs_durable_mark {
-            self.write_durable_mark(shared)?;
-        }
-        Ok(())
-    }
-
+    /// Writes a sync record that covers the last batch, if the segment has room for it.
     pub(super) fn write_durable_mark(&mut self, shared: &Shared) -> io::Result<()> {
         let committed = Vec::from_iter(self.committed(shared));
         let room = self.tail.size - self.tail.at.offset;
@@ -411,6 +431,8 @@ impl IoThread {
         // The spare segment is no longer needed, so ignore any error.
         let _ = self.spare.finish();
         self.removal.finish()?;
+
+        // Recovery treats a torn marker as corruption, so the marker is durable before it gets its name.
         let closed = encode_closed(self.log, self.tail.at, self.tail.chain);
         let temporary = self.dir.join(CLOSING_FILE);
         let file = self.fs.create(&temporary)?;

@@ -74,7 +74,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use self::index::Index;
 pub use self::index::{EntryPrefix, LogState};
@@ -154,15 +154,7 @@ fn corruption(file: &Path, offset: u64, what: &str) -> String {
 }
 
 /// State shared between the handles and the I/O thread.
-struct Shared {
-    index: Mutex<Index>,
-}
-
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock()
-    }
-}
+type Shared = Mutex<Index>;
 
 /// A handle to the log; clones share it.
 #[derive(Clone)]
@@ -184,9 +176,7 @@ impl Wal {
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<Wal, WalError> {
         let (thread, index) = recovery::open(fs.clone(), dir, options)?;
         let log = thread.log;
-        let shared = Arc::new(Shared {
-            index: Mutex::new(index),
-        });
+        let shared = Arc::new(Mutex::new(index));
         let (jobs, queue) = channel();
         let thread = IoThread::spawn(thread, shared.clone(), queue)?;
         Ok(Wal {
@@ -229,11 +219,7 @@ impl Wal {
     pub fn save_vote(&self, vote: Bytes, done: DurableCallback) {
         self.submit(|index| {
             index.vote = Some(vote.clone());
-            Job {
-                records: vec![(Record::Vote(vote), 0)],
-                done: Some(done),
-                request: None,
-            }
+            Job::of(Record::Vote(vote), Some(done))
         });
     }
 
@@ -242,11 +228,7 @@ impl Wal {
     pub fn truncate_after(&self, last: Option<u64>) {
         self.submit(|index| {
             index.truncate(last);
-            Job {
-                records: vec![(Record::Truncate(last), 0)],
-                done: None,
-                request: None,
-            }
+            Job::of(Record::Truncate(last), None)
         });
     }
 
@@ -254,11 +236,7 @@ impl Wal {
     pub fn purge(&self, upto: u64, log_id: Bytes) {
         self.submit(|index| {
             index.purge(upto, log_id.clone());
-            Job {
-                records: vec![(Record::Purge(upto, log_id), 0)],
-                done: None,
-                request: None,
-            }
+            Job::of(Record::Purge(upto, log_id), None)
         });
     }
 

@@ -105,13 +105,10 @@ fn persist_recovered_tail(mut thread: IoThread, mut index: Index) -> Result<(IoT
     thread.tail.durable = thread.tail.at;
     index.bytes_written = index.entry_bytes();
     index.durable_end = thread.tail.at;
-    let shared = Shared {
-        index: parking_lot::Mutex::new(index),
-    };
+    let shared = Shared::new(index);
     thread.write_durable_mark(&shared)?;
     thread.rewrite_carried(&shared)?;
-    let index = shared.index.into_inner();
-    Ok((thread, index))
+    Ok((thread, shared.into_inner()))
 }
 
 struct Replay {
@@ -138,34 +135,16 @@ impl Replay {
             return Err(self.corrupt("", 0, "its segments are gone"));
         }
         let spare = self.dir.join(SPARE_FILE);
-        let file: Arc<dyn File> =
-            create_zero_filled(&*self.fs, &spare, options.segment_bytes, Zeros::Written)?.into();
+        let file = create_zero_filled(&*self.fs, &spare, options.segment_bytes, Zeros::Written)?;
         let header = SegmentHeader {
             log: options.log_id,
             number: FIRST_SEGMENT,
             chain: 0,
             size: options.segment_bytes,
         };
-        file.write_at(0, &header.encode())?;
-        file.sync_data()?;
-        self.fs
-            .rename(&spare, &self.dir.join(segment_name(FIRST_SEGMENT)))?;
-        self.fs.sync_dir(&self.dir)?;
-        self.index.files.insert(FIRST_SEGMENT, file.clone());
-        let at = LogPosition {
-            segment: FIRST_SEGMENT,
-            offset: HEADER_LEN,
-        };
-        Ok((
-            header.log,
-            Tail {
-                file,
-                size: header.size,
-                at,
-                durable: at,
-                chain: 0,
-            },
-        ))
+        let tail = Tail::from_spare(&*self.fs, &self.dir, file, &header)?;
+        self.index.files.insert(FIRST_SEGMENT, tail.file.clone());
+        Ok((header.log, tail))
     }
 
     fn read_segments(&mut self, numbers: &[u64]) -> Result<(u64, Tail), WalError> {
@@ -213,20 +192,7 @@ impl Replay {
             // them again.
             file.write_at(covered, &segment.bytes[covered as usize..end as usize])?;
         }
-        let at = LogPosition {
-            segment: number,
-            offset: end,
-        };
-        Ok((
-            header.log,
-            Tail {
-                file,
-                size: header.size,
-                at,
-                durable: at,
-                chain,
-            },
-        ))
+        Ok((header.log, Tail::new(file, &header, end, chain)))
     }
 
     fn check_header(
@@ -302,6 +268,7 @@ impl Replay {
         if is_injected(InjectedBug::DamageIsEnd) {
             return Ok(());
         }
+        // Each of these proves that the record had been synced, so that no crash can have torn it.
         let is_durable = !segment.is_last || self.closed.is_some() || covered;
         if is_durable || !may_truncate(&segment.bytes, offset as usize, chain) {
             return Err(self.corrupt(&segment_name(segment.number), offset, what));
@@ -377,15 +344,11 @@ impl Replay {
             return Ok(());
         };
         let purged = self.index.purged.as_ref().map_or(0, |(upto, _)| upto + 1);
-        if missing_before <= purged {
-            Ok(())
-        } else {
-            Err(self.corrupt(
-                "",
-                0,
-                &format!("entries {purged} to {} are missing", missing_before - 1),
-            ))
+        if missing_before > purged {
+            let what = format!("entries {purged} to {} are missing", missing_before - 1);
+            return Err(self.corrupt("", 0, &what));
         }
+        Ok(())
     }
 
     fn compare_with_copy(
