@@ -333,6 +333,11 @@ impl Persister {
                 .partition_point(|revision| *revision <= last)
                 .max(next + 1);
         }
+        // A view that was opened since the index pass must not need the removed versions either.
+        assert!(
+            self.store.oldest_pin().is_none_or(|pin| pass.compacted <= pin),
+            "garbage collection has passed an open view"
+        );
         if !batch.is_empty() {
             self.commit(batch)?;
         }

@@ -29,6 +29,7 @@ impl Store {
 
     /// The caller holds the store's lock or a view with the same pin, so that no collection can pass the pin.
     pub(super) fn view_at(self: &Arc<Self>, revision: i64, compacted: i64) -> View {
+        debug_assert!(compacted <= revision, "a view is compacted beyond its revision");
         *self.pins.lock().entry(compacted).or_default() += 1;
         View {
             store: self.clone(),

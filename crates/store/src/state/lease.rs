@@ -111,6 +111,12 @@ fn delete_with_keys(write: &mut Write<'_>, lease: &Lease, changes: &mut LeaseCha
     for _ in 0..write.delete_lease_keys(lease.id) {
         counts.delete();
     }
+    // A command that exhausts its budget is rolled back.
+    debug_assert!(
+        write.budget().is_exhausted() || write.next_lease_key(lease.id, &[]).is_none(),
+        "a key outlives lease {:x}",
+        lease.id
+    );
     write.set_record(keys::lease(lease.id), None);
     changes.push(LeaseChange::Revoked {
         id: lease.id,

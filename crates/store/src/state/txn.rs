@@ -459,6 +459,7 @@ fn do_put(
     if request.ignore_value {
         write.charge_copy(&value);
     }
+    debug_assert!(check_lease(write, request).is_ok(), "a key needs its lease");
     write.put(request.key.clone(), value, lease);
     Ok(PutResponse {
         header: header(write.revision()),

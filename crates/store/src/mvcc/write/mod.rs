@@ -269,6 +269,8 @@ impl Write<'_> {
 
     /// Ends the command, and returns the store's revision.
     pub fn finish(mut self) -> i64 {
+        // A long command releases the lock, and a second writer would then reuse its revision.
+        debug_assert_eq!(self.inner.revision + 1, self.main, "the store has two writers");
         assert!(
             !self.budget.is_exhausted(),
             "an incomplete command must be rolled back"

@@ -371,6 +371,8 @@ impl ValueLog {
         if self.has_live(number) {
             return Err(self.damaged(number, "the tree has lost pointers to it"));
         }
+        // Appends would continue in an older file, which may be adopted and so have other hard links.
+        assert_ne!(number, self.newest().0, "the newest file is never removed");
         self.lock().remove(&number);
         // The removal is not synced: a power loss could undo it, but then the whole state is rebuilt anyway.
         Ok(self.fs.remove(&self.path(number))?)
