@@ -165,36 +165,26 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::mvcc::{KeyRange, PairHandle, Versions};
-    use crate::storage::MemoryEngine;
+    use crate::mvcc::{PairHandle, Versions};
 
     const MIB: usize = 1 << 20;
     const KEYS: i64 = 1500;
 
     fn store() -> Arc<Store> {
-        let options = Options {
+        Store::in_memory(Options {
             recent_bytes: 16 * MIB,
             cache_bytes: 2 * MIB,
             ..Options::small()
-        };
-        Store::open(Arc::new(MemoryEngine::default()), options).unwrap().0
+        })
     }
 
     /// Writes and saves about 12 MiB, and returns the handles.
     fn write_keys(store: &Arc<Store>) -> Vec<PairHandle> {
         for key in 0..KEYS {
-            let mut write = store.write();
-            write.put(key.to_string().into(), Bytes::from_static(&[0; 8 << 10]), 0);
-            write.finish();
+            store.apply(|write| write.put(key.to_string().into(), Bytes::from_static(&[0; 8 << 10]), 0));
         }
-        store.publish(Bytes::new());
         store.persister().save().unwrap();
-        let mut handles = Vec::new();
-        let all = KeyRange::new(&"0".into(), &"a".into());
-        store.view().find(&all, i64::MAX, &mut |key, meta| {
-            handles.push(meta.handle(key.len()))
-        });
-        handles
+        store.view().handles("0".into(), "a".into(), i64::MAX)
     }
 
     fn read(store: &Arc<Store>, handles: &[PairHandle]) {

@@ -444,10 +444,8 @@ mod tests {
         fn compact(&mut self, rng: &mut StdRng) {
             let view = self.store.view();
             if view.compacted() < view.revision() {
-                let mut write = self.store.write();
-                write.compact(rng.random_range(view.compacted() + 1..=view.revision()));
-                write.finish();
-                self.store.publish(Bytes::from_static(b"mark"));
+                let revision = rng.random_range(view.compacted() + 1..=view.revision());
+                self.store.apply(|write| write.compact(revision));
             }
         }
 

@@ -76,20 +76,16 @@ fn mix(number: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::sync::Arc;
 
     use bytes::Bytes;
 
     use super::*;
     use crate::mvcc::{EncodedStamp, Options, Write};
-    use crate::storage::MemoryEngine;
 
     fn digest(changes: &[&dyn Fn(&mut Write<'_>)]) -> u64 {
-        let (store, _) = Store::open(Arc::new(MemoryEngine::default()), Options::small()).unwrap();
+        let store = Store::in_memory(Options::small());
         for change in changes {
-            let mut write = store.write();
-            change(&mut write);
-            write.finish();
+            store.apply(*change);
         }
         store.digest()
     }

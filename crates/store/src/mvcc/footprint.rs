@@ -85,10 +85,7 @@ mod tests {
     use crate::storage::{MemoryEngine, keys};
 
     fn apply(store: &Arc<Store>, change: impl FnOnce(&mut Write<'_>)) -> u64 {
-        let mut write = store.write();
-        change(&mut write);
-        write.finish();
-        store.publish(Bytes::from_static(b"mark"));
+        store.apply(change);
         let persister = store.persister();
         persister.save().unwrap();
         while persister.gc_step(100).unwrap() {}
@@ -101,9 +98,7 @@ mod tests {
 
     #[test]
     fn long_name_counts_in_the_key_and_in_the_value() {
-        let store = Store::open(Arc::new(MemoryEngine::default()), Options::small())
-            .unwrap()
-            .0;
+        let store = Store::in_memory(Options::small());
         let name = "n".repeat(32_000);
         let set = |value: Option<Bytes>| apply(&store, |write| write.set_record(keys::role(&name), value));
         let empty = set(None);

@@ -382,31 +382,22 @@ fn split_block(block: &Block, removed: &[Revision]) -> Result<(Vec<Entry>, Revis
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use bytes::Bytes;
 
     use super::*;
     use crate::mvcc::{KeyRange, Options, Write};
-    use crate::storage::MemoryEngine;
 
     #[test]
     fn collected_versions_are_evicted_incrementally() {
-        let (store, _) = Store::open(Arc::new(MemoryEngine::default()), Options::small()).unwrap();
+        let store = Store::in_memory(Options::small());
         let persister = store.persister();
-        let apply = |change: &dyn Fn(&mut Write<'_>)| {
-            let mut write = store.write();
-            change(&mut write);
-            write.finish();
-            store.publish(Bytes::from_static(b"mark"));
-        };
         let key = Bytes::from_static(b"k");
         let value = Bytes::from(vec![0; 300]);
         for _ in 0..2000 {
-            apply(&|write| write.put(key.clone(), value.clone(), 0));
+            store.apply(|write| write.put(key.clone(), value.clone(), 0));
         }
         let revision = store.view().revision;
-        apply(&|write| write.compact(revision));
+        store.apply(|write| write.compact(revision));
         persister.save().unwrap();
         let in_memory = || {
             let inner = store.read();
@@ -428,17 +419,13 @@ mod tests {
         const KEYS: u32 = 5000;
 
         fn new() -> Large {
-            let engine = Arc::new(MemoryEngine::default());
-            let large = Large(Store::open(engine, Options::small()).unwrap().0.persister());
+            let large = Large(Store::in_memory(Options::small()).persister());
             large.put(0..Large::KEYS, 1000);
             large
         }
 
         fn apply(&self, change: impl FnOnce(&mut Write<'_>)) {
-            let mut write = self.0.store.write();
-            change(&mut write);
-            write.finish();
-            self.0.store.publish(Bytes::from_static(b"mark"));
+            self.0.store.apply(change);
             self.0.save().unwrap();
         }
 

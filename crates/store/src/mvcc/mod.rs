@@ -64,6 +64,8 @@ mod revision_set;
 mod scripts;
 mod snapshot;
 mod stored_versions;
+#[cfg(test)]
+mod testing;
 mod usage;
 mod version_reader;
 pub(crate) mod versions;

@@ -86,10 +86,7 @@ impl Runner {
         let view = pinned.unwrap_or(&latest);
         let at = args.option("at").unwrap_or(view.revision());
         let (key, end) = args.key_range();
-        let mut found = Vec::new();
-        view.find(&KeyRange::new(&key, &end), at, &mut |key, meta| {
-            found.push(meta.handle(key.len()))
-        });
+        let found = view.handles(key, end, at);
         let pairs = found.iter().map(|handle| format_kv(&view.load(*handle).unwrap()));
         outline(format!("get at {at}: count={}", found.len()), pairs)
     }

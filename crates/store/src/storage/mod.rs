@@ -299,6 +299,22 @@ mod tests {
 
     use super::*;
 
+    /// The range of the keys that start with `k`.
+    fn range() -> Range<Bytes> {
+        Bytes::from_static(b"k")..Bytes::from_static(b"l")
+    }
+
+    fn pairs_of(engine: &dyn Engine) -> Vec<Pair> {
+        engine.scan(range()).collect::<Result<_>>().unwrap()
+    }
+
+    /// Commits `count` keys that start with `prefix`, each with a value of `length` bytes.
+    fn fill(engine: &dyn Engine, prefix: u8, count: u8, length: usize) {
+        let mut batch = Batch::default();
+        (0..count).for_each(|number| batch.put(vec![prefix, number].into(), vec![number; length].into()));
+        engine.commit(batch).unwrap();
+    }
+
     /// Compares sled with a map across random batches and restarts.
     #[test]
     fn sled_matches_an_ordered_map() {
@@ -326,9 +342,7 @@ mod tests {
                 drop(sled);
                 sled = open_small_engine(dir.path()).unwrap();
             }
-            let whole = || Bytes::from_static(b"k")..Bytes::from_static(b"l");
-            let pairs = |engine: &dyn Engine| engine.scan(whole()).collect::<Result<Vec<_>>>().unwrap();
-            assert_eq!(pairs(&memory), pairs(&*sled));
+            assert_eq!(pairs_of(&memory), pairs_of(&*sled));
             let key = [b'k', rng.random_range(0..40)];
             assert_eq!(memory.get(&key).unwrap(), sled.get(&key).unwrap());
             assert_eq!(
@@ -363,8 +377,7 @@ mod tests {
         write(&keys, 0);
         let read = || {
             let last = engine.floor(b"k", &keys[19]).unwrap().unwrap();
-            let pairs = engine.scan(Bytes::from_static(b"k")..Bytes::from_static(b"l"));
-            let pairs: Vec<Pair> = pairs.collect::<Result<_>>().unwrap();
+            let pairs = pairs_of(&*engine);
             assert_eq!(pairs.len(), keys.len());
             for (key, value) in pairs.iter().chain([&last]) {
                 assert_eq!((value.len(), value[0]), (41, key[1]));
@@ -404,8 +417,7 @@ mod tests {
             let path = |number: u32| links.join(format!("{at} {number}"));
             let targets = LinkTargets { fs: disk, of: &path };
             write(&**engine, 0);
-            let range = || Bytes::from_static(b"k")..Bytes::from_static(b"l");
-            let pairs: Vec<Pair> = engine.scan(range()).collect::<Result<_>>().unwrap();
+            let pairs = pairs_of(&**engine);
             let exported = export(&**engine, range(), &targets);
             (1..9).for_each(|round| write(&**engine, round));
             while engine.collect_garbage(GcScope::default()).unwrap() {}
@@ -432,17 +444,14 @@ mod tests {
         std::fs::create_dir(&links).unwrap();
         let open = |name: &str| open_small_engine(&dir.path().join(name)).unwrap();
         let from = open("one");
-        let mut batch = Batch::default();
-        (0..90).for_each(|number| batch.put(vec![b'k', number].into(), vec![number; 200].into()));
-        from.commit(batch).unwrap();
+        fill(&*from, b'k', 90, 200);
         let path = |number: u32| links.join(number.to_string());
         let targets = LinkTargets {
             fs: &fs::RealFs,
             of: &path,
         };
-        let range = || Bytes::from_static(b"k")..Bytes::from_static(b"l");
         let exported = export(&*from, range(), &targets);
-        let pairs: Vec<Pair> = from.scan(range()).collect::<Result<_>>().unwrap();
+        let pairs = pairs_of(&*from);
         from.discard();
         drop(from);
         let adopt = |to: &dyn Engine| {
@@ -470,24 +479,19 @@ mod tests {
         let to = open("other");
         assert_eq!(adopt(&*to), Some(()));
         std::fs::remove_dir_all(&links).unwrap();
-        let same = |engine: &dyn Engine| engine.scan(range()).collect::<Result<Vec<_>>>().unwrap() == pairs;
-        assert!(same(&*to));
+        assert!(pairs_of(&*to) == pairs);
         drop(to);
         let to = open("other");
-        let mut batch = Batch::default();
-        (0..90).for_each(|number| batch.put(vec![b'm', number].into(), vec![number; 200].into()));
-        to.commit(batch).unwrap();
+        fill(&*to, b'm', 90, 200);
         while to.collect_garbage(GcScope::default()).unwrap() {}
-        assert!(same(&*to), "later writes go to other files");
+        assert!(pairs_of(&*to) == pairs, "later writes go to other files");
     }
 
     #[test]
     fn garbage_is_collected_without_writes() {
         let dir = tempfile::tempdir().unwrap();
         let engine = open_small_engine(dir.path()).unwrap();
-        let mut batch = Batch::default();
-        (0..90).for_each(|number| batch.put(vec![b'k', number].into(), vec![number; 200].into()));
-        engine.commit(batch).unwrap();
+        fill(&*engine, b'k', 90, 200);
         let values = || std::fs::read_dir(dir.path().join("values")).unwrap().count();
         let before = values();
         let mut batch = Batch::default();
@@ -497,12 +501,8 @@ mod tests {
         engine.commit(batch).unwrap();
         while engine.collect_garbage(GcScope::default()).unwrap() {}
         assert!(2 * values() < before, "{} of {before} files are left", values());
-        let left = engine.scan(Bytes::from_static(b"k")..Bytes::from_static(b"l"));
-        assert_eq!(
-            left.filter(|pair| pair.as_ref().is_ok_and(|(_, value)| value.len() == 200))
-                .count(),
-            23
-        );
+        let left = pairs_of(&*engine);
+        assert_eq!(left.iter().filter(|(_, value)| value.len() == 200).count(), 23);
     }
 
     fn export(engine: &dyn Engine, range: Range<Bytes>, to: &LinkTargets<'_>) -> Vec<(Bytes, ExportedValue)> {
@@ -520,9 +520,7 @@ mod tests {
     fn eager_collection_reclaims_files_that_are_mostly_live() {
         let dir = tempfile::tempdir().unwrap();
         let engine = open_small_engine(dir.path()).unwrap();
-        let mut batch = Batch::default();
-        (0..200).for_each(|number| batch.put(vec![b'k', number].into(), vec![number; 100].into()));
-        engine.commit(batch).unwrap();
+        fill(&*engine, b'k', 200, 100);
         let mut batch = Batch::default();
         (0..40).for_each(|number| batch.delete(vec![b'k', 4 * number].into()));
         engine.commit(batch).unwrap();

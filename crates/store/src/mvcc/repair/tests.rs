@@ -9,7 +9,7 @@ use super::salvage::{intact_versions, reconstruct, with_placeholders};
 use super::{UnopenedStore, encode_copies};
 use crate::mvcc::versions::block::{self, Block, BlockBuilder};
 use crate::mvcc::versions::entry::Entry;
-use crate::mvcc::{EncodedStamp, KeyRange, Options, Revision, Store, Version, Versions, Write};
+use crate::mvcc::{EncodedStamp, KeyRange, Options, Revision, Store, Version, Versions};
 use crate::storage::{DamagedBlock, Engine, Error, Result, open_small_engine};
 
 fn versions() -> Vec<Version> {
@@ -127,13 +127,7 @@ struct Member {
 }
 
 fn open(engine: &Arc<dyn Engine>) -> Result<Arc<Store>> {
-    let options = Options {
-        recent_bytes: 0,
-        cache_bytes: 0,
-        encoded_range_bytes: 0,
-        ..Options::small()
-    };
-    Ok(Store::open(engine.clone(), options)?.0)
+    Ok(Store::open(engine.clone(), Options::uncached())?.0)
 }
 
 impl Member {
@@ -144,19 +138,15 @@ impl Member {
         let store = open(&engine).unwrap();
         let member = Member { store, engine, dir };
         for main in 2..14 {
-            member.apply(|write| write.put(format!("k{main}").into(), format!("value {main}.").into(), 0));
+            let key = Bytes::from(format!("k{main}"));
+            member
+                .store
+                .apply(|write| write.put(key, format!("value {main}.").into(), 0));
             if (main - 1) % per_block == 0 {
                 member.save();
             }
         }
         member
-    }
-
-    fn apply(&self, change: impl FnOnce(&mut Write<'_>)) {
-        let mut write = self.store.write();
-        change(&mut write);
-        write.finish();
-        self.store.publish(Bytes::from_static(b"mark"));
     }
 
     fn save(&self) {
@@ -269,11 +259,13 @@ fn overwrite_and_compaction_remove_a_placeholder() {
     let restarted = open(&member.engine).unwrap();
     let had = |value| restarted.write().had_value(Revision { main: 7, sub: 0 }, value);
     assert_eq!([had(b"value 7."), had(b"\0alue 7.")], [Some(true), Some(false)]);
-    member.apply(|write| write.put("k7".into(), "new".into(), 0));
+    member
+        .store
+        .apply(|write| write.put("k7".into(), "new".into(), 0));
     assert!(!member.store.has_damaged_value(&key));
     assert_eq!(member.store.placeholder_count(), 1);
 
-    member.apply(|write| write.compact(14));
+    member.store.apply(|write| write.compact(14));
     member.save();
     let persister = member.store.persister();
     while persister.gc_step(100).unwrap() {}
@@ -284,9 +276,11 @@ fn overwrite_and_compaction_remove_a_placeholder() {
 #[test]
 fn rewrite_during_garbage_collection_never_brings_a_deleted_key_back() {
     let member = Member::new(4);
-    member.apply(|write| write.delete(&"k2".into()));
-    member.apply(|write| write.put("last".into(), "after the tombstone".into(), 0));
-    member.apply(|write| write.compact(15));
+    member.store.apply(|write| write.delete(&"k2".into()));
+    member
+        .store
+        .apply(|write| write.put("last".into(), "after the tombstone".into(), 0));
+    member.store.apply(|write| write.compact(15));
     member.save();
     member.damage("after the tombstone", 1);
     member.store.scrub(Bytes::new(), u64::MAX).unwrap();

@@ -25,13 +25,7 @@ impl Member {
     }
 
     fn open(engine: Arc<dyn Engine>, dir: TempDir) -> Member {
-        let options = Options {
-            recent_bytes: 0,
-            cache_bytes: 0,
-            encoded_range_bytes: 0,
-            ..Options::small()
-        };
-        let (store, _) = Store::open(engine, options).unwrap();
+        let (store, _) = Store::open(engine, Options::uncached()).unwrap();
         Member {
             persister: store.persister(),
             store,
@@ -92,12 +86,7 @@ impl Member {
 }
 
 fn handles(view: &View) -> Vec<PairHandle> {
-    let mut handles = Vec::new();
-    let all = KeyRange::new(&"k".into(), &"l".into());
-    view.find(&all, view.revision(), &mut |key, meta| {
-        handles.push(meta.handle(key.len()))
-    });
-    handles
+    view.handles("k".into(), "l".into(), view.revision())
 }
 
 /// The checksum by its definition: whole blocks, one version at a time.

@@ -118,29 +118,18 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
-    use crate::mvcc::{KeyRange, Options, Store, Versions};
-    use crate::storage::MemoryEngine;
-
-    fn store(options: Options) -> Arc<Store> {
-        Store::open(Arc::new(MemoryEngine::default()), options).unwrap().0
-    }
+    use crate::mvcc::{Options, Store, Versions};
 
     fn key(number: usize) -> Bytes {
         format!("{number:03}").into()
     }
 
     fn put(store: &Arc<Store>, number: usize, length: usize) {
-        let mut write = store.write();
-        write.put(key(number), vec![b'v'; length].into(), 0);
-        write.finish();
-        store.publish(Bytes::new());
+        store.apply(|write| write.put(key(number), vec![b'v'; length].into(), 0));
     }
 
     fn find(view: &View, keys: Range<usize>, at: i64) -> Vec<PairHandle> {
-        let mut found = Vec::new();
-        let range = KeyRange::new(&key(keys.start), &key(keys.end));
-        view.find(&range, at, &mut |key, meta| found.push(meta.handle(key.len())));
-        found
+        view.handles(key(keys.start), key(keys.end), at)
     }
 
     fn encoded(view: &View, handles: &[PairHandle]) -> BytesMut {
@@ -166,7 +155,7 @@ mod tests {
         for (seed, encoded_range_bytes) in [(1, 1 << 20), (2, 20_000), (3, 0)] {
             let mut rng = StdRng::seed_from_u64(seed);
             let options = Options::small();
-            let store = store(Options {
+            let store = Store::in_memory(Options {
                 encoded_range_bytes,
                 ..options
             });
@@ -186,7 +175,7 @@ mod tests {
 
     #[test]
     fn put_invalidates_at_most_two_segments() {
-        let store = store(Options::small());
+        let store = Store::in_memory(Options::small());
         (0..200).for_each(|number| put(&store, number * 7 % 200, 9));
         let view = store.view();
         let all = find(&view, 0..200, view.revision());
@@ -206,7 +195,7 @@ mod tests {
 
     #[test]
     fn ranges_with_different_starts_share_segments() {
-        let store = store(Options::small());
+        let store = Store::in_memory(Options::small());
         (0..200).for_each(|number| put(&store, number * 7 % 200, 9));
         let view = store.view();
         encoded(&view, &find(&view, 0..200, view.revision()));

@@ -13,13 +13,7 @@ const LEASE: i64 = 7;
 
 /// A member with `KEYS` keys under the prefix "k", all attached to `LEASE`.
 fn filled() -> Member {
-    let put = |at: usize| {
-        Op::Put(PutRequest {
-            key: format!("k{at:05}").into(),
-            lease: LEASE,
-            ..PutRequest::default()
-        })
-    };
+    let put = |at: usize| attach(format!("k{at:05}"), LEASE);
     let mut member = Member::blank();
     applied(
         &mut member,
@@ -29,14 +23,10 @@ fn filled() -> Member {
 }
 
 fn fits_budget(member: &mut Member, op: Op) -> bool {
-    let command = Command {
-        header: None,
-        op: Some(op),
-    };
-    let position = EntryPosition { term: 1, index: 1 };
+    let budget = WriteBudget::of_bytes(BUDGET);
     let outcome = member
         .state
-        .try_apply(position, &command, true, WriteBudget::of_bytes(BUDGET));
+        .try_apply(in_first_term(1), &command(op), true, budget);
     member.state.publish(Bytes::new());
     outcome.unwrap().is_some()
 }
@@ -117,14 +107,7 @@ fn estimate_counts_tombstones_copies_and_scans() {
     assert_eq!(estimate.keys_scanned, KEYS as u64 + 10);
     assert!((50_000..51_000).contains(&(estimate.stored_bytes - estimate.tombstone_bytes)));
 
-    let get = branch(Request::RequestRange(RangeRequest {
-        key: "large".into(),
-        ..RangeRequest::default()
-    }));
-    let gets = Op::Txn(TxnRequest {
-        success: vec![get[0].clone(); 14],
-        ..TxnRequest::default()
-    });
+    let gets = Op::Txn(txn_of(vec![Request::RequestRange(range_of("large", "")); 14]));
     assert_eq!(reader.estimate(&gets).loaded_bytes, 14 * 50_000);
     assert_eq!(reader.quick_estimate(&gets), None);
 }
@@ -175,11 +158,7 @@ fn state_does_not_retain_log_entry_buffers() {
     let entry = Bytes::from(vec![b'x'; 1 << 20]);
     let auth = |change| Op::Auth(AuthChange { change: Some(change) });
     let ops = vec![
-        Op::Put(PutRequest {
-            key: entry.slice(..1),
-            value: entry.slice(1..2),
-            ..PutRequest::default()
-        }),
+        put_op(entry.slice(..1), entry.slice(1..2)),
         auth(Change::RoleAdd(AuthRoleAddRequest { name: "role".into() })),
         auth(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest {
             name: "role".into(),

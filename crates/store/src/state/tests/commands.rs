@@ -6,18 +6,8 @@ use super::*;
 fn garbage_collection_frees_compacted_versions() {
     let mut member = Member::blank();
     for index in 1..=1000 {
-        let request = PutRequest {
-            key: Bytes::from(vec![b'k', (index % 10) as u8]),
-            value: Bytes::from(vec![0; 1000]),
-            ..PutRequest::default()
-        };
-        member.apply(
-            index,
-            &Command {
-                header: None,
-                op: Some(Op::Put(request)),
-            },
-        );
+        let key = vec![b'k', (index % 10) as u8];
+        member.apply(index, &command(put_op(key, vec![0_u8; 1000])));
     }
     member.persister.save().unwrap();
     let before = (
@@ -30,13 +20,7 @@ fn garbage_collection_frees_compacted_versions() {
     };
     // An older view pins the versions that it may read.
     let view = member.state.reader().view();
-    member.apply(
-        1001,
-        &Command {
-            header: None,
-            op: Some(Op::Compact(compact)),
-        },
-    );
+    member.apply(1001, &command(Op::Compact(compact)));
     while member.persister.gc_step(100).unwrap() {}
     assert_eq!(member.state.reader().logical_size(), before.0);
     drop(view);
@@ -67,23 +51,12 @@ fn skipping_the_response_does_not_change_the_effect() {
         prev_kv: true,
         ..DeleteRangeRequest::default()
     };
-    let range = RangeRequest {
-        key: Bytes::from_static(b"a"),
-        ..RangeRequest::default()
-    };
     let all = [
         Request::RequestPut(put.clone()),
-        Request::RequestRange(range),
+        Request::RequestRange(range_of("a", "")),
         Request::RequestDeleteRange(delete.clone()),
     ];
-    let txn = TxnRequest {
-        success: all
-            .map(|request| RequestOp {
-                request: Some(request),
-            })
-            .to_vec(),
-        ..TxnRequest::default()
-    };
+    let txn = txn_of(all);
     let ops = [
         Op::Put(put.clone()),
         Op::Put(put),
@@ -91,11 +64,8 @@ fn skipping_the_response_does_not_change_the_effect() {
         Op::DeleteRange(delete),
     ];
     for (index, op) in (1..).zip(ops) {
-        let position = EntryPosition { term: 1, index };
-        let command = Command {
-            header: None,
-            op: Some(op),
-        };
+        let position = in_first_term(index);
+        let command = command(op);
         let one = answered.state.apply(position, &command).unwrap();
         let two = other
             .state

@@ -117,38 +117,22 @@ fn op(rng: &mut StdRng, state: &State, index: u64) -> Op {
         0..10 => Op::Put(put(rng)),
         10..13 => Op::DeleteRange(delete(rng)),
         13..19 => {
-            let mut one = |_| {
-                let request = match rng.random_range(0..3) {
-                    0 => Request::RequestPut(put(rng)),
-                    1 => Request::RequestDeleteRange(delete(rng)),
-                    _ => Request::RequestRange(range(rng, revision)),
-                };
-                RequestOp {
-                    request: Some(request),
-                }
+            let one = |_| match rng.random_range(0..3) {
+                0 => Request::RequestPut(put(rng)),
+                1 => Request::RequestDeleteRange(delete(rng)),
+                _ => Request::RequestRange(range(rng, revision)),
             };
-            Op::Txn(TxnRequest {
-                success: (0..3).map(&mut one).collect(),
-                ..TxnRequest::default()
-            })
+            Op::Txn(txn_of((0..3).map(one)))
         }
         19..23 => lease_op(rng, state, index),
         23 => Op::Alarm(alarm(rng)),
-        _ => Op::Compact(CompactionRequest {
-            revision: rng.random_range(0..revision + 1),
-            physical: false,
-        }),
+        _ => compact(rng.random_range(0..revision + 1)),
     }
 }
 
 /// Returns each lease with its keys, and checks the lease index against the stored key-value pairs.
 fn leases_with_keys(reader: &Reader) -> Vec<(Lease, Vec<Bytes>)> {
-    let everything = RangeRequest {
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
-        ..RangeRequest::default()
-    };
-    let kvs = reader.range(&everything).unwrap().kvs;
+    let kvs = reader.range(&range_of("\0", "\0")).unwrap().kvs;
     let leases = reader.leases().unwrap();
     for kv in kvs.iter().filter(|kv| kv.lease != 0) {
         assert!(
@@ -208,10 +192,7 @@ fn responses_do_not_depend_on_persistence_timing() {
         let mut restarting = Member::blank();
         let mut log = Vec::new();
         for index in 1..=500 {
-            let command = Command {
-                header: None,
-                op: Some(op(&mut rng, &steady.state, index)),
-            };
+            let command = command(op(&mut rng, &steady.state, index));
             log.push(command.clone());
             assert_eq!(
                 steady.apply(index, &command),

@@ -30,13 +30,7 @@ fn delete(key: &'static str, range_end: &'static str) -> Request {
 }
 
 fn txn(requests: impl IntoIterator<Item = Request>) -> Op {
-    let ops = requests.into_iter().map(|request| RequestOp {
-        request: Some(request),
-    });
-    Op::Txn(TxnRequest {
-        success: ops.collect(),
-        ..TxnRequest::default()
-    })
+    Op::Txn(txn_of(requests))
 }
 
 /// Applies a command with various budgets and storage states. Checks that all agree, and that a refusal changes

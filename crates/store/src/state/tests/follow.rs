@@ -10,17 +10,12 @@ const PUTS: u32 = 20;
 const VALUE_BYTES: usize = 100 << 10;
 
 fn large_txn() -> Op {
-    let put = |at: u32| RequestOp {
-        request: Some(Request::RequestPut(PutRequest {
-            key: format!("k{at:02}").into(),
-            value: vec![0; VALUE_BYTES].into(),
-            ..PutRequest::default()
-        })),
+    let put = |at: u32| PutRequest {
+        key: format!("k{at:02}").into(),
+        value: vec![0; VALUE_BYTES].into(),
+        ..PutRequest::default()
     };
-    Op::Txn(TxnRequest {
-        success: (0..PUTS).map(put).collect(),
-        ..TxnRequest::default()
-    })
+    Op::Txn(txn_of((0..PUTS).map(put).map(Request::RequestPut)))
 }
 
 /// The revision and the sub-revision of each change.
@@ -37,11 +32,7 @@ fn cursor_resumes_within_a_revision_that_is_compacted_meanwhile() {
     let first = cursor.next_response().unwrap();
     assert_eq!((first.partial, first.revision), (true, 1));
 
-    let compact = Op::Compact(CompactionRequest {
-        revision: 3,
-        physical: false,
-    });
-    let responses = applied(&mut member, vec![large_txn(), compact]);
+    let responses = applied(&mut member, vec![large_txn(), compact(3)]);
     assert!(responses.iter().all(Result::is_ok));
 
     let mut sent = Vec::from_iter(positions(&first));

@@ -155,27 +155,67 @@ fn options() -> Options {
 /// Applies commands one by one, each in its own entry, all in term 1.
 fn applied(member: &mut Member, ops: Vec<Op>) -> Vec<Result<Response, pontoon_proto::error::Error>> {
     let apply = |(at, op): (usize, Op)| {
-        let position = EntryPosition {
-            term: 1,
-            index: at as u64 + 1,
-        };
-        let command = Command {
-            header: None,
-            op: Some(op),
-        };
-        let outcome = member.state.apply(position, &command).unwrap();
+        let outcome = member
+            .state
+            .apply(in_first_term(at as u64 + 1), &command(op))
+            .unwrap();
         member.state.publish(Bytes::new());
         outcome.response
     };
     ops.into_iter().enumerate().map(apply).collect()
 }
 
-fn attach(key: &'static str, lease: i64) -> Op {
+fn in_first_term(index: u64) -> EntryPosition {
+    EntryPosition { term: 1, index }
+}
+
+fn command(op: Op) -> Command {
+    Command {
+        header: None,
+        op: Some(op),
+    }
+}
+
+fn put_op(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Op {
     Op::Put(PutRequest {
-        key: Bytes::from_static(key.as_bytes()),
+        key: key.into(),
+        value: value.into(),
+        ..PutRequest::default()
+    })
+}
+
+fn attach(key: impl Into<Bytes>, lease: i64) -> Op {
+    Op::Put(PutRequest {
+        key: key.into(),
         lease,
         ..PutRequest::default()
     })
+}
+
+fn compact(revision: i64) -> Op {
+    Op::Compact(CompactionRequest {
+        revision,
+        physical: false,
+    })
+}
+
+fn range_of(key: &'static str, range_end: &'static str) -> RangeRequest {
+    RangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        ..RangeRequest::default()
+    }
+}
+
+/// A transaction that has no compares, and so runs all of `requests`.
+fn txn_of(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let ops = requests.into_iter().map(|request| RequestOp {
+        request: Some(request),
+    });
+    TxnRequest {
+        success: ops.collect(),
+        ..TxnRequest::default()
+    }
 }
 
 fn grant(id: i64) -> Op {

@@ -10,18 +10,8 @@ fn pinned_view_keeps_later_revisions_readable_after_compaction() {
     let mut member = Member::blank();
     let reader = member.state.reader();
     let pinned = reader.view();
-    let put = |value: &'static str| {
-        Op::Put(PutRequest {
-            key: "k".into(),
-            value: value.into(),
-            ..PutRequest::default()
-        })
-    };
-    let compact = Op::Compact(CompactionRequest {
-        revision: 4,
-        physical: false,
-    });
-    applied(&mut member, vec![put("2"), put("3"), put("4"), compact]);
+    let put = |value: &'static str| put_op("k", value);
+    applied(&mut member, vec![put("2"), put("3"), put("4"), compact(4)]);
     let persister = member.state.persister();
     persister.save().unwrap();
     while persister.gc_step(100).unwrap() {}
@@ -41,13 +31,7 @@ fn pinned_view_keeps_later_revisions_readable_after_compaction() {
 /// Whether a read avoids the bulk class: it starts in a smaller class and stays within the budget of a long
 /// read.
 fn is_served_as_long(reader: &Reader, ranges: &[RangeRequest]) -> bool {
-    let op = |range: &RangeRequest| RequestOp {
-        request: Some(Request::RequestRange(range.clone())),
-    };
-    let txn = TxnRequest {
-        success: ranges.iter().map(op).collect(),
-        ..TxnRequest::default()
-    };
+    let txn = txn_of(ranges.iter().cloned().map(Request::RequestRange));
     let long = reader.with_budget(ReadBudget {
         max_keys: ReadSize::Long.max_keys(),
         ..ReadBudget::default()
@@ -62,19 +46,10 @@ fn is_served_as_long(reader: &Reader, ranges: &[RangeRequest]) -> bool {
 #[test]
 fn read_of_very_many_live_keys_is_bulk() {
     let mut member = Member::blank();
-    let put = |at: usize| {
-        Op::Put(PutRequest {
-            key: Bytes::from(format!("k{at:05}")),
-            ..PutRequest::default()
-        })
-    };
+    let put = |at: usize| put_op(format!("k{at:05}"), "");
     applied(&mut member, (0..10_001).map(put).collect());
     let reader = member.state.reader();
-    let until = |end: &'static str| RangeRequest {
-        key: "k".into(),
-        range_end: end.into(),
-        ..RangeRequest::default()
-    };
+    let until = |end: &'static str| range_of("k", end);
     let page = RangeRequest {
         limit: 500,
         ..until("l")
@@ -119,12 +94,7 @@ fn read_of_very_many_live_keys_is_bulk() {
 #[test]
 fn range_with_many_keys_starts_as_long() {
     let mut member = Member::blank();
-    let put = |at: usize| {
-        Op::Put(PutRequest {
-            key: Bytes::from(format!("k{at:02}")),
-            ..PutRequest::default()
-        })
-    };
+    let put = |at: usize| put_op(format!("k{at:02}"), "");
     applied(&mut member, (0..65).map(put).collect());
     let is_long_range = |key: &'static str, range_end: &'static str| {
         ReadSize::Long
@@ -148,21 +118,10 @@ fn range_with_many_keys_starts_as_long() {
 #[test]
 fn streamed_range_pins_no_view_between_chunks() {
     let mut member = Member::blank();
-    let put = |at: usize| {
-        Op::Put(PutRequest {
-            key: Bytes::from(format!("k{at}")),
-            value: vec![b'v'; 600 << 10].into(),
-            ..PutRequest::default()
-        })
-    };
+    let put = |at: usize| put_op(format!("k{at}"), vec![b'v'; 600 << 10]);
     applied(&mut member, (0..4).map(put).collect());
     let reader = member.state.reader();
-    let range = RangeRequest {
-        key: Bytes::from_static(b"k"),
-        range_end: Bytes::from_static(b"l"),
-        ..RangeRequest::default()
-    };
-    let mut chunks = reader.range_chunks(&range).unwrap();
+    let mut chunks = reader.range_chunks(&range_of("k", "l")).unwrap();
     let mut next_kvs = || {
         let mut kvs = bytes::BytesMut::new();
         chunks.next_chunk(&mut kvs)?;
@@ -171,12 +130,6 @@ fn streamed_range_pins_no_view_between_chunks() {
     assert_eq!(next_kvs().unwrap().len(), 1);
     assert_eq!(reader.open_views(), 0);
     applied(&mut member, vec![put(0)]);
-    let compact = |revision| {
-        Op::Compact(CompactionRequest {
-            revision,
-            physical: false,
-        })
-    };
     applied(&mut member, vec![compact(5)]);
     assert!(next_kvs().is_ok(), "the stream's revision is still readable");
     applied(&mut member, vec![compact(6)]);
@@ -185,22 +138,11 @@ fn streamed_range_pins_no_view_between_chunks() {
 
 /// Returns a member with `count` values of `size` bytes, and a range request for all of them.
 fn with_values(count: usize, size: usize) -> (Member, RangeRequest) {
-    let put = |at: usize| {
-        Op::Put(PutRequest {
-            key: format!("k{:05}", at * 7 % count).into(),
-            value: vec![at as u8; size].into(),
-            ..PutRequest::default()
-        })
-    };
+    let put = |at: usize| put_op(format!("k{:05}", at * 7 % count), vec![at as u8; size]);
     let mut member = Member::blank();
     applied(&mut member, (0..count).map(put).collect());
     member.persister.save().unwrap();
-    let all = RangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        ..RangeRequest::default()
-    };
-    (member, all)
+    (member, range_of("k", "l"))
 }
 
 #[test]
@@ -215,15 +157,7 @@ fn read_fails_when_its_budget_is_exhausted() {
     assert!(is_spent(reader.encoded_range(&all, &mut BytesMut::new()).err()));
     let three = RangeRequest { limit: 3, ..all };
     assert_eq!(reader.range(&three).unwrap().kvs.len(), 3);
-    let twice = TxnRequest {
-        success: vec![
-            RequestOp {
-                request: Some(Request::RequestRange(three))
-            };
-            2
-        ],
-        ..TxnRequest::default()
-    };
+    let twice = txn_of(vec![Request::RequestRange(three); 2]);
     assert!(
         is_spent(reader.read_txn(&twice).0.err()),
         "the ranges share one budget"
@@ -260,13 +194,7 @@ fn read_in_pieces(member: &Member, request: &RangeRequest, count: i64, at: i64) 
 fn cursor_returns_the_same_range_in_bounded_pieces() {
     let (mut member, all) = with_values(4500, 100);
     // Large values that follow small ones must not end up in one piece.
-    let large = |at: usize| {
-        Op::Put(PutRequest {
-            key: format!("k{:05}", 2100 + at).into(),
-            value: vec![at as u8; SLICE_BYTES].into(),
-            ..PutRequest::default()
-        })
-    };
+    let large = |at: usize| put_op(format!("k{:05}", 2100 + at), vec![at as u8; SLICE_BYTES]);
     applied(&mut member, (0..12).map(large).collect());
     let revision = member.state.reader().revision();
     let mut rng = StdRng::seed_from_u64(1);

@@ -81,10 +81,7 @@ impl Runner {
 
     fn apply(&mut self, name: &str, command: &Command, show_events: bool) -> Result<String, Error> {
         self.index += 1;
-        let position = EntryPosition {
-            term: 1,
-            index: self.index,
-        };
+        let position = in_first_term(self.index);
         let outcome = self.member.state.apply(position, command).unwrap();
         self.member.state.publish(Bytes::new());
         let heading = match outcome.response? {
@@ -160,10 +157,7 @@ fn parse_op(name: &str, args: &mut Args) -> Op {
         "delete" => Op::DeleteRange(parse_delete(args)),
         "txn" => Op::Txn(parse_txn(args)),
         "feature_level" => crate::state::feature_level::raise_command(args.word().parse().unwrap()),
-        "compact" => Op::Compact(CompactionRequest {
-            revision: args.number(),
-            physical: false,
-        }),
+        "compact" => compact(args.number()),
         "lease_grant" => Op::LeaseGrant(LeaseGrantRequest {
             id: args.number(),
             ttl: args.option("ttl").unwrap(),

@@ -29,11 +29,7 @@ fn write(rng: &mut StdRng, model: &mut Model) -> Op {
     }
     let value = Bytes::from(vec![0; rng.random_range(0..100)]);
     versions.push(Some(value.len()));
-    Op::Put(PutRequest {
-        key,
-        value,
-        ..PutRequest::default()
-    })
+    put_op(key, value)
 }
 
 /// What the keys that start with `start` have in common, after `p/`.
@@ -83,10 +79,7 @@ fn usage_matches_the_model_during_writes() {
         let mut member = Member::blank();
         let mut model = Model::new();
         let mut ops: Vec<Op> = (0..500).map(|_| write(&mut rng, &mut model)).collect();
-        ops.push(Op::Compact(CompactionRequest {
-            revision: 501,
-            physical: false,
-        }));
+        ops.push(compact(501));
         for versions in model.values_mut() {
             *versions = Vec::from_iter(versions.pop().filter(Option::is_some));
         }

@@ -341,17 +341,15 @@ pub enum SegmentHeaderError {
 mod tests {
     use super::*;
 
+    fn position(segment: u64, offset: u64) -> LogPosition {
+        LogPosition { segment, offset }
+    }
+
     #[test]
     fn records_decode_only_with_the_right_chain() {
-        let at = LogPosition {
-            segment: 3,
-            offset: 100,
-        };
+        let at = position(3, 100);
         let records = [
-            Record::Sync(LogPosition {
-                segment: 2,
-                offset: 7,
-            }),
+            Record::Sync(position(2, 7)),
             Record::Vote(Bytes::from_static(b"vote")),
             Record::Entry(9, Bytes::from_static(b"entry")),
             Record::Truncate(None),
@@ -372,20 +370,9 @@ mod tests {
 
     #[test]
     fn sync_record_is_valid_only_at_its_position() {
-        let durable = LogPosition {
-            segment: 3,
-            offset: 40,
-        };
+        let durable = position(3, 40);
         let mut out = BytesMut::from(&[1_u8; 50][..]);
-        Record::Sync(durable).encode(
-            &mut out,
-            5,
-            77,
-            LogPosition {
-                segment: 3,
-                offset: 50,
-            },
-        );
+        Record::Sync(durable).encode(&mut out, 5, 77, position(3, 50));
         assert_eq!(durable_mark_after(&out, 3, 77, 10), Some(durable));
         assert_eq!(durable_mark_after(&out, 3, 78, 10), None, "wrong log id");
         assert_eq!(durable_mark_after(&out, 4, 77, 10), None, "wrong segment");
@@ -434,10 +421,7 @@ mod tests {
     #[test]
     fn damaged_records_do_not_panic() {
         let mut records = BytesMut::new();
-        let at = LogPosition {
-            segment: 3,
-            offset: 0,
-        };
+        let at = position(3, 0);
         let mut chain = 17;
         for record in [
             Record::Entry(9, Bytes::from_static(b"entry")),

@@ -135,6 +135,13 @@ fn start(wal: &Wal, next: u64, op: &Op) {
     }
 }
 
+/// Runs an operation on the log and on its model, and waits until it is durable.
+fn run(wal: &Wal, model: &mut Model, op: &Op) {
+    start(wal, model.next(), op);
+    states(model, op);
+    wait_durable(wal);
+}
+
 fn wait_durable(wal: &Wal) {
     let (tx, rx) = channel();
     wal.sync(Box::new(move |result| drop(tx.send(result))));
@@ -254,16 +261,11 @@ fn continue_after_crash(disk: Disk, seed: u64) {
     let wal = open(&fs);
     let entry = Bytes::from(vec![7; 100]);
     for op in [Op::Append(vec![entry; 2]), Op::Purge(model.next())] {
-        start(&wal, model.next(), &op);
-        states(&mut model, &op);
-        wait_durable(&wal);
+        run(&wal, &mut model, &op);
     }
     drop(wal);
-    let found = Model::of(
-        &recover(fs.disk())
-            .unwrap_or_else(|error| panic!("seed {seed}: {error}"))
-            .0,
-    );
+    let (index, _) = recover(fs.disk()).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    let found = Model::of(&index);
     assert_eq!(found, model, "seed {seed}, after continuing from a crash");
 }
 
@@ -286,15 +288,12 @@ fn filled_log(close: bool) -> (Disk, Model) {
     let wal = open(&fs);
     for _ in 0..30 {
         let op = random_op(&mut rng, &model);
-        start(&wal, model.next(), &op);
-        states(&mut model, &op);
-        wait_durable(&wal);
+        run(&wal, &mut model, &op);
     }
     if close {
         wal.close().unwrap();
     } else {
         // Wait for the sync record that is written when the log becomes idle.
-
         let synced = last_segment(&fs.disk()).1;
         while last_segment(&fs.disk()).1 == synced {
             std::thread::yield_now();
@@ -349,21 +348,17 @@ fn open_log_detects_flipped_bits_below_the_durable_mark() {
 #[test]
 fn missing_swapped_and_truncated_segments_are_detected() {
     let (disk, model) = filled_log(true);
-    let names: Vec<&PathBuf> = disk
-        .names
-        .keys()
-        .filter(|name| name.extension().is_some())
-        .collect();
+    let names = segment_paths(&disk);
     assert!(names.len() >= 2);
     for name in &names {
         let mut missing = disk.clone();
-        missing.names.remove(*name);
+        missing.names.remove(name);
         // A fully purged segment may still be awaiting removal. Losing that segment loses no data.
         if let Ok((index, _)) = recover(missing) {
             assert_eq!(Model::of(&index), model, "{} is missing", name.display());
         }
         let mut shorter = disk.clone();
-        let file = disk.names[*name];
+        let file = disk.names[name];
         let bytes = &disk.files[&file];
         shorter
             .files
@@ -371,8 +366,8 @@ fn missing_swapped_and_truncated_segments_are_detected() {
         assert!(recover(shorter).is_err(), "{} is shortened", name.display());
     }
     let mut swapped = disk.clone();
-    swapped.names.insert(names[0].clone(), disk.names[names[1]]);
-    swapped.names.insert(names[1].clone(), disk.names[names[0]]);
+    swapped.names.insert(names[0].clone(), disk.names[&names[1]]);
+    swapped.names.insert(names[1].clone(), disk.names[&names[0]]);
     assert!(recover(swapped).is_err());
 }
 

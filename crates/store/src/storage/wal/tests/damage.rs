@@ -89,9 +89,7 @@ fn closed_log(fs: &SimFs, rng: &mut StdRng) -> Model {
             0 => Op::Vote(Bytes::from_static(b"first")),
             _ => random_op(rng, &model),
         };
-        start(&wal, model.next(), &op);
-        states(&mut model, &op);
-        wait_durable(&wal);
+        run(&wal, &mut model, &op);
     }
     wal.close().unwrap();
     model
