@@ -1,7 +1,10 @@
 //! Makes one call: with a deadline, a token and retries.
 
+use std::any::{Any, type_name};
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use pontoon_proto::label;
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
@@ -12,6 +15,11 @@ use crate::{Client, ClientError};
 
 /// A call may first receive the token of another call's login, which can be stale already.
 const MAX_NEW_TOKENS: usize = 3;
+
+type Token = Option<AsciiMetadataValue>;
+/// Sends one attempt of a call.
+type SendRequest<'a> = dyn Fn(Arc<Connection>, Token, Deadline) -> AnyResponse<'a> + Sync + 'a;
+type AnyResponse<'a> = BoxFuture<'a, Result<Box<dyn Any + Send>, Status>>;
 
 impl Client {
     /// The deadline of a call that starts now.
@@ -24,42 +32,65 @@ impl Client {
         &self,
         retry: Retry,
         request: T,
-        call: impl Fn(Arc<Connection>, Request<T>) -> F,
+        call: impl Fn(Arc<Connection>, Request<T>) -> F + Sync,
     ) -> Result<U, ClientError>
     where
-        T: Clone,
-        F: Future<Output = Result<Response<U>, Status>>,
+        T: Clone + Sync,
+        U: Send + 'static,
+        F: Future<Output = Result<Response<U>, Status>> + Send,
     {
         self.call_until(self.deadline(Scope::Call), retry, request, call)
             .await
     }
 
-    /// Makes a call with a token, and repeats it with a new token if that one is stale.
+    /// Like `call`, with the given deadline. It erases the types, so that all methods share one copy of the
+    /// failover code.
     pub(crate) async fn call_until<T, U, F>(
         &self,
-        mut deadline: Deadline,
+        deadline: Deadline,
         retry: Retry,
         request: T,
-        call: impl Fn(Arc<Connection>, Request<T>) -> F,
+        call: impl Fn(Arc<Connection>, Request<T>) -> F + Sync,
     ) -> Result<U, ClientError>
     where
-        T: Clone,
-        F: Future<Output = Result<Response<U>, Status>>,
+        T: Clone + Sync,
+        U: Send + 'static,
+        F: Future<Output = Result<Response<U>, Status>> + Send,
     {
-        let send = |connection, token: Option<AsciiMetadataValue>, deadline: Deadline| {
-            let mut message = Request::new(request.clone());
-            if let Some(token) = token {
-                message.metadata_mut().insert("token", token);
-            }
-            if let Some(label) = &self.label {
-                message.metadata_mut().insert(label::HEADER, label.clone());
-            }
-            if deadline.scope == Scope::Call {
-                message.set_timeout(deadline.remaining());
-            }
-            call(connection, message)
+        let send: &SendRequest<'_> = &|connection, token, deadline| {
+            let sent = call(connection, self.request(request.clone(), token, deadline));
+            sent.map_ok(|response| Box::new(response.into_inner()) as _)
+                .boxed()
         };
-        let send = &send;
+        let response = self
+            .call_with_token(type_name::<T>(), deadline, retry, send)
+            .await?;
+        Ok(*response.downcast().expect("`send` returns a U"))
+    }
+
+    /// Adds the metadata of one attempt to a message.
+    pub(crate) fn request<T>(&self, message: T, token: Token, deadline: Deadline) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = token {
+            request.metadata_mut().insert("token", token);
+        }
+        if let Some(label) = &self.label {
+            request.metadata_mut().insert(label::HEADER, label.clone());
+        }
+        if deadline.scope == Scope::Call {
+            request.set_timeout(deadline.remaining());
+        }
+        request
+    }
+
+    /// Makes a call with a token, and repeats it with a new token if that one is stale.
+    pub(crate) async fn call_with_token<U, F: Future<Output = Result<U, Status>>>(
+        &self,
+        name: &str,
+        mut deadline: Deadline,
+        retry: Retry,
+        send: impl Fn(Arc<Connection>, Token, Deadline) -> F + Copy,
+    ) -> Result<U, ClientError> {
         let mut new_tokens = 0;
         loop {
             let token = &self.token_header(deadline).await?;
@@ -79,7 +110,6 @@ impl Client {
                 }
             };
             let started = Instant::now();
-            let name = std::any::type_name::<T>();
             let result = self.router.dispatch(name, retry, deadline, attempt).await;
             if retry.was_waiting(started.elapsed()) {
                 deadline.restart();
@@ -91,7 +121,7 @@ impl Client {
                 {
                     new_tokens += 1
                 }
-                result => return result.map(Response::into_inner),
+                result => return result,
             }
         }
     }

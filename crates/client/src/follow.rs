@@ -1,5 +1,6 @@
 //! The stream of all changes, with their times and authors. Only Pontoon provides it.
 
+use std::any::type_name;
 use std::sync::Arc;
 
 use pontoon_proto::pb::pontoon::client::history_client::HistoryClient;
@@ -35,13 +36,15 @@ impl Client {
         request: FollowRequest,
         reports: impl Fn() -> S,
     ) -> Result<tonic::Streaming<FollowResponse>, ClientError> {
-        let call = |connection: Arc<Connection>, request: tonic::Request<FollowRequest>| {
+        let send = |connection: Arc<Connection>, token, deadline| {
+            let request = self.request(request.clone(), token, deadline);
             let request = request.map(|first| tokio_stream::once(first).chain(reports()));
             let mut client = stub!(HistoryClient, connection);
-            async move { client.follow(request).await }
+            async move { Ok(client.follow(request).await?.into_inner()) }
         };
         self.namespace.require_none()?;
-        self.call_until(self.deadline(Scope::Opening), Retry::Idempotent, request, call)
+        let (name, deadline) = (type_name::<FollowRequest>(), self.deadline(Scope::Opening));
+        self.call_with_token(name, deadline, Retry::Idempotent, send)
             .await
     }
 }

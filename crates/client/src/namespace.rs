@@ -28,27 +28,27 @@ impl Client {
         }
     }
 
-    pub(crate) async fn call_in_namespace<T: Clone + HasKeys, U: HasKeys, F>(
+    pub(crate) async fn call_in_namespace<T: Clone + HasKeys + Sync, U: HasKeys + Send + 'static, F>(
         &self,
         retry: Retry,
         request: T,
-        call: impl Fn(Arc<Connection>, tonic::Request<T>) -> F,
+        call: impl Fn(Arc<Connection>, tonic::Request<T>) -> F + Sync,
     ) -> Result<U, ClientError>
     where
-        F: Future<Output = Result<tonic::Response<U>, Status>>,
+        F: Future<Output = Result<tonic::Response<U>, Status>> + Send,
     {
         let response = self.call(retry, self.namespace.apply(request), call).await?;
         Ok(self.namespace.apply(response))
     }
 
-    pub(crate) async fn call_without_namespace<T: Clone, U, F>(
+    pub(crate) async fn call_without_namespace<T: Clone + Sync, U: Send + 'static, F>(
         &self,
         retry: Retry,
         request: T,
-        call: impl Fn(Arc<Connection>, tonic::Request<T>) -> F,
+        call: impl Fn(Arc<Connection>, tonic::Request<T>) -> F + Sync,
     ) -> Result<U, ClientError>
     where
-        F: Future<Output = Result<tonic::Response<U>, Status>>,
+        F: Future<Output = Result<tonic::Response<U>, Status>> + Send,
     {
         self.namespace.require_none()?;
         self.call(retry, request, call).await
