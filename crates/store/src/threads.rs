@@ -7,16 +7,19 @@
 //! a [`Thread`] is a task, and blocking work is interleaved with everything else. Only this file
 //! distinguishes the two modes.
 
-use std::future::Future;
+use std::any::Any;
 use std::io;
+use std::marker::PhantomData;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::thread::JoinHandle;
+use std::task::{Context, Poll};
 
 use tokio::runtime::{Builder, Handle};
 pub use tokio::sync::Notify;
 pub use tokio::sync::mpsc::{
     UnboundedReceiver as Receiver, UnboundedSender as Sender, unbounded_channel as channel,
 };
+use tokio::task::{JoinError, JoinHandle};
 pub use tokio::time::timeout;
 
 /// A future running on a dedicated thread. Dropping the handle detaches the thread.
@@ -24,7 +27,7 @@ pub struct Thread<T = ()>(Kind<T>);
 
 enum Kind<T> {
     Own {
-        thread: JoinHandle<Option<T>>,
+        thread: std::thread::JoinHandle<Option<T>>,
         stop: Arc<Notify>,
     },
     Simulated(simulated::Task<T>),
@@ -89,10 +92,27 @@ impl<T: Send + 'static> Thread<T> {
     }
 }
 
-/// Runs blocking work concurrently with the current task.
-pub fn spawn_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> tokio::task::JoinHandle<T> {
+/// Runs blocking work concurrently with the current task. The work starts even if the result is not awaited.
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Blocking<T> {
+    Blocking(spawn_erased(Box::new(|| Box::new(work()))), PhantomData)
+}
+
+/// The result of [`spawn_blocking`].
+pub struct Blocking<T>(JoinHandle<AnyResult>, PhantomData<fn() -> T>);
+
+type AnyResult = Box<dyn Any + Send>;
+
+impl<T: 'static> Future for Blocking<T> {
+    type Output = Result<T, JoinError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = Pin::new(&mut self.0).poll(cx);
+        result.map_ok(|result| *result.downcast().expect("the work returns a T"))
+    }
+}
+
+/// Not generic, because Tokio compiles its task code again for each type of work and result.
+fn spawn_erased(work: Box<dyn FnOnce() -> AnyResult + Send>) -> JoinHandle<AnyResult> {
     if simulated::is_enabled() {
         return tokio::spawn(async move {
             simulated::take_disk_time().await;
@@ -114,7 +134,10 @@ pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     if simulated::is_enabled() {
         return simulated::run_as(simulated::Runner::Blocking, work);
     }
-    tokio::task::block_in_place(work)
+    // Tokio also compiles a task for each type of closure here.
+    let (mut work, mut result) = (Some(work), None);
+    tokio::task::block_in_place::<&mut dyn FnMut(), ()>(&mut || result = work.take().map(|work| work()));
+    result.expect("the work has run")
 }
 
 /// Runs work on the state from a task of the consensus runtime. A simulation fails if it reads the disk.

@@ -28,6 +28,7 @@ use crate::raft::disk_space::DiskSpace;
 use crate::raft::replica::Replica;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
+use crate::tasks::erased;
 
 /// The maximum number of concurrent backups. Further requests are rejected.
 const MAX_CONCURRENT_BACKUPS: usize = 4;
@@ -101,14 +102,14 @@ impl Backups {
         let slot = slot.map_err(|_| Error::TooManyRequests)?;
         let measuring = self.measuring.clone().lock_owned().await;
         let started = Instant::now();
-        let (source, applied) = self.replica.backup().await.map_err(|_| Error::Stopped)?;
+        let (source, applied) = self.replica.backup().await.ok_or(Error::Stopped)?;
         let revision = source.revision();
         let origin = Origin {
             source: Some(Parent {
                 cluster_id: self.replica.identity().cluster_id(),
                 revision,
                 details: Some(RestoreDetails {
-                    data_ms: self.replica.metrics().journal.now() as i64,
+                    data_ms: self.replica.journal().now() as i64,
                     ..RestoreDetails::default()
                 }),
                 ..Parent::default()
@@ -131,7 +132,7 @@ impl Backups {
         tracing::info!(revision, bytes = remaining, "started sending a backup");
         let stream = Arc::new(Mutex::new(Some(stream)));
         let (running, ended) = oneshot::channel();
-        tokio::spawn(self.clone().supervise(stream.clone(), ended));
+        erased::spawn(self.clone().supervise(stream.clone(), ended));
         Ok(RunningBackup {
             skipped,
             revision,
@@ -201,7 +202,7 @@ pub struct RunningBackup {
     started: Instant,
     stream: SharedStream,
     reading: JoinHandle<Option<io::Result<Bytes>>>,
-    hashing: JoinHandle<Sha256>,
+    hashing: threads::Blocking<Sha256>,
     backups: Backups,
     _running: oneshot::Sender<()>,
     _slot: OwnedSemaphorePermit,
