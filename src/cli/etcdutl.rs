@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use pontoon_cli::commands;
+use pontoon_cli::commands::{self, snapshot};
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::format::OutputFormat;
 
-use super::snapshot;
+use super::snapshot::run_offline;
 
 /// Inspect and restore backups of Pontoon and etcd
 #[derive(Parser)]
@@ -48,8 +48,8 @@ pub fn command() -> clap::Command {
 pub fn run(args: Args) -> Result<ExitCode, CommandError> {
     let format = || OutputFormat::parse(&args.write_out);
     match args.command {
-        Command::Snapshot(command) => snapshot::run_offline(command, format)?,
-        Command::Hashkv(hash) => snapshot::run_offline(snapshot::Command::Hashkv(hash), format)?,
+        Command::Snapshot(command) => run_offline(command, format)?,
+        Command::Hashkv(hash) => run_offline(snapshot::Command::Hashkv(hash), format)?,
         Command::Defrag { .. } => return commands::offline_defrag(),
         Command::Version => return commands::version(),
     }

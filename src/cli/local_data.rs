@@ -1,4 +1,4 @@
-//! Reads backups and archives for `revert` and `history`.
+//! Reads backups and archives for the commands of `pontoon_cli`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,8 +12,10 @@ use pontoon_archive::names::Selector;
 use pontoon_archive::read::{Query, Request, Target};
 use pontoon_cli::commands::{
     ArchiveQuery, ArchivedChanges, ArchivedInterval, BackupPairs, IntervalQuery, KeyFilter, LocalData, Point,
+    snapshot,
 };
 use pontoon_cli::terminal::error::CommandError;
+use pontoon_cli::terminal::global_options::GlobalOptions;
 use pontoon_cli::terminal::output;
 use pontoon_cli::terminal::time::{Time, format_time};
 use pontoon_proto::pb::mvccpb::KeyValue;
@@ -23,7 +25,12 @@ use super::archive;
 
 pub struct Files;
 
+#[tonic::async_trait(?Send)]
 impl LocalData for Files {
+    async fn snapshot(&self, global: &GlobalOptions, command: snapshot::Command) -> Result<(), CommandError> {
+        super::snapshot::run(global, command).await
+    }
+
     fn backup_pairs(&self, file: &Path, keys: KeyFilter<'_>) -> Result<BackupPairs, CommandError> {
         let pairs = Backup::open(file, false).and_then(|backup| live_pairs(&backup, keys));
         pairs.map_err(super::snapshot::read_error(file))

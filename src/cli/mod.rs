@@ -46,8 +46,6 @@ use crate::lifecycle::environment::Environment;
 use crate::server::resources::memory::{self, MemoryLimit};
 use crate::traces::Tracer;
 
-type ClientCommand = commands::Command<snapshot::Command>;
-
 /// The subcommands of `pontoon`, except for `serve`, whose flags are generated from the table of settings.
 #[derive(Subcommand)]
 enum PontoonCommand {
@@ -63,7 +61,7 @@ enum PontoonCommand {
 #[derive(Subcommand)]
 enum EtcdctlCommand {
     #[command(flatten)]
-    Client(Box<ClientCommand>),
+    Client(Box<commands::Command>),
     #[command(flatten)]
     Docs(docs::Command),
 }
@@ -188,7 +186,7 @@ fn invoked_command() -> Command {
 }
 
 fn root_command<S: Subcommand>(root: Command) -> Command {
-    ClientCommand::add_global_options(S::augment_subcommands(root))
+    commands::Command::add_global_options(S::augment_subcommands(root))
         .version(env!("CARGO_PKG_VERSION"))
         .subcommand_required(true)
         .arg_required_else_help(true)
@@ -211,12 +209,12 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
             PontoonCommand::Cluster(args) => cluster::run(args).await,
             PontoonCommand::Recover(args) => recover::run(args),
             PontoonCommand::Archive(command) => {
-                let command = commands::Command::External(command);
-                return command.run(&global, archive::run, &Files).await;
+                let result = archive::run(&global, command).await;
+                return commands::exit_code(&global, result.map(|()| ExitCode::SUCCESS));
             }
             PontoonCommand::Etcdctl(EtcdctlCommand::Docs(command)) => docs::run(command),
             PontoonCommand::Etcdctl(EtcdctlCommand::Client(command)) => {
-                return command.run(&global, snapshot::run, &Files).await;
+                return command.run(&global, &Files).await;
             }
         },
     };

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use pontoon_archive::backup::{Backup, OpenError};
+use pontoon_cli::commands::snapshot::{Command, HashArgs, RestoreArgs};
 use pontoon_cli::terminal::context::{Context, Wait};
 use pontoon_cli::terminal::error::{CommandError, Exit};
 use pontoon_cli::terminal::format::OutputFormat;
@@ -29,73 +30,6 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 /// The same timeout after the client has left the member. A member that is only slow or partitioned keeps
 /// sending, and its backup is still valid.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Save, verify and restore backups
-#[derive(clap::Subcommand)]
-pub enum Command {
-    /// Save a backup from the first endpoint that responds
-    Save {
-        /// Save each damaged version that has no copy as a deletion of its key, and list those versions
-        #[arg(long)]
-        skip_damaged: bool,
-        /// Backup file
-        file: PathBuf,
-    },
-    /// Verify a backup, and show its revision, key count and size
-    Status {
-        /// Backup file
-        file: PathBuf,
-    },
-    Hashkv(HashArgs),
-    /// Restore a backup into the data directory of a member of a new cluster
-    Restore(RestoreArgs),
-}
-
-/// Show a backup's key-value hash, which matches endpoint hashkv at the same revision
-#[derive(clap::Args)]
-pub struct HashArgs {
-    /// Hash up to this revision; the latest if omitted
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    rev: Option<i64>,
-    /// Backup file
-    file: PathBuf,
-}
-
-#[derive(clap::Args)]
-pub struct RestoreArgs {
-    /// The member's name
-    #[arg(long, value_name = "VALUE", default_value = "default")]
-    name: String,
-    /// The directory to create [default: NAME.pontoon, or NAME.etcd under etcd's program names]
-    #[arg(long, value_name = "VALUE")]
-    data_dir: Option<String>,
-    /// The directory for the member's WAL [default: inside the data directory]
-    #[arg(long, value_name = "VALUE")]
-    wal_dir: Option<String>,
-    /// All members of the new cluster: name=url,name=url [default: the value that the member is started with]
-    #[arg(long, value_name = "VALUE")]
-    initial_cluster: Option<String>,
-    /// Token of the new cluster [default: the value that the member is started with]
-    #[arg(long, value_name = "VALUE")]
-    initial_cluster_token: Option<String>,
-    /// This member's peer URLs, as in --initial-cluster
-    #[arg(long, value_name = "VALUE")]
-    initial_advertise_peer_urls: Option<String>,
-    /// Accept a file without a checksum, such as member/snap/db from an etcd data directory
-    #[arg(long)]
-    skip_hash_check: bool,
-    /// Increase the latest revision by this amount, to exceed any revision that clients may have seen
-    #[arg(long, value_name = "VALUE", default_value_t = 0)]
-    bump_revision: u64,
-    /// Mark all revisions before the latest as compacted, so that watchers at older revisions start over
-    #[arg(long)]
-    mark_compacted: bool,
-    /// Accepted for compatibility with etcdutl; has no effect
-    #[arg(long, value_name = "VALUE", hide = true)]
-    initial_memory_map_size: Option<u64>,
-    /// Backup file
-    file: PathBuf,
-}
 
 pub async fn run(global: &GlobalOptions, command: Command) -> Result<(), CommandError> {
     let Command::Save { file, skip_damaged } = command else {

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
+use futures::future::BoxFuture;
 
 use super::coverage::Coverage;
 use super::names::{ClusterId, Selector, TimelineId};
@@ -36,8 +37,8 @@ pub struct Ancestor<'a> {
 }
 
 impl Location {
-    pub async fn load(archive: &Archive) -> Result<Location> {
-        Location::default().reload(archive).await
+    pub fn load(archive: &Archive) -> BoxFuture<'_, Result<Location>> {
+        Box::pin(async { Location::default().reload(archive).await })
     }
 
     /// Lists all files again, and reads the records except for the manifests that are known.

@@ -206,7 +206,7 @@ async fn run_archiver(context: &Context, args: RunArgs) -> anyhow::Result<()> {
     };
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let mut run = std::pin::pin!(archiver.run());
+    let mut run = archiver.run();
     loop {
         tokio::select! {
             result = &mut run => return result,

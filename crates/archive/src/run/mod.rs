@@ -35,6 +35,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
+use futures::future::BoxFuture;
 use pontoon_client::ClientError;
 use pontoon_proto::error::Error;
 use tokio::time::{Instant, sleep};
@@ -76,7 +77,11 @@ pub struct Archiver {
 
 impl Archiver {
     /// Runs until shutdown, or until an error occurs that only the operator can fix.
-    pub async fn run(&self) -> Result<()> {
+    pub fn run(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.run_registered())
+    }
+
+    async fn run_registered(&self) -> Result<()> {
         let keep_registering = async {
             loop {
                 register(&*self.cluster, &self.location, 0).await;

@@ -1,4 +1,4 @@
-//! The interface to backups and archives, for `revert` and `history`.
+//! The interface to backups and archives, for `snapshot`, `revert` and `history`.
 //!
 //! Reading those files needs the storage code, which this crate does not depend on. The `pontoon` binary
 //! implements [`LocalData`] and passes it to [`Command::run`](super::Command::run).
@@ -10,32 +10,32 @@ use pontoon_proto::input::ClusterSelector;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Change;
 
+use super::snapshot;
 use crate::terminal::error::CommandError;
+use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::time::Time;
 
 /// Reads data that is stored outside the cluster.
+#[tonic::async_trait(?Send)]
 pub trait LocalData {
+    /// Runs a subcommand of `snapshot`.
+    async fn snapshot(&self, global: &GlobalOptions, command: snapshot::Command) -> Result<(), CommandError>;
+
     /// Returns the live key-value pairs with the selected keys in a backup file.
     fn backup_pairs(&self, file: &Path, keys: KeyFilter<'_>) -> Result<BackupPairs, CommandError>;
 
     /// Returns the newest changes in an archive that match `query`.
-    fn archived_changes(
-        &self,
-        query: &ArchiveQuery<'_>,
-    ) -> impl Future<Output = Result<ArchivedChanges, CommandError>>;
+    async fn archived_changes(&self, query: &ArchiveQuery<'_>) -> Result<ArchivedChanges, CommandError>;
 
     /// Returns the pairs with the selected keys at the start of `query`.
-    fn archived_pairs(
+    async fn archived_pairs(
         &self,
         query: &IntervalQuery<'_>,
         keys: KeyFilter<'_>,
-    ) -> impl Future<Output = Result<BackupPairs, CommandError>>;
+    ) -> Result<BackupPairs, CommandError>;
 
     /// Returns the state of a range at a point in an archive, and its changes since.
-    fn archived_interval(
-        &self,
-        query: &IntervalQuery<'_>,
-    ) -> impl Future<Output = Result<ArchivedInterval, CommandError>>;
+    async fn archived_interval(&self, query: &IntervalQuery<'_>) -> Result<ArchivedInterval, CommandError>;
 }
 
 /// Selects keys. The selected pairs are held in memory.

@@ -19,12 +19,14 @@ mod maintenance;
 mod member;
 mod member_id;
 mod shell_words;
+pub mod snapshot;
 mod txn;
 mod watch;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Subcommand};
+use futures::future::LocalBoxFuture;
 use pontoon_client::ApiError;
 use pontoon_proto::ETCD_VERSION;
 
@@ -43,10 +45,9 @@ use crate::tools::{bench, chaos, doctor, events, import, mirror, top};
 /// The version of etcd's API that is implemented.
 const API_VERSION: &str = "3.5";
 
-/// The client commands, in the order of the reference. The caller defines those that need the storage code,
-/// such as `snapshot`.
+/// The client commands, in the order of the reference.
 #[derive(Subcommand)]
-pub enum Command<External: Subcommand> {
+pub enum Command {
     Get(kv::GetArgs),
     Put(kv::PutArgs),
     Del(kv::DelArgs),
@@ -78,8 +79,8 @@ pub enum Command<External: Subcommand> {
     /// Print the name of the leader
     Leader,
     MoveLeader(leader::MoveArgs),
-    #[command(name = "snapshot", subcommand, arg_required_else_help = false)]
-    External(External),
+    #[command(subcommand, arg_required_else_help = false)]
+    Snapshot(snapshot::Command),
     #[command(subcommand)]
     Auth(auth::AuthCommand),
     #[command(subcommand)]
@@ -102,7 +103,7 @@ pub enum Command<External: Subcommand> {
     Options,
 }
 
-impl<External: Subcommand> Command<External> {
+impl Command {
     /// Adds the global options to `root` and to its client commands. Other subcommands, such as `serve`, do
     /// not accept them.
     pub fn add_global_options(root: clap::Command) -> clap::Command {
@@ -118,28 +119,20 @@ impl<External: Subcommand> Command<External> {
         })
     }
 
-    /// Runs the command, prints its error if it fails, and returns the exit code of the process.
-    pub async fn run(
+    /// Runs the command, and returns the exit code of the process. An `async fn` would be compiled in the
+    /// caller's crate, with all commands, and optimized like the server.
+    pub fn run<'a>(
         self,
-        global: &GlobalOptions,
-        run_external: impl AsyncFnOnce(&GlobalOptions, External) -> Result<(), CommandError>,
-        local_data: &impl LocalData,
-    ) -> ExitCode {
-        let result = self.dispatch(global, run_external, local_data).await;
-        result.unwrap_or_else(|error| match error.exit {
-            // etcdctl connects before its first request only if it has to log in.
-            Exit::Connection if global.has_user() && error.api_error != Some(ApiError::UserEmpty) => {
-                report(&error.in_etcd(Exit::Login))
-            }
-            _ => report(&error),
-        })
+        global: &'a GlobalOptions,
+        local_data: &'a dyn LocalData,
+    ) -> LocalBoxFuture<'a, ExitCode> {
+        Box::pin(async move { exit_code(global, self.dispatch(global, local_data).await) })
     }
 
     async fn dispatch(
         self,
         global: &GlobalOptions,
-        run_external: impl AsyncFnOnce(&GlobalOptions, External) -> Result<(), CommandError>,
-        local_data: &impl LocalData,
+        local_data: &dyn LocalData,
     ) -> Result<ExitCode, CommandError> {
         let context = || Context::new(global, Wait::UntilTimeout);
         let patient = || Context::new(global, Wait::AsEtcdctl);
@@ -177,7 +170,7 @@ impl<External: Subcommand> Command<External> {
             Self::Downgrade(command) => maintenance::downgrade(&context().await?, command).await,
             Self::Leader => leader::show(&context().await?).await,
             Self::MoveLeader(args) => leader::move_to(&context().await?, args).await,
-            Self::External(command) => run_external(global, command).await.map(success),
+            Self::Snapshot(command) => local_data.snapshot(global, command).await.map(success),
             Self::Auth(command) => auth::run_auth(&context().await?, command).await.map(success),
             Self::User(command) => auth::run_user(&patient().await?, command).await.map(success),
             Self::Role(command) => auth::run_role(&patient().await?, command).await.map(success),
@@ -197,6 +190,17 @@ impl<External: Subcommand> Command<External> {
             Self::Options => print_options().map(success),
         }
     }
+}
+
+/// Prints the error of a client command, if any, and returns the exit code of the process.
+pub fn exit_code(global: &GlobalOptions, result: Result<ExitCode, CommandError>) -> ExitCode {
+    result.unwrap_or_else(|error| match error.exit {
+        // etcdctl connects before its first request only if it has to log in.
+        Exit::Connection if global.has_user() && error.api_error != Some(ApiError::UserEmpty) => {
+            report(&error.in_etcd(Exit::Login))
+        }
+        _ => report(&error),
+    })
 }
 
 fn print_options() -> Result<(), CommandError> {

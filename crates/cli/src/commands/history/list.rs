@@ -59,7 +59,7 @@ pub struct Args {
 pub async fn run(
     context: &Context,
     args: Args,
-    local_data: &impl LocalData,
+    local_data: &dyn LocalData,
 ) -> Result<ExitCode, CommandError> {
     args.filter.check()?;
     // One more than the limit shows whether there are older changes.

@@ -24,6 +24,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::value_parser;
 use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 use futures::future::{Fuse, FusedFuture};
 use pontoon_client::Client;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
@@ -64,7 +65,11 @@ pub struct Args {
 }
 
 /// Starts the members and supervises them until a signal arrives. Then stops them.
-pub async fn run(args: Args) -> anyhow::Result<()> {
+pub fn run(args: Args) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(start(args))
+}
+
+async fn start(args: Args) -> anyhow::Result<()> {
     let dir = PathBuf::from(args.data_dir);
     let members: Vec<Member> = (0..args.nodes + args.replicas)
         .map(|index| Member::new(index, args.nodes, args.base_port, &dir))

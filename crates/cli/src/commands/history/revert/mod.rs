@@ -173,7 +173,7 @@ impl Args {
     async fn scope(
         &self,
         context: &Context,
-        local_data: &impl LocalData,
+        local_data: &dyn LocalData,
     ) -> Result<(Scope, Current), CommandError> {
         let client = &context.client;
         let range = self.keys.range();
@@ -235,7 +235,7 @@ pub async fn run(
     context: &Context,
     global: &GlobalOptions,
     args: Args,
-    local_data: &impl LocalData,
+    local_data: &dyn LocalData,
 ) -> Result<ExitCode, CommandError> {
     Record::check_format(context)?;
     let (scope, current) = args.scope(context, local_data).await?;

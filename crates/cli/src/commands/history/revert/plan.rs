@@ -111,7 +111,7 @@ pub struct ShortLease {
 impl<'a> Plan<'a> {
     pub async fn new(
         client: &'a Client,
-        local_data: &impl LocalData,
+        local_data: &dyn LocalData,
         scope: &'a Scope,
         current: Current,
     ) -> Result<Plan<'a>, CommandError> {

@@ -80,7 +80,7 @@ fn parse_name(text: &str) -> Result<String, &'static str> {
 pub async fn run(
     context: &Context,
     args: Args,
-    local_data: &impl LocalData,
+    local_data: &dyn LocalData,
 ) -> Result<ExitCode, CommandError> {
     Record::check_format(context)?;
     if args.archive.is_none() {

@@ -23,9 +23,9 @@ use crate::terminal::time::format_time;
 /// Objects that were deleted this shortly before their namespace were probably part of the same accident.
 const SAME_ACCIDENT_MS: i64 = 60_000;
 
-pub struct Source<'a, L> {
+pub struct Source<'a> {
     client: &'a Client,
-    local_data: &'a L,
+    local_data: &'a dyn LocalData,
     args: &'a Args,
     namespace: &'a Namespace,
     /// All keys of the API server.
@@ -44,13 +44,13 @@ pub struct Target {
     pub warnings: Vec<String>,
 }
 
-impl<'a, L: LocalData> Source<'a, L> {
+impl<'a> Source<'a> {
     pub async fn new(
         client: &'a Client,
-        local_data: &'a L,
+        local_data: &'a dyn LocalData,
         args: &'a Args,
         namespace: &'a Namespace,
-    ) -> Result<Source<'a, L>, CommandError> {
+    ) -> Result<Source<'a>, CommandError> {
         let own_key = Bytes::from(namespace.key.clone());
         let own_range = key_span(&own_key, &own_key);
         let cluster_id = Pairs::at(client, &own_range, 0)

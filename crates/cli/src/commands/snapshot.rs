@@ -1,0 +1,70 @@
+//! The arguments of `snapshot`. [`LocalData`](super::LocalData) runs it.
+
+use std::path::PathBuf;
+
+/// Save, verify and restore backups
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Save a backup from the first endpoint that responds
+    Save {
+        /// Save each damaged version that has no copy as a deletion of its key, and list those versions
+        #[arg(long)]
+        skip_damaged: bool,
+        /// Backup file
+        file: PathBuf,
+    },
+    /// Verify a backup, and show its revision, key count and size
+    Status {
+        /// Backup file
+        file: PathBuf,
+    },
+    Hashkv(HashArgs),
+    /// Restore a backup into the data directory of a member of a new cluster
+    Restore(RestoreArgs),
+}
+
+/// Show a backup's key-value hash, which matches endpoint hashkv at the same revision
+#[derive(clap::Args)]
+pub struct HashArgs {
+    /// Hash up to this revision; the latest if omitted
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub rev: Option<i64>,
+    /// Backup file
+    pub file: PathBuf,
+}
+
+#[derive(clap::Args)]
+pub struct RestoreArgs {
+    /// The member's name
+    #[arg(long, value_name = "VALUE", default_value = "default")]
+    pub name: String,
+    /// The directory to create [default: NAME.pontoon, or NAME.etcd under etcd's program names]
+    #[arg(long, value_name = "VALUE")]
+    pub data_dir: Option<String>,
+    /// The directory for the member's WAL [default: inside the data directory]
+    #[arg(long, value_name = "VALUE")]
+    pub wal_dir: Option<String>,
+    /// All members of the new cluster: name=url,name=url [default: the value that the member is started with]
+    #[arg(long, value_name = "VALUE")]
+    pub initial_cluster: Option<String>,
+    /// Token of the new cluster [default: the value that the member is started with]
+    #[arg(long, value_name = "VALUE")]
+    pub initial_cluster_token: Option<String>,
+    /// This member's peer URLs, as in --initial-cluster
+    #[arg(long, value_name = "VALUE")]
+    pub initial_advertise_peer_urls: Option<String>,
+    /// Accept a file without a checksum, such as member/snap/db from an etcd data directory
+    #[arg(long)]
+    pub skip_hash_check: bool,
+    /// Increase the latest revision by this amount, to exceed any revision that clients may have seen
+    #[arg(long, value_name = "VALUE", default_value_t = 0)]
+    pub bump_revision: u64,
+    /// Mark all revisions before the latest as compacted, so that watchers at older revisions start over
+    #[arg(long)]
+    pub mark_compacted: bool,
+    /// Accepted for compatibility with etcdutl; has no effect
+    #[arg(long, value_name = "VALUE", hide = true)]
+    pub initial_memory_map_size: Option<u64>,
+    /// Backup file
+    pub file: PathBuf,
+}
