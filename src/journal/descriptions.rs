@@ -223,7 +223,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
         },
         Event::Unknown => UNKNOWN.to_string(),
         Event::LinkUp { peer } => format!("{} is reachable", name(peer)),
-        Event::LinkDown { peer, why } => format!("{} is unreachable: {why}", name(peer)),
+        Event::LinkDown { peer, why, .. } => format!("{} is unreachable: {why}", name(peer)),
         Event::SlowSync { of, took_ms, more } => {
             let what = match of {
                 SyncTarget::Log => "the log",

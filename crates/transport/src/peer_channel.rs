@@ -10,6 +10,7 @@
 //! continues even if all of them time out, so requests with short timeouts still reach a slow peer
 //! eventually.
 
+use std::error::Error;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -253,14 +254,28 @@ async fn dial(
 
 /// Whether the connection failed, in which case the request was definitely not sent.
 pub fn is_connect_error(status: &Status) -> bool {
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
+    causes(status).any(|cause| cause.is::<ConnectError>())
+}
+
+/// Whether the peer refused, reset or closed the connection. A peer that is paused or partitioned does not.
+pub fn is_closed_by_peer(status: &Status) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, UnexpectedEof};
+    causes(status).any(|cause| {
+        let io = (cause.downcast_ref::<io::Error>())
+            .or_else(|| cause.downcast_ref::<Arc<io::Error>>().map(Arc::as_ref))
+            .or_else(|| cause.downcast_ref::<h2::Error>()?.get_io());
+        let kind = io.map(io::Error::kind);
+        matches!(
+            kind,
+            Some(BrokenPipe | ConnectionRefused | ConnectionReset | UnexpectedEof)
+        ) || cause
+            .downcast_ref::<hyper::Error>()
+            .is_some_and(|it| it.is_closed() || it.is_canceled())
+    })
+}
+
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(status.source(), |&error| error.source())
 }
 
 #[cfg(test)]
@@ -271,6 +286,21 @@ mod tests {
 
     /// A generous timeout for events that normally happen immediately.
     const TIMEOUT: Duration = Duration::from_secs(60);
+
+    #[test]
+    async fn refused_or_dropped_connection_counts_as_closed_but_a_timeout_does_not() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut channel = channel_at(&listener);
+        let mut call = || channel.call(Request::get(channel.origin()).body(Body::empty()).unwrap());
+        let (dropped, _) = tokio::join!(call(), listener.accept().map(drop));
+        drop(listener);
+        for status in [dropped.unwrap_err(), call().await.unwrap_err()] {
+            assert!(is_closed_by_peer(&status), "{status:?}");
+        }
+        assert!(!is_closed_by_peer(&connect_error(Arc::new(
+            io::ErrorKind::TimedOut.into()
+        ))));
+    }
 
     fn channel_at(listener: &TcpListener) -> PeerChannel {
         let address = listener.local_addr().unwrap();

@@ -33,7 +33,7 @@ impl Machine {
     fn permits(&self, action: &Action) -> bool {
         let is_electing = self.pre_vote.is_some();
         match action {
-            Action::StartProbes(peer) | Action::LinkUp(peer) | Action::LinkDown(peer, _) => {
+            Action::StartProbes(peer) | Action::LinkUp(peer) | Action::LinkDown(peer, ..) => {
                 self.links.contains_key(peer)
             }
             Action::StopProbes(peer) => !self.links.contains_key(peer),

@@ -23,7 +23,11 @@ pub enum LinkEvent {
     /// The peer replied to a probe: the round-trip time, the peer's run, and its report.
     ProbeReply(Duration, Option<u64>, HealthReport),
     /// The outbound probe stream ended, or could not be opened.
-    ProbesFailed { why: String, is_connect_error: bool },
+    ProbesFailed {
+        why: String,
+        is_connect_error: bool,
+        is_closed: bool,
+    },
     /// The result of opening the connections for replication and forwarding.
     Connected {
         error: Option<String>,
@@ -62,6 +66,8 @@ pub struct Link {
     /// The last error of the outbound stream, and that of the other connections.
     probe_error: Option<String>,
     connect_error: Option<String>,
+    /// Whether the peer caused `probe_error` by refusing or closing the connection.
+    is_closed: bool,
     can_forward: bool,
     /// When the peer's last probe arrived.
     probed_at: Option<Instant>,
@@ -92,6 +98,7 @@ impl Link {
             failed_dials: 0,
             probe_error: None,
             connect_error: None,
+            is_closed: false,
             can_forward: true,
             probed_at: None,
             inbound_closed_at: None,
@@ -121,8 +128,9 @@ impl Link {
             LinkEvent::ProbesFailed {
                 why,
                 is_connect_error,
+                is_closed,
             } => {
-                (self.run, self.probe_error) = (None, Some(why));
+                (self.run, self.probe_error, self.is_closed) = (None, Some(why), is_closed);
                 if self.outbound_closed_at.is_none() {
                     (self.outbound_closed_at, self.reset_at) = (Some(now), Some(now));
                 } else {
@@ -204,7 +212,11 @@ impl Link {
         Some(if is_up {
             Action::LinkUp(peer)
         } else {
-            Action::LinkDown(peer, why.to_string())
+            Action::LinkDown(
+                peer,
+                why.to_string(),
+                self.is_closed && self.probe_error.is_some(),
+            )
         })
     }
 
@@ -335,6 +347,7 @@ mod tests {
         link.handle(
             now,
             LinkEvent::ProbesFailed {
+                is_closed: true,
                 why,
                 is_connect_error,
             },
@@ -400,7 +413,7 @@ mod tests {
         assert_eq!(link.poll(2, now), Some(Action::LinkUp(2)));
         link.handle(now + 400 * MS, LinkEvent::Response, false);
         assert_eq!(link.poll(2, now + 800 * MS), None);
-        let down = Action::LinkDown(2, "request timed out".to_string());
+        let down = Action::LinkDown(2, "request timed out".to_string(), false);
         assert_eq!(link.poll(2, now + 900 * MS), Some(down));
         assert_eq!(link.poll(2, now + 950 * MS), None);
     }

@@ -135,8 +135,8 @@ pub enum Action {
     SetHeartbeatTimer(bool),
     /// The peer responds again, so replication need not wait for its backoff.
     LinkUp(u64),
-    /// The peer stopped responding, with this error.
-    LinkDown(u64, String),
+    /// The peer stopped responding: the error, and whether the peer refused or closed the connection.
+    LinkDown(u64, String, bool),
     RequestPreVote(u64),
     /// Drop the pre-vote requests that are in flight.
     CancelPreVotes,

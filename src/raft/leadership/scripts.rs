@@ -319,6 +319,7 @@ impl World {
                     LinkEvent::ProbesFailed {
                         why,
                         is_connect_error,
+                        is_closed: true,
                     },
                 ),
             );

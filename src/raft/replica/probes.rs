@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use pontoon_proto::pb::pontoon::peer::{ProbeReply, ProbeRequest};
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
-use pontoon_transport::peer_channel::is_connect_error;
+use pontoon_transport::peer_channel::{is_closed_by_peer, is_connect_error};
 use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -50,14 +50,12 @@ pub(super) async fn run(replica: Replica, peer: u64) {
             // An outdated address may have led to another member.
             replica.peers().close_connections(&url);
         }
-        let (why, is_connect_error) = (root_cause(&error), is_connect_error(&error));
-        health.handle(Event::Link(
-            peer,
-            LinkEvent::ProbesFailed {
-                why,
-                is_connect_error,
-            },
-        ));
+        let failed = LinkEvent::ProbesFailed {
+            why: root_cause(&error),
+            is_connect_error: is_connect_error(&error),
+            is_closed: is_closed_by_peer(&error),
+        };
+        health.handle(Event::Link(peer, failed));
         if *replied.borrow() {
             // Redial at once: the result distinguishes a crash from a reset connection.
             pause = Duration::ZERO;
@@ -90,7 +88,7 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node, replied: &watc
         let mut replies = client.probe(probes).await?.into_inner();
         while let Some(reply) = replies.message().await? {
             replica.rollback().record_probed_position(peer, &reply)?;
-            replica.inner.capacity.record(peer, &reply);
+            replica.capacity().record(peer, &reply);
             let sent = Duration::from_micros(reply.sent_micros);
             let round_trip = opened.elapsed().saturating_sub(sent);
             let run = reply.position.map(|position| position.run);
@@ -213,7 +211,7 @@ impl InboundProbes {
             position: Some(self.replica.rollback().position()),
             sent_micros: probe.sent_micros,
             recovered: Some(self.replica.rollback().recovered()),
-            memory_pool: self.replica.inner.capacity.pool(),
+            memory_pool: self.replica.capacity().pool(),
             footprint: self.replica.reader().footprint(),
         }
     }

@@ -341,8 +341,12 @@ pub enum Event {
     },
     /// Another member responds.
     LinkUp { peer: Id },
-    /// Another member does not respond.
-    LinkDown { peer: Id, why: String },
+    /// Another member does not respond. `closed` is whether it refused or closed the connection.
+    LinkDown {
+        peer: Id,
+        why: String,
+        closed: Option<bool>,
+    },
     /// A sync to disk was slow; `more` counts the other slow syncs since the last record.
     SlowSync { of: SyncTarget, took_ms: u64, more: u64 },
     /// An event that this version cannot read. Its record still has a time and a description.

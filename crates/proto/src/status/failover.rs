@@ -281,8 +281,8 @@ impl<'a> History<'a> {
     }
 
     /// Whether the leader's process was gone before it responded again. A paused one keeps its connections.
-    /// Journals, including those of earlier releases, record the cause of a failed link only as text.
     fn has_died(&self, leader: Id, at: u64) -> bool {
+        // Releases before 0.6.0 record only the text of the error.
         let is_closed = |why: &str| {
             ["refused", "reset", "closed"]
                 .iter()
@@ -293,7 +293,11 @@ impl<'a> History<'a> {
             Event::Started { left, .. } if *member == leader => {
                 Some(matches!(left, PreviousExit::Killed | PreviousExit::PowerCut))
             }
-            Event::LinkDown { peer, why } if *peer == leader && is_closed(why) => Some(true),
+            Event::LinkDown { peer, why, closed }
+                if *peer == leader && closed.unwrap_or_else(|| is_closed(why)) =>
+            {
+                Some(true)
+            }
             Event::LinkUp { peer } if *peer == leader => Some(false),
             _ => None,
         });
@@ -358,9 +362,9 @@ mod tests {
         (at, member, event)
     }
 
-    fn refused(at: u64) -> Step {
-        let why = "Connection refused".to_string();
-        (at, 2, Event::LinkDown { peer: Id(1), why })
+    fn refused(at: u64, closed: Option<bool>) -> Step {
+        let (peer, why) = (Id(1), "Connection refused".to_string());
+        (at, 2, Event::LinkDown { peer, why, closed })
     }
 
     fn transfer(why: TransferReason) -> Step {
@@ -412,15 +416,31 @@ mod tests {
                 10_000,
             ),
             (Silent, vec![], "stopped responding", 9000),
-            (Silent, vec![refused(9000)], "crashed", 9000),
-            (Silent, vec![link_up, refused(30_000)], "stopped responding", 9000),
+            (Silent, vec![refused(9000, None)], "crashed", 9000),
+            (
+                Silent,
+                vec![refused(9000, Some(false))],
+                "stopped responding",
+                9000,
+            ),
+            (
+                Silent,
+                vec![link_up, refused(30_000, Some(true))],
+                "stopped responding",
+                9000,
+            ),
             (
                 Unfit,
                 vec![slow.clone()],
                 "was replaced because its log is slow",
                 10_000,
             ),
-            (Superseded, vec![refused(10_005)], "transferred leadership", 9910),
+            (
+                Superseded,
+                vec![refused(10_005, Some(true))],
+                "transferred leadership",
+                9910,
+            ),
             (
                 Superseded,
                 vec![slow.clone(), transfer(TransferReason::Slow)],
