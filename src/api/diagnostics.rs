@@ -8,8 +8,8 @@ use pontoon_store::state::{ReadSize, UsageScan};
 use tonic::{Request, Response, Status};
 
 use super::{Api, credentials, header, status};
-use crate::metrics::archives::alias;
 use crate::server::activity;
+use crate::server::archives::alias;
 
 const MAX_CHILDREN: u32 = 1000;
 /// The memory of a scan, which then holds its response.

@@ -114,17 +114,13 @@ async fn send_changes(
         memory.shrink_to(message.len() as u64);
         Ok::<_, Status>((message, memory))
     };
-    let metrics = server.metrics();
-    let archived = metrics
-        .archives
-        .all()
-        .into_iter()
-        .filter(|archive| archive.revision > 0);
+    let archives = server.archives();
+    let archived = archives.all().into_iter().filter(|archive| archive.revision > 0);
     let start = StreamStart {
         archived_locations: archived.map(|archive| archive.location).collect(),
         time_ms: now_ms(),
-        serving_since_ms: metrics.serving_since_ms.get().copied().unwrap_or(0),
-        locations: metrics.archives.locations().into_iter().collect(),
+        serving_since_ms: archives.serving_since_ms.get().copied().unwrap_or(0),
+        locations: archives.locations().into_iter().collect(),
         ..StreamStart::default()
     };
     let first = finish(cursor.first_response(start), ticket.account().no_memory()).await?;
@@ -196,8 +192,9 @@ async fn receive_acknowledgements(server: &Server, mut requests: Streaming<Follo
 fn acknowledge(server: &Server, request: FollowRequest) {
     if request.archived_revision > 0 || request.report.is_some() {
         let revision = request.archived_revision.min(server.reader().revision());
-        let archives = &server.metrics().archives;
-        archives.record(revision, request.report.unwrap_or_default());
+        server
+            .archives()
+            .record(revision, request.report.unwrap_or_default());
     }
 }
 

@@ -30,6 +30,7 @@ use crate::admission::Resource;
 use crate::raft::apply::defragmenter::DefragmentError;
 use crate::server::credentials::Credentials;
 use crate::server::maintenance::backup::{BackupError, RunningBackup};
+use crate::tasks::erased;
 
 /// How long a client may hold a backup without reading. The archiver pauses while it uploads a part.
 const MAX_BACKUP_STALL: Duration = Duration::from_secs(600);
@@ -165,7 +166,7 @@ impl Service for Api {
         &self,
         _: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        match self.server.replica().defragment().await {
+        match self.server.replica().housekeeping().defragment().await {
             Ok(_) => Ok(Response::new(DefragmentResponse { header: None })),
             Err(DefragmentError::Stopped) => Err(status(Error::Stopped)),
             Err(refused @ DefragmentError::NoRoom { .. }) => {
@@ -223,7 +224,7 @@ impl Service for Api {
         let header = header(&self.server, backup.revision());
         let skipped = backup.skipped.describe();
         let (task, chunks) = with_stall_timeout(snapshot_stream(backup, header), MAX_BACKUP_STALL);
-        tokio::spawn(task);
+        erased::spawn(task);
         let mut response: Response<Self::SnapshotStream> = Response::new(Box::pin(chunks));
         if let Some(skipped) = skipped {
             let skipped = skipped.parse().expect("the description is printable ASCII");

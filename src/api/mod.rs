@@ -76,6 +76,7 @@ use tonic_health::server::HealthReporter;
 
 use crate::server::credentials::Credentials;
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
+use crate::tasks::erased;
 
 /// The pending response of a gRPC call.
 pub type ResponseFuture =
@@ -115,7 +116,7 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
     });
     // The overall service ("") is SERVING from the start; other names are NOT_FOUND.
     let (reporter, health) = tonic_health::server::health_reporter();
-    tokio::spawn(report_health(server.clone(), reporter));
+    erased::spawn(report_health(server.clone(), reporter));
     macro_rules! limited {
         ($server:expr) => {
             $server

@@ -7,11 +7,10 @@ use tonic::body::Body;
 use super::response::json_response;
 use crate::journal::{Id, Role};
 use crate::server::Server;
-use crate::server::member_status::ReportStatus;
 
 /// Returns the etcd variables that apply to Pontoon. `memstats` is omitted, as there is no garbage collector.
 pub fn respond(server: &Server) -> Response<Body> {
-    let status = server.replica().member_status();
+    let status = server.status_reporter().status();
     let state = match status.role {
         Role::Leader => "StateLeader",
         Role::Candidate => "StateCandidate",

@@ -28,7 +28,8 @@ pub mod transitions;
 pub mod votes;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::SystemTime;
+use std::sync::OnceLock;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -47,6 +48,7 @@ pub struct Journal {
     started: Instant,
     started_at: u64,
     records: Mutex<Records>,
+    first_repair: OnceLock<String>,
 }
 
 #[derive(Debug, Default)]
@@ -68,6 +70,7 @@ impl Default for Journal {
             started: Instant::now(),
             started_at: since_1970.map_or(0, |since| since.as_millis() as u64),
             records: Mutex::default(),
+            first_repair: OnceLock::new(),
         }
     }
 }
@@ -116,6 +119,23 @@ impl Journal {
             journal.records.pop_front();
         }
         journal.records.push_back(record);
+    }
+
+    /// Records that the damage `what` was repaired.
+    pub fn record_repair(&self, what: String, source: impl ToString, took: Duration) {
+        let source = source.to_string();
+        self.first_repair
+            .get_or_init(|| format!("repaired from {source}: {what}"));
+        self.record(Event::Repaired {
+            what,
+            source,
+            took_ms: took.as_millis() as u64,
+        });
+    }
+
+    /// Describes the first repair of this run, even if its record has been dropped.
+    pub fn first_repair(&self) -> Option<&String> {
+        self.first_repair.get()
     }
 
     /// The newest records after `seq`, at most `max`, oldest first.

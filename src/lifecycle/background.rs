@@ -16,7 +16,7 @@ use crate::server::maintenance::corruption::{Check, Checker, DIGEST_INTERVAL};
 use crate::server::maintenance::{compactor, feature_level, orphaned_alarms};
 use crate::server::resources::memory;
 use crate::server::{Server, activity};
-use crate::tasks::tick;
+use crate::tasks::{erased, tick};
 
 /// Delay between attempts to publish this member's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
@@ -30,44 +30,44 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
     let own = wiring::member_record(config, server.member_id());
     let checker = |check| Checker::new(server.clone(), check, config.on_divergence);
     let mut tasks = vec![
-        tokio::spawn(checker(Check::Digest).run(DIGEST_INTERVAL)),
-        tokio::spawn(publish(server.clone(), own)),
-        tokio::spawn(server.quota_guard().clone().measure()),
-        tokio::spawn(server.quota_guard().clone().watch()),
-        tokio::spawn(server.admission().clone().monitor(server.clone())),
-        tokio::spawn(age_caches(server.clone())),
-        tokio::spawn(activity::record(server.clone())),
-        tokio::spawn(count_leader_changes(server.clone())),
-        tokio::spawn(feature_level::raise(server.clone(), bootstrap.peer_info.clone())),
+        erased::spawn(checker(Check::Digest).run(DIGEST_INTERVAL)),
+        erased::spawn(publish(server.clone(), own)),
+        erased::spawn(server.quota_guard().clone().measure()),
+        erased::spawn(server.quota_guard().clone().watch()),
+        erased::spawn(server.admission().clone().monitor(server.clone())),
+        erased::spawn(age_caches(server.clone())),
+        erased::spawn(activity::record(server.clone())),
+        erased::spawn(count_leader_changes(server.clone())),
+        erased::spawn(feature_level::raise(server.clone(), bootstrap.peer_info.clone())),
     ];
     tasks.extend(
         config
             .auto_compaction
-            .map(|retention| tokio::spawn(compactor::run(server.clone(), retention))),
+            .map(|retention| erased::spawn(compactor::run(server.clone(), retention))),
     );
     tasks.extend(
         config
             .corrupt_check_time
-            .map(|interval| tokio::spawn(checker(Check::Checksum).run(interval))),
+            .map(|interval| erased::spawn(checker(Check::Checksum).run(interval))),
     );
     if let Some(pod) = &bootstrap.pod {
         let cluster = server.replica().identity().cluster_id();
         tasks.extend([
-            tokio::spawn(scale_down::reconcile(
+            erased::spawn(scale_down::reconcile(
                 pod.clone(),
                 server.clone(),
                 bootstrap.peer_info.clone(),
             )),
-            tokio::spawn(volume::record_cluster(pod.clone(), cluster)),
-            tokio::spawn(volume::delete_old_data(server.clone(), config.data_dir.clone())),
+            erased::spawn(volume::record_cluster(pod.clone(), cluster)),
+            erased::spawn(volume::delete_old_data(server.clone(), config.data_dir.clone())),
         ]);
     }
     if config.auto_recover_space {
-        tasks.push(tokio::spawn(orphaned_alarms::clear(server.clone())));
+        tasks.push(erased::spawn(orphaned_alarms::clear(server.clone())));
     }
     if config.scrub_bytes_per_second > 0 {
         let scrubber = server.replica().scrubber().clone();
-        tasks.push(tokio::spawn(scrubber.run(config.scrub_bytes_per_second)));
+        tasks.push(erased::spawn(scrubber.run(config.scrub_bytes_per_second)));
     }
     tasks
 }

@@ -65,10 +65,10 @@ use crate::server::auth::root_password::RootPassword;
 use crate::server::components::Components;
 use crate::server::maintenance::corruption::{Check, Checker};
 use crate::server::maintenance::feature_level;
-use crate::server::member_status;
 use crate::server::members::addresses::{AdvertisedPeers, Exclusion, track_peers};
 use crate::server::resources::fd_limit;
 use crate::server::{Server, StartupStatus};
+use crate::tasks::erased;
 
 /// Runs a member until it is stopped. Returns an error if the member fails.
 pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result<()> {
@@ -127,7 +127,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         membership_requests,
         primary_lessor,
         lease_runtime.handle().clone(),
-        member_status::reply,
+        Arc::new(server.status_reporter().clone()),
     );
     serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
     // Before this member announces or publishes its addresses.
@@ -146,7 +146,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     let outcome = tokio::select! {
         outcome = serve(&config, &data_dir, server, &bootstrap, root_password, ports, triggers) => outcome,
         reason = replica.failure().wait() => {
-            replica.metrics().journal.record(Event::Failed { why: reason.clone() });
+            replica.journal().record(Event::Failed { why: reason.clone() });
             if !is_state_trusted_after_failure(replica.repair().damage().map(|damage| damage.kind)) {
                 data_dir.invalidate_state();
             }
@@ -306,7 +306,7 @@ fn track_removal(replica: Replica, bootstrap: &BootstrapConfig, data_dir: PathBu
         join: bootstrap.join.clone(),
     };
     let (removed_tx, removed) = watch::channel(false);
-    tokio::spawn(async move {
+    erased::spawn(async move {
         match track_peers(&replica, &own_addresses).await {
             Exclusion::Removed => {
                 removed_tx.send_replace(true);
@@ -347,16 +347,17 @@ async fn serve(
         reason = triggers.wait() => return Ok(reason),
     }
     let mut background = background::start(config, &server, bootstrap);
-    let store_locations = data_dir::archive_locations::load(data_dir.path(), server.metrics().clone());
-    background.push(tokio::spawn(store_locations));
-    let store_pools = data_dir::voter_pools::store(data_dir.path().into(), server.replica().voter_pools());
-    background.push(tokio::spawn(store_pools));
+    let store_locations = data_dir::archive_locations::load(data_dir.path(), server.archives().clone());
+    background.push(erased::spawn(store_locations));
+    let store_pools =
+        data_dir::voter_pools::store(data_dir.path().into(), server.replica().capacity().voter_pools());
+    background.push(erased::spawn(store_pools));
     server
-        .metrics()
+        .archives()
         .serving_since_ms
         .get_or_init(pontoon_archive::now_ms);
     ports.serve(&server, config)?;
-    server.metrics().journal.record(Event::Serving {});
+    server.journal().record(Event::Serving {});
     background.extend(service_manager::ready());
 
     let reason = triggers.wait().await;
@@ -374,10 +375,10 @@ async fn serve(
         }
         ShutdownReason::Damaged(damage) => {
             let what = damage.what.clone();
-            server.metrics().journal.record(Event::Damaged { what });
+            server.journal().record(Event::Damaged { what });
         }
     }
-    server.metrics().journal.record(Event::Stopping {});
+    server.journal().record(Event::Stopping {});
     background.iter().for_each(tokio::task::JoinHandle::abort);
     shutdown::drain(&server, ports).await;
     Ok(reason)

@@ -165,7 +165,7 @@ impl Opener<'_> {
 
     async fn open_and_repair(&self, options: Options) -> anyhow::Result<Replica> {
         let began = Instant::now();
-        let metrics = options.metrics.clone();
+        let journal = options.journal.clone();
         let verifying = Options {
             verify_snapshot: self.restart.is_some(),
             ..options.clone()
@@ -175,11 +175,11 @@ impl Opener<'_> {
             (Ok(replica), Some(restart)) => {
                 let what = restart.damage.clone();
                 // Record the event again, because the previous run's journal is lost.
-                metrics.journal.record(Event::Damaged { what: what.clone() });
+                journal.record(Event::Damaged { what: what.clone() });
                 (replica, what, Repaired::From(RepairSource::OwnSnapshot))
             }
             (Err(OpenError::Damaged(what)), _) => {
-                metrics.journal.record(Event::Damaged { what: what.clone() });
+                journal.record(Event::Damaged { what: what.clone() });
                 let repaired = self.repair(&options, None, &what).await?;
                 (Replica::open(options).await?, what, repaired)
             }
@@ -193,7 +193,7 @@ impl Opener<'_> {
             (Err(error), _) => return Err(error.into()),
         };
         if let Repaired::From(source) = repaired {
-            metrics.record_repair(what, source, began.elapsed());
+            journal.record_repair(what, source, began.elapsed());
         }
         Ok(replica)
     }
@@ -205,17 +205,17 @@ impl Opener<'_> {
         divergence: &Divergence,
     ) -> anyhow::Result<Replica> {
         let began = Instant::now();
-        let metrics = options.metrics.clone();
+        let journal = options.journal.clone();
         let what = divergence.what.clone();
-        metrics.journal.record(Event::Mismatch { what: what.clone() });
+        journal.record(Event::Mismatch { what: what.clone() });
         let repaired = self.repair(&options, Some(divergence), &what).await?;
         diverged::set_state_aside(self.data_dir.path(), options.engines.budget.log_floor())
             .and_then(|()| diverged::clear(self.data_dir.path()))
             .context("cannot move the diverged state aside")?;
         let replica = Replica::open(options).await?;
-        metrics.agreement.record_repair();
+        replica.metrics().agreement.record_repair();
         if let Repaired::From(source) = repaired {
-            metrics.record_repair(what, source, began.elapsed());
+            journal.record_repair(what, source, began.elapsed());
         }
         Ok(replica)
     }

@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
+use crate::tasks::erased;
 use parking_lot::Mutex;
 use sd_notify::NotifyState;
 use tokio::task::JoinHandle;
@@ -17,7 +18,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Reports that the member serves clients. The task then sends keep-alives, if the unit has a watchdog.
 pub fn ready() -> Option<JoinHandle<()>> {
     socket()?;
-    Some(tokio::spawn(async {
+    Some(erased::spawn(async {
         notify(&[NotifyState::Ready, NotifyState::Status("serving clients")]).await;
         if let Some(timeout) = sd_notify::watchdog_enabled() {
             loop {

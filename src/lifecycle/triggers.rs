@@ -14,6 +14,7 @@ use crate::lifecycle::kubernetes::{Pod, termination};
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::repair::Damage;
 use crate::raft::replica::Replica;
+use crate::tasks::erased;
 
 /// The cluster removed this member.
 #[derive(Debug)]
@@ -116,7 +117,7 @@ impl Signals {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let (stop, stopped) = watch::channel(false);
-        tokio::spawn(async move {
+        erased::spawn(async move {
             for is_second in [false, true] {
                 tokio::select! {
                     _ = terminate.recv() => {}

@@ -16,21 +16,22 @@ use super::environment::Environment;
 use super::kubernetes::Pod;
 use super::repair;
 use crate::config::{self, Config};
-use crate::journal::Event;
 use crate::journal::status::member::Resources;
+use crate::journal::{Event, Journal};
 use crate::metrics::Metrics;
 use crate::port::listen::bind::Socket;
 use crate::port::listen::certificates::Certificates;
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::network::Peers;
-use crate::raft::open::{Options, ResourceReport};
+use crate::raft::open::Options;
 use crate::raft::peer_service::PeerInfo;
 use crate::server::StartupStatus;
 use crate::server::auth::TokenStore;
 use crate::server::auth::jwt::Jwt;
 use crate::server::components::{Components, Inputs};
 use crate::server::lessor::primary::LeaseClockHandle;
+use crate::server::member_status::ResourceReport;
 use crate::server::resources::instrumented_fs::InstrumentedFs;
 use crate::server::resources::memory;
 use crate::server::resources::quota::QuotaConfig;
@@ -48,12 +49,9 @@ pub async fn start(
 ) -> anyhow::Result<Components> {
     let tokens = Arc::new(TokenStore::new(config.auth_token_ttl));
     let lease_clock = Arc::new(LeaseClockHandle::default());
-    let traces = Traces::new(config, environment.tracer.clone());
-    let metrics = Arc::new(Metrics::new(config.metrics_extensive).with_traces(traces));
-    metrics
-        .journal
-        .set_member_names([(data_dir.member_id()?, config.name.clone())]);
-    metrics.journal.record(Event::Started {
+    let journal = Arc::new(Journal::default());
+    journal.set_member_names([(data_dir.member_id()?, config.name.clone())]);
+    journal.record(Event::Started {
         name: config.name.clone(),
         version: env!("CARGO_PKG_VERSION").to_string(),
         left: data_dir.previous_exit(),
@@ -64,7 +62,7 @@ pub async fn start(
         certificates,
         &tokens,
         &lease_clock,
-        &metrics,
+        journal,
         environment,
     )?;
     let opener = repair::Opener {
@@ -103,6 +101,7 @@ pub async fn start(
         quota: quota_config(config, data_dir, environment),
         memory: environment.memory.clone(),
         certificates: certificates.presented(),
+        resources: resource_report(config, data_dir, certificates, environment),
     };
     Components::start(config, replica, inputs)
 }
@@ -113,7 +112,7 @@ fn replica_options(
     certificates: &Certificates,
     tokens: &Arc<TokenStore>,
     lease_clock: &Arc<LeaseClockHandle>,
-    metrics: &Arc<Metrics>,
+    journal: Arc<Journal>,
     environment: &Environment,
 ) -> anyhow::Result<Options> {
     let identity = Identity::new(
@@ -121,6 +120,8 @@ fn replica_options(
         data_dir.cluster_id()?,
         Box::new(data_dir.persist_cluster_id()),
     );
+    let traces = Traces::new(config, environment.tracer.clone());
+    let metrics = Arc::new(Metrics::new(config.metrics_extensive).with_traces(traces));
     let tokens = tokens.clone();
     let memory = environment.memory.clone();
     let budget = disk_budget(config, data_dir, environment);
@@ -148,6 +149,7 @@ fn replica_options(
             environment.fs.clone(),
             data_dir.join("wal"),
             metrics.clone(),
+            journal.clone(),
         )),
         trust_state: data_dir.trust_state(),
         verify_snapshot: false,
@@ -161,8 +163,8 @@ fn replica_options(
         lease_sink: lease_clock.sink(),
         feature_level_sink: Arc::new(data_dir.raise_format()),
         token_sink: Arc::new(move |change| tokens.apply(change)),
-        metrics: metrics.clone(),
-        resources: resource_report(config, data_dir, certificates, environment),
+        metrics,
+        journal,
     })
 }
 
@@ -196,6 +198,7 @@ pub fn bootstrap_peers(
         Arc::new(identity),
         timing(config),
         tls,
+        Arc::default(),
         Arc::default(),
     ))
 }

@@ -10,14 +10,12 @@
 //!
 //! - [`instruments`]: the counter and histogram types
 //! - [`activity`]: recent clients, and samples for charts
-//! - [`archives`]: the reports of archivers
 //! - [`health_checks`]: health check results
 //! - [`method_calls`]: client calls
 //! - [`peer_traffic`]: traffic between members
 
 pub mod activity;
 mod agreement;
-pub mod archives;
 mod client_table;
 mod health_checks;
 pub mod instruments;
@@ -30,13 +28,11 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use pontoon_proto::pb;
 
-use self::archives::Archives;
 pub use self::client_table::ClientTable;
 pub use self::health_checks::HealthChecks;
 pub use self::instruments::{Counter, Histogram};
 pub use self::method_calls::{GRPC_CODES, MethodCalls};
 use self::peer_traffic::PeerTrafficMap;
-use crate::journal::Journal;
 use crate::traces::Traces;
 
 /// All counters and histograms of a member.
@@ -52,8 +48,6 @@ pub struct Metrics {
     pub client_sent_bytes: Counter,
     /// Traffic with each of the other members.
     pub peer_traffic: PeerTrafficMap,
-    /// The journal of notable events.
-    pub journal: Journal,
     /// Slow request warnings and distributed tracing.
     pub traces: Traces,
     /// Changes of the leader that this member saw.
@@ -108,12 +102,6 @@ pub struct Metrics {
     pub scrubbed_bytes: Counter,
     /// Recent clients, and samples for charts.
     pub activity: activity::Activity,
-    /// The reports of archivers.
-    pub archives: Archives,
-    /// When this run began to serve clients, in milliseconds since the Unix epoch.
-    pub serving_since_ms: std::sync::OnceLock<i64>,
-    /// The first damage that was repaired in this run, and the source of the repair.
-    pub repair: std::sync::OnceLock<String>,
     /// When this member last cleared its own NOSPACE alarm.
     pub nospace_cleared: arc_swap::ArcSwapOption<tokio::time::Instant>,
     /// The progress of the divergence check.
@@ -162,7 +150,6 @@ impl Metrics {
             client_received_bytes: Counter::default(),
             client_sent_bytes: Counter::default(),
             peer_traffic: PeerTrafficMap::default(),
-            journal: Journal::default(),
             traces: Traces::default(),
             leader_changes: Counter::default(),
             proposals_failed: Counter::default(),
@@ -190,9 +177,6 @@ impl Metrics {
             versions_reclaimed: Counter::default(),
             scrubbed_bytes: Counter::default(),
             activity: activity::Activity::default(),
-            archives: Archives::default(),
-            serving_since_ms: std::sync::OnceLock::new(),
-            repair: std::sync::OnceLock::new(),
             nospace_cleared: arc_swap::ArcSwapOption::empty(),
             agreement: agreement::Agreement::default(),
             watch_events: Counter::default(),
@@ -205,18 +189,6 @@ impl Metrics {
             health_successes: Counter::default(),
             health_failures: Counter::default(),
         }
-    }
-
-    /// Journals a repair, and remembers it for `pontoon doctor`.
-    pub fn record_repair(&self, what: String, source: impl ToString, took: std::time::Duration) {
-        let source = source.to_string();
-        self.repair
-            .get_or_init(|| format!("repaired from {source}: {what}"));
-        self.journal.record(crate::journal::Event::Repaired {
-            what,
-            source,
-            took_ms: took.as_millis() as u64,
-        });
     }
 
     /// Replaces the default thresholds and tracer.

@@ -22,7 +22,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -34,6 +33,7 @@ use crate::config::Config;
 use crate::server::Server;
 use crate::server::StartupStatus;
 use crate::server::resources::fd_limit;
+use crate::tasks::erased;
 
 /// Time allowed for in-flight requests to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,7 +71,7 @@ impl Port {
         let (stop, stopping) = watch::channel(false);
         let connections = config.connections;
         let service = responder.clone();
-        let task = tokio::spawn(async move {
+        let task = erased::spawn(async move {
             begin.await;
             let accepting = listen::serve(
                 sockets,
@@ -81,7 +81,7 @@ impl Port {
                 service,
                 &stopping,
             );
-            join_all(accepting).await;
+            erased::join_all(accepting).await;
         });
         Port {
             responder,
@@ -166,7 +166,7 @@ impl Ports {
         for port in &ports {
             port.stop.send_replace(true);
         }
-        let finished = join_all(ports.map(|port| port.task));
+        let finished = erased::join_all(ports.map(|port| port.task));
         if tokio::time::timeout(DRAIN_TIMEOUT, finished).await.is_err() {
             tracing::warn!("aborted the requests still in flight");
         }

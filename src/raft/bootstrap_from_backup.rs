@@ -52,7 +52,7 @@ impl Replica {
         let path = path.to_path_buf();
         let snapshots = self.snapshots().clone();
         let cluster_id = self.identity().cluster_id();
-        let now_ms = self.metrics().journal.now() as i64;
+        let now_ms = self.journal().now() as i64;
         let date = move |record| {
             state::with_parent(record, |parent| {
                 let details = parent.details.get_or_insert_default();
@@ -73,7 +73,7 @@ impl Replica {
         let prepared = prepared.await.map_err(|error| error.to_string())?;
         let snapshot = prepared.map_err(|error| format!("cannot use the restored state: {error}"))?;
         // Use a term above any in which this member voted while its log was empty.
-        let held = self.vote().map_err(|error| error.to_string())?;
+        let held = self.log().vote().map_err(|error| error.to_string())?;
         let term = TERM.max(held.map_or(0, |vote| vote.leader_id.term + 1));
         let vote = Vote::new_committed(term, LEADER);
         let installed = self.raft().install_full_snapshot(vote, snapshot).await;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use futures::future::join_all;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::pontoon::command::Command;
@@ -20,6 +19,7 @@ use crate::raft::log::log_store::LogStore;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::quorum::is_quorum;
 use crate::raft::{Entry, Node, Raft, Timing};
+use crate::tasks::erased;
 
 /// The level of free disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -164,7 +164,7 @@ impl Headroom {
         let is_other_voter = |id: u64| id != me && membership.voter_ids().any(|voter| voter == id);
         let others = membership.nodes().filter(|(id, _)| is_other_voter(**id));
         let requests = others.map(|(id, node)| async { (*id, self.has_disk_space(*id, node).await) });
-        let responses = join_all(requests).await;
+        let responses = erased::join_all(requests).await;
         let with_room: BTreeSet<u64> = responses
             .into_iter()
             .filter(|(_, has)| *has)

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
-use pontoon_store::state::{GcPace, Reader};
+use pontoon_store::state::{DefragResult, GcPace, Reader};
 use pontoon_store::storage::DiskBudget;
 use pontoon_store::storage::wal::Wal;
 use tokio::sync::{Notify, watch};
 
-use crate::raft::apply::defragmenter::Defragmenter;
+use crate::metrics::Metrics;
+use crate::raft::apply::defragmenter::{DefragmentError, Defragmenter};
 use crate::raft::apply::state_machine::rewrite_snapshot;
 use crate::raft::disk_space::{DiskSpace, Headroom};
 use crate::raft::leadership::Link;
@@ -43,6 +44,7 @@ pub struct Housekeeping {
     pub(super) applied: watch::Receiver<u64>,
     pub(super) defragmenter: Defragmenter,
     pub(super) peers: Arc<Peers>,
+    pub(super) metrics: Arc<Metrics>,
     pub(super) headroom: Arc<Headroom>,
     pub(super) budget: DiskBudget,
     /// See [`Housekeeping::reclaim_disk_space`].
@@ -145,8 +147,22 @@ impl Housekeeping {
         !self.reader.store().is_repairing() && self.snapshots.has_space(total, exclusive)
     }
 
+    /// Returns unused space of the engine to the file system. The member keeps serving.
+    pub async fn defragment(&self) -> Result<DefragResult, DefragmentError> {
+        let began = std::time::Instant::now();
+        let done = self.defragmenter.defragment().await?;
+        self.wait_for_release().await;
+        self.metrics.defragmentations.observe(began.elapsed());
+        Ok(done)
+    }
+
+    /// Whether a defragmentation is running or requested.
+    pub fn is_defragmenting(&self) -> bool {
+        self.defragmenter.is_requested()
+    }
+
     /// Waits until the snapshot has released the engines that defragmentation has replaced so far.
-    pub(super) async fn wait_for_release(&self) {
+    async fn wait_for_release(&self) {
         let completed = *self.defragmenter.completed().borrow();
         let mut released = self.released.subscribe();
         let stopped = self.raft.wait(None);

@@ -40,7 +40,7 @@ use pontoon_store::storage::wal::{Wal, WalError, WalOptions};
 use pontoon_transport::tls::ClientTls;
 use tokio::runtime::Handle;
 
-use crate::journal::status::member::Resources;
+use crate::journal::Journal;
 use crate::metrics::Metrics;
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::defragmenter::{Defragmenter, numbered_engines};
@@ -55,9 +55,6 @@ use crate::raft::log::purge;
 use crate::raft::network::Peers;
 use crate::raft::snapshot::{Need, SnapshotStore};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, Timing};
-
-/// Returns the current resources.
-pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
 
 /// Options for opening a replica.
 #[derive(Clone)]
@@ -108,10 +105,8 @@ pub struct Options {
     pub token_sink: TokenSink,
     /// Prepares the data directory for a feature level.
     pub feature_level_sink: FeatureLevelSink,
-    /// Counters and the journal.
     pub metrics: Arc<Metrics>,
-    /// For the member's status.
-    pub resources: ResourceReport,
+    pub journal: Arc<Journal>,
 }
 
 impl Options {
@@ -122,6 +117,7 @@ impl Options {
             self.timing,
             self.peer_tls.clone(),
             self.metrics.clone(),
+            self.journal.clone(),
         );
         peers
             .on_runtime(self.consensus.clone())

@@ -117,8 +117,10 @@ pub trait LeaseClock: Send + Sync {
     async fn respond(&self, request: peer::LeaseClockRequest) -> peer::LeaseClockReply;
 }
 
-/// Builds the response to a status request; implemented by the server.
-pub type StatusReply = fn(&Replica, peer::LookRequest) -> peer::LookReply;
+/// Reports this member's status and new journal records; implemented by the server.
+pub trait StatusSource: Send + Sync {
+    fn reply(&self, request: peer::LookRequest) -> peer::LookReply;
+}
 
 /// The gRPC service for peer requests.
 pub struct PeerService {
@@ -129,7 +131,7 @@ pub struct PeerService {
     lease_clock: Arc<dyn LeaseClock>,
     /// Runs the lease clock's queries, which must not wait for client connections.
     lease_runtime: Handle,
-    status_reply: StatusReply,
+    status: Arc<dyn StatusSource>,
     /// Runs state reads and slow work, because this service shares a runtime with votes and heartbeats.
     background: Handle,
 }
@@ -142,7 +144,7 @@ impl PeerService {
         membership_requests: mpsc::Sender<MembershipRequest>,
         lease_clock: Arc<dyn LeaseClock>,
         lease_runtime: Handle,
-        status_reply: StatusReply,
+        status: Arc<dyn StatusSource>,
     ) -> PeerServer<PeerService> {
         let service = PeerService {
             identity: replica.identity().clone(),
@@ -151,7 +153,7 @@ impl PeerService {
             membership_requests,
             lease_clock,
             lease_runtime,
-            status_reply,
+            status,
             background: Handle::current(),
         };
         PeerServer::new(service)
@@ -311,7 +313,7 @@ impl Peer for PeerService {
     ) -> Result<Response<peer::ConfirmVoteReply>, Status> {
         let peer::ConfirmVoteRequest { target, padding } = request.into_inner();
         check_target(&self.replica, target)?;
-        let vote = self.replica.vote()?;
+        let vote = self.replica.log().vote()?;
         Ok(Response::new(peer::ConfirmVoteReply {
             padding,
             vote: vote.as_ref().map(to_wire_vote),
@@ -407,7 +409,7 @@ impl Peer for PeerService {
             let checked = checked.clone();
             async move {
                 checked?;
-                let (results, committed) = replica.propose_forwarded(batch).await;
+                let (results, committed) = replica.proposals().propose_forwarded(batch).await;
                 Ok(peer::ForwardReply {
                     results: results.into_iter().map(ForwardResult::into_wire).collect(),
                     committed: committed.as_ref().map(to_wire_log_id),
@@ -428,7 +430,7 @@ impl Peer for PeerService {
         let stream = request
             .stream
             .ok_or_else(|| Status::invalid_argument("fence without a stream"))?;
-        let last = self.replica.fence(request.term, stream).await;
+        let last = self.replica.proposals().fence(request.term, stream).await;
         let last = last.ok_or_else(|| Status::aborted("not the leader of that term, or too many fences"))?;
         Ok(Response::new(peer::FenceReply {
             last: Some(to_wire_log_id(&last)),
@@ -443,7 +445,12 @@ impl Peer for PeerService {
         check_target(&self.replica, request.target)?;
         let vote = request.vote.map(from_wire_vote);
         use peer::read_index_reply::Result as Wire;
-        let result = match self.replica.read_index_for(request.asker, vote).await {
+        let result = match self
+            .replica
+            .read_indexes()
+            .read_index_for(request.asker, vote)
+            .await
+        {
             Ok(log_id) => Wire::Index(to_wire_log_id(&log_id)),
             Err(refused) => Wire::Refused(refused.to_string()),
         };
@@ -493,9 +500,8 @@ impl Peer for PeerService {
     async fn look(&self, request: Request<peer::LookRequest>) -> Result<Response<peer::LookReply>, Status> {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
-        let replica = self.replica.clone();
-        let status_reply = self.status_reply;
-        let reply = self.run_in_background(async move { status_reply(&replica, request) });
+        let status = self.status.clone();
+        let reply = self.run_in_background(async move { status.reply(request) });
         Ok(Response::new(reply.await?))
     }
 

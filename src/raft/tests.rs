@@ -80,6 +80,7 @@ fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
         forwarded_proposals: Default::default(),
         failure: FatalErrorSignal::default(),
         metrics: Arc::default(),
+        journal: Arc::default(),
         closed: oneshot::channel().0,
     }
 }

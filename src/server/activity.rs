@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::join_all;
 use pontoon_proto::pb::pontoon::client::ClientsResponse;
 use pontoon_proto::pb::pontoon::peer::{ActivityReply, ChartSample};
 use serde::Serialize;
@@ -12,6 +11,7 @@ use tokio::time::Instant;
 use super::Server;
 use crate::metrics::activity::INTERVAL;
 use crate::metrics::{ClientTable, Metrics};
+use crate::tasks::erased;
 
 const INTERVAL_MS: u64 = INTERVAL.as_millis() as u64;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ pub async fn record(server: Server) {
     let mut before = Totals::of(metrics);
     loop {
         // Members with the same clock take their samples together.
-        let now = metrics.journal.now();
+        let now = server.journal().now();
         tokio::time::sleep(Duration::from_millis(nearest_slot(now) + INTERVAL_MS - now)).await;
         let totals = Totals::of(metrics);
         let durations = totals.durations.iter().zip(&before.durations);
@@ -33,7 +33,7 @@ pub async fn record(server: Server) {
             age_ms: 0,
             rate: (totals.requests - before.requests) as f64 / (totals.at - before.at).as_secs_f64(),
             durations: durations.map(|(now, before)| now - before).collect(),
-            memory_bytes: server.replica().resources().memory.unwrap_or(0),
+            memory_bytes: server.status_reporter().resources().memory.unwrap_or(0),
             keys: server.reader().key_count() as u64,
         };
         metrics
@@ -104,7 +104,7 @@ pub struct ChartPoint {
 
 /// The points after a time, oldest first. Times are milliseconds since the Unix epoch, by this member's clock.
 pub async fn chart(server: &Server, after: u64) -> Vec<ChartPoint> {
-    let now = server.metrics().journal.now();
+    let now = server.journal().now();
     let replies = request_all(server, now.saturating_sub(after) + INTERVAL_MS).await;
     let mut points = combine(replies.into_values().flat_map(|reply| reply.samples), now);
     points.retain(|point| point.at > after);
@@ -131,7 +131,7 @@ async fn request_all(server: &Server, max_age_ms: u64) -> BTreeMap<u64, Activity
                     .ok()?,
             ))
         });
-    join_all(requests).await.into_iter().flatten().collect()
+    erased::join_all(requests).await.into_iter().flatten().collect()
 }
 
 fn combine(samples: impl Iterator<Item = ChartSample>, now: u64) -> Vec<ChartPoint> {

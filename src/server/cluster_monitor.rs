@@ -20,16 +20,17 @@ use pontoon_proto::pb::pontoon::peer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
+use super::archives::hide_locations;
 use super::log_positions;
-use super::member_status::{MAX_JOURNAL_RECORDS, ReportStatus};
+use super::member_status::{MAX_JOURNAL_RECORDS, StatusReporter};
 use crate::journal::status::cluster::{ClusterSnapshot, MemberSnapshot, Verbatim};
 use crate::journal::status::failover;
 use crate::journal::status::health::assess;
 use crate::journal::status::member::MemberStatus;
 use crate::journal::{Id, Record};
-use crate::metrics::archives::hide_locations;
 use crate::raft::Node;
 use crate::raft::replica::Replica;
+use crate::tasks::erased;
 
 /// Interval for polling the other members and updating subscribers.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -46,6 +47,7 @@ pub struct ClusterMonitor {
 
 struct Inner {
     replica: Replica,
+    own: StatusReporter,
     others: Mutex<BTreeMap<u64, PeerObservation>>,
     /// Members with a poll in flight.
     in_flight: watch::Sender<BTreeSet<u64>>,
@@ -116,9 +118,10 @@ pub struct Subscription {
 
 impl ClusterMonitor {
     /// Starts the polling task.
-    pub fn start(replica: Replica) -> Self {
+    pub fn start(own: StatusReporter) -> Self {
         let inner = Inner {
-            replica,
+            replica: own.replica.clone(),
+            own,
             others: Mutex::default(),
             in_flight: watch::Sender::default(),
             permits: Arc::new(Semaphore::new(MAX_SUBSCRIBERS)),
@@ -128,7 +131,7 @@ impl ClusterMonitor {
         let monitor = ClusterMonitor {
             inner: Arc::new(inner),
         };
-        tokio::spawn(monitor.clone().poll_while_subscribed());
+        erased::spawn(monitor.clone().poll_while_subscribed());
         monitor
     }
 
@@ -174,7 +177,7 @@ impl ClusterMonitor {
                 // A slow member does not delay the others, and has at most one poll in flight.
                 if let Some(poll) = self.begin_poll(id) {
                     let own = self.clone();
-                    tokio::spawn(async move { own.poll_member(poll, &node).await });
+                    erased::spawn(async move { own.poll_member(poll, &node).await });
                 }
             }
         }
@@ -214,7 +217,7 @@ impl ClusterMonitor {
     /// Polls all members once, so that the next snapshot is complete.
     pub async fn poll_all(&self) {
         let nodes = self.other_nodes();
-        futures::future::join_all(nodes.iter().map(|(id, node)| self.await_poll(*id, node))).await;
+        erased::join_all(nodes.iter().map(|(id, node)| self.await_poll(*id, node))).await;
     }
 
     async fn await_poll(&self, id: u64, node: &Node) {
@@ -228,7 +231,7 @@ impl ClusterMonitor {
 
     /// The archive locations that any member has reported.
     pub fn archive_locations(&self) -> Vec<String> {
-        let mut archives = self.inner.replica.metrics().archives.all();
+        let mut archives = self.inner.own.archives.all();
         for (status, _) in self.others().values().filter_map(|other| other.status.as_ref()) {
             archives.extend_from_slice(&status.archives);
         }
@@ -245,7 +248,7 @@ impl ClusterMonitor {
             let here = record.id == me;
             let reported = others.get(&record.id).and_then(|other| other.status.as_ref());
             let (status, age) = match (here, reported) {
-                (true, _) => (Some(replica.member_status().into()), Some(Duration::ZERO)),
+                (true, _) => (Some(self.inner.own.status().into()), Some(Duration::ZERO)),
                 (false, Some((status, at))) => (Some(status.clone()), Some(at.elapsed())),
                 (false, None) => (None, None),
             };
@@ -268,7 +271,7 @@ impl ClusterMonitor {
                 status.edit(|status| hide_locations(&mut status.archives));
             }
         }
-        let journal = &replica.metrics().journal;
+        let journal = replica.journal();
         let own = journal.records_after(0, MAX_JOURNAL_RECORDS);
         let mut records: Vec<(Id, &Record)> = own.iter().map(|record| (Id(me), record)).collect();
         for (id, other) in others.iter() {
@@ -301,10 +304,7 @@ impl Subscription {
         let replica = &self.monitor.inner.replica;
         let me = replica.identity().member_id();
         let own_seen = self.delivered.entry(me).or_default();
-        let own = replica
-            .metrics()
-            .journal
-            .records_after(*own_seen, MAX_JOURNAL_RECORDS);
+        let own = replica.journal().records_after(*own_seen, MAX_JOURNAL_RECORDS);
         if let Some(last) = own.last() {
             *own_seen = last.seq;
             let json = |record| Bytes::from(serde_json::to_vec(record).unwrap_or_default());

@@ -13,6 +13,7 @@ use super::cluster_monitor::ClusterMonitor;
 use super::lessor::Lessor;
 use super::lessor::primary::{LeaseClockHandle, PrimaryLessor};
 use super::maintenance::backup::Backups;
+use super::member_status::{ResourceReport, StatusReporter};
 use super::members::manager::MembershipManager;
 use super::members::{self, Members, Rules};
 use super::proposals::window::WINDOW_BYTES;
@@ -27,6 +28,7 @@ use crate::admission::{Admission, Resource};
 use crate::config::Config;
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::Replica;
+use crate::tasks::erased;
 
 /// The parts of a server that exist before its replica is open.
 pub struct Inputs {
@@ -40,6 +42,7 @@ pub struct Inputs {
     pub quota: QuotaConfig,
     pub memory: MemoryLimit,
     pub certificates: PresentedCertificates,
+    pub resources: ResourceReport,
 }
 
 /// A member whose replica is open. It can serve its peers, and clients once it belongs to a cluster.
@@ -69,11 +72,16 @@ impl Components {
         let barrier = ReadBarrier::new(replica.clone(), timeout, metrics.clone());
         let (membership_requests, queue) = members::request_queue();
         let rules = membership_rules(config, timeout);
-        tokio::spawn(MembershipManager::new(replica.clone(), barrier.clone(), rules).run(queue));
+        erased::spawn(MembershipManager::new(replica.clone(), barrier.clone(), rules).run(queue));
         inputs.admission.pool(Resource::Writes).set_capacity(WINDOW_BYTES);
         Authenticator::limit_hashing(&inputs.admission);
         let proposer = Proposer::new(replica.clone(), proposal_limits(config, timeout), metrics.clone());
         let quota_guard = QuotaGuard::new(replica.clone(), proposer.clone(), barrier.clone(), inputs.quota);
+        let status_reporter = StatusReporter {
+            replica: replica.clone(),
+            archives: Arc::default(),
+            resources: inputs.resources,
+        };
         let server = Server {
             lessor: Lessor::new(replica.clone(), primary_lessor.clone(), &lease_runtime, timeout),
             proposer,
@@ -93,7 +101,8 @@ impl Components {
             backups: Backups::new(replica.clone(), quota_guard.clone()),
             quota_guard,
             watches: watches(config, &replica),
-            cluster_monitor: ClusterMonitor::start(replica.clone()),
+            cluster_monitor: ClusterMonitor::start(status_reporter.clone()),
+            status_reporter,
             metrics,
             memory: inputs.memory,
             certificates: inputs.certificates,

@@ -14,11 +14,13 @@ use pontoon_proto::pb::pontoon::peer;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::archives::Archives;
 use super::maintenance::damaged_versions::DamagedVersions;
 use crate::journal::Id;
-use crate::journal::status::member::{DescribedProblem, LinkStatus, MemberStatus, TailEntry};
+use crate::journal::status::member::{DescribedProblem, LinkStatus, MemberStatus, Resources, TailEntry};
 use crate::metrics::peer_traffic::PeerTraffic;
 use crate::raft::leadership::Basis;
+use crate::raft::peer_service::StatusSource;
 use crate::raft::replica::Replica;
 use crate::raft::{Entry, EntryPayload};
 
@@ -29,27 +31,38 @@ const TAIL_ENTRIES: u64 = 14;
 /// Maximum characters of a key that are shown.
 const MAX_KEY_CHARS: usize = 40;
 
-/// Adds the status to [`Replica`], which contains no presentation code.
-pub trait ReportStatus {
-    /// This member's state.
-    fn member_status(&self) -> MemberStatus;
+/// Returns the current machine resources and settings.
+pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
+
+/// Collects the status from the parts of a member. Cheap to clone.
+#[derive(Clone)]
+pub struct StatusReporter {
+    pub replica: Replica,
+    pub archives: Arc<Archives>,
+    pub resources: ResourceReport,
 }
 
-impl ReportStatus for Replica {
-    fn member_status(&self) -> MemberStatus {
-        let status = self.status();
-        let progress = self.view().progress();
-        let counters = self.metrics();
-        let reader = self.reader();
-        let (health, now) = (self.health().state(), Instant::now());
+impl StatusReporter {
+    pub fn resources(&self) -> Resources {
+        (self.resources)()
+    }
+
+    pub fn status(&self) -> MemberStatus {
+        let replica = &self.replica;
+        let journal = replica.journal();
+        let status = replica.status();
+        let progress = replica.view().progress();
+        let counters = replica.metrics();
+        let reader = replica.reader();
+        let (health, now) = (replica.health().state(), Instant::now());
         let age_ms = |at: Instant| (now - at).as_millis() as u64;
         let link = |(id, exchange): (&u64, &Arc<PeerTraffic>)| {
             let rtt = exchange.last_round_trip();
-            let link = self
+            let link = replica
                 .health()
                 .link(*id, |link| (link.status, link.report(*id, now)));
             let (status, report) = link.unwrap_or_default();
-            let error = self
+            let error = replica
                 .health()
                 .link(*id, |link| link.probe_error().map(String::from));
             let status = LinkStatus {
@@ -60,21 +73,21 @@ impl ReportStatus for Replica {
                 loss_percent: report.loss_percent,
                 up: status.map(|(is_up, _)| is_up),
                 rtt_us: rtt.map(|rtt| rtt.as_micros() as u64),
-                since: status.map(|(_, since)| counters.journal.now().saturating_sub(age_ms(since))),
+                since: status.map(|(_, since)| journal.now().saturating_sub(age_ms(since))),
             };
             (Id(*id), status)
         };
         let describe = |problem| DescribedProblem {
-            description: counters.journal.describe_problem(&problem),
+            description: journal.describe_problem(&problem),
             problem,
         };
         MemberStatus {
-            run: counters.journal.run_id(),
-            now: counters.journal.now(),
+            run: journal.run_id(),
+            now: journal.now(),
             role: progress.role,
             term: progress.term,
             voted_for: progress.voted_for,
-            leader: status.leader.filter(|_| self.health().has_leader()).map(Id),
+            leader: status.leader.filter(|_| replica.health().has_leader()).map(Id),
             silence_ms: health.contact_at.map(age_ms),
             election_timeout_ms: Some(health.election_timeout.length.as_millis() as u64),
             election_timeout_reason: describe_basis(health.election_timeout.basis),
@@ -89,7 +102,7 @@ impl ReportStatus for Replica {
             requests: counters.handled_calls(),
             matched: progress.matched,
             links: counters.peer_traffic.all().iter().map(link).collect(),
-            tail: tail(self, progress.last),
+            tail: tail(replica, progress.last),
             alarms: reader
                 .alarms()
                 .iter()
@@ -97,16 +110,16 @@ impl ReportStatus for Replica {
                 .collect(),
             problems: health.problems.into_iter().map(describe).collect(),
             unavailable: health.unavailable.map(String::from),
-            leader_priority: self.leader_priority(),
-            mismatch: self.agreement().mismatch(),
+            leader_priority: replica.leader_priority(),
+            mismatch: replica.agreement().mismatch(),
             damaged: DamagedVersions::for_status(reader).describe(),
-            repair: counters.repair.get().cloned(),
+            repair: journal.first_repair().cloned(),
             nospace_cleared_s: counters
                 .nospace_cleared
                 .load_full()
                 .map(|at| at.elapsed().as_secs()),
-            old_restore: reader.restore_warning(counters.journal.now() as i64),
-            archives: counters.archives.all(),
+            old_restore: reader.restore_warning(journal.now() as i64),
+            archives: self.archives.all(),
             footprint: reader.footprint(),
             resources: self.resources(),
         }
@@ -126,24 +139,25 @@ fn describe_basis(basis: Basis) -> Option<String> {
     }
 }
 
-/// The response to another member's request for this member's status and new journal records.
-pub fn reply(replica: &Replica, request: peer::LookRequest) -> peer::LookReply {
-    let journal = &replica.metrics().journal;
-    let after = if request.run == journal.run_id() {
-        request.after
-    } else {
-        0
-    };
-    let records = journal.records_after(after, MAX_JOURNAL_RECORDS);
-    let json = |value: Result<Vec<u8>, _>| Bytes::from(value.unwrap_or_default());
-    peer::LookReply {
-        figures: json(serde_json::to_vec(&replica.member_status())),
-        run: journal.run_id(),
-        after: records.last().map_or(after, |record| record.seq),
-        records: records
-            .iter()
-            .map(|record| json(serde_json::to_vec(record)))
-            .collect(),
+impl StatusSource for StatusReporter {
+    fn reply(&self, request: peer::LookRequest) -> peer::LookReply {
+        let journal = self.replica.journal();
+        let after = if request.run == journal.run_id() {
+            request.after
+        } else {
+            0
+        };
+        let records = journal.records_after(after, MAX_JOURNAL_RECORDS);
+        let json = |value: Result<Vec<u8>, _>| Bytes::from(value.unwrap_or_default());
+        peer::LookReply {
+            figures: json(serde_json::to_vec(&self.status())),
+            run: journal.run_id(),
+            after: records.last().map_or(after, |record| record.seq),
+            records: records
+                .iter()
+                .map(|record| json(serde_json::to_vec(record)))
+                .collect(),
+        }
     }
 }
 

@@ -15,10 +15,12 @@
 //! * [`maintenance`]: backups, automatic compaction, corruption checks
 //! * [`resources`]: the storage quota, full-disk handling, fsync latency, file descriptors
 //! * [`member_status`]: the state of this member, for the web page and the tools
+//! * [`archives`]: the reports of archivers
 //! * [`cluster_monitor`]: the state of all members
 //! * [`activity`]: the heaviest clients and the charts, across all members
 
 pub mod activity;
+pub mod archives;
 pub mod auth;
 pub mod cluster_monitor;
 pub mod components;
@@ -48,11 +50,13 @@ use pontoon_store::state::Reader;
 use pontoon_store::state::auth::{Auth, Principal};
 use pontoon_transport::tls::ServerTls;
 
+use self::archives::Archives;
 use self::auth::Authenticator;
 use self::cluster_monitor::ClusterMonitor;
 use self::credentials::Credentials;
 use self::lessor::Lessor;
 use self::maintenance::backup::Backups;
+use self::member_status::StatusReporter;
 use self::members::Members;
 use self::proposals::{Limits, Proposer};
 use self::read_barrier::ReadBarrier;
@@ -65,8 +69,10 @@ pub use self::startup_status::StartupStatus;
 use self::watches::Watches;
 use crate::admission::Admission;
 use crate::config::EtcdVersion;
+use crate::journal::Journal;
 use crate::metrics::Metrics;
 use crate::raft::replica::Replica;
+use crate::tasks::erased;
 
 /// The allowance that etcd adds to `--max-request-bytes` for gRPC overhead.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
@@ -91,6 +97,7 @@ pub struct Server {
     lessor: Lessor,
     quota_guard: QuotaGuard,
     cluster_monitor: ClusterMonitor,
+    status_reporter: StatusReporter,
     metrics: Arc<Metrics>,
     memory: MemoryLimit,
     certificates: PresentedCertificates,
@@ -194,7 +201,18 @@ impl Server {
         self.replica.term()
     }
 
-    /// Metrics and the journal.
+    pub fn status_reporter(&self) -> &StatusReporter {
+        &self.status_reporter
+    }
+
+    pub fn archives(&self) -> &Arc<Archives> {
+        &self.status_reporter.archives
+    }
+
+    pub fn journal(&self) -> &Journal {
+        self.replica.journal()
+    }
+
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
     }
@@ -296,7 +314,7 @@ impl Server {
     /// Cleans up after a request, in a task that a graceful shutdown waits for.
     pub fn spawn_cleanup(&self, cleanup: impl Future<Output = ()> + Send + 'static) {
         let in_progress = self.cleanups.subscribe();
-        tokio::spawn(async move {
+        erased::spawn(async move {
             cleanup.await;
             drop(in_progress);
         });

@@ -132,7 +132,11 @@ async fn fetch_with_retries(replica: &Replica, waiters: &mut Vec<Waiter>) -> u64
 async fn fetch_read_index(replica: &Replica, leader: LeaderLocation) -> Result<u64, String> {
     match leader {
         LeaderLocation::Local => {
-            let log_id = replica.read_index().await.map_err(|error| error.to_string())?;
+            let log_id = replica
+                .read_indexes()
+                .read_index()
+                .await
+                .map_err(|error| error.to_string())?;
             Ok(log_id.index)
         }
         LeaderLocation::Remote(..) if is_injected(InjectedBug::ReadFromFollower) => Ok(0),

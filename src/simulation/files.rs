@@ -13,7 +13,6 @@ use super::member::Member;
 use crate::journal::{Event, Record};
 use crate::raft::Role;
 use crate::raft::replica::Replica;
-use crate::server::member_status::ReportStatus;
 
 /// The size of the two length fields at the start of a value file record.
 const RECORD_HEADER_LEN: usize = 8;
@@ -141,8 +140,9 @@ pub fn check_log_after_snapshot(replica: &Replica, record: &Record) -> Result<()
     else {
         return Ok(());
     };
-    let first = replica.member_status().first;
-    let may_have_been_full = replica.log_bytes_written() > replica.headroom().disk_budget().max_log_bytes(0);
+    let first = replica.view().progress().first;
+    let may_have_been_full =
+        replica.wal().bytes_written() > replica.headroom().disk_budget().max_log_bytes(0);
     let is_retained_for = replica
         .membership_status()
         .nodes

@@ -271,10 +271,7 @@ impl World {
                         "the cluster has a feature level that m{number} does not support"
                     ));
                 }
-                for record in self
-                    .trace
-                    .read_journal(self.now, number, &replica.metrics().journal)
-                {
+                for record in self.trace.read_journal(self.now, number, replica.journal()) {
                     check_log_after_snapshot(replica, &record)?;
                     match &record.event {
                         // A failed sync may damage the state, but never the log.

@@ -43,6 +43,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use super::Api;
+use crate::tasks::erased;
 
 /// The number of leader changes buffered for a slow observer. While the buffer is full, further changes wait
 /// in the watch.
@@ -151,7 +152,7 @@ impl ElectionService for Api {
         let caller = self.queue_client(&request).await?;
         let prefix = prefix(&request.into_inner().name);
         let (leaders, observed) = mpsc::channel(OBSERVE_BUFFER);
-        tokio::spawn(async move {
+        erased::spawn(async move {
             let end = tokio::select! {
                 end = caller.observe(&prefix, &leaders) => end,
                 () = leaders.closed() => return,

@@ -1,10 +1,11 @@
 //! Disk latencies of the write-ahead log, the snapshots and the applied state.
 
 use super::text::MetricsText;
+use crate::journal::Journal;
 use crate::metrics::Metrics;
 
 /// Writes these metrics.
-pub fn write(page: &mut MetricsText, metrics: &Metrics) {
+pub fn write(page: &mut MetricsText, metrics: &Metrics, journal: &Journal) {
     page.counter(
         "pontoon_scrubbed_bytes_total",
         "Bytes of the applied state, the snapshot and the log that were verified in the background.",
@@ -13,7 +14,7 @@ pub fn write(page: &mut MetricsText, metrics: &Metrics) {
     page.gauge(
         "pontoon_repaired",
         "1 if this member has repaired damaged data since it last started.",
-        u64::from(metrics.repair.get().is_some()),
+        u64::from(journal.first_repair().is_some()),
     );
     for (name, help, histogram) in [
         (

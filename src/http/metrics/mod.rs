@@ -33,8 +33,8 @@ use tonic::body::Body;
 
 use self::text::MetricsText;
 use crate::config::HttpOptions;
-use crate::metrics::archives::hide_locations;
 use crate::server::Server;
+use crate::server::archives::hide_locations;
 
 /// Renders the metrics page of `server`.
 pub fn respond(
@@ -47,12 +47,12 @@ pub fn respond(
     let mut page = MetricsText(String::with_capacity(128 << 10));
     raft::write(&mut page, server);
     store::write(&mut page, server);
-    let mut archives = metrics.archives.all();
+    let mut archives = server.archives().all();
     if is_client_port && server.reader().is_auth_enabled() {
         hide_locations(&mut archives);
     }
-    archive::write(&mut page, &archives, metrics.journal.now() as i64);
-    disk::write(&mut page, metrics);
+    archive::write(&mut page, &archives, server.journal().now() as i64);
+    disk::write(&mut page, metrics, server.journal());
     let is_probed = |id| server.replica().health().link(id, |_| ()).is_some();
     network::write(&mut page, server.member_id(), metrics, is_probed);
     requests::write(&mut page, metrics);

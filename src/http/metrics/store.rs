@@ -57,7 +57,7 @@ fn sizes(page: &mut MetricsText, server: &Server) {
     page.gauge(
         "etcd_disk_defrag_inflight",
         "Whether the store is being defragmented.",
-        u8::from(server.replica().is_defragmenting()),
+        u8::from(server.replica().housekeeping().is_defragmenting()),
     );
     page.gauge(
         "etcd_debugging_auth_revision",
@@ -88,7 +88,7 @@ fn caches(page: &mut MetricsText, server: &Server) {
     page.head("gauge", name, help);
     let store = server.reader().cache_usage();
     for (cache, bytes) in [
-        ("log", server.replica().cached_log_bytes()),
+        ("log", server.replica().wal().cached_bytes()),
         ("recent", store.recent),
         ("pairs", store.pairs),
         ("ranges", store.ranges),

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use futures::future::join_all;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
 
@@ -14,6 +13,7 @@ use crate::lifecycle::decision::{Place, Report, Seed, Sought, Survey};
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
+use crate::tasks::erased;
 
 /// Queries the addresses concurrently. Fails if the flags are wrong regardless of how the silent members
 /// would respond.
@@ -22,7 +22,7 @@ pub async fn survey(
     config: &BootstrapConfig,
     addresses: Vec<Address>,
 ) -> anyhow::Result<Survey> {
-    let replies = join_all(addresses.iter().map(|address| query(replica, config, address))).await;
+    let replies = erased::join_all(addresses.iter().map(|address| query(replica, config, address))).await;
     let responding = BTreeSet::from_iter(
         replies
             .iter()
@@ -35,7 +35,7 @@ pub async fn survey(
             Ok((url, reply)) => {
                 check_name(config, &survey, &address, &url, &reply)?;
                 survey.obstacle = survey.obstacle.or(find_obstacle(replica, config, &url, &reply));
-                let journal = &replica.metrics().journal;
+                let journal = replica.journal();
                 journal.set_member_names([(reply.member_id, reply.name.clone())]);
                 Ok(to_report(url, reply, &responding, config))
             }

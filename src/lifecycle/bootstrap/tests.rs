@@ -24,7 +24,8 @@ use crate::raft::identity::Identity;
 use crate::raft::open::Options;
 use crate::raft::peer_service::{LeaseClock, MembershipRequest, PeerInfo, PeerService};
 use crate::raft::replica::Replica;
-use crate::server::{StartupStatus, member_status};
+use crate::server::StartupStatus;
+use crate::server::member_status::StatusReporter;
 
 const ME: u64 = 7;
 
@@ -103,7 +104,7 @@ async fn member_without_cluster(
         stage_bytes: 32 << 20,
         memory_pool: Arc::new(|| u64::MAX),
         voter_pools: BTreeMap::new(),
-        resources: Arc::new(Default::default),
+        journal: Arc::default(),
     };
     let replica = Replica::open(options).await.unwrap();
     let peer_info = PeerInfo {
@@ -117,7 +118,11 @@ async fn member_without_cluster(
         requests,
         Arc::new(NoClock),
         tokio::runtime::Handle::current(),
-        member_status::reply,
+        Arc::new(StatusReporter {
+            replica: replica.clone(),
+            archives: Arc::default(),
+            resources: Arc::new(Default::default),
+        }),
     );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());

@@ -10,17 +10,17 @@ use pontoon_proto::pb::pontoon::client::ArchiveReport;
 use pontoon_store::threads;
 
 use super::durable_fs::{ignore_missing, replace_file};
-use crate::metrics::Metrics;
+use crate::server::archives::Archives;
 
 pub(super) const FILE: &str = "archives.json";
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Loads the file in the member's directory, and returns the task that keeps it up to date.
-pub fn load(dir: &Path, metrics: Arc<Metrics>) -> impl Future<Output = ()> + use<> {
+pub fn load(dir: &Path, archives: Arc<Archives>) -> impl Future<Output = ()> + use<> {
     let path = dir.join(FILE);
     let read = std::fs::read(&path).and_then(|json| {
         for (location, refused_id) in serde_json::from_slice::<BTreeMap<String, i64>>(&json)? {
-            metrics.archives.record(
+            archives.record(
                 0,
                 ArchiveReport {
                     location,
@@ -34,12 +34,12 @@ pub fn load(dir: &Path, metrics: Arc<Metrics>) -> impl Future<Output = ()> + use
     if let Err(error) = ignore_missing(read) {
         tracing::warn!(%error, "ignored {FILE}; running archivers register again");
     }
-    let mut saved = metrics.archives.locations();
+    let mut saved = archives.locations();
     async move {
         loop {
-            let locations = metrics.archives.locations();
+            let locations = archives.locations();
             if locations == saved {
-                metrics.archives.recorded.notified().await;
+                archives.recorded.notified().await;
             } else if let Err(error) = save(&path, &locations).await {
                 tracing::warn!(%error, "failed to write {FILE}; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -61,18 +61,12 @@ mod tests {
 
     #[test]
     async fn stored_file_is_read() {
-        let metrics = Arc::<Metrics>::default();
+        let archives = Arc::<Archives>::default();
         drop(load(
             &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures"),
-            metrics.clone(),
+            archives.clone(),
         ));
-        let found = Vec::from_iter(
-            metrics
-                .archives
-                .all()
-                .into_iter()
-                .map(|it| (it.location, it.refused)),
-        );
+        let found = Vec::from_iter(archives.all().into_iter().map(|it| (it.location, it.refused)));
         assert_eq!(
             found,
             [

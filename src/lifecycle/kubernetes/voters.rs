@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use futures::future::join_all;
-
 use super::Pod;
 use crate::lifecycle::bootstrap::survey::identify;
 use crate::raft::membership::MembershipStatus;
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
+use crate::tasks::erased;
 
 /// The voters that responded, excluding this member.
 #[derive(Default)]
@@ -29,7 +28,7 @@ pub(super) async fn query_others(
     let is_other_voter = |id: &u64| membership.voters.contains(id) && *id != identity.member_id();
     let voters = membership.nodes.iter().filter(|(id, _)| is_other_voter(id));
     let urls = Vec::from_iter(voters.flat_map(|(_, node)| pod.peer_urls_of(&node.name)));
-    let replies = join_all(urls.iter().map(|url| identify(replica.peers(), me, url))).await;
+    let replies = erased::join_all(urls.iter().map(|url| identify(replica.peers(), me, url))).await;
     let mut others = Others::default();
     for reply in replies.into_iter().flatten() {
         if reply.cluster_id == identity.cluster_id() && is_other_voter(&reply.member_id) {

@@ -49,6 +49,7 @@ use super::change_feed::{ChangeFeed, NewRevisions};
 use super::defragmenter::Defragmenter;
 use super::digests::Digests;
 use super::persist_thread::PersistThread;
+use crate::journal::Journal;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::log_store::LogStore;
@@ -108,6 +109,7 @@ pub struct StateMachineContext {
     pub failure: FatalErrorSignal,
     /// Counters and the journal.
     pub metrics: Arc<Metrics>,
+    pub journal: Arc<Journal>,
     /// Dropped when the state machine has stopped and everything is durable.
     #[expect(dead_code, reason = "held so that it is dropped last")]
     pub closed: tokio::sync::oneshot::Sender<()>,

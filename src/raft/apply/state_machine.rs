@@ -37,7 +37,7 @@ use super::applier::{Applier, CommittedEntry, Deadline};
 pub use super::applier::{FeatureLevelSink, LeaseSink, StateMachineContext, TokenSink};
 use super::entry_loader::EntryLoader;
 use super::snapshot_loader::SnapshotLoader;
-use crate::journal::Event;
+use crate::journal::{Event, Journal};
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::deferred::placeholders;
@@ -79,6 +79,7 @@ pub struct StateMachine {
     loader: SnapshotLoader,
     snapshots: Arc<SnapshotStore>,
     metrics: Arc<Metrics>,
+    journal: Arc<Journal>,
 }
 
 impl StateMachine {
@@ -97,6 +98,7 @@ impl StateMachine {
             loader: SnapshotLoader::new(context.defragmenter.clone(), context.options.clone()),
             snapshots: context.snapshots.clone(),
             metrics: context.metrics.clone(),
+            journal: context.journal.clone(),
             applier: Arc::new(Mutex::new(Applier::new(state, applied_meta, context))),
         };
         let applier = machine.applier.clone();
@@ -314,6 +316,7 @@ impl RaftStateMachine<Types> for StateMachine {
             reader: self.reader.clone(),
             snapshots: self.snapshots.clone(),
             metrics: self.metrics.clone(),
+            journal: self.journal.clone(),
         }
     }
 
@@ -358,6 +361,7 @@ pub struct SnapshotBuilder {
     reader: Reader,
     snapshots: Arc<SnapshotStore>,
     metrics: Arc<Metrics>,
+    journal: Arc<Journal>,
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
@@ -390,7 +394,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         }
         self.metrics.snapshots_taken.observe(started_at.elapsed());
         if let Ok(built) = &built {
-            self.metrics.journal.record(Event::SnapshotTaken {
+            self.journal.record(Event::SnapshotTaken {
                 upto: built.meta.last_log_id.map_or(0, |log_id| log_id.index),
                 bytes: built.snapshot.size(),
                 took_ms: started_at.elapsed().as_millis() as u64,
@@ -400,12 +404,10 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     }
 }
 
-/// Calls [`StateMachine::backup`] on the state machine that `raft` owns.
-pub async fn backup(raft: &Raft) -> Result<(SnapshotSource, Option<LogId>), String> {
-    raft.with_state_machine(|state_machine| Box::pin(state_machine.backup()))
-        .await
-        .map_err(|fatal| fatal.to_string())?
-        .map_err(|error| error.to_string())
+/// Calls [`StateMachine::backup`] on the state machine that `raft` owns. Returns `None` if Raft has stopped.
+pub async fn backup(raft: &Raft) -> Option<(SnapshotSource, Option<LogId>)> {
+    let backup = raft.with_state_machine(|state_machine| Box::pin(state_machine.backup()));
+    backup.await.ok()?.ok()
 }
 
 /// Writes the current snapshot, whose metadata is `meta`, again from the state. openraft takes no snapshot
@@ -415,7 +417,7 @@ pub async fn rewrite_snapshot(
     snapshots: Arc<SnapshotStore>,
     meta: SnapshotMeta,
 ) -> Option<io::Result<()>> {
-    let (source, last) = backup(raft).await.ok()?;
+    let (source, last) = backup(raft).await?;
     if last != meta.last_log_id {
         return None;
     }

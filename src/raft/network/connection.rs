@@ -40,6 +40,7 @@ use crate::raft::leadership::Link;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::{LogId, Node, Snapshot, Types, Vote};
+use crate::tasks::erased;
 
 /// Initial and maximum backoff after a failed snapshot transfer, which must be restarted from the beginning.
 const SNAPSHOT_BACKOFF: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(3)];
@@ -126,12 +127,12 @@ impl PeerConnection {
             // The grace period lasts until openraft has recorded the peer's new position and the peer
             // responds to heartbeats again.
             let grace = self.peers.timing.stream_idle();
-            tokio::spawn(async move {
+            erased::spawn(async move {
                 tokio::time::sleep(grace).await;
                 drop(transit);
             });
         }
-        self.peers.metrics.journal.record(Event::SnapshotSent {
+        self.peers.journal.record(Event::SnapshotSent {
             to: Id(self.target),
             upto,
             bytes,
@@ -218,7 +219,7 @@ fn spawn_requests(
 ) -> ReceiverStream<peer::AppendRequest> {
     // The next request is not read until HTTP/2 has taken the previous one.
     let (requests_tx, requests) = mpsc::channel(1);
-    tokio::spawn(async move {
+    erased::spawn(async move {
         let mut input = pin!(input);
         let mut target = Some(target);
         while let Ok(slot) = requests_tx.reserve().await {

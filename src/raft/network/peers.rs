@@ -26,6 +26,7 @@ use tonic::Status;
 use super::peer_metrics;
 use super::peer_metrics::{MeteredClient, PeerMetrics};
 use super::voter_logs::VoterLogs;
+use crate::journal::Journal;
 use crate::journal::votes::VoteEvents;
 use crate::metrics::Metrics;
 use crate::raft::health::Health;
@@ -62,6 +63,7 @@ pub struct Peers {
     /// This member's id in request headers.
     sender: HeaderValue,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) journal: Arc<Journal>,
     health: Arc<Health>,
     pub(super) vote_events: VoteEvents,
     pub(super) voter_logs: VoterLogs,
@@ -97,12 +99,14 @@ impl Peers {
         timing: Timing,
         tls: Option<Arc<ClientTls>>,
         metrics: Arc<Metrics>,
+        journal: Arc<Journal>,
     ) -> Self {
         Peers {
             sender: peer_metrics::sender_header(identity.member_id()),
             health: Arc::new(Health::new(identity.member_id(), timing)),
             identity,
             metrics,
+            journal,
             vote_events: VoteEvents::default(),
             voter_logs: VoterLogs::default(),
             positions: PeerPositions::default(),
@@ -399,7 +403,7 @@ mod tests {
             election: second,
             is_adaptive: false,
         };
-        Peers::new(identity(1), timing, None, Arc::default())
+        Peers::new(identity(1), timing, None, Arc::default(), Arc::default())
     }
 
     #[test]

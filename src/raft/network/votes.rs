@@ -30,7 +30,7 @@ impl Peers {
         pre: bool,
         limit: Duration,
     ) -> Result<VoteResponse<Types>, Status> {
-        let (journal, term) = (&self.metrics.journal, request.vote.leader_id.term);
+        let (journal, term) = (&self.journal, request.vote.leader_id.term);
         self.vote_events.record(journal, Event::Campaign { term, pre });
         let began = Instant::now();
         let message = peer::VoteRequest {
@@ -107,7 +107,7 @@ impl Peers {
             granted: response.vote_granted,
             refusal: (!response.vote_granted).then(|| refusal(request, response)),
         };
-        self.vote_events.record(&self.metrics.journal, event);
+        self.vote_events.record(&self.journal, event);
     }
 }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
 use tonic::Status;
@@ -13,6 +12,7 @@ use super::decision::Need;
 use crate::raft::Snapshot;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::snapshot::SnapshotStore;
+use crate::tasks::erased;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member waits to build a snapshot that another member has requested.
@@ -50,11 +50,13 @@ impl<'a> Fetcher<'a> {
         if urls.is_empty() {
             return Err("the cluster has no other member".to_string());
         }
-        let members = join_all(urls.iter().map(|url| self.identify(url))).await;
+        let members = erased::join_all(urls.iter().map(|url| self.identify(url))).await;
         if need.lost_before != Some(0) {
             let responding = urls.iter().zip(&members);
             let responding = responding.filter_map(|(url, member)| Some((url, member.as_ref().ok()?)));
-            let ends = join_all(responding.map(|(url, member)| self.last_index_of_leader(url, member))).await;
+            let ends =
+                erased::join_all(responding.map(|(url, member)| self.last_index_of_leader(url, member)))
+                    .await;
             self.leader_end = ends.into_iter().flatten().chain(self.leader_end).min();
         }
         if let Some(last) = self.leader_end {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::RepairSource;
-use crate::journal::Event;
+use crate::journal::{Event, Journal};
 use crate::metrics::Metrics;
 use crate::raft::Raft;
 use crate::raft::housekeeping::Housekeeping;
@@ -33,6 +33,7 @@ pub struct LogScrubber {
     pub(in crate::raft) reader: Reader,
     pub(in crate::raft) applied: watch::Receiver<u64>,
     pub(in crate::raft) metrics: Arc<Metrics>,
+    pub(in crate::raft) journal: Arc<Journal>,
     pub(in crate::raft) housekeeping: Arc<Housekeeping>,
 }
 
@@ -68,9 +69,9 @@ impl LogScrubber {
             Ok(Ok(bytes)) => return bytes,
             Ok(Err(WalError::Corrupt(what))) => {
                 let began = Instant::now();
-                self.metrics.journal.record(Event::Damaged { what: what.clone() });
+                self.journal.record(Event::Damaged { what: what.clone() });
                 self.remove_segments_up_to(segment).await;
-                self.metrics
+                self.journal
                     .record_repair(what, RepairSource::OwnState, began.elapsed());
             }
             Ok(Err(error)) => tracing::warn!(%error, "failed to verify the log; retrying"),

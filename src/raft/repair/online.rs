@@ -31,8 +31,7 @@ use super::damaged_state::would_restore_any;
 use super::decision::online::{
     RebuildStep, Remainder, Replacement, SnapshotStep, decide_rebuild, decide_snapshot,
 };
-use crate::journal::Event;
-use crate::metrics::Metrics;
+use crate::journal::{Event, Journal};
 use crate::raft::Raft;
 use crate::raft::apply::state_machine::rewrite_snapshot;
 use crate::raft::log::log_store::LogStore;
@@ -63,7 +62,7 @@ pub struct OnlineRepair {
     pub(in crate::raft) reader: Reader,
     pub(in crate::raft) applied: watch::Receiver<u64>,
     pub(in crate::raft) peers: Arc<Peers>,
-    pub(in crate::raft) metrics: Arc<Metrics>,
+    pub(in crate::raft) journal: Arc<Journal>,
     pub(in crate::raft) agreement: Arc<Agreement>,
 }
 
@@ -100,7 +99,7 @@ impl OnlineRepair {
             store.end_repair();
             return Ok(());
         };
-        self.metrics.journal.record(Event::Damaged { what: what.clone() });
+        self.journal.record(Event::Damaged { what: what.clone() });
         // Clients may be waiting for these versions, and the scan can take minutes.
         source = source.or(fetch_copies(&self.reader, &self.peers).await);
         scan(store).await?;
@@ -128,7 +127,7 @@ impl OnlineRepair {
         self.replace_snapshot().await?;
         if lost.is_empty() {
             let source = source.unwrap_or(RepairSource::OwnState);
-            self.metrics.record_repair(what, source, began.elapsed());
+            self.journal.record_repair(what, source, began.elapsed());
         }
         Ok(())
     }

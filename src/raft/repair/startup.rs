@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use openraft::storage::RaftLogStorage;
 use parking_lot::Mutex;
@@ -27,6 +26,7 @@ use crate::raft::log::damaged::vote_after_snapshot;
 use crate::raft::network::Peers;
 use crate::raft::open::Options;
 use crate::raft::{LogId, Snapshot};
+use crate::tasks::erased;
 
 /// How long a member keeps requesting copies without getting any, in addition to a few election timeouts. The
 /// other members may be starting too.
@@ -151,7 +151,7 @@ impl StartupRepair {
         let mut source = None;
         for span in self.with_files(|files| files.wanted_versions()).await? {
             let spans = [span.clone()];
-            let replies = join_all(
+            let replies = erased::join_all(
                 responding
                     .iter()
                     .map(|(url, _)| fetch_versions(peers, url, &spans)),

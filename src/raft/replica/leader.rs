@@ -29,18 +29,12 @@ impl Replica {
     pub fn is_leader(&self) -> bool {
         self.view()
             .leader_id()
-            .is_some_and(|leader| leader.node_id == self.inner.identity.member_id())
+            .is_some_and(|leader| leader.node_id == self.identity().member_id())
     }
 
     /// The current term.
     pub fn term(&self) -> u64 {
-        self.inner
-            .raft
-            .server_metrics()
-            .borrow_watched()
-            .vote
-            .leader_id
-            .term
+        self.raft().server_metrics().borrow_watched().vote.leader_id.term
     }
 
     /// Waits until this member loses its leader or gets one. Never returns once it has stopped.

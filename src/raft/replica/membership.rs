@@ -2,6 +2,7 @@
 
 #![deny(clippy::disallowed_methods)]
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use openraft::EntryPayload;
@@ -11,13 +12,26 @@ use openraft::raft::Precondition;
 use tokio::time::{Instant, sleep};
 
 use super::{ProposeError, Replica};
-use crate::raft::Role;
 use crate::raft::membership::{Change, Membership, MembershipStatus, apply_change};
+use crate::raft::{Node, Role};
 
 /// Delay between attempts while the previous change is being committed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Replica {
+    /// Bootstraps a cluster of these members. Fails unless the log is empty.
+    pub async fn initialize_cluster(&self, members: BTreeMap<u64, Node>) -> Result<(), String> {
+        self.raft()
+            .initialize(members)
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    /// Whether the log or the vote shows that this member belongs to a cluster.
+    pub async fn is_initialized(&self) -> bool {
+        self.raft().is_initialized().await.unwrap_or(false)
+    }
+
     /// See [`RaftView::membership_status`](crate::raft::view::RaftView::membership_status).
     pub fn membership_status(&self) -> MembershipStatus {
         self.view().membership_status()
@@ -86,7 +100,7 @@ impl Replica {
                 "another membership change is in progress".into(),
             ));
         }
-        if self.inner.batcher.is_paused() {
+        if self.proposals().batcher.is_paused() {
             return Err(AttemptError::Retry("a leadership transfer is in progress".into()));
         }
         let next = apply_change(effective.membership(), change).ok_or_else(|| {

@@ -4,14 +4,15 @@
 use std::sync::Arc;
 
 use pontoon_store::state::Reader;
-use pontoon_store::storage::DiskBudget;
 use pontoon_store::storage::wal::Wal;
 use tokio::sync::watch;
 
 use super::duplicates::DuplicateGuard;
+use super::proposals::Proposals;
 use super::rollback::RollbackGuard;
 use super::snapshot_install::SnapshotInstaller;
 use super::transfer::Transfers;
+use crate::journal::Journal;
 use crate::metrics::Metrics;
 use crate::raft::apply::defragmenter::Defragmenter;
 use crate::raft::apply::digests::Digests;
@@ -20,38 +21,39 @@ use crate::raft::capacity::Capacity;
 use crate::raft::disk_space::Headroom;
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::housekeeping::Housekeeping;
+use crate::raft::identity::Identity;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::Peers;
+use crate::raft::open::Options;
 use crate::raft::proposals::batcher::ProposalBatcher;
+use crate::raft::read_index::ReadIndexBatcher;
 use crate::raft::repair::{Agreement, LogScrubber, OnlineRepair, Scrubber};
 use crate::raft::rollback::RollbackCheck;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::view::RaftView;
 use crate::raft::{Raft, Timing};
 
-/// The handles that are distributed to the parts.
-pub(super) struct Handles<'a> {
-    pub raft: &'a Raft,
-    pub view: &'a RaftView,
-    pub wal: &'a Wal,
-    pub log: &'a LogStore,
-    pub snapshots: &'a Arc<SnapshotStore>,
-    pub reader: &'a Reader,
-    pub applied: &'a watch::Receiver<u64>,
-    pub defragmenter: &'a Defragmenter,
-    pub batcher: &'a ProposalBatcher,
-    pub capacity: &'a Arc<Capacity>,
-    pub peers: &'a Arc<Peers>,
-    pub metrics: &'a Arc<Metrics>,
-    pub failure: &'a FatalErrorSignal,
+/// The handles that the parts share.
+pub(super) struct Handles {
+    pub identity: Arc<Identity>,
+    pub raft: Raft,
+    pub view: RaftView,
+    pub wal: Wal,
+    pub log: LogStore,
+    pub snapshots: Arc<SnapshotStore>,
+    pub reader: Reader,
+    pub applied: watch::Receiver<u64>,
+    pub capacity: Arc<Capacity>,
+    pub peers: Arc<Peers>,
+    pub metrics: Arc<Metrics>,
+    pub journal: Arc<Journal>,
+    pub failure: FatalErrorSignal,
     pub timing: Timing,
-    pub budget: DiskBudget,
-    pub digests: Digests,
-    pub check: RollbackCheck,
-    pub loader: SnapshotLoader,
 }
 
 pub(super) struct Parts {
+    pub proposals: Proposals,
+    pub read_indexes: ReadIndexBatcher,
     pub headroom: Arc<Headroom>,
     pub agreement: Arc<Agreement>,
     pub rollback: Arc<RollbackGuard>,
@@ -64,8 +66,15 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    /// Starts no task.
-    pub fn new(handles: Handles) -> Parts {
+    /// Starts only the two batchers, on the consensus runtime.
+    pub fn new(
+        handles: &Handles,
+        options: &Options,
+        defragmenter: Defragmenter,
+        digests: Digests,
+        check: RollbackCheck,
+        loader: SnapshotLoader,
+    ) -> Parts {
         let Handles {
             raft,
             view,
@@ -74,18 +83,32 @@ impl Parts {
             snapshots,
             reader,
             applied,
-            defragmenter,
-            batcher,
             capacity,
             peers,
             metrics,
+            journal,
             failure,
-            timing,
-            budget,
-            digests,
-            check,
-            loader,
+            ..
         } = handles;
+        let (timing, budget) = (options.timing, options.engines.budget);
+        let limits = capacity.clone();
+        let batcher = ProposalBatcher::start(raft.clone(), &options.consensus, move || limits.max_effect());
+        let read_indexes = {
+            // Renewals and other members' reads need the rounds, so this member's clients must not delay
+            // them.
+            let _on_consensus = options.consensus.enter();
+            ReadIndexBatcher::start(raft.clone(), peers.clone(), timing.patience())
+        };
+        let proposals = Proposals {
+            me: options.identity.member_id(),
+            view: view.clone(),
+            log: log.clone(),
+            applied: applied.clone(),
+            batcher: batcher.clone(),
+            space: Default::default(),
+            metrics: metrics.clone(),
+            timing,
+        };
         let headroom = Arc::new(Headroom {
             raft: raft.clone(),
             wal: wal.clone(),
@@ -126,7 +149,8 @@ impl Parts {
             snapshots: snapshots.clone(),
             reader: reader.clone(),
             applied: applied.clone(),
-            defragmenter: defragmenter.clone(),
+            defragmenter,
+            metrics: metrics.clone(),
             peers: peers.clone(),
             headroom: headroom.clone(),
             budget,
@@ -142,7 +166,7 @@ impl Parts {
             reader: reader.clone(),
             applied: applied.clone(),
             peers: peers.clone(),
-            metrics: metrics.clone(),
+            journal: journal.clone(),
             agreement: agreement.clone(),
         });
         let log_scrubber = LogScrubber {
@@ -152,6 +176,7 @@ impl Parts {
             reader: reader.clone(),
             applied: applied.clone(),
             metrics: metrics.clone(),
+            journal: journal.clone(),
             housekeeping: housekeeping.clone(),
         };
         let scrubber = Arc::new(Scrubber {
@@ -170,6 +195,7 @@ impl Parts {
             capacity: capacity.clone(),
             metrics: metrics.clone(),
             failure: failure.clone(),
+            journal: journal.clone(),
             rollback: rollback.clone(),
             installing: Default::default(),
             needs_reload: Default::default(),
@@ -177,14 +203,16 @@ impl Parts {
         let transfers = Arc::new(Transfers {
             raft: raft.clone(),
             view: view.clone(),
-            batcher: batcher.clone(),
+            batcher,
             applied: applied.clone(),
             peers: peers.clone(),
-            metrics: metrics.clone(),
+            journal: journal.clone(),
             timing,
             subscriber: Default::default(),
         });
         Parts {
+            proposals,
+            read_indexes,
             headroom,
             agreement,
             rollback,

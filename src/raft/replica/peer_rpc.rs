@@ -9,82 +9,13 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use super::{ProposeError, Replica};
-use crate::raft::entry::{LeaderId, from_wire_log_id, leader_id, to_wire_vote};
+use crate::raft::entry::{LeaderId, from_wire_log_id, to_wire_vote};
 use crate::raft::network::{ChannelKind, append_coalescing, with_timeout};
-use crate::raft::proposals::batcher::{Allowance, await_entry};
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::proposals::forwarded::ProposalOutcome;
-use crate::raft::proposals::forwarded_traces::ForwardedTraces;
-use crate::raft::proposals::space::Growth;
 use crate::raft::{LogId, Node};
 
 impl Replica {
-    /// Proposes commands that another member forwarded, if this member is the leader in the batch's term (0
-    /// matches any term). Returns the result of each command, and the log id of the last one.
-    pub(in crate::raft) async fn propose_forwarded(
-        &self,
-        batch: peer::ForwardRequest,
-    ) -> (Vec<ForwardResult>, Option<LogId>) {
-        let peer::ForwardRequest {
-            term,
-            commands,
-            traces,
-            stream,
-            stored_bytes,
-            memory_bytes,
-            marks_large,
-            large,
-            ..
-        } = batch;
-        let mut traces = ForwardedTraces::start(&self.metrics().traces, traces);
-        if let Err(refused) = self.admit_proposals().await {
-            let refusals = commands.iter().map(|_| ForwardResult(Err(refused.clone())));
-            return (refusals.collect(), None);
-        }
-        let leader = (term > 0).then(|| leader_id(term, self.inner.identity.member_id()));
-        let mut proposed = Vec::with_capacity(commands.len());
-        // A member that is not the leader refuses the commands for that reason, whatever its space.
-        let is_leader = self.is_leader();
-        let mut sizes = stored_bytes.into_iter().zip(memory_bytes);
-        let allowance = if marks_large {
-            Allowance::Small
-        } else {
-            Allowance::Large
-        };
-        let batcher = &self.inner.batcher;
-        for (position, command) in (0..).zip(commands) {
-            let (stored, memory) = sizes.next().filter(|_| is_leader).unwrap_or_default();
-            let growth = Growth {
-                stored: stored.into(),
-                memory: memory.into(),
-            };
-            proposed.push(match self.space().charge(growth) {
-                Ok(charge) if large.contains(&position) => {
-                    let applied = *self.inner.applied.borrow();
-                    let result = Box::pin(batcher.enqueue_large(stream, leader, command, applied)).await;
-                    result.map(|result| (result, charge))
-                }
-                Ok(charge) => Ok((batcher.enqueue(stream, leader, command, allowance).await, charge)),
-                Err(shortage) => Err(ProposeError::NoSpace(shortage)),
-            });
-        }
-        let mut results = Vec::with_capacity(proposed.len());
-        let mut committed = None;
-        for proposed in proposed {
-            let entry = match proposed {
-                Ok((result, _charge)) => await_entry(result).await,
-                Err(refused) => Err(refused),
-            };
-            let outcome = entry.map(|(entry, reply)| {
-                committed = committed.max(Some(entry));
-                reply
-            });
-            traces.end(results.len(), &outcome);
-            results.push(ForwardResult(outcome));
-        }
-        (results, committed)
-    }
-
     /// Forwards batches of commands to the leader. Each batch names the term in which it may be proposed. The
     /// responses come in the order of the batches; an error applies to all batches without a response.
     pub async fn forward(
@@ -93,21 +24,11 @@ impl Replica {
         node: &Node,
         batches: impl Stream<Item = peer::ForwardRequest> + Send + 'static,
     ) -> Result<ForwardResponses, ProposeError> {
-        let client = self
-            .inner
-            .peers
-            .client(leader.node_id, node, ChannelKind::Forward);
+        let client = self.peers().client(leader.node_id, node, ChannelKind::Forward);
         let mut client = client.map_err(|status| ProposeError::NotProposed(status.to_string()))?;
         let replies = client.forward(batches).await.map_err(request_error)?.into_inner();
         let replica = self.clone();
         Ok(ForwardResponses { replica, replies })
-    }
-
-    /// Fences another member's stream, if this member is the leader in `term`. Returns the last entry that
-    /// may have a command of that stream.
-    pub(in crate::raft) async fn fence(&self, term: u64, stream: peer::ForwardStreamId) -> Option<LogId> {
-        let leader = leader_id(term, self.inner.identity.member_id());
-        self.inner.batcher.fence(leader, stream).await
     }
 
     /// Forwards a membership change to the leader.
@@ -119,11 +40,11 @@ impl Replica {
         limit: Duration,
     ) -> Result<peer::ChangeMembersReply, ProposeError> {
         let request = peer::ChangeMembersRequest {
-            target: Some(self.inner.peers.target(leader)),
+            target: Some(self.peers().target(leader)),
             change: Some(change),
         };
         let sent = async {
-            let mut client = self.inner.peers.client(leader, node, ChannelKind::Forward)?;
+            let mut client = self.peers().client(leader, node, ChannelKind::Forward)?;
             with_timeout(limit, client.change_members(request)).await
         };
         sent.await.map_err(request_error)
@@ -137,13 +58,13 @@ impl Replica {
         limit: Duration,
     ) -> Result<u64, tonic::Status> {
         use peer::read_index_reply::Result as Wire;
-        let applied = *self.inner.applied.borrow();
+        let applied = *self.inner.handles.applied.borrow();
         let request = peer::ReadIndexRequest {
-            target: Some(self.inner.peers.target(leader)),
-            asker: self.inner.identity.member_id(),
-            vote: self.vote()?.as_ref().map(to_wire_vote),
+            target: Some(self.peers().target(leader)),
+            asker: self.identity().member_id(),
+            vote: self.log().vote()?.as_ref().map(to_wire_vote),
         };
-        let mut client = self.inner.peers.client(leader, node, ChannelKind::Control)?;
+        let mut client = self.peers().client(leader, node, ChannelKind::Control)?;
         match with_timeout(limit, client.read_index(request)).await?.result {
             Some(Wire::Index(log_id)) => {
                 let log_id = from_wire_log_id(log_id);
@@ -158,9 +79,9 @@ impl Replica {
 
     /// Advances the commit index to an entry that a leader's response reported as committed.
     fn advance_commit_index(&self, committed: Option<LogId>) {
-        let applied = *self.inner.applied.borrow();
+        let applied = *self.inner.handles.applied.borrow();
         if let Some(committed) = committed.filter(|committed| committed.index > applied) {
-            append_coalescing::advance_commit_index(&self.inner.raft, committed);
+            append_coalescing::advance_commit_index(self.raft(), committed);
         }
     }
 
@@ -175,15 +96,16 @@ impl Replica {
     ) -> Result<peer::LeaseClockReply, tonic::Status> {
         let began = Instant::now();
         let mut request = peer::LeaseClockRequest {
-            target: Some(self.inner.peers.target(leader)),
+            target: Some(self.peers().target(leader)),
             vote: self
+                .log()
                 .vote()?
                 .filter(|_| self.view().is_voter())
                 .as_ref()
                 .map(to_wire_vote),
             ..request
         };
-        let mut client = self.inner.peers.client(leader, node, ChannelKind::Forward)?;
+        let mut client = self.peers().client(leader, node, ChannelKind::Forward)?;
         let reply = with_timeout(limit, client.lease_clock(request.clone())).await?;
         if request.vote.is_none() || began.elapsed() < self.timing().election {
             return Ok(reply);

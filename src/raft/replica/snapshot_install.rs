@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::rollback::RollbackGuard;
-use crate::journal::{Event, Id};
+use crate::journal::{Event, Id, Journal};
 use crate::metrics::Metrics;
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
 use crate::raft::capacity::Capacity;
@@ -44,6 +44,7 @@ pub struct SnapshotInstaller {
     pub(super) applied: watch::Receiver<u64>,
     pub(super) capacity: Arc<Capacity>,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) journal: Arc<Journal>,
     pub(super) failure: FatalErrorSignal,
     pub(super) rollback: Arc<RollbackGuard>,
     /// Held while a received snapshot is loaded and installed.
@@ -132,7 +133,7 @@ impl SnapshotInstaller {
         error: Option<&Status>,
         took: Duration,
     ) {
-        self.metrics.journal.record(Event::SnapshotReceived {
+        self.journal.record(Event::SnapshotReceived {
             from: Id(from),
             upto: head.last.map_or(0, |last| from_wire_log_id(last).index),
             bytes: head.size,

@@ -32,29 +32,37 @@ pub(super) async fn run(replica: Replica) {
     loop {
         replica.peers().set_voter(replica.view().is_voter());
         let local = replica.observe();
-        replica.inner.capacity.update(&local.members, &local.voters);
+        replica.capacity().update(&local.members, &local.voters);
         let (actions, next_poll) = health.poll(local);
         let committed = data_metrics.borrow_and_update().local_committed;
         // The journal shows the loss of a leader before the election that follows.
         replica.journal_transitions(&mut transitions, committed);
-        let journal = &replica.metrics().journal;
+        let journal = replica.journal();
         // Calls to Raft fail only if it has stopped. They get their own tasks, as its queue may be full.
         for action in actions {
             let owned = replica.clone();
             match action {
-                Action::StartProbes(peer) => drop(probes.insert(peer, tasks.spawn(probes::run(owned, peer)))),
+                Action::StartProbes(peer) => {
+                    drop(probes.insert(peer, tasks.spawn(probes::run(owned, peer).boxed())))
+                }
                 Action::StopProbes(peer) => probes.remove(&peer).iter().for_each(AbortHandle::abort),
                 Action::Probe => health.send_probes(),
                 Action::Heartbeat => {
-                    drop(tasks.spawn(async move { drop(owned.raft().trigger().heartbeat().await) }))
+                    drop(tasks.spawn(async move { drop(owned.raft().trigger().heartbeat().await) }.boxed()))
                 }
                 Action::SetHeartbeatTimer(is_on) => replica.raft().runtime_config().tick(is_on),
                 Action::LinkUp(peer) => {
                     journal.record(journal::Event::LinkUp { peer: Id(peer) });
-                    tasks.spawn(async move { drop(owned.raft().trigger().reset_backoff([peer]).await) });
+                    tasks.spawn(
+                        async move { drop(owned.raft().trigger().reset_backoff([peer]).await) }.boxed(),
+                    );
                 }
-                Action::LinkDown(peer, why) => {
-                    journal.record(journal::Event::LinkDown { peer: Id(peer), why });
+                Action::LinkDown(peer, why, is_closed) => {
+                    journal.record(journal::Event::LinkDown {
+                        peer: Id(peer),
+                        why,
+                        closed: Some(is_closed),
+                    });
                     let traffic = replica.metrics().peer_traffic.peer(peer);
                     traffic.inspect(|traffic| traffic.record_probe(None));
                 }
@@ -63,12 +71,12 @@ pub(super) async fn run(replica: Replica) {
                     pre_votes.push(response.map(move |it| Event::PreVoteResponse(voter, it)));
                 }
                 Action::CancelPreVotes => pre_votes.clear(),
-                Action::AdoptVote(candidate) => drop(tasks.spawn(owned.adopt_vote(candidate))),
+                Action::AdoptVote(candidate) => drop(tasks.spawn(owned.adopt_vote(candidate).boxed())),
                 Action::Campaign => {
-                    tasks.spawn(async move { drop(owned.raft().trigger().elect(false).await) });
+                    tasks.spawn(async move { drop(owned.raft().trigger().elect(false).await) }.boxed());
                 }
                 Action::Transfer(to, why) => {
-                    tasks.spawn(replica.transfers().clone().place_leader(to, why));
+                    tasks.spawn(replica.transfers().clone().place_leader(to, why).boxed());
                 }
             }
         }
@@ -120,7 +128,7 @@ impl Replica {
         Local {
             leader,
             // A log that cannot be read stops the member.
-            voted_for: self.vote().ok().flatten().map(|vote| vote.leader_id),
+            voted_for: self.log().vote().ok().flatten().map(|vote| vote.leader_id),
             last_log_id: self.log().last_log_id().unwrap_or_default(),
             vote_write: self.log().vote_write(),
             voters: voters.clone(),
@@ -129,7 +137,7 @@ impl Replica {
             may_campaign: !metrics.state.is_leader()
                 && (has_vote(&metrics.membership_config) || has_vote(&metrics.committed_membership_config)),
             committed: metrics.local_committed.map_or(0, |log_id| log_id.index),
-            applied: *self.inner.applied.borrow(),
+            applied: *self.inner.handles.applied.borrow(),
             replicated,
             quorum_ack,
             large_frames: traffic.map_or(0, |traffic| traffic.large_request_frames.get()),
@@ -160,6 +168,6 @@ impl Replica {
             problems: state.problems,
             unavailable: state.unavailable,
         };
-        transitions.record(&self.metrics().journal, observation);
+        transitions.record(self.journal(), observation);
     }
 }

@@ -24,8 +24,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::votes::vote_despite_lease;
 use crate::journal::event::TransferReason;
-use crate::journal::{self, Id};
-use crate::metrics::Metrics;
+use crate::journal::{self, Id, Journal};
 use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::leadership::{Event, Link, TransferStage};
 use crate::raft::network::Peers;
@@ -55,7 +54,7 @@ pub struct Transfers {
     pub(super) batcher: ProposalBatcher,
     pub(super) applied: watch::Receiver<u64>,
     pub(super) peers: Arc<Peers>,
-    pub(super) metrics: Arc<Metrics>,
+    pub(super) journal: Arc<Journal>,
     pub(super) timing: Timing,
     /// See [`Transfers::subscribe`].
     pub(super) subscriber: OnceLock<mpsc::Sender<oneshot::Sender<()>>>,
@@ -146,8 +145,7 @@ impl Transfers {
 
     /// Starts the election of a target that has caught up. Returns only if that fails.
     async fn hand_over(&self, leader: LeaderId, to: u64, why: TransferReason) -> TransferError {
-        self.metrics
-            .journal
+        self.journal
             .record(journal::Event::HandingOver { to: Id(to), why });
         self.prepare_transfer(why).await;
         let paused = self.view.while_leader(leader, self.pause_for(leader, to));

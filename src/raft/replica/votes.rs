@@ -103,7 +103,7 @@ impl Replica {
 
     /// A refusal with this member's vote and last log id.
     fn vote_refusal(&self) -> Result<VoteResponse<Types>, Status> {
-        let vote = self.vote()?.unwrap_or(Vote::new(0, 0));
+        let vote = self.log().vote()?.unwrap_or(Vote::new(0, 0));
         Ok(VoteResponse::new(vote, self.log().last_log_id()?, false))
     }
 }

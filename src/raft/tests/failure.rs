@@ -68,7 +68,7 @@ async fn single_member_on(consensus: Handle, dir: &Path) -> Replica {
         stage_bytes: 32 << 20,
         memory_pool: Arc::new(|| u64::MAX),
         voter_pools: BTreeMap::new(),
-        resources: Arc::new(Default::default),
+        journal: Arc::default(),
     };
     let replica = Replica::open(options).await.unwrap();
     let members = BTreeMap::from([(ME, Node::default())]);
@@ -81,7 +81,10 @@ async fn single_member_on(consensus: Handle, dir: &Path) -> Replica {
 async fn unappliable_command_stops_the_member() {
     let dir = tempfile::tempdir().unwrap();
     let replica = single_member(dir.path()).await;
-    let response = replica.propose(Bytes::from_static(b"no command")).await;
+    let response = replica
+        .proposals()
+        .propose(Bytes::from_static(b"no command"))
+        .await;
     assert!(
         matches!(response, Err(ProposeError::Unknown(_))),
         "the outcome must be unknown: {response:?}"
@@ -101,7 +104,7 @@ fn read_index_is_confirmed_while_the_main_runtime_is_stalled() {
         .build()
         .unwrap();
     let replica = main.block_on(single_member_on(consensus.handle().clone(), dir.path()));
-    let confirmed = async { while replica.read_index().await.is_err() {} };
+    let confirmed = async { while replica.read_indexes().read_index().await.is_err() {} };
     consensus.block_on(async { tokio::time::timeout(TIMEOUT, confirmed).await.unwrap() });
     main.block_on(replica.close()).unwrap();
 }

@@ -123,8 +123,8 @@ impl PrimaryLessor {
     /// Returns its term and the read index. `sender` is the id and the vote of a requesting follower.
     async fn confirm_leadership(&self, sender: Option<(u64, Vote)>) -> Result<(u64, u64), Refused> {
         let read = match sender {
-            Some((id, vote)) => self.replica.read_index_for(id, Some(vote)).await,
-            None => self.replica.read_index().await,
+            Some((id, vote)) => self.replica.read_indexes().read_index_for(id, Some(vote)).await,
+            None => self.replica.read_indexes().read_index().await,
         };
         // The read index belongs to the leader's own term.
         let read = read.map_err(|error| Refused(error.to_string()))?;
@@ -248,7 +248,7 @@ impl PrimaryLessor {
     /// Proposes without forwarding: another leader must not apply a decision that is based on this leader's
     /// clock.
     async fn propose(&self, op: Op) -> Result<(), Refused> {
-        match self.replica.propose(encode_system_command(op)).await {
+        match self.replica.proposals().propose(encode_system_command(op)).await {
             Ok(reply) => reply
                 .response
                 .map(drop)

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::peer::IdentifyRequest;
 use pontoon_store::state::FIRST_LEVEL;
@@ -12,6 +11,7 @@ use crate::raft::Node;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::server::Server;
+use crate::tasks::erased;
 
 /// The interval between checks while the level could be higher.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ async fn lowest_level(server: &Server, peer_info: &PeerInfo) -> Option<u32> {
         .nodes
         .iter()
         .filter(|(id, _)| **id != server.member_id());
-    let levels = join_all(others.map(|(id, node)| level_of(server, peer_info, *id, node))).await;
+    let levels = erased::join_all(others.map(|(id, node)| level_of(server, peer_info, *id, node))).await;
     let levels: Option<Vec<u32>> = levels.into_iter().collect();
     levels?.into_iter().chain([peer_info.feature_level]).min()
 }

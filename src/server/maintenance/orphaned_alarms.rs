@@ -33,7 +33,7 @@ pub async fn clear(server: Server) {
                 alarm: alarm.alarm,
             };
             match server.propose(Op::Alarm(request)).await {
-                Ok(_) => server.metrics().journal.record(Event::Space {
+                Ok(_) => server.journal().record(Event::Space {
                     what: format!("cleared the NOSPACE alarm of removed member {member_id:x}"),
                 }),
                 Err(error) => tracing::warn!(%error, "cannot clear the alarm of a removed member yet"),

@@ -68,7 +68,7 @@ async fn track_member_records(replica: &Replica) {
             .collect();
         replica.peers().retain_members(&others);
         let names = records.iter().map(|record| (record.id, record.name.clone()));
-        replica.metrics().journal.set_member_names(names);
+        replica.journal().set_member_names(names);
         for record in records {
             // Update only if the record has changed, as the member may have announced a newer address
             // directly.

@@ -333,15 +333,15 @@ impl Proposer {
         let is_leader = self.replica.is_leader();
         let phase = phase_at(if is_leader { Phase::Commit } else { Phase::Forward }, now);
         let outcome = if is_leader {
-            let _charge = self
-                .replica
+            let proposals = self.replica.proposals();
+            let _charge = proposals
                 .space()
                 .charge(proposal.growth)
                 .map_err(ProposeError::NoSpace)?;
             if proposal.is_large {
-                Box::pin(self.replica.propose_large(proposal.command)).await
+                Box::pin(proposals.propose_large(proposal.command)).await
             } else {
-                self.replica.propose(proposal.command).await
+                proposals.propose(proposal.command).await
             }
         } else {
             self.forward(proposal, phase.traceparent()).await

@@ -10,6 +10,7 @@ use pontoon_store::state::Estimate;
 
 use crate::admission::Permit;
 use crate::raft::replica::Replica;
+use crate::tasks::erased;
 
 /// The unit of work is one stored byte. This much takes some tens of milliseconds.
 pub const WINDOW_BYTES: u64 = 4 << 20;
@@ -47,7 +48,7 @@ impl Drop for Place<'_> {
             return;
         };
         let replica = self.replica.clone();
-        tokio::spawn(tokio::time::timeout(self.timeout, async move {
+        erased::spawn(tokio::time::timeout(self.timeout, async move {
             // The entry's index is unknown, but it reaches this member's log within about a heartbeat.
             tokio::time::sleep(replica.timing().heartbeat).await;
             let last = replica.status().last_index;

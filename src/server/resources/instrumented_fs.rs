@@ -50,16 +50,17 @@ pub struct InstrumentedFs {
     /// Files in this directory belong to the log. All others belong to snapshots.
     wal_dir: PathBuf,
     metrics: Arc<Metrics>,
+    journal: Arc<Journal>,
     slow: Arc<SlowSyncReporter>,
 }
 
 impl InstrumentedFs {
-    /// Reports to `metrics`; the log is in `wal_dir`.
-    pub fn new(fs: Arc<dyn Fs>, wal_dir: PathBuf, metrics: Arc<Metrics>) -> Self {
+    pub fn new(fs: Arc<dyn Fs>, wal_dir: PathBuf, metrics: Arc<Metrics>, journal: Arc<Journal>) -> Self {
         InstrumentedFs {
             fs,
             wal_dir,
             metrics,
+            journal,
             slow: Arc::default(),
         }
     }
@@ -69,6 +70,7 @@ impl InstrumentedFs {
             file,
             is_wal: path.starts_with(&self.wal_dir),
             metrics: self.metrics.clone(),
+            journal: self.journal.clone(),
             slow: self.slow.clone(),
         })
     }
@@ -128,6 +130,7 @@ struct TimedFile {
     file: Box<dyn File>,
     is_wal: bool,
     metrics: Arc<Metrics>,
+    journal: Arc<Journal>,
     slow: Arc<SlowSyncReporter>,
 }
 
@@ -170,7 +173,7 @@ impl File for TimedFile {
         let took = began.elapsed();
         self.syncs().observe(took);
         if took >= SLOW_SYNC {
-            self.slow.report(&self.metrics.journal, self.is_wal, took);
+            self.slow.report(&self.journal, self.is_wal, took);
         }
         synced
     }
@@ -186,7 +189,12 @@ mod tests {
     fn wal_and_snapshot_fsyncs_are_counted_separately() {
         let dir = tempfile::tempdir().unwrap();
         let metrics = Arc::new(Metrics::new(false));
-        let fs = InstrumentedFs::new(Arc::new(RealFs), dir.path().join("wal"), metrics.clone());
+        let fs = InstrumentedFs::new(
+            Arc::new(RealFs),
+            dir.path().join("wal"),
+            metrics.clone(),
+            Arc::default(),
+        );
         fs.create_dir_all(&dir.path().join("wal")).unwrap();
         for (path, syncs) in [("wal/1", 2), ("snapshot", 1)] {
             let file = fs.create(&dir.path().join(path)).unwrap();

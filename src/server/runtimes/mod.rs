@@ -27,6 +27,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use pontoon_proto::error::Error;
 use pontoon_store::state::ReadSize;
 use pontoon_store::threads;
@@ -204,7 +205,7 @@ impl LongWork {
 
     /// Spawns a task on the long-work runtime.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.long.handle.spawn(work);
+        self.long.handle.spawn(work.boxed());
     }
 }
 

@@ -21,7 +21,6 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
 use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use pontoon_proto::pb::pontoon::command::command::Op;
@@ -35,7 +34,7 @@ use crate::raft::membership::MembershipStatus;
 use crate::raft::repair::{BUILD, Divergence};
 use crate::raft::replica::Replica;
 use crate::server::Server;
-use crate::tasks::tick;
+use crate::tasks::{erased, tick};
 
 pub const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member waits for digests. It also bounds how long a silent peer delays the start.
@@ -121,7 +120,7 @@ impl Checker {
             && self.reported.replace(verdict.clone()).as_ref() != Some(&verdict)
             && let Some(what) = what.clone()
         {
-            replica.metrics().journal.record(Event::Mismatch { what });
+            replica.journal().record(Event::Mismatch { what });
         }
         let acts = self.action != OnDivergence::Log;
         match (verdict, what) {
@@ -240,7 +239,7 @@ impl Checker {
 }
 
 /// Sends a request to all other voters, and returns the responses by member.
-async fn from_voters<'a, T, F: Future<Output = Option<T>>>(
+async fn from_voters<'a, T: Send, F: Future<Output = Option<T>> + Send>(
     replica: &Replica,
     membership: &'a MembershipStatus,
     request: impl Fn(u64, &'a Node) -> F,
@@ -251,7 +250,7 @@ async fn from_voters<'a, T, F: Future<Output = Option<T>>>(
         .iter()
         .filter(|(id, _)| **id != me && membership.voters.contains(id));
     let (ids, requests): (Vec<u64>, Vec<F>) = voters.map(|(id, node)| (*id, request(*id, node))).unzip();
-    let responses = ids.into_iter().zip(join_all(requests).await);
+    let responses = ids.into_iter().zip(erased::join_all(requests).await);
     responses
         .filter_map(|(id, response)| Some((id, response?)))
         .collect()

@@ -227,7 +227,7 @@ impl MembershipManager {
     }
 
     async fn propose(&self, op: Op, deadline: Instant) -> Result<(), Refusal> {
-        let proposed = self.replica.propose(encode_system_command(op));
+        let proposed = self.replica.proposals().propose(encode_system_command(op));
         let late = |_| ProposeError::Unknown("not committed in time".to_string());
         timeout_at(deadline, proposed).await.map_err(late)??.response?;
         Ok(())

@@ -136,7 +136,7 @@ impl QuotaGuard {
 
     /// Describes the limit that this member has reached, if any.
     pub fn shortage(&self) -> Option<&'static str> {
-        let space = self.inner.replica.space().space();
+        let space = self.inner.replica.proposals().space().space();
         if space.quota.is_exhausted() {
             Some("its data exceeds --quota-backend-bytes")
         } else if space.memory.is_exhausted() {
@@ -196,9 +196,12 @@ impl QuotaGuard {
     pub async fn measure(self) {
         let inner = &*self.inner;
         loop {
-            if tokio::time::timeout_at(tick::next(REFRESH_INTERVAL), inner.replica.space().wait_short())
-                .await
-                .is_ok()
+            if tokio::time::timeout_at(
+                tick::next(REFRESH_INTERVAL),
+                inner.replica.proposals().space().wait_short(),
+            )
+            .await
+            .is_ok()
             {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -235,7 +238,7 @@ impl QuotaGuard {
             tick::wait(REFRESH_INTERVAL).await;
             let is_needed = self.inner.is_needed.load(Ordering::Relaxed);
             recovery.step(&mut alarm, is_needed).await;
-            if replica.space().space().is_exhausted() {
+            if replica.proposals().space().space().is_exhausted() {
                 self.make_room(&mut alarm).await;
             }
         }
@@ -244,7 +247,7 @@ impl QuotaGuard {
     /// Measures the sizes.
     fn refresh(&self) -> Space {
         let Inner { replica, limits, .. } = &*self.inner;
-        let space = replica.space().settle(|| {
+        let space = replica.proposals().space().settle(|| {
             // The stages of a write are measured in order, so that it may count twice, but is never missed.
             let appending = replica.headroom().appending_bytes();
             let unapplied = replica.headroom().unapplied_bytes();

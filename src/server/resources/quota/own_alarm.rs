@@ -115,7 +115,7 @@ impl OwnAlarm {
     async fn propose(&self, action: AlarmAction, what: &str) -> Result<(), Error> {
         let request = request(&self.replica, action);
         self.proposer.propose(Op::Alarm(request)).await?;
-        self.replica.metrics().journal.record(Event::Space {
+        self.replica.journal().record(Event::Space {
             what: what.to_string(),
         });
         Ok(())

@@ -118,7 +118,7 @@ impl Recovery {
         }
         let replica = self.replica.clone();
         self.defragmentation.spawn(async move {
-            let what = match replica.defragment().await {
+            let what = match replica.housekeeping().defragment().await {
                 Ok(done) => format!(
                     "defragmented from {} to {}",
                     ByteSize(done.before),
@@ -132,7 +132,7 @@ impl Recovery {
 }
 
 fn record(replica: &Replica, what: String) {
-    replica.metrics().journal.record(Event::Space { what });
+    replica.journal().record(Event::Space { what });
 }
 
 /// Whether all other voters respond, and none of them has a problem.

@@ -1,6 +1,7 @@
 //! The locations that archivers have registered with this member, each with its latest report.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::client::ArchiveReport;
@@ -20,6 +21,8 @@ pub struct Archives {
     entries: Mutex<BTreeMap<String, Entry>>,
     /// Wakes the task that stores the locations.
     pub recorded: Notify,
+    /// When this run began to accept reports, in milliseconds since the Unix epoch.
+    pub serving_since_ms: OnceLock<i64>,
 }
 
 #[derive(Debug, Default)]
