@@ -51,11 +51,7 @@ impl Service for Api {
         // The view comes first, so that it has nothing that was written after a permission was revoked.
         let view = server.reader().view();
         let auth = server.reader().auth();
-        let caller = server
-            .authenticator()
-            .identify(&credentials)
-            .await
-            .map_err(status)?;
+        let caller = self.caller(&credentials).await?;
         let ranges = auth
             .readable_ranges(&caller.principal(), &prefix)
             .map_err(status)?;

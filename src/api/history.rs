@@ -45,12 +45,7 @@ impl Api {
     }
 
     async fn visible_authors(&self, credentials: &Credentials) -> Result<VisibleAuthors, Status> {
-        let caller = self
-            .server
-            .authenticator()
-            .identify(credentials)
-            .await
-            .map_err(status)?;
+        let caller = self.caller(credentials).await?;
         let principal = caller.principal();
         Ok(VisibleAuthors {
             is_root: self.server.reader().auth().permit_root(&principal).is_ok(),

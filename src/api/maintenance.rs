@@ -147,18 +147,12 @@ impl Service for Api {
                 alarms: reader.alarms().into_iter().filter(is_wanted).collect(),
             }));
         }
-        match self
-            .server
-            .write_as(&creds, Op::Alarm(request))
-            .await
-            .map_err(status)?
-        {
-            reply::Response::Alarm(mut response) => {
-                response.header = self.header();
-                Ok(Response::new(response))
-            }
-            _ => Err(unexpected()),
-        }
+        let applied = self.server.write_as(&creds, Op::Alarm(request)).await;
+        let reply::Response::Alarm(mut response) = applied.map_err(status)? else {
+            return Err(unexpected());
+        };
+        response.header = self.header();
+        Ok(Response::new(response))
     }
 
     /// Defragments this member only. It keeps serving requests meanwhile.

@@ -74,7 +74,7 @@ use tonic::{Code, Status};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::server::credentials::Credentials;
+use crate::server::credentials::{Caller, Credentials};
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 use crate::tasks::erased;
 
@@ -100,6 +100,11 @@ impl Api {
     /// Completes a response header: the revision comes from the state machine, the rest from this member.
     fn complete(&self, given: Option<ResponseHeader>) -> Option<ResponseHeader> {
         Some(header(&self.server, given.map_or(0, |header| header.revision)))
+    }
+
+    async fn caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
+        let caller = self.server.authenticator().identify(credentials).await;
+        caller.map_err(status)
     }
 }
 
@@ -216,14 +221,18 @@ fn credentials_in(headers: &HeaderMap, extensions: &http::Extensions) -> Credent
     }
 }
 
-/// Converts a failed read to a status. Stops this member if the local storage failed.
 fn read_error(server: &Server, error: ReadError) -> Status {
+    status(client_error(server, error))
+}
+
+/// Converts a failed read to the error for its client. Stops this member if the local storage failed.
+fn client_error(server: &Server, error: ReadError) -> Error {
     match error {
-        ReadError::Refused(Error::VersionDamaged) => status(server.reader().damage_error()),
-        ReadError::Refused(error) => status(error),
+        ReadError::Refused(Error::VersionDamaged) => server.reader().damage_error(),
+        ReadError::Refused(error) => error,
         ReadError::Local(error) => {
             server.fail(format!("cannot read the applied state: {error}"));
-            status(Error::Stopped)
+            Error::Stopped
         }
     }
 }

@@ -16,7 +16,18 @@ use super::{Api, credentials, status};
 use crate::server::credentials::Credentials;
 
 impl Api {
-    async fn change_auth(
+    /// Applies a request that is written to the log unchanged.
+    async fn change_auth<T>(
+        &self,
+        request: Request<T>,
+        change: fn(T) -> Change,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let credentials = credentials(&request);
+        let change = change(request.into_inner());
+        self.write_auth(&credentials, change).await
+    }
+
+    async fn write_auth(
         &self,
         credentials: &Credentials,
         change: Change,
@@ -34,20 +45,14 @@ impl Api {
         or_if: impl Fn(&state::auth::Auth, &str) -> bool,
     ) -> Result<std::sync::Arc<state::auth::Auth>, Status> {
         self.server.barrier().wait_linearizable().await.map_err(status)?;
-        let caller = self
-            .server
-            .authenticator()
-            .identify(credentials)
-            .await
-            .map_err(status)?;
+        let caller = self.caller(credentials).await?;
         let auth = self.server.reader().auth();
         let who = caller.principal();
-        let permitted = match auth.permit_user(&who) {
-            Ok(()) if or_if(&auth, who.user) => Ok(()),
-            Ok(()) => auth.permit_root(&who),
-            Err(refused) => Err(refused),
-        };
-        permitted.map(|()| auth).map_err(status)
+        auth.permit_user(&who).map_err(status)?;
+        if !or_if(&auth, who.user) {
+            auth.permit_root(&who).map_err(status)?;
+        }
+        Ok(auth)
     }
 
     /// Returns the hash that is written to the log instead of the password. A hash sent by the client is
@@ -84,8 +89,7 @@ impl Service for Api {
         &self,
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
-        let change = Change::Enable(AuthEnableRequest {});
-        let header = self.change_auth(&credentials(&request), change).await?;
+        let header = self.change_auth(request, Change::Enable).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
@@ -93,8 +97,7 @@ impl Service for Api {
         &self,
         request: Request<AuthDisableRequest>,
     ) -> Result<Response<AuthDisableResponse>, Status> {
-        let change = Change::Disable(AuthDisableRequest {});
-        let header = self.change_auth(&credentials(&request), change).await?;
+        let header = self.change_auth(request, Change::Disable).await?;
         Ok(Response::new(AuthDisableResponse { header }))
     }
 
@@ -143,7 +146,7 @@ impl Service for Api {
         } else {
             self.hash_password(&credentials, password).await?
         };
-        let header = self.change_auth(&credentials, Change::UserAdd(user)).await?;
+        let header = self.write_auth(&credentials, Change::UserAdd(user)).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
@@ -176,10 +179,7 @@ impl Service for Api {
         &self,
         request: Request<AuthUserDeleteRequest>,
     ) -> Result<Response<AuthUserDeleteResponse>, Status> {
-        let credentials = credentials(&request);
-        let header = self
-            .change_auth(&credentials, Change::UserDelete(request.into_inner()))
-            .await?;
+        let header = self.change_auth(request, Change::UserDelete).await?;
         Ok(Response::new(AuthUserDeleteResponse { header }))
     }
 
@@ -192,7 +192,7 @@ impl Service for Api {
         let password = std::mem::take(&mut user.password);
         user.hashed_password = self.hash_password(&credentials, password).await?;
         let header = self
-            .change_auth(&credentials, Change::UserChangePassword(user))
+            .write_auth(&credentials, Change::UserChangePassword(user))
             .await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
@@ -201,10 +201,7 @@ impl Service for Api {
         &self,
         request: Request<AuthUserGrantRoleRequest>,
     ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
-        let credentials = credentials(&request);
-        let header = self
-            .change_auth(&credentials, Change::UserGrantRole(request.into_inner()))
-            .await?;
+        let header = self.change_auth(request, Change::UserGrantRole).await?;
         Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
 
@@ -212,10 +209,7 @@ impl Service for Api {
         &self,
         request: Request<AuthUserRevokeRoleRequest>,
     ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
-        let credentials = credentials(&request);
-        let header = self
-            .change_auth(&credentials, Change::UserRevokeRole(request.into_inner()))
-            .await?;
+        let header = self.change_auth(request, Change::UserRevokeRole).await?;
         Ok(Response::new(AuthUserRevokeRoleResponse { header }))
     }
 
@@ -223,11 +217,8 @@ impl Service for Api {
         &self,
         request: Request<AuthRoleAddRequest>,
     ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        let credentials = credentials(&request);
         check_name(&request.get_ref().name)?;
-        let header = self
-            .change_auth(&credentials, Change::RoleAdd(request.into_inner()))
-            .await?;
+        let header = self.change_auth(request, Change::RoleAdd).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }
 
@@ -262,10 +253,7 @@ impl Service for Api {
         &self,
         request: Request<AuthRoleDeleteRequest>,
     ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
-        let credentials = credentials(&request);
-        let header = self
-            .change_auth(&credentials, Change::RoleDelete(request.into_inner()))
-            .await?;
+        let header = self.change_auth(request, Change::RoleDelete).await?;
         Ok(Response::new(AuthRoleDeleteResponse { header }))
     }
 
@@ -273,10 +261,7 @@ impl Service for Api {
         &self,
         request: Request<AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
-        let credentials = credentials(&request);
-        let header = self
-            .change_auth(&credentials, Change::RoleGrantPermission(request.into_inner()))
-            .await?;
+        let header = self.change_auth(request, Change::RoleGrantPermission).await?;
         Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -284,10 +269,7 @@ impl Service for Api {
         &self,
         request: Request<AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
-        let credentials = credentials(&request);
-        let header = self
-            .change_auth(&credentials, Change::RoleRevokePermission(request.into_inner()))
-            .await?;
+        let header = self.change_auth(request, Change::RoleRevokePermission).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
 }

@@ -7,9 +7,8 @@ use pontoon_proto::pb::pontoon::client::user_keys_server::UserKeys as Service;
 use pontoon_proto::pb::pontoon::client::{
     AddKeyRequest, AddKeyResponse, ListKeysRequest, ListKeysResponse, RevokeKeyRequest, RevokeKeyResponse,
 };
+use pontoon_proto::pb::pontoon::command::UserKey;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
-use pontoon_proto::pb::pontoon::command::command::Op;
-use pontoon_proto::pb::pontoon::command::{AuthChange, UserKey};
 use pontoon_store::state::USER_KEYS_LEVEL;
 use tonic::{Request, Response, Status};
 
@@ -27,9 +26,7 @@ impl Api {
             .wait_feature_level(USER_KEYS_LEVEL)
             .await
             .map_err(status)?;
-        let op = Op::Auth(AuthChange { change: Some(change) });
-        self.server.write_as(creds, op).await.map_err(status)?;
-        Ok(self.header())
+        self.write_auth(creds, change).await
     }
 }
 

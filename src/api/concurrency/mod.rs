@@ -60,10 +60,7 @@ impl LockService for Api {
             enqueued.header
         } else {
             let header = caller.wait_until_first(&mut enqueued.position).await?;
-            if header.is_none() {
-                return Err(message::lock_session_expired());
-            }
-            header
+            Some(header.ok_or_else(message::lock_session_expired)?)
         };
         Ok(Response::new(LockResponse {
             header,
@@ -133,14 +130,10 @@ impl ElectionService for Api {
             .range(oldest_key(&prefix(&request.into_inner().name)))
             .await?;
         let kv = first.kvs.into_iter().next();
-        if kv.is_some() {
-            Ok(Response::new(LeaderResponse {
-                header: first.header,
-                kv,
-            }))
-        } else {
-            Err(message::election_no_leader())
-        }
+        Ok(Response::new(LeaderResponse {
+            header: first.header,
+            kv: Some(kv.ok_or_else(message::election_no_leader)?),
+        }))
     }
 
     type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;

@@ -133,9 +133,7 @@ pub(super) struct Enqueued {
 
 impl QueueClient {
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        *request.metadata_mut() = self.metadata.clone();
-        *request.extensions_mut() = self.extensions.clone();
+        let mut request = Request::from_parts(self.metadata.clone(), self.extensions.clone(), message);
         if let Some(user) = &self.user {
             request.extensions_mut().insert(user.clone());
         }
@@ -335,11 +333,7 @@ impl QueueClient {
             ignore_lease: true,
             ..PutRequest::default()
         };
-        let txn = TxnRequest {
-            compare: vec![created_at(&position.key, position.created)],
-            success: ops([Op::RequestPut(put)]),
-            ..TxnRequest::default()
-        };
+        let txn = txn_if(created_at(&position.key, position.created), Op::RequestPut(put));
         let txn = self.retry_txn(txn).await?;
         Ok(txn.header.filter(|_| txn.succeeded))
     }
@@ -357,11 +351,7 @@ impl QueueClient {
             lease,
             ..PutRequest::default()
         };
-        let txn = TxnRequest {
-            compare: vec![created_at(key, created)],
-            success: ops([Op::RequestPut(put)]),
-            ..TxnRequest::default()
-        };
+        let txn = txn_if(created_at(key, created), Op::RequestPut(put));
         let txn = self.txn(txn).await?;
         if txn.succeeded {
             Ok(txn.header)
@@ -376,12 +366,8 @@ impl QueueClient {
             key: key.clone(),
             ..DeleteRangeRequest::default()
         };
-        self.retry_txn(TxnRequest {
-            compare: vec![condition],
-            success: ops([Op::RequestDeleteRange(delete)]),
-            ..TxnRequest::default()
-        })
-        .await
+        let txn = txn_if(condition, Op::RequestDeleteRange(delete));
+        self.retry_txn(txn).await
     }
 
     /// Sends each leader and each change of its value, until the receiver is dropped.
@@ -471,6 +457,14 @@ impl QueueClient {
             ticket: creds.ticket,
             responses,
         })
+    }
+}
+
+fn txn_if(condition: Compare, op: Op) -> TxnRequest {
+    TxnRequest {
+        compare: vec![condition],
+        success: ops([op]),
+        failure: Vec::new(),
     }
 }
 

@@ -40,7 +40,7 @@ use tonic::{Request, Response, Status};
 use self::deferred_ranges::DeferredRanges;
 use self::reply::KvReply;
 use super::streamed::{Parts, Streamed};
-use super::{Api, credentials, encoded_stream, learner_filter, read_error, status, unexpected};
+use super::{Api, client_error, credentials, encoded_stream, learner_filter, read_error, status, unexpected};
 use crate::admission::Ticket;
 use crate::server::credentials::Credentials;
 use crate::traces::{Phase, phase};
@@ -80,7 +80,7 @@ impl Api {
         mut size: ReadSize,
         largest: ReadSize,
         run: Run<T>,
-    ) -> Result<Option<T>, Status> {
+    ) -> Result<Option<T>, Error> {
         loop {
             let attempt = match size {
                 ReadSize::Short => self.try_read(read, size, run).await,
@@ -97,7 +97,7 @@ impl Api {
                         .flatten()
                 }
             };
-            match attempt.map_err(status)? {
+            match attempt? {
                 (Err(ReadError::Refused(Error::ResponseTooLarge)), _) => match size.next() {
                     Some(next) if size != largest => size = next,
                     _ => return Ok(None),
@@ -107,7 +107,7 @@ impl Api {
                     self.server.metrics().txns.add(counts.txns);
                     return response
                         .map(Some)
-                        .map_err(|error| read_error(&self.server, error));
+                        .map_err(|error| client_error(&self.server, error));
                 }
             }
         }
@@ -158,7 +158,8 @@ impl Api {
 
     async fn read_reply(&self, read: Read, size: ReadSize) -> Result<KvReply, Status> {
         let read = Arc::new(read);
-        let Some(framed) = self.read(&read, size, ReadSize::Long, Api::read_whole).await? else {
+        let whole = self.read(&read, size, ReadSize::Long, Api::read_whole).await;
+        let Some(framed) = whole.map_err(status)? else {
             return Box::pin(self.stream_read(&read)).await;
         };
         self.server.long_work().throttle().note_other_request();
@@ -171,7 +172,8 @@ impl Api {
         let creds = read.creds.clone();
         let counting = Arc::new(Read { creds, request });
         let response = self.read(&counting, ReadSize::Long, ReadSize::Bulk, Api::read_decoded);
-        let response = response.await?.ok_or_else(|| status(Error::ResponseTooLarge))?;
+        let response = response.await.map_err(status)?;
+        let response = response.ok_or_else(|| status(Error::ResponseTooLarge))?;
         self.finish(&read.creds.ticket, response, deferred, false).await
     }
 
@@ -299,18 +301,9 @@ impl Api {
         let request = KvRequest::RequestTxn(request);
         // Apply counts the compare.
         let run: Run<_> = |api, read, reader| (api.read_decoded(read, reader).0, OpCounts::default());
-        match self
-            .read(&Arc::new(Read { creds, request }), size, ReadSize::Bulk, run)
-            .await
-        {
-            Err(status)
-                if matches!(
-                    Error::parse(status.message()),
-                    Some(Error::Repairing | Error::VersionDamaged)
-                ) =>
-            {
-                Err(status)
-            }
+        let read = Arc::new(Read { creds, request });
+        match self.read(&read, size, ReadSize::Bulk, run).await {
+            Err(error @ (Error::Repairing | Error::VersionDamaged)) => Err(status(error)),
             _ => Ok(()),
         }
     }
@@ -445,20 +438,14 @@ impl Service for Api {
         let request = request.into_inner();
         let revision = request.revision;
         let physical = request.physical;
-        match self
-            .server
-            .write_as(&creds, Op::Compact(request))
-            .await
-            .map_err(status)?
-        {
-            Applied::Compact(mut response) => {
-                if physical {
-                    self.wait_reclaimed(revision).await;
-                }
-                response.header = self.complete(response.header);
-                Ok(Response::new(response))
-            }
-            _ => Err(unexpected()),
+        let applied = self.server.write_as(&creds, Op::Compact(request)).await;
+        let Applied::Compact(mut response) = applied.map_err(status)? else {
+            return Err(unexpected());
+        };
+        if physical {
+            self.wait_reclaimed(revision).await;
         }
+        response.header = self.complete(response.header);
+        Ok(Response::new(response))
     }
 }
