@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::Member;
+use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use pontoon_store::mvcc::{Options, Retained, Store, Version, snapshot_records};
 use pontoon_store::storage::{MemoryEngine, keys, open_small_engine};
@@ -105,10 +106,6 @@ fn restore(backup: &Backup) -> anyhow::Result<Arc<Store>> {
     Ok(Store::restore(Arc::new(MemoryEngine::default()), Options::small(), records)?.0)
 }
 
-fn restored(backup: &Backup) -> Arc<Store> {
-    restore(backup).unwrap()
-}
-
 /// An engine in memory has all blocks in its tree, as earlier releases had the small ones.
 #[test]
 fn backup_is_unaffected_by_writes_and_garbage_collection() {
@@ -163,7 +160,7 @@ fn restored_store_equals_the_original() {
         fill(&store, &mut rng);
         write(&store, &path);
         let backup = Backup::open(&path, false).unwrap();
-        let again = restored(&backup);
+        let again = restore(&backup).unwrap();
         let view = store.view();
         let other = again.view();
         use pontoon_store::mvcc::Versions;
@@ -254,17 +251,16 @@ fn corruption_and_missing_checksum_give_different_errors() {
 
 #[test]
 fn inconsistent_versions_are_rejected() {
-    let kv =
-        |key: &'static [u8], create_revision, mod_revision, version| pontoon_proto::pb::mvccpb::KeyValue {
-            key: Bytes::from_static(key),
-            create_revision,
-            mod_revision,
-            version,
-            ..Default::default()
-        };
+    let kv = |key: &'static [u8], create_revision, mod_revision, version| KeyValue {
+        key: Bytes::from_static(key),
+        create_revision,
+        mod_revision,
+        version,
+        ..Default::default()
+    };
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
-    let read = |key: Bytes, kv: pontoon_proto::pb::mvccpb::KeyValue| {
+    let read = |key: Bytes, kv: KeyValue| {
         let mut writer = bolt::Writer::default();
         let pair = (key, kv.encode_to_vec().into());
         writer.bucket(KEY, std::iter::once(Ok(pair))).unwrap();

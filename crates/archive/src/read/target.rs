@@ -1,6 +1,7 @@
 //! Resolves a request to a timeline and a revision, and explains why one cannot be restored.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use pontoon_proto::pb::pontoon::client::Change;
 
 use super::{Reader, TimelineReader};
 use crate::coverage::{Coverage, Span};
@@ -147,14 +148,8 @@ impl TimelineReader<'_> {
         let mut first_later = None;
         for version in backup.versions()? {
             let change = version?.into_change()?;
-            let at = revision_of(&change).main;
-            if (span.first + 1..=revision).contains(&at) {
-                observe_stamp(
-                    &mut first_later,
-                    at,
-                    change.stamp.map(|stamp| stamp.time_ms),
-                    time_ms,
-                )?;
+            if (span.first + 1..=revision).contains(&revision_of(&change).main) {
+                observe_stamp(&mut first_later, &change, time_ms)?;
             }
         }
         Ok(first_later.map_or(revision, |(later, _)| later - 1))
@@ -174,13 +169,7 @@ impl TimelineReader<'_> {
             let segment = segment?;
             for batch in segment.batches() {
                 for change in batch?.response.changes {
-                    let at = revision_of(&change).main;
-                    observe_stamp(
-                        &mut first_later,
-                        at,
-                        change.stamp.map(|stamp| stamp.time_ms),
-                        time_ms,
-                    )?;
+                    observe_stamp(&mut first_later, &change, time_ms)?;
                 }
             }
             ensure!(
@@ -310,13 +299,9 @@ impl TimelineReader<'_> {
 }
 
 /// Records the first revision that is later than `time_ms`, and fails if one after it is not.
-fn observe_stamp(
-    first_later: &mut Option<(i64, i64)>,
-    revision: i64,
-    stamped_ms: Option<i64>,
-    time_ms: i64,
-) -> Result<()> {
-    match stamped_ms {
+fn observe_stamp(first_later: &mut Option<(i64, i64)>, change: &Change, time_ms: i64) -> Result<()> {
+    let revision = revision_of(change).main;
+    match change.stamp.as_ref().map(|stamp| stamp.time_ms) {
         Some(stamped_ms) if stamped_ms > time_ms => drop(first_later.get_or_insert((revision, stamped_ms))),
         Some(_) if first_later.is_some() => {
             bail!(

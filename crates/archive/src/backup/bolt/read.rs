@@ -218,10 +218,8 @@ impl Page {
     }
 
     /// Returns the child page of a branch element.
-    fn child(&self, at: usize) -> io::Result<u64> {
-        let mut element = self.element(at);
-        element.advance(8);
-        Ok(element.get_u64_le())
+    fn child(&self, at: usize) -> u64 {
+        self.element(at).slice(8..).get_u64_le()
     }
 
     /// Returns the flags, key and value of a leaf element.
@@ -279,7 +277,7 @@ impl<S: Source> Elements<'_, S> {
             if at >= page.count {
                 self.stack.pop();
             } else if page.is_branch {
-                let child = page.child(at)?;
+                let child = page.child(at);
                 self.descend(child)?;
             } else {
                 let pair = page.pair(at)?;

@@ -154,10 +154,6 @@ impl Writer {
     }
 }
 
-fn out_of_order() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, "keys are not in order")
-}
-
 fn bucket_value(root: u64) -> Bytes {
     let mut value = BytesMut::with_capacity(16);
     value.put_u64_le(root);
@@ -275,7 +271,10 @@ impl Tree {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
         if key <= self.leaf.key(self.leaf.elements.last()) {
-            return Err(out_of_order());
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "keys are not in order",
+            ));
         }
         if !self.leaf.has_room(key.len() + value.len()) {
             self.write_leaf(writer);
