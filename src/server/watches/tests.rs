@@ -158,16 +158,20 @@ impl World {
         Client { stream, queue }
     }
 
+    /// Opens a stream, and creates these watchers on it.
+    fn open_with(&self, requests: impl IntoIterator<Item = WatchCreateRequest>) -> Client {
+        let client = self.open();
+        for request in requests {
+            self.create(&client, request);
+        }
+        client
+    }
+
     fn create(&self, client: &Client, request: WatchCreateRequest) {
-        self.hub.create(
-            client.stream,
-            Ok((
-                Owner::from(&Caller::default()),
-                client.queue.ticket().account().no_memory(),
-            )),
-            &request,
-            self.now,
-        );
+        let owner = Owner::from(&Caller::default());
+        let memory = client.queue.ticket().account().no_memory();
+        self.hub
+            .create(client.stream, Ok((owner, memory)), &request, self.now);
     }
 }
 
@@ -222,6 +226,13 @@ fn watch(key: &str, range_end: &str, start_revision: i64) -> WatchCreateRequest 
     }
 }
 
+fn with_prev_kv(request: WatchCreateRequest) -> WatchCreateRequest {
+    WatchCreateRequest {
+        prev_kv: true,
+        ..request
+    }
+}
+
 fn revision(response: &WatchResponse) -> i64 {
     response.header.as_ref().map_or(0, |header| header.revision)
 }
@@ -264,9 +275,7 @@ fn short(response: &WatchResponse) -> String {
 #[test]
 fn live_events_reach_the_watchers_of_their_keys() {
     let mut world = World::new();
-    let client = world.open();
-    world.create(&client, watch("a", "", 0));
-    world.create(&client, watch("a", "c", 0));
+    let client = world.open_with([watch("a", "", 0), watch("a", "c", 0)]);
     world.put("a", "1");
     world.put("b", "2");
     world.put("c", "3");
@@ -292,8 +301,7 @@ fn watcher_replays_history_then_receives_live_events() {
     for value in ["1", "2", "3"] {
         world.put("a", value);
     }
-    let client = world.open();
-    world.create(&client, watch("a", "", 3));
+    let client = world.open_with([watch("a", "", 3)]);
     assert_eq!(client.received(), ["0 created @4"]);
     // The store is ahead of the dispatched changes, and no event may be delivered twice.
     world.put("a", "4");
@@ -323,10 +331,8 @@ fn nearly_synced_watcher_does_not_wait_for_lagging_one() {
     world.deliver_all();
     // Versions in memory would all be read in one slice.
     world.persister.save().unwrap();
-    let far = world.open();
-    let near = world.open();
-    world.create(&far, without_puts(watch("a", "", 2)));
-    world.create(&near, watch("b", "", last));
+    let _far = world.open_with([without_puts(watch("a", "", 2))]);
+    let near = world.open_with([watch("b", "", last)]);
     for _ in 0..2 {
         assert!(world.hub.catch_up(world.now).unwrap(), "some watchers lag");
     }
@@ -364,8 +370,7 @@ fn resumed_watchers_share_one_sweep_of_the_history() {
 fn watchers_beyond_one_group_are_served_by_the_next_read() {
     let mut world = World::new();
     world.put("a", "1");
-    let client = world.open();
-    (0..17_000).for_each(|_| world.create(&client, watch("a", "", 2)));
+    let client = world.open_with((0..17_000).map(|_| watch("a", "", 2)));
     client.take();
     for events in [16_384, 17_000] {
         assert!(world.hub.catch_up(world.now).unwrap());
@@ -377,8 +382,7 @@ fn watchers_beyond_one_group_are_served_by_the_next_read() {
 #[test]
 fn a_future_watch_waits_for_its_revision() {
     let mut world = World::new();
-    let client = world.open();
-    world.create(&client, watch("a", "", 4));
+    let client = world.open_with([watch("a", "", 4)]);
     for value in ["1", "2", "3", "4"] {
         world.put("a", value);
     }
@@ -406,10 +410,7 @@ fn watch_is_cancelled_only_below_compacted_revision() {
     world.compact(3);
     world.persister.save().unwrap();
     while world.persister.gc_step(10).unwrap() {}
-    let client = world.open();
-    world.create(&client, watch("", "\0", 2));
-    world.create(&client, watch("", "\0", 3));
-    world.create(&client, watch("", "\0", -1));
+    let client = world.open_with([watch("", "\0", 2), watch("", "\0", 3), watch("", "\0", -1)]);
     world.deliver_all();
     let reason = Error::Compacted.text();
     assert_eq!(
@@ -493,23 +494,11 @@ fn filters_drop_events_and_prev_kv_is_included() {
     world.delete("a");
     world.deliver_all();
     assert_eq!(client.received()[3..], ["1 +a=1 @2", "1 +a=2<1 @3", "0 -a @4"]);
-    world.create(
-        &client,
-        WatchCreateRequest {
-            prev_kv: true,
-            ..watch("a", "", 2)
-        },
-    );
+    world.create(&client, with_prev_kv(watch("a", "", 2)));
     world.compact(3);
     world.deliver_all();
     assert_eq!(client.received()[1..], ["3 canceled compacted 3 @0"]);
-    world.create(
-        &client,
-        WatchCreateRequest {
-            prev_kv: true,
-            ..watch("a", "", 3)
-        },
-    );
+    world.create(&client, with_prev_kv(watch("a", "", 3)));
     world.deliver_all();
     assert_eq!(
         client.received()[1..],
@@ -591,7 +580,6 @@ fn slow_client_blocks_no_others_and_misses_no_events() {
     }
     world.hub.progress(slow.stream);
     let mut seen = Vec::new();
-    let mut at_once = 0;
     loop {
         let more = slow.take();
         if more.is_empty() {
@@ -599,7 +587,6 @@ fn slow_client_blocks_no_others_and_misses_no_events() {
         }
         let bytes: usize = more.iter().map(prost::Message::encoded_len).sum();
         assert!(bytes < 2 << 20, "{bytes} bytes were queued");
-        at_once = at_once.max(more.len());
         for response in more {
             assert_eq!(response.watch_id, 0, "no progress is claimed");
             seen.extend(
@@ -619,8 +606,7 @@ fn slow_client_blocks_no_others_and_misses_no_events() {
 #[test]
 fn a_slow_client_is_cancelled_if_its_revision_is_compacted() {
     let mut world = World::new();
-    let client = world.open();
-    world.create(&client, watch("a", "", 0));
+    let client = world.open_with([watch("a", "", 0)]);
     for _ in 0..20 {
         world.apply(Op::Put(put("a", vec![b'x'; 100_000])));
         world.deliver_all();
@@ -637,15 +623,11 @@ fn a_slow_client_is_cancelled_if_its_revision_is_compacted() {
 #[test]
 fn large_revisions_are_fragmented_on_request() {
     let mut world = World::new();
-    let client = world.open();
-    world.create(&client, watch("", "\0", 0));
-    world.create(
-        &client,
-        WatchCreateRequest {
-            fragment: true,
-            ..watch("", "\0", 0)
-        },
-    );
+    let fragmented = WatchCreateRequest {
+        fragment: true,
+        ..watch("", "\0", 0)
+    };
+    let client = world.open_with([watch("", "\0", 0), fragmented]);
     client.take();
     let op = |number: usize| RequestOp {
         request: Some(Request::RequestPut(put(&number.to_string(), vec![b'x'; 500]))),
@@ -676,12 +658,7 @@ fn large_revisions_are_fragmented_on_request() {
 #[test]
 fn compaction_keeps_prev_kv_of_undelivered_events() {
     let mut world = World::new();
-    let client = world.open();
-    let request = WatchCreateRequest {
-        prev_kv: true,
-        ..watch("a", "", 0)
-    };
-    world.create(&client, request);
+    let client = world.open_with([with_prev_kv(watch("a", "", 0))]);
     world.put("a", "1");
     let last = world.delete("a");
     world.compact(last);
@@ -698,9 +675,7 @@ fn compaction_keeps_prev_kv_of_undelivered_events() {
 #[test]
 fn skipped_revisions_are_read_from_the_store() {
     let mut world = World::new();
-    let client = world.open();
-    world.create(&client, watch("a", "", 0));
-    world.create(&client, watch("a", "", 4));
+    let client = world.open_with([watch("a", "", 0), watch("a", "", 4)]);
     world.put("a", "1");
     world.put("a", "2");
     let last = world.put("a", "3");
@@ -722,8 +697,7 @@ fn skipped_revisions_are_read_from_the_store() {
 #[test]
 fn a_stopping_member_ends_every_stream() {
     let world = World::new();
-    let client = world.open();
-    world.create(&client, watch("a", "", 0));
+    let client = world.open_with([watch("a", "", 0)]);
     world.hub.close();
     assert_eq!(client.received(), ["0 created @1"]);
     for queue in [client.queue, world.open().queue] {

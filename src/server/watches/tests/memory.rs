@@ -38,14 +38,7 @@ impl World {
 
     /// Opens a stream with one watcher that requests previous values.
     fn watcher(&self, request: WatchCreateRequest) -> Client {
-        let client = self.open();
-        self.create(
-            &client,
-            WatchCreateRequest {
-                prev_kv: true,
-                ..request
-            },
-        );
+        let client = self.open_with([with_prev_kv(request)]);
         client.take();
         client
     }

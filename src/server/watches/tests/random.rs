@@ -149,24 +149,21 @@ fn every_watcher_gets_all_events_in_order_exactly_once() {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut world = World::new();
         let clients: Vec<Client> = (0..4).map(|_| world.open()).collect();
-        let mut watched: BTreeMap<(usize, i64), Watched> = BTreeMap::new();
-        let mut done: Vec<Watched> = Vec::new();
-        let mut waiting: Vec<VecDeque<WatchCreateRequest>> = vec![VecDeque::new(); clients.len()];
+        let mut checkers: Vec<Checker> = clients.iter().map(|_| Checker::default()).collect();
         for _ in 0..600 {
             let revision_now = world.state.reader().revision();
-            let client_index = rng.random_range(0..clients.len());
+            let index = rng.random_range(0..clients.len());
+            let (client, checker) = (&clients[index], &mut checkers[index]);
             match rng.random_range(0..24) {
                 0..9 => drop(world.apply(random_op(&mut rng, revision_now))),
                 9..12 => world.dispatch(),
                 12..15 => drop(world.hub.catch_up(world.now).unwrap()),
                 15 => {
                     let request = random_watch(&mut rng, revision_now);
-                    waiting[client_index].push_back(request.clone());
-                    world.create(&clients[client_index], request);
+                    checker.waiting.push_back(request.clone());
+                    world.create(client, request);
                 }
-                16 => world
-                    .hub
-                    .cancel(clients[client_index].stream, rng.random_range(0..20)),
+                16 => world.hub.cancel(client.stream, rng.random_range(0..20)),
                 17 => drop(world.persister.save().unwrap()),
                 18 => drop(world.persister.gc_step(5).unwrap()),
                 19 => {
@@ -177,42 +174,30 @@ fn every_watcher_gets_all_events_in_order_exactly_once() {
                         .unwrap();
                 }
                 20 => install_snapshot(&mut world, revision_now),
-                21 => world.hub.progress(clients[client_index].stream),
+                21 => world.hub.progress(client.stream),
                 _ => {
                     let limit = rng.random_range(0..20);
-                    let taken: Vec<_> = std::iter::from_fn(|| clients[client_index].take_one())
-                        .take(limit)
-                        .collect();
-                    let mut checker = Checker {
-                        client_index,
-                        waiting: &mut waiting[client_index],
-                        watched: &mut watched,
-                        done: &mut done,
-                    };
-                    taken.iter().for_each(|response| checker.take(response, &world));
+                    for response in std::iter::from_fn(|| client.take_one()).take(limit) {
+                        checker.take(&response, &world);
+                    }
                 }
             }
         }
         for _ in 0..1000 {
             world.deliver_all();
-            for (client_index, client) in clients.iter().enumerate() {
-                let mut checker = Checker {
-                    client_index,
-                    waiting: &mut waiting[client_index],
-                    watched: &mut watched,
-                    done: &mut done,
-                };
-                client
-                    .take()
-                    .iter()
-                    .for_each(|response| checker.take(response, &world));
+            for (client, checker) in clients.iter().zip(&mut checkers) {
+                for response in client.take() {
+                    checker.take(&response, &world);
+                }
             }
         }
         let compacted = world.state.reader().compacted();
-        done.extend(watched.into_values());
-        events += done.iter().map(|watched| watched.received.len()).sum::<usize>();
-        done.iter()
-            .for_each(|watched| watched.check(&world.past, compacted));
+        for checker in &checkers {
+            for watched in checker.done.iter().chain(checker.watched.values()) {
+                events += watched.received.len();
+                watched.check(&world.past, compacted);
+            }
+        }
     }
     assert!(events > 3000, "{events} events are too few for a meaningful test");
 }
@@ -233,16 +218,17 @@ fn install_snapshot(world: &mut World, revision: i64) {
 }
 
 /// Routes one client's responses to their watchers.
-struct Checker<'a> {
-    client_index: usize,
-    waiting: &'a mut VecDeque<WatchCreateRequest>,
-    watched: &'a mut BTreeMap<(usize, i64), Watched>,
-    done: &'a mut Vec<Watched>,
+#[derive(Default)]
+struct Checker {
+    waiting: VecDeque<WatchCreateRequest>,
+    /// By watch id.
+    watched: BTreeMap<i64, Watched>,
+    done: Vec<Watched>,
 }
 
-impl Checker<'_> {
+impl Checker {
     fn take(&mut self, response: &WatchResponse, world: &World) {
-        let at = (self.client_index, response.watch_id);
+        let id = response.watch_id;
         if response.created {
             let request = self.waiting.pop_front().unwrap();
             if response.canceled {
@@ -260,24 +246,22 @@ impl Checker<'_> {
                 is_cancelled: false,
             };
             assert!(
-                self.watched.insert(at, new).is_none(),
+                self.watched.insert(id, new).is_none(),
                 "a watch id was assigned twice"
             );
             return;
         }
-        if response.watch_id == -1 {
+        if id == -1 {
             // Every event up to this revision has been delivered, so no older event may follow.
-            let mine = self
-                .watched
-                .iter_mut()
-                .filter(|((client_index, _), _)| *client_index == self.client_index);
-            mine.for_each(|(_, watched)| watched.complete_to = watched.complete_to.max(revision(response)));
+            for watched in self.watched.values_mut() {
+                watched.complete_to = watched.complete_to.max(revision(response));
+            }
             return;
         }
-        let watched = self.watched.get_mut(&at).unwrap();
+        let watched = self.watched.get_mut(&id).unwrap();
         watched.take(response, world.state.reader().compacted());
         if watched.is_cancelled {
-            self.done.extend(self.watched.remove(&at));
+            self.done.extend(self.watched.remove(&id));
         }
     }
 }
