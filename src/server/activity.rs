@@ -52,15 +52,11 @@ struct Totals {
 impl Totals {
     fn of(metrics: &Metrics) -> Totals {
         let mut durations = Vec::new();
-        for histogram in metrics
-            .all_calls()
-            .iter()
-            .flat_map(|calls| calls.durations.iter().flatten())
-        {
-            add_counts(
-                &mut durations,
-                histogram.cumulative().into_iter().map(|(_, count)| count),
-            );
+        for calls in metrics.all_calls() {
+            for histogram in calls.durations.iter().flatten() {
+                let counts = histogram.cumulative().into_iter().map(|(_, count)| count);
+                add_counts(&mut durations, counts);
+            }
         }
         Totals {
             at: Instant::now(),
@@ -114,23 +110,15 @@ pub async fn chart(server: &Server, after: u64) -> Vec<ChartPoint> {
 /// The replies by member ID.
 async fn request_all(server: &Server, max_age_ms: u64) -> BTreeMap<u64, ActivityReply> {
     let replica = server.replica();
-    let requests = replica
-        .membership_status()
-        .nodes
-        .into_iter()
-        .map(|(id, node)| async move {
-            if id == server.member_id() {
-                return Some((id, server.metrics().activity.report(max_age_ms)));
-            }
-            Some((
-                id,
-                replica
-                    .peers()
-                    .request_activity(id, &node, max_age_ms, RESPONSE_TIMEOUT)
-                    .await
-                    .ok()?,
-            ))
-        });
+    let peers = replica.peers();
+    let nodes = replica.membership_status().nodes;
+    let requests = nodes.into_iter().map(|(id, node)| async move {
+        if id == server.member_id() {
+            return Some((id, server.metrics().activity.report(max_age_ms)));
+        }
+        let reply = peers.request_activity(id, &node, max_age_ms, RESPONSE_TIMEOUT);
+        Some((id, reply.await.ok()?))
+    });
     erased::join_all(requests).await.into_iter().flatten().collect()
 }
 

@@ -71,25 +71,21 @@ impl Archives {
     }
 
     pub fn all(&self) -> Vec<ArchiveStatus> {
-        let status = |(
-            location,
-            Entry {
-                reported,
-                revision,
-                report,
-            },
-        ): (&String, &Entry)| ArchiveStatus {
-            location: location.clone(),
-            age_ms: reported.map_or(NEVER_MS, |at| at.elapsed().as_millis() as u64),
-            revision: *revision,
-            complete_ms: report.complete_ms,
-            base_ms: report.base_ms,
-            failures: report.failures,
-            gaps: report.gaps,
-            damaged_files: report.damaged_files,
-            interval_ms: report.interval_ms,
-            shared: report.is_shared,
-            refused: report.refused_id != 0,
+        let status = |(location, entry): (&String, &Entry)| {
+            let Entry { reported, report, .. } = entry;
+            ArchiveStatus {
+                location: location.clone(),
+                age_ms: reported.map_or(NEVER_MS, |at| at.elapsed().as_millis() as u64),
+                revision: entry.revision,
+                complete_ms: report.complete_ms,
+                base_ms: report.base_ms,
+                failures: report.failures,
+                gaps: report.gaps,
+                damaged_files: report.damaged_files,
+                interval_ms: report.interval_ms,
+                shared: report.is_shared,
+                refused: report.refused_id != 0,
+            }
         };
         self.entries.lock().iter().map(status).collect()
     }

@@ -5,7 +5,7 @@
 //! each token carries the auth revision at which it was issued, and becomes invalid once users or roles
 //! change.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
@@ -60,16 +60,8 @@ impl Jwt {
             .parse()
             .ok()
             .with_context(|| format!("sign-method={:?} is not supported", options.method))?;
-        let read = |path: &PathBuf| {
-            std::fs::read(path).with_context(|| format!("cannot read the key in {}", path.display()))
-        };
-        let is_given = |path: &PathBuf| !path.as_os_str().is_empty();
-        let private = is_given(&options.private)
-            .then(|| read(&options.private))
-            .transpose()?;
-        let public = is_given(&options.public)
-            .then(|| read(&options.public))
-            .transpose()?;
+        let private = read_key(&options.private)?;
+        let public = read_key(&options.public)?;
         let (sign, verify) = if is_symmetric(algorithm) {
             let secret = private.context("priv-key is required: it holds the shared secret")?;
             let sign = EncodingKey::from_secret(&secret);
@@ -172,6 +164,13 @@ fn parse(text: &str) -> anyhow::Result<Options> {
     Ok(options)
 }
 
+/// Returns `None` if the option is not set.
+fn read_key(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
+    let key = (!path.as_os_str().is_empty()).then(|| std::fs::read(path));
+    key.transpose()
+        .with_context(|| format!("cannot read the key in {}", path.display()))
+}
+
 fn is_symmetric(algorithm: Algorithm) -> bool {
     matches!(algorithm, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512)
 }
@@ -258,35 +257,28 @@ fn parse_verifying_key(algorithm: Algorithm, pem: &[u8]) -> anyhow::Result<Decod
 mod tests {
     use super::*;
 
-    fn shared(ttl: &str) -> (tempfile::TempDir, Jwt) {
-        let dir = tempfile::tempdir().unwrap();
-        let key = dir.path().join("secret");
-        std::fs::write(&key, b"a secret").unwrap();
-        let options = format!("sign-method=HS256,priv-key={},ttl={ttl}", key.display());
-        let jwt = Jwt::new(&options).unwrap();
-        (dir, jwt)
+    fn shared(secret: &str, more_options: &str) -> Jwt {
+        let key = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(key.path(), secret).unwrap();
+        let path = key.path().display();
+        Jwt::new(&format!("sign-method=HS256,priv-key={path},{more_options}")).unwrap()
     }
 
     #[test]
     fn token_identifies_user_until_expiry() {
-        let (_dir, jwt) = shared("1h");
+        let jwt = shared("a secret", "ttl=1h");
         let token = jwt.issue("alice", 7).unwrap();
         let claims = jwt.verify(&token).unwrap();
         assert_eq!((claims.username.as_str(), claims.revision), ("alice", 7));
-        let (_dir, expired) = shared("0s");
+        let expired = shared("a secret", "ttl=0s");
         let token = expired.issue("alice", 7).unwrap();
         assert_eq!(expired.verify(&token), Err(Error::InvalidAuthToken));
     }
 
     #[test]
     fn token_with_wrong_signature_is_rejected() {
-        let (_dir, jwt) = shared("1h");
-        let other = tempfile::tempdir().unwrap();
-        let _ = ();
-        let key = other.path().join("secret");
-        std::fs::write(&key, b"another secret").unwrap();
-        let other = Jwt::new(&format!("sign-method=HS256,priv-key={}", key.display())).unwrap();
-        let token = other.issue("root", 7).unwrap();
+        let jwt = shared("a secret", "ttl=1h");
+        let token = shared("another secret", "").issue("root", 7).unwrap();
         assert_eq!(jwt.verify(&token), Err(Error::InvalidAuthToken));
         let unsigned =
             "eyJhbGciOiJub25lIn0.eyJ1c2VybmFtZSI6InJvb3QiLCJyZXZpc2lvbiI6MSwiZXhwIjo5OTk5OTk5OTk5fQ.";

@@ -22,12 +22,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_proto::error::Error;
 use pontoon_proto::login_proof::LoginProof;
+use pontoon_proto::pb::pontoon::command::Authenticate;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
-use pontoon_proto::pb::pontoon::command::{Authenticate, KeyLogin};
 use pontoon_store::state::auth::{Auth, Principal};
 use pontoon_store::state::{Reader, TokenChange};
 use pontoon_store::threads;
@@ -69,13 +69,9 @@ impl TokenStore {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, HeldToken>> {
-        self.tokens.lock()
-    }
-
     /// Applies a token change from the log.
     pub fn apply(&self, change: TokenChange) {
-        let mut tokens = self.lock();
+        let mut tokens = self.tokens.lock();
         match change {
             TokenChange::Granted(granted) => {
                 let now = Instant::now();
@@ -96,7 +92,7 @@ impl TokenStore {
     /// Returns the user of a token, and extends the token's expiry.
     fn user(&self, token: &str) -> Option<String> {
         let now = Instant::now();
-        let mut tokens = self.lock();
+        let mut tokens = self.tokens.lock();
         let found = tokens.get_mut(token)?;
         if found.until <= now {
             tokens.remove(token);
@@ -251,7 +247,6 @@ impl Authenticator {
         password: &str,
     ) -> Result<String, Error> {
         let proof = LoginProof::parse(password);
-        let mut refused = Error::AuthOldRevision;
         for _ in 0..MAX_LOGIN_ATTEMPTS {
             let auth = self.reader.auth();
             if !auth.enabled() {
@@ -262,7 +257,10 @@ impl Authenticator {
                     let _phase = phase(Phase::Auth);
                     Some(key_login::verify(&auth, cluster_id, name, proof, now())?)
                 }
-                None => self.check_password(account, &auth, name, password).await?,
+                None => {
+                    self.check_password(account, &auth, name, password).await?;
+                    None
+                }
             };
             // A proof may be used only once in the whole cluster, which only the log can enforce.
             if let (Some(jwt), None) = (&self.jwt, &key) {
@@ -289,11 +287,11 @@ impl Authenticator {
                     };
                 }
                 Ok(_) => return Err(Error::AuthFailed),
-                Err(Error::AuthOldRevision) => refused = Error::AuthOldRevision,
+                Err(Error::AuthOldRevision) => {}
                 Err(other) => return Err(other),
             }
         }
-        Err(refused)
+        Err(Error::AuthOldRevision)
     }
 
     /// Issues a signed token for a user who was verified at an auth revision. Such a token is valid at one
@@ -304,50 +302,36 @@ impl Authenticator {
         jwt.issue(name, if is_current { auth.revision() } else { verified_at })
     }
 
-    /// Fails unless `password` is the user's password. Returns `None`, as a password login uses no key.
+    /// Fails unless `password` is the user's password. An unknown user takes as long as a wrong password, so
+    /// that timing does not reveal which users exist.
     async fn check_password(
         &self,
         account: &Account,
         auth: &Auth,
         name: &str,
         password: &str,
-    ) -> Result<Option<KeyLogin>, Error> {
+    ) -> Result<(), Error> {
         let hash = auth.password_hash(name);
         let hash = hash.map(|hash| String::from_utf8_lossy(hash).into_owned());
-        if self.verify_password(account, password.to_string(), hash).await? {
-            Ok(None)
-        } else {
-            Err(Error::AuthFailed)
-        }
-    }
-
-    /// An unknown user takes as long as a wrong password, so that timing does not reveal which users exist.
-    async fn verify_password(
-        &self,
-        account: &Account,
-        password: String,
-        hash: Option<String>,
-    ) -> Result<bool, Error> {
+        let password = password.to_string();
         let bcrypt_cost = self.settings.bcrypt_cost;
-        self.run_blocking(account, move || match hash {
+        let verify = move || match hash {
             Some(hash) => bcrypt::verify(password, &hash).unwrap_or(false),
             None => {
                 // Hash only to spend the same time.
                 let _ = bcrypt::hash(password, bcrypt_cost);
                 false
             }
-        })
-        .await
+        };
+        let is_valid = self.run_blocking(account, verify).await?;
+        if is_valid { Ok(()) } else { Err(Error::AuthFailed) }
     }
 
     /// Hashes a password before it is written to the log.
     pub async fn hash_password(&self, account: &Account, password: String) -> Result<String, Error> {
         let bcrypt_cost = self.settings.bcrypt_cost;
-        let hashed = self
-            .run_blocking(account, move || {
-                bcrypt::non_truncating_hash(password, bcrypt_cost)
-            })
-            .await?;
+        let hash = move || bcrypt::non_truncating_hash(password, bcrypt_cost);
+        let hashed = self.run_blocking(account, hash).await?;
         hashed.map_err(|_| Error::PasswordTooLong)
     }
 

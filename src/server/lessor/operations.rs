@@ -36,28 +36,18 @@ impl Server {
         ttl: i64,
     ) -> Result<LeaseGrantResponse, Error> {
         let ttl = ttl.max(min_ttl(self.replica.timing().election));
-        if id != 0 {
-            return self.grant_lease_as(credentials, id, ttl).await;
-        }
-        for _ in 1..MAX_ID_ATTEMPTS {
-            match self.grant_lease_as(credentials, random_lease_id(), ttl).await {
-                Err(Error::LeaseExists) => {}
-                outcome => return outcome,
+        let is_random = id == 0;
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let id = if is_random { random_lease_id() } else { id };
+            let op = Op::LeaseGrant(LeaseGrantRequest { ttl, id });
+            match self.write_as(credentials, op).await {
+                Ok(Response::LeaseGrant(response)) => return Ok(response),
+                Ok(other) => return unexpected(&other),
+                Err(Error::LeaseExists) if is_random && attempts < MAX_ID_ATTEMPTS => {}
+                Err(error) => return Err(error),
             }
-        }
-        self.grant_lease_as(credentials, random_lease_id(), ttl).await
-    }
-
-    async fn grant_lease_as(
-        &self,
-        credentials: &Credentials,
-        id: i64,
-        ttl: i64,
-    ) -> Result<LeaseGrantResponse, Error> {
-        let op = Op::LeaseGrant(LeaseGrantRequest { ttl, id });
-        match self.write_as(credentials, op).await? {
-            Response::LeaseGrant(response) => Ok(response),
-            other => unexpected(&other),
         }
     }
 
@@ -85,11 +75,7 @@ impl Server {
         })
         .await?;
         loop {
-            match self
-                .lessor
-                .query(|response_tx| LeaseQuery::Renew(id, response_tx))
-                .await?
-            {
+            match self.lessor.query(|tx| LeaseQuery::Renew(id, tx)).await? {
                 UNDECIDED => tokio::time::sleep(RENEWAL_RETRY_INTERVAL).await,
                 ttl => return Ok(ttl),
             }
@@ -99,18 +85,15 @@ impl Server {
     /// Returns a lease's TTL to any user. If the lease was just granted or revoked, reads on this member
     /// reflect that by the time this returns.
     pub async fn lease_time_to_live(&self, credentials: &Credentials, id: i64) -> Result<LeaseTtl, Error> {
-        self.permit(credentials, Auth::permit_user).await?;
-        let (ttl, index) = self
-            .lessor
-            .query(|response_tx| LeaseQuery::LookUp(id, response_tx))
-            .await?;
+        self.permit_user(credentials).await?;
+        let (ttl, index) = self.lessor.query(|tx| LeaseQuery::LookUp(id, tx)).await?;
         self.lessor.wait_applied(|applied| applied >= index).await?;
         Ok(ttl)
     }
 
     /// The ids of all leases that the caller may see, ordered by expiry.
     pub async fn list_leases(&self, credentials: &Credentials) -> Result<Vec<i64>, Error> {
-        self.permit(credentials, Auth::permit_user).await?;
+        self.permit_user(credentials).await?;
         let (ids, index) = self.lessor.query(LeaseQuery::List).await?;
         self.lessor.wait_applied(|applied| applied >= index).await?;
         credentials
@@ -177,6 +160,7 @@ impl Server {
     /// Reserves the memory for a lease's keys, and then reads them. A lease with many keys is a long read.
     async fn read_lease_keys(&self, credentials: &Credentials, id: i64) -> Result<(Vec<Bytes>, i64), Error> {
         let ticket = &credentials.ticket;
+        let account = ticket.account();
         let reader = self.reader().clone();
         self.wait_between_commands().await?;
         if listed_key_bytes(&reader, id, Ticket::SMALL_BYTES).is_some()
@@ -186,12 +170,9 @@ impl Server {
         }
         let bytes = {
             let reader = reader.clone();
-            let max = ticket.account().max_memory();
-            self.long_work
-                .read(ticket.account(), ReadSize::Long, async move {
-                    listed_key_bytes(&reader, id, max)
-                })
-                .await?
+            let max = account.max_memory();
+            let measure = async move { listed_key_bytes(&reader, id, max) };
+            self.long_work.read(account, ReadSize::Long, measure).await?
         };
         ticket
             .reserve_response(bytes.ok_or(Error::ResponseExceedsMemory)?)
@@ -199,11 +180,7 @@ impl Server {
         loop {
             let reader = reader.clone();
             let read = async move { reader.lease_keys(id) };
-            if let Some(keys) = self
-                .long_work
-                .read(ticket.account(), ReadSize::Long, read)
-                .await?
-            {
+            if let Some(keys) = self.long_work.read(account, ReadSize::Long, read).await? {
                 return Ok(keys);
             }
             self.wait_between_commands().await?;

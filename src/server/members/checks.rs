@@ -402,43 +402,35 @@ mod tests {
             matched: BTreeMap::from([(1, 1000), (2, 900), (3, 899)]),
             ..MembershipStatus::default()
         };
-        let mut member_table = member_table(&["voter", "learner", "learner", "learner unstarted"]);
-        assert_eq!(
-            member_table.check_promote(1, &status),
-            Err(Error::MemberNotLearner)
-        );
-        assert_eq!(member_table.check_promote(2, &status), Ok(()));
-        assert_eq!(
-            member_table.check_promote(3, &status),
-            Err(Error::LearnerNotReady)
-        );
-        assert_eq!(
-            member_table.check_promote(4, &status),
-            Err(Error::LearnerNotReady)
-        );
-        assert_eq!(member_table.check_promote(9, &status), Err(Error::MemberNotFound));
-        member_table.members[1].is_active = false;
-        assert_eq!(
-            member_table.check_promote(2, &status),
-            Err(Error::LearnerNotReady),
-            "the member is down"
-        );
+        let mut table = member_table(&["voter", "learner", "learner", "learner unstarted"]);
+        for (id, result) in [
+            (1, Err(Error::MemberNotLearner)),
+            (2, Ok(())),
+            (3, Err(Error::LearnerNotReady)),
+            (4, Err(Error::LearnerNotReady)),
+            (9, Err(Error::MemberNotFound)),
+        ] {
+            assert_eq!(table.check_promote(id, &status), result, "member {id}");
+        }
+        table.members[1].is_active = false;
+        let promoted = table.check_promote(2, &status);
+        assert_eq!(promoted, Err(Error::LearnerNotReady), "the member is down");
     }
 
     #[test]
     fn an_active_member_is_not_replaced() {
         // The third member is joining to replace the second, and has the same name.
-        let mut member_table = member_table(&["voter", "voter down", "learner"]);
-        member_table.members[2].record.name = "n2".to_string();
+        let mut table = member_table(&["voter", "voter down", "learner"]);
+        table.members[2].record.name = "n2".to_string();
         assert!(
-            member_table
+            table
                 .check_inactive(1)
                 .is_err_and(|why| why.contains("named \"n1\" runs"))
         );
-        assert_eq!(member_table.check_inactive(2), Ok(()));
-        assert!(member_table.check_inactive(3).is_err());
-        member_table.members[2].is_active = false;
-        assert_eq!(member_table.check_inactive(3), Ok(()));
+        assert_eq!(table.check_inactive(2), Ok(()));
+        assert!(table.check_inactive(3).is_err());
+        table.members[2].is_active = false;
+        assert_eq!(table.check_inactive(3), Ok(()));
     }
 
     #[test]
@@ -449,44 +441,33 @@ mod tests {
             peer_urls: urls(url),
             ..Default::default()
         };
-        let mut member_table = member_table(&["voter", "voter", "added unstarted", "added unstarted"]);
-        member_table.members[3].record.claimant = 77;
-        assert_eq!(
-            member_table.decide_join(&join_request(2, "n2", 2)),
-            Ok(JoinDecision::AlreadyMember(2))
-        );
-        assert_eq!(
-            member_table.decide_join(&join_request(77, "n4", 4)),
-            Ok(JoinDecision::AlreadyMember(4)),
-            "the process has already claimed that id"
-        );
-        assert_eq!(
-            member_table.decide_join(&join_request(50, "n3", 3)),
-            Ok(JoinDecision::ClaimAdded(3))
-        );
-        assert_eq!(
-            member_table.decide_join(&join_request(50, "n2", 9)),
-            Ok(JoinDecision::ReplaceLost(2))
-        );
-        assert_eq!(
-            member_table.decide_join(&join_request(50, "n4", 4)),
-            Ok(JoinDecision::ReplaceLost(4)),
-            "the process that claimed it lost its disk"
-        );
+        let mut table = member_table(&["voter", "voter", "added unstarted", "added unstarted"]);
+        table.members[3].record.claimant = 77;
+        for (request, decision) in [
+            (join_request(2, "n2", 2), JoinDecision::AlreadyMember(2)),
+            // The process has already claimed that id.
+            (join_request(77, "n4", 4), JoinDecision::AlreadyMember(4)),
+            (join_request(50, "n3", 3), JoinDecision::ClaimAdded(3)),
+            (join_request(50, "n2", 9), JoinDecision::ReplaceLost(2)),
+            // The process that claimed the id has lost its disk.
+            (join_request(50, "n4", 4), JoinDecision::ReplaceLost(4)),
+        ] {
+            assert_eq!(table.decide_join(&request), Ok(decision), "{request:?}");
+        }
         let opened = peer::JoinRequest {
             opened: true,
             ..join_request(50, "n3", 3)
         };
         assert!(
-            member_table
+            table
                 .decide_join(&opened)
                 .is_err_and(|why| why.contains("existing"))
         );
-        assert!(member_table.decide_join(&join_request(50, "new", 9)).is_err());
+        assert!(table.decide_join(&join_request(50, "new", 9)).is_err());
         let add = peer::JoinRequest {
             add: true,
             ..join_request(50, "new", 9)
         };
-        assert_eq!(member_table.decide_join(&add), Ok(JoinDecision::AddNew));
+        assert_eq!(table.decide_join(&add), Ok(JoinDecision::AddNew));
     }
 }

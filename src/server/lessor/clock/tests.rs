@@ -32,6 +32,11 @@ fn expired(clock: &mut Clock, now: Instant) -> Vec<i64> {
     due.expired.iter().map(|expire| expire.id).collect()
 }
 
+/// The id and the remaining TTL of each checkpoint.
+fn ttls(checkpoints: &[LeaseRemaining]) -> Vec<(i64, i64)> {
+    checkpoints.iter().map(|it| (it.id, it.seconds)).collect()
+}
+
 fn after(now: Instant, millis: u64) -> Instant {
     now + Duration::from_millis(millis)
 }
@@ -133,12 +138,7 @@ fn transfer_checkpoints_the_leases_that_have_aged() {
     let mut clock = granted(&[lease(1, 15), lease(2, 15), lease(3, 5)], now);
     let later = after(now, 6500);
     assert_eq!(clock.renew(2, later), Renewal::Renewed(15));
-    let checkpoints: Vec<_> = clock
-        .checkpoint_all(later)
-        .iter()
-        .map(|it| (it.id, it.seconds))
-        .collect();
-    assert_eq!(checkpoints, [(1, 9), (3, 1)]);
+    assert_eq!(ttls(&clock.checkpoint_all(later)), [(1, 9), (3, 1)]);
     assert_eq!(clock.checkpoint_all(later), []);
     assert_eq!(clock.renew(1, later), Renewal::Checkpointed);
 }
@@ -153,14 +153,7 @@ fn checkpoint_is_removed_before_renewal() {
     let mut checkpointed_lease = lease(1, 600);
     checkpointed_lease.remaining = Some(540);
     clock.apply(&LeaseChange::Checkpointed(checkpointed_lease), after(now, 61_000));
-    let remove = clock.take_removals(10);
-    assert_eq!(
-        remove
-            .iter()
-            .map(|lease| (lease.id, lease.seconds))
-            .collect::<Vec<_>>(),
-        [(1, 0)]
-    );
+    assert_eq!(ttls(&clock.take_removals(10)), [(1, 0)]);
     clock.apply(&LeaseChange::Checkpointed(lease(1, 600)), after(now, 62_000));
     assert_eq!(clock.renew(1, after(now, 62_000)), Renewal::Renewed(600));
     assert_eq!(clock.take_due(after(now, 121_999), 10, 10), DueLeases::default());

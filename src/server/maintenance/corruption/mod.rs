@@ -262,17 +262,13 @@ async fn sample_digests(
     membership: &MembershipStatus,
     confirmed: Option<u64>,
 ) -> Option<Sample> {
-    let (index, own) = replica
-        .agreement()
+    let agreement = replica.agreement();
+    let (index, own) = agreement
         .digest()
         .filter(|(index, _)| Some(*index) != confirmed)?;
     let request = |id, node| async move {
-        let reply = replica
-            .agreement()
-            .request_digest(id, node, index, DIGEST_TIMEOUT)
-            .await
-            .ok()?;
-        reply.digest
+        let reply = agreement.request_digest(id, node, index, DIGEST_TIMEOUT).await;
+        reply.ok()?.digest
     };
     let mut hashes = from_voters(replica, membership, request).await;
     hashes.insert(replica.identity().member_id(), own);
@@ -286,20 +282,13 @@ async fn sample_digests(
 async fn sample_checksums(replica: &Replica, membership: &MembershipStatus) -> Option<Sample> {
     let unreadable = |error: &String| tracing::warn!(%error, "cannot compare data with other members");
     let began = Instant::now();
-    let own = replica
-        .agreement()
-        .checksum(0)
-        .await
-        .inspect_err(unreadable)
-        .ok()?;
+    let agreement = replica.agreement();
+    let own = agreement.checksum(0).await.inspect_err(unreadable).ok()?;
     let limit = CHECKSUM_TIMEOUT + 4 * began.elapsed();
     let index = *replica.applied().borrow();
     let request = |id, node| async move {
-        let other = replica
-            .agreement()
-            .request_checksum(id, node, own.revision, limit)
-            .await
-            .ok()?;
+        let reply = agreement.request_checksum(id, node, own.revision, limit);
+        let other = reply.await.ok()?;
         // A member that has compacted further is compared next time.
         (other.compacted == own.compacted).then_some(u64::from(other.hash))
     };
