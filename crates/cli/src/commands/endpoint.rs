@@ -9,7 +9,7 @@ use pontoon_proto::pb::etcdserverpb::HashKvRequest;
 
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit};
-use crate::terminal::format::{EndpointHash, EndpointHealth, EndpointStatus, OutputFormat, PerEndpoint};
+use crate::terminal::format::{EndpointHealth, EndpointResponse, OutputFormat, PerEndpoint};
 use crate::terminal::health::check_health;
 use crate::terminal::output;
 use crate::terminal::program::Program;
@@ -86,26 +86,27 @@ async fn query_all<T>(
 }
 
 /// Reports the endpoints that have failed, and returns the responses of the others.
-fn successes<T>(what: &str, results: Vec<(String, Result<T, ClientError>)>) -> (Vec<(String, T)>, ExitCode) {
+fn successes<T>(
+    what: &str,
+    results: Vec<(String, Result<T, ClientError>)>,
+) -> (PerEndpoint<EndpointResponse<T>>, ExitCode) {
     let count = results.len();
     let mut responses = Vec::new();
     for (endpoint, result) in results {
         match result {
-            Ok(response) => responses.push((endpoint, response)),
+            Ok(response) => responses.push(EndpointResponse { endpoint, response }),
             Err(error) => output::error_line(format!(
                 "Failed to get the {what} of endpoint {endpoint} ({error})"
             )),
         }
     }
     let code = exit_code(responses.len() < count);
-    (responses, code)
+    (PerEndpoint(responses), code)
 }
 
 async fn status(context: &Context, endpoints: Vec<String>) -> Result<ExitCode, CommandError> {
     let results = query_all(context, endpoints, async |client| client.status().await).await?;
     let (responses, code) = successes("status", results);
-    let row = |(endpoint, response)| EndpointStatus { endpoint, response };
-    let responses = PerEndpoint(responses.into_iter().map(row).collect());
     context.print(responses.lines(), &responses)?;
     Ok(code)
 }
@@ -113,8 +114,6 @@ async fn status(context: &Context, endpoints: Vec<String>) -> Result<ExitCode, C
 async fn hash_kv(context: &Context, endpoints: Vec<String>, revision: i64) -> Result<ExitCode, CommandError> {
     let hash = async |client: Client| client.hash_kv(HashKvRequest { revision }).await;
     let (responses, code) = successes("hash", query_all(context, endpoints, hash).await?);
-    let row = |(endpoint, response)| EndpointHash { endpoint, response };
-    let responses = PerEndpoint(responses.into_iter().map(row).collect());
     context.print(responses.lines(), &responses)?;
     Ok(code)
 }

@@ -7,7 +7,7 @@ use pontoon_proto::prefix_end;
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::{Fields, Printable, base64, json_header, json_object_omitempty, only_header};
+use super::{Fields, Printable, base64, json_object_omitempty, json_response, only_header, quote_all};
 
 only_header!(
     AuthUserAddResponse,
@@ -58,10 +58,8 @@ impl Printable for AuthRoleGetResponse {
                 ("range_end", base64(&perm.range_end)),
             ])
         };
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
-            ("perm", self.perm.iter().map(perm).collect()),
-        ])
+        let fields = vec![("perm", self.perm.iter().map(perm).collect())];
+        json_response(self.header, fields)
     }
 
     fn fields(&self) -> Option<Fields> {
@@ -87,19 +85,11 @@ impl Printable for AuthRoleGetResponse {
 
 impl Printable for AuthRoleListResponse {
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
-            ("roles", json!(self.roles)),
-        ])
+        json_response(self.header, vec![("roles", json!(self.roles))])
     }
 
     fn fields(&self) -> Option<Fields> {
-        let roles: Vec<String> = self
-            .roles
-            .iter()
-            .map(|role| super::quote(role.as_bytes()))
-            .collect();
-        Some(Fields::with_header(self.header.as_ref()).value("Roles", roles.join(" ")))
+        Some(Fields::with_header(self.header.as_ref()).value("Roles", quote_all(&self.roles)))
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {
@@ -109,10 +99,7 @@ impl Printable for AuthRoleListResponse {
 
 impl Printable for AuthUserListResponse {
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
-            ("users", json!(self.users)),
-        ])
+        json_response(self.header, vec![("users", json!(self.users))])
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {
@@ -122,10 +109,7 @@ impl Printable for AuthUserListResponse {
 
 impl Printable for AuthUserGetResponse {
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
-            ("roles", json!(self.roles)),
-        ])
+        json_response(self.header, vec![("roles", json!(self.roles))])
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {
@@ -135,11 +119,11 @@ impl Printable for AuthUserGetResponse {
 
 impl Printable for AuthStatusResponse {
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
+        let fields = vec![
             ("enabled", json!(self.enabled)),
             ("authRevision", json!(self.auth_revision)),
-        ])
+        ];
+        json_response(self.header, fields)
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {

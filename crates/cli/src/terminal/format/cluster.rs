@@ -8,7 +8,7 @@ use pontoon_proto::pb::etcdserverpb::{
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::{Fields, Printable, comma_lines, json_header, json_object_omitempty, only_header, table};
+use super::{Fields, Printable, comma_lines, json_object_omitempty, json_response, only_header, table};
 use crate::terminal::program::Program;
 
 pub fn member_lines(response: &MemberListResponse) -> Vec<u8> {
@@ -50,10 +50,8 @@ fn json_member(member: &Member) -> Value {
 
 impl Printable for MemberListResponse {
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
-            ("members", self.members.iter().map(json_member).collect()),
-        ])
+        let fields = vec![("members", self.members.iter().map(json_member).collect())];
+        json_response(self.header, fields)
     }
 
     fn fields(&self) -> Option<Fields> {
@@ -120,11 +118,11 @@ impl Printable for HexMembers {
 
 impl Printable for MemberAddResponse {
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
+        let fields = vec![
             ("member", self.member.as_ref().map_or(Value::Null, json_member)),
             ("members", self.members.iter().map(json_member).collect()),
-        ])
+        ];
+        json_response(self.header, fields)
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {
@@ -138,10 +136,8 @@ macro_rules! changed_members {
         $(
             impl Printable for $response {
                 fn json(&self) -> Value {
-                    json_object_omitempty(vec![
-                        ("header", json_header(self.header.as_ref())),
-                        ("members", self.members.iter().map(json_member).collect()),
-                    ])
+                    let fields = vec![("members", self.members.iter().map(json_member).collect())];
+                    json_response(self.header, fields)
                 }
                 fn protobuf(&self) -> Option<Vec<u8>> {
                     Some(self.encode_to_vec())
@@ -169,10 +165,7 @@ pub fn alarm_lines(response: &AlarmResponse) -> Vec<u8> {
 
 impl Printable for DowngradeResponse {
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
-            ("version", json!(self.version)),
-        ])
+        json_response(self.header, vec![("version", json!(self.version))])
     }
 }
 
@@ -184,10 +177,8 @@ impl Printable for AlarmResponse {
                 ("alarm", json!(alarm.alarm)),
             ])
         };
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
-            ("alarms", self.alarms.iter().map(alarm).collect()),
-        ])
+        let fields = vec![("alarms", self.alarms.iter().map(alarm).collect())];
+        json_response(self.header, fields)
     }
 
     fn fields(&self) -> Option<Fields> {

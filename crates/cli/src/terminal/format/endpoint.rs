@@ -3,20 +3,18 @@
 use pontoon_proto::pb::etcdserverpb::{HashKvResponse, StatusResponse};
 use serde_json::{Value, json};
 
-use super::{Fields, Printable, comma_lines, json_header, json_object, json_object_omitempty, table};
+use super::{Fields, Printable, comma_lines, json_object, json_response, quote_all, table};
 
 /// One response from each endpoint that responded.
 pub struct PerEndpoint<T>(pub Vec<T>);
 
-pub struct EndpointStatus {
+pub struct EndpointResponse<T> {
     pub endpoint: String,
-    pub response: StatusResponse,
+    pub response: T,
 }
 
-pub struct EndpointHash {
-    pub endpoint: String,
-    pub response: HashKvResponse,
-}
+type EndpointStatus = EndpointResponse<StatusResponse>;
+type EndpointHash = EndpointResponse<HashKvResponse>;
 
 pub struct EndpointHealth {
     pub endpoint: String,
@@ -53,8 +51,7 @@ impl PerEndpoint<EndpointStatus> {
 impl Printable for PerEndpoint<EndpointStatus> {
     fn json(&self) -> Value {
         let one = |EndpointStatus { endpoint, response }: &EndpointStatus| {
-            let status = json_object_omitempty(vec![
-                ("header", json_header(response.header.as_ref())),
+            let fields = vec![
                 ("version", json!(response.version)),
                 ("dbSize", json!(response.db_size)),
                 ("leader", json!(response.leader)),
@@ -64,19 +61,14 @@ impl Printable for PerEndpoint<EndpointStatus> {
                 ("errors", json!(response.errors)),
                 ("dbSizeInUse", json!(response.db_size_in_use)),
                 ("isLearner", json!(response.is_learner)),
-            ]);
-            json!({"Endpoint": endpoint, "Status": status})
+            ];
+            json!({"Endpoint": endpoint, "Status": json_response(response.header, fields)})
         };
         self.0.iter().map(one).collect()
     }
 
     fn fields(&self) -> Option<Fields> {
         let one = |fields: Fields, EndpointStatus { endpoint, response }: &EndpointStatus| {
-            let errors: Vec<String> = response
-                .errors
-                .iter()
-                .map(|e| super::quote(e.as_bytes()))
-                .collect();
             fields
                 .header(response.header.as_ref())
                 .text("Version", &response.version)
@@ -86,7 +78,7 @@ impl Printable for PerEndpoint<EndpointStatus> {
                 .value("RaftIndex", response.raft_index)
                 .value("RaftTerm", response.raft_term)
                 .value("RaftAppliedIndex", response.raft_applied_index)
-                .value("Errors", format!("[{}]", errors.join(" ")))
+                .value("Errors", format!("[{}]", quote_all(&response.errors)))
                 .text("Endpoint", endpoint)
                 .blank()
         };
@@ -124,12 +116,11 @@ impl PerEndpoint<EndpointHash> {
 impl Printable for PerEndpoint<EndpointHash> {
     fn json(&self) -> Value {
         let one = |EndpointHash { endpoint, response }: &EndpointHash| {
-            let hash = json_object_omitempty(vec![
-                ("header", json_header(response.header.as_ref())),
+            let fields = vec![
                 ("hash", json!(response.hash)),
                 ("compact_revision", json!(response.compact_revision)),
-            ]);
-            json!({"Endpoint": endpoint, "HashKV": hash})
+            ];
+            json!({"Endpoint": endpoint, "HashKV": json_response(response.header, fields)})
         };
         self.0.iter().map(one).collect()
     }

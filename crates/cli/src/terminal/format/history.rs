@@ -7,7 +7,7 @@ use prost::Message;
 use serde_json::{Value, json};
 
 use super::kv::{json_kv, kv_fields};
-use super::{Fields, Printable, Style, json_header, json_object_omitempty, quote, table};
+use super::{Fields, Printable, Style, json_object_omitempty, json_response, quote, table};
 use crate::kubernetes;
 use crate::terminal::shown::{needs_escape, shown};
 use crate::terminal::time::format_time;
@@ -63,14 +63,18 @@ pub fn value_preview(pair: &KeyValue, style: Style) -> String {
 
 /// The `simple` format: aligned columns under a heading, or nothing if there are no changes.
 pub fn history_lines(changes: &[Change], with_keys: bool, style: Style) -> String {
-    let mut rows = vec![HEAD.map(str::to_string).to_vec()];
-    rows.extend(changes.iter().map(|change| row(change, style).to_vec()));
+    let mut rows = with_heading(&HEAD, changes.iter().map(|change| row(change, style)));
     if !with_keys {
         for row in &mut rows {
             row.remove(KEY_COLUMN);
         }
     }
     aligned(rows)
+}
+
+pub(super) fn with_heading(head: &[&str], body: impl Iterator<Item = Vec<String>>) -> Vec<Vec<String>> {
+    let head = Vec::from_iter(head.iter().map(ToString::to_string));
+    std::iter::once(head).chain(body).collect()
 }
 
 /// Removes the column of labels if it is empty below the heading.
@@ -84,8 +88,7 @@ fn omit_unused_labels(rows: &mut [Vec<String>]) {
 
 /// The `table` format, for rows that begin with a revision and the [`stamp_cells`].
 pub(super) fn stamp_table(head: &[&str], body: impl Iterator<Item = Vec<String>>) -> String {
-    let mut rows = vec![head.iter().map(ToString::to_string).collect()];
-    rows.extend(body);
+    let mut rows = with_heading(head, body);
     omit_unused_labels(&mut rows);
     let head = rows.remove(0);
     table(&Vec::from_iter(head.iter().map(String::as_str)), rows)
@@ -131,7 +134,7 @@ pub(super) fn stamp_cells(stamp: &Stamp, author_hidden: bool) -> [String; 4] {
     ]
 }
 
-fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
+fn row(change: &Change, style: Style) -> Vec<String> {
     let kv = change.kv.clone().unwrap_or_default();
     let stamp = change.stamp.clone().unwrap_or_default();
     let [time, user, client, label] = stamp_cells(&stamp, change.author_hidden);
@@ -142,7 +145,7 @@ fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
         (false, _) if kv.lease == 0 => format!("put {}", value_preview(&kv, style)),
         (false, _) => format!("put {} (lease {:016x})", value_preview(&kv, style), kv.lease),
     };
-    [
+    vec![
         kv.mod_revision.to_string(),
         time,
         user,
@@ -193,12 +196,12 @@ fn add_change(fields: Fields, change: &Change) -> Fields {
 
 impl Printable for ListHistoryResponse {
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
+        let fields = vec![
             ("changes", self.changes.iter().map(json_change).collect()),
             ("more", json!(self.more)),
             ("compact_revision", json!(self.compact_revision)),
-        ])
+        ];
+        json_response(self.header, fields)
     }
 
     fn fields(&self) -> Option<Fields> {
@@ -211,10 +214,7 @@ impl Printable for ListHistoryResponse {
     }
 
     fn table(&self) -> Option<String> {
-        let rows = self
-            .changes
-            .iter()
-            .map(|change| row(change, Style::default()).to_vec());
+        let rows = self.changes.iter().map(|it| row(it, Style::default()));
         Some(stamp_table(&HEAD, rows))
     }
 

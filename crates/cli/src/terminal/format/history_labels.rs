@@ -3,7 +3,7 @@
 use pontoon_proto::pb::pontoon::client::Stamp;
 use serde_json::{Value, json};
 
-use super::history::{aligned, json_stamp, stamp_cells, stamp_table};
+use super::history::{aligned, json_stamp, stamp_cells, stamp_table, with_heading};
 use super::{Printable, json_object_omitempty};
 
 const HEAD: [&str; 7] = ["REVISIONS", "TIME", "USER", "CLIENT", "LABEL", "PUTS", "DELETES"];
@@ -25,9 +25,7 @@ pub struct LabelGroups(pub Vec<LabelGroup>);
 impl LabelGroups {
     /// The `simple` format.
     pub fn lines(&self) -> String {
-        let mut rows = vec![HEAD.map(str::to_string).to_vec()];
-        rows.extend(self.0.iter().map(row));
-        aligned(rows)
+        aligned(with_heading(&HEAD, self.0.iter().map(row)))
     }
 }
 

@@ -1,14 +1,12 @@
 //! The history with one line per revision.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use pontoon_proto::pb::pontoon::client::stamp::Cause;
 use pontoon_proto::pb::pontoon::client::{RevisionSummary, SummarizeResponse};
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::history::{aligned, json_stamp, key_label, stamp_cells, stamp_table};
-use super::{Printable, Style, json_header, json_object_omitempty};
+use super::history::{aligned, json_stamp, key_label, stamp_cells, stamp_table, with_heading};
+use super::{Printable, Style, base64, json_object_omitempty, json_response};
 
 const HEAD: [&str; 6] = ["REVISION", "TIME", "USER", "CLIENT", "LABEL", "CHANGE"];
 
@@ -19,13 +17,8 @@ pub fn summary_lines(
     incident: impl Fn(&RevisionSummary) -> Option<String>,
     style: Style,
 ) -> String {
-    let mut rows = vec![HEAD.map(str::to_string).to_vec()];
-    rows.extend(
-        summaries
-            .iter()
-            .map(|summary| row(summary, incident(summary), style)),
-    );
-    aligned(rows)
+    let rows = summaries.iter().map(|it| row(it, incident(it), style));
+    aligned(with_heading(&HEAD, rows))
 }
 
 fn row(summary: &RevisionSummary, incident: Option<String>, style: Style) -> Vec<String> {
@@ -70,20 +63,20 @@ fn json_summary(summary: &RevisionSummary) -> Value {
         ("author_hidden", json!(summary.author_hidden)),
         ("puts", json!(summary.puts)),
         ("deletes", json!(summary.deletes)),
-        ("first_key", json!(STANDARD.encode(&summary.first_key))),
-        ("last_key", json!(STANDARD.encode(&summary.last_key))),
-        ("prefix", json!(STANDARD.encode(&summary.prefix))),
+        ("first_key", base64(&summary.first_key)),
+        ("last_key", base64(&summary.last_key)),
+        ("prefix", base64(&summary.prefix)),
     ])
 }
 
 impl Printable for SummarizeResponse {
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
+        let fields = vec![
             ("summaries", self.summaries.iter().map(json_summary).collect()),
             ("next_before_revision", json!(self.next_before_revision)),
             ("compact_revision", json!(self.compact_revision)),
-        ])
+        ];
+        json_response(self.header, fields)
     }
 
     fn table(&self) -> Option<String> {

@@ -9,7 +9,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use prost::Message;
 use serde_json::{Value, json};
 
-use super::{Fields, Printable, base64, json_header, json_object_omitempty, only_header};
+use super::{Fields, Printable, base64, json_object_omitempty, json_response, only_header};
 
 /// How the `simple` format prints key-value pairs.
 #[derive(Debug, Clone, Copy, Default)]
@@ -145,12 +145,12 @@ impl Printable for RangeResponse {
     const IS_RAW: bool = true;
 
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
+        let fields = vec![
             ("kvs", self.kvs.iter().map(json_kv).collect()),
             ("more", json!(self.more)),
             ("count", json!(self.count)),
-        ])
+        ];
+        json_response(self.header, fields)
     }
 
     fn fields(&self) -> Option<Fields> {
@@ -166,10 +166,8 @@ impl Printable for PutResponse {
     const IS_RAW: bool = true;
 
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
-            ("prev_kv", self.prev_kv.as_ref().map_or(Value::Null, json_kv)),
-        ])
+        let fields = vec![("prev_kv", self.prev_kv.as_ref().map_or(Value::Null, json_kv))];
+        json_response(self.header, fields)
     }
 
     fn fields(&self) -> Option<Fields> {
@@ -185,11 +183,11 @@ impl Printable for DeleteRangeResponse {
     const IS_RAW: bool = true;
 
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
+        let fields = vec![
             ("deleted", json!(self.deleted)),
             ("prev_kvs", self.prev_kvs.iter().map(json_kv).collect()),
-        ])
+        ];
+        json_response(self.header, fields)
     }
 
     fn fields(&self) -> Option<Fields> {
@@ -205,11 +203,11 @@ impl Printable for TxnResponse {
     const IS_RAW: bool = true;
 
     fn json(&self) -> Value {
-        json_object_omitempty(vec![
-            ("header", json_header(self.header.as_ref())),
+        let fields = vec![
             ("succeeded", json!(self.succeeded)),
             ("responses", self.responses.iter().map(json_op).collect()),
-        ])
+        ];
+        json_response(self.header, fields)
     }
 
     fn fields(&self) -> Option<Fields> {

@@ -18,7 +18,7 @@ pub use auth::{range_name, role_lines};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 pub use cluster::{HexMembers, alarm_lines, alarm_name, member_lines};
-pub use endpoint::{EndpointHash, EndpointHealth, EndpointStatus, PerEndpoint, size};
+pub use endpoint::{EndpointHealth, EndpointResponse, PerEndpoint, size};
 pub use history::{as_text, history_lines, key_label, value_preview};
 pub use history_labels::{LabelGroup, LabelGroups};
 pub use history_summary::summary_lines;
@@ -178,6 +178,10 @@ pub fn quote(bytes: &[u8]) -> String {
     out + "\""
 }
 
+fn quote_all(texts: &[String]) -> String {
+    Vec::from_iter(texts.iter().map(|text| quote(text.as_bytes()))).join(" ")
+}
+
 /// A JSON object without its empty fields, like Go's `omitempty`, which etcdctl's types use.
 fn json_object_omitempty(fields: Vec<(&str, Value)>) -> Value {
     let empty = |value: &Value| match value {
@@ -200,6 +204,12 @@ fn base64(bytes: &[u8]) -> Value {
     Value::String(STANDARD.encode(bytes))
 }
 
+/// A response's header, followed by its other fields. Empty fields are omitted.
+fn json_response(header: Option<ResponseHeader>, mut fields: Vec<(&str, Value)>) -> Value {
+    fields.insert(0, ("header", json_header(header.as_ref())));
+    json_object_omitempty(fields)
+}
+
 fn json_header(header: Option<&ResponseHeader>) -> Value {
     header.map_or(Value::Null, |header| json_object_omitempty(header_values(header)))
 }
@@ -219,8 +229,7 @@ macro_rules! only_header {
         $(
             impl crate::terminal::format::Printable for $response {
                 fn json(&self) -> serde_json::Value {
-                    let header = crate::terminal::format::json_header(self.header.as_ref());
-                    crate::terminal::format::json_object_omitempty(vec![("header", header)])
+                    crate::terminal::format::json_response(self.header, Vec::new())
                 }
                 fn fields(&self) -> Option<crate::terminal::format::Fields> {
                     Some(crate::terminal::format::Fields::with_header(self.header.as_ref()))
