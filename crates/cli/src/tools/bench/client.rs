@@ -30,7 +30,6 @@ use super::kubernetes::{self, Kubernetes};
 use super::plan::{Plan, Workload};
 use super::schedule::{Interval, Schedule};
 use super::stats::{LoadStats, Outcome};
-use super::workers::lock;
 
 /// The pause after a failed operation, so that immediate failures do not cause a busy loop.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -132,6 +131,7 @@ impl Client {
 
     /// Runs operations until the schedule has no more.
     pub async fn run(mut self, schedule: Arc<Schedule>, stats: Arc<Mutex<LoadStats>>) {
+        let interval = &schedule.interval;
         loop {
             if let Some(fan_out) = &self.shared.fan_out {
                 fan_out.wait_for_capacity().await;
@@ -141,7 +141,7 @@ impl Client {
                 Some(_) => Instant::now(),
                 None => break,
             };
-            let outcome = match self.run_operation(started, &schedule.interval).await {
+            let outcome = match self.run_operation(started, interval).await {
                 Ok(outcome) => outcome,
                 Err(status) => {
                     let code = status.code();
@@ -149,7 +149,7 @@ impl Client {
                     Outcome::Failed(code)
                 }
             };
-            lock(&stats).record(&schedule.interval, started, Instant::now(), outcome);
+            stats.lock().record(interval, started, Instant::now(), outcome);
             if matches!(outcome, Outcome::Failed(_)) {
                 tokio::time::sleep(PAUSE).await;
             }

@@ -24,7 +24,6 @@ use super::grpc_client::wire::for_each_field;
 use super::grpc_client::{BidiStream, GrpcClient};
 use super::schedule::Interval;
 use super::stats::{LoadStats, Outcome};
-use super::workers::lock;
 
 /// The writer of `watch` waits while this many writes are not delivered to all watchers.
 pub const MAX_PENDING_WRITES: u32 = 16;
@@ -118,7 +117,7 @@ impl FanOut {
 
     fn record_loss(&self, stats: &Mutex<LoadStats>, interval: &Interval, at: Instant, code: Code) {
         self.capacity.close();
-        lock(stats).record(interval, at, at, Outcome::Failed(code));
+        stats.lock().record(interval, at, at, Outcome::Failed(code));
     }
 
     fn record_events(
@@ -135,7 +134,7 @@ impl FanOut {
             let Some(written) = self.timestamp(value).filter(|written| *written <= now) else {
                 return;
             };
-            lock(stats).record(interval, written, now, Outcome::Done);
+            stats.lock().record(interval, written, now, Outcome::Done);
             let delivered = self.delivered.fetch_add(1, Ordering::Relaxed) + 1;
             if delivered.is_multiple_of(self.watchers) {
                 self.release_capacity();
@@ -226,7 +225,7 @@ mod tests {
         assert_eq!(fan_out.capacity.available_permits(), 0);
         record().unwrap();
         assert_eq!(fan_out.capacity.available_permits(), 1);
-        assert_eq!(lock(&stats).completed, 2);
+        assert_eq!(stats.lock().completed, 2);
     }
 
     #[test]

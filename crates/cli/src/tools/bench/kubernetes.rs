@@ -19,7 +19,6 @@ use parking_lot::Mutex;
 use super::keys::ValuePool;
 use super::plan::{KubernetesSettings, Plan};
 use super::stats::LoadStats;
-use super::workers::lock;
 
 /// The writers wait while this many writes are not delivered to all watchers.
 pub const MAX_PENDING_WRITES: u32 = 1024;
@@ -60,8 +59,8 @@ impl Kubernetes {
 
     pub fn take_results(&self) -> Results {
         Results {
-            lists: lock(&self.lists).take(),
-            watch_events: lock(&self.watch_events).take(),
+            lists: self.lists.lock().take(),
+            watch_events: self.watch_events.lock().take(),
             compactions: self.compactions.load(Ordering::Relaxed),
         }
     }
@@ -69,7 +68,7 @@ impl Kubernetes {
     /// Returns true for the first operation after the end of each compaction interval.
     pub(super) fn claim_compaction(&self, now: Instant) -> bool {
         let every = self.settings.compact_every;
-        let mut start = lock(&self.interval_start);
+        let mut start = self.interval_start.lock();
         let start = start.get_or_insert(now);
         let is_due = !every.is_zero() && now.saturating_duration_since(*start) >= every;
         if is_due {

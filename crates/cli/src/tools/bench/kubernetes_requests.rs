@@ -14,7 +14,6 @@ use super::grpc_client::connection::Method;
 use super::kubernetes::Kubernetes;
 use super::schedule::Interval;
 use super::stats::Outcome;
-use super::workers::lock;
 
 /// The number of objects in a list, such as the pods of a large namespace.
 const LIST_KEYS: u64 = 2000;
@@ -43,7 +42,9 @@ impl Kubernetes {
         if client.generator.below(1000) < self.settings.lists {
             fan_out.release_capacity();
             let outcome = list(client).await?;
-            lock(&self.lists).record(interval, started, Instant::now(), outcome);
+            self.lists
+                .lock()
+                .record(interval, started, Instant::now(), outcome);
             return Ok(outcome);
         }
         let outcome = if client.generator.chance(EVENT_PERCENT) {

@@ -21,7 +21,7 @@ use super::processes::Usage;
 use super::report::{BenchResults, SecondStats};
 use super::schedule::Schedule;
 use super::stats::{LoadStats, Outcome};
-use super::workers::{Worker, Workers, lock};
+use super::workers::{Worker, Workers};
 use crate::terminal::args::prefix_range;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -101,7 +101,7 @@ impl<'a> Load<'a> {
         };
         let (stats, seconds) = progress.end(self.workers.take_stats());
         let writes = match (plan.workload, &self.shared.fan_out) {
-            (Workload::Watch { .. }, Some(fan_out)) => Some(lock(&fan_out.writes).take()),
+            (Workload::Watch { .. }, Some(fan_out)) => Some(fan_out.writes.lock().take()),
             _ => None,
         };
         Ok(BenchResults {
@@ -138,9 +138,10 @@ impl<'a> Load<'a> {
         let _ = tokio::time::timeout(timeout + GRACE, join_all(&mut self.clients)).await;
         let from = self.schedule.interval.from;
         let now = Instant::now();
+        let stats = &self.workers.workers[0].stats;
         for _ in 0..self.clients.len() {
             let lost = Outcome::Failed(Code::DeadlineExceeded);
-            lock(&self.workers.workers[0].stats).record(&self.schedule.interval, from, now, lost);
+            stats.lock().record(&self.schedule.interval, from, now, lost);
         }
         self.clients.abort_all();
         let _ = (&mut self.pacer).await;

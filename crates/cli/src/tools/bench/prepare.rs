@@ -60,7 +60,8 @@ async fn count(connection: &Arc<SharedConnection>, shared: &Shared) -> Result<u6
         count_only: true,
         ..RangeRequest::default()
     };
-    Ok(u64::try_from(range(connection, shared, request).await?.count).unwrap_or(0))
+    let response: RangeResponse = call(connection, shared, Method::Range, &request).await?;
+    Ok(u64::try_from(response.count).unwrap_or(0))
 }
 
 async fn write_all(connections: &[&Arc<SharedConnection>], shared: &Shared) -> Result<(), CommandError> {
@@ -117,7 +118,7 @@ async fn read_revisions(connection: &Arc<SharedConnection>, shared: &Shared) -> 
             keys_only: true,
             ..RangeRequest::default()
         };
-        let page = range(connection, shared, request).await?;
+        let page: RangeResponse = call(connection, shared, Method::Range, &request).await?;
         for kv in &page.kvs {
             if let Some(number) = shared.plan.space.number_of(&kv.key) {
                 shared.update_revision(number, kv.mod_revision);
@@ -128,14 +129,6 @@ async fn read_revisions(connection: &Arc<SharedConnection>, shared: &Shared) -> 
             _ => return Ok(()),
         }
     }
-}
-
-async fn range(
-    connection: &Arc<SharedConnection>,
-    shared: &Shared,
-    request: RangeRequest,
-) -> Result<RangeResponse, CommandError> {
-    call(connection, shared, Method::Range, &request).await
 }
 
 async fn call<T: Message + Default>(

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
@@ -72,7 +72,7 @@ impl Workers {
     pub fn take_stats(&self) -> LoadStats {
         let mut all = LoadStats::default();
         for worker in &self.workers {
-            all.add(&lock(&worker.stats).take());
+            all.add(&worker.stats.lock().take());
         }
         all
     }
@@ -124,8 +124,4 @@ impl Worker {
     pub fn spawn_into(&self, set: &mut JoinSet<()>, future: impl Future<Output = ()> + Send + 'static) {
         set.spawn_on(future, &self.handle);
     }
-}
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }

@@ -98,10 +98,6 @@ impl WriteGap {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl Load {
     /// Creates the counters and starts all clients.
     pub async fn start(keys: Keys, endpoints: Vec<String>, options: &Options) -> Result<Load, ClientError> {
@@ -145,7 +141,7 @@ impl Load {
     /// Starts a round: all clients return to their first members. If the fault targets the leader, `term` is
     /// its term, else 0. The first write must be acknowledged in a later term.
     pub fn begin_round(&self, term: u64) {
-        *lock(&self.shared.write_gap) = WriteGap {
+        *self.shared.write_gap.lock() = WriteGap {
             term,
             last: Some(Instant::now()),
             warm_up: WARM_UP_WRITES,
@@ -156,29 +152,29 @@ impl Load {
 
     /// Whether writes are flowing steadily since `begin_round`.
     pub fn is_warmed_up(&self) -> bool {
-        lock(&self.shared.write_gap).warm_up == 0
+        self.shared.write_gap.lock().warm_up == 0
     }
 
     /// The first write must start after this call. Recording an acknowledgement takes the same lock, so none
     /// that starts later is missed.
     pub fn expect_first_write(&self) -> Instant {
-        lock(&self.shared.write_gap).begin()
+        self.shared.write_gap.lock().begin()
     }
 
     /// When the first write since `expect_first_write` was acknowledged.
     pub fn first_write(&self) -> Option<Instant> {
-        lock(&self.shared.write_gap).first_write
+        self.shared.write_gap.lock().first_write
     }
 
     pub fn longest_gap(&self) -> Duration {
-        let write_gap = lock(&self.shared.write_gap);
+        let write_gap = self.shared.write_gap.lock();
         write_gap
             .longest
             .max(write_gap.last.map_or(Duration::ZERO, |last| last.elapsed()))
     }
 
     pub fn last_error(&self) -> Option<String> {
-        lock(&self.shared.last_error).clone()
+        self.shared.last_error.lock().clone()
     }
 
     /// Stops all clients and waits for their pending requests.
@@ -191,7 +187,7 @@ impl Load {
 
 impl Shared {
     pub fn history(&self, writer: usize) -> MutexGuard<'_, WriteHistory> {
-        lock(&self.histories[writer])
+        self.histories[writer].lock()
     }
 
     pub fn reads(&self) -> u64 {
@@ -200,7 +196,7 @@ impl Shared {
 
     /// The number of stale reads, and some examples.
     pub fn stale(&self) -> (u64, Vec<StaleRead>) {
-        lock(&self.stale).clone()
+        self.stale.lock().clone()
     }
 
     /// A client that tries the member with this index first.
@@ -216,7 +212,7 @@ impl Shared {
 
     /// Abandons a member that does not respond, so that the next request goes to another one.
     fn handle_error(&self, client: &Client, error: &ClientError) {
-        *lock(&self.last_error) = Some(error.to_string());
+        *self.last_error.lock() = Some(error.to_string());
         // If the member is unreachable, the client has switched already.
         if !matches!(error.code(), None | Some(Code::Unavailable)) {
             client.leave_endpoint();
@@ -256,11 +252,11 @@ impl Shared {
                 self.history(writer).acknowledge(number);
                 self.floors.raise(writer, number);
                 let term = response.header.map_or(0, |header| header.raft_term);
-                lock(&self.write_gap).acknowledge(started, Instant::now(), term);
+                self.write_gap.lock().acknowledge(started, Instant::now(), term);
             }
             Ok(_) => {
                 let reason = "a write arrived after its successor, or another program changed the counters";
-                *lock(&self.last_error) = Some(reason.to_string());
+                *self.last_error.lock() = Some(reason.to_string());
             }
             Err(error) => self.handle_error(&client, &error),
         }
@@ -281,7 +277,7 @@ impl Shared {
     fn check_read(&self, counter: usize, known: u64, value: &Bytes) {
         self.reads.fetch_add(1, Ordering::Relaxed);
         if let Some(found) = self.floors.check_read(counter, known, Keys::parse_number(value)) {
-            let mut stale = lock(&self.stale);
+            let mut stale = self.stale.lock();
             stale.0 += 1;
             if stale.1.len() < MAX_EXAMPLES {
                 stale.1.push(found);

@@ -20,7 +20,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -139,7 +139,7 @@ impl LinkProxies {
 
     /// False if there is no such link.
     pub fn set(&self, from: usize, to: usize, state: LinkState) -> bool {
-        let mut faults = self.faults();
+        let mut faults = self.faults.lock();
         let Some(link) = faults.links.get_mut(&(from, to)) else {
             return false;
         };
@@ -149,21 +149,17 @@ impl LinkProxies {
     }
 
     pub fn all(&self) -> BTreeMap<(usize, usize), LinkState> {
-        self.faults().links.clone()
+        self.faults.lock().links.clone()
     }
 
     pub fn set_firewall(&self, member: usize, firewall: Firewall) {
-        let mut faults = self.faults();
+        let mut faults = self.faults.lock();
         faults.firewalls[member] = firewall;
         self.update_routes(&faults);
     }
 
     pub fn firewall(&self, member: usize) -> Firewall {
-        self.faults().firewalls[member]
-    }
-
-    fn faults(&self) -> MutexGuard<'_, Faults> {
-        self.faults.lock()
+        self.faults.lock().firewalls[member]
     }
 
     fn update_routes(&self, faults: &Faults) {

@@ -54,16 +54,13 @@ impl LocalCluster {
             Client::new(&[url], Duration::from_secs(1), LEADER_TRANSFER_TIMEOUT).map(Client::fail_fast)
         };
         let status = client(target.client_url())?.status().await?;
-        let id = |header: Option<pontoon_proto::pb::etcdserverpb::ResponseHeader>| {
-            header.map_or(0, |it| it.member_id)
-        };
-        let target_id = id(status.header);
+        let target_id = status.header.unwrap_or_default().member_id;
         for member in &self.members {
             let peer = client(member.client_url())?;
             let Ok(status) = peer.status().await else {
                 continue;
             };
-            if status.leader != 0 && status.leader == id(status.header) {
+            if status.leader != 0 && status.leader == status.header.unwrap_or_default().member_id {
                 peer.move_leader(MoveLeaderRequest { target_id }).await?;
                 return Ok(format!("{name} is now the leader"));
             }
@@ -74,14 +71,8 @@ impl LocalCluster {
     /// Sets each member's arguments, and the proxies through which it dials the others.
     pub fn configure_members(&mut self) {
         let voters = self.members.iter().filter(|member| !member.is_read_replica);
-        let (initial_cluster, voter_urls): (Vec<String>, Vec<String>) = voters
-            .map(|member| {
-                (
-                    format!("{}={}", member.name, member.peer_url()),
-                    member.peer_url(),
-                )
-            })
-            .unzip();
+        let voter_urls = Vec::from_iter(voters.clone().map(Member::peer_url));
+        let initial_cluster = Vec::from_iter(voters.map(|it| format!("{}={}", it.name, it.peer_url())));
         let urls: Vec<String> = self.members.iter().map(Member::peer_url).collect();
         let control = format!("http://{}", self.control);
         for (from, member) in self.members.iter_mut().enumerate() {

@@ -135,27 +135,19 @@ impl Member {
         format!("http://127.0.0.1:{}", self.peer_port)
     }
 
-    fn info(&self) -> parking_lot::MutexGuard<'_, ProcessInfo> {
-        self.info.lock()
-    }
-
-    fn disk_control(&self) -> parking_lot::MutexGuard<'_, DiskControl> {
-        self.disk.lock()
-    }
-
     pub fn disk(&self) -> DiskState {
-        self.disk_control().state
+        self.disk.lock().state
     }
 
     pub fn set_disk(&self, state: DiskState) -> anyhow::Result<()> {
-        let mut disk = self.disk_control();
+        let mut disk = self.disk.lock();
         disk.send(state)?;
         disk.state = state;
         Ok(())
     }
 
     pub fn state(&self) -> (ProcessState, Option<u32>) {
-        let info = self.info();
+        let info = self.info.lock();
         (info.state, info.process)
     }
 
@@ -175,7 +167,7 @@ impl Member {
             .process_group(0);
         let mut child = process.spawn().context("cannot start a member")?;
         {
-            let mut disk = self.disk_control();
+            let mut disk = self.disk.lock();
             // Taken out of `child`, because waiting for the process would close it.
             disk.stdin = child.stdin.take();
             disk.send(disk.state)?;
@@ -183,7 +175,7 @@ impl Member {
         let id = child.id().context("a member exited immediately")?;
         std::fs::write(&self.pid, format!("{id}\n"))
             .with_context(|| format!("cannot write {}", self.pid.display()))?;
-        *self.info() = ProcessInfo {
+        *self.info.lock() = ProcessInfo {
             process: Some(id),
             state: ProcessState::Running,
             stop_requested: false,
@@ -196,7 +188,7 @@ impl Member {
     pub fn mark_exited(&self) -> bool {
         // An error means that the file was never written.
         let _ = std::fs::remove_file(&self.pid);
-        let mut info = self.info();
+        let mut info = self.info.lock();
         info.process = None;
         info.state = ProcessState::Stopped;
         info.stop_requested
@@ -211,7 +203,7 @@ impl Member {
 
     /// Returns a message for the user.
     pub fn perform(&self, action: MemberAction) -> anyhow::Result<String> {
-        let mut info = self.info();
+        let mut info = self.info.lock();
         let name = &self.name;
         match (action, info.state) {
             (MemberAction::Wipe, ProcessState::Stopped) => {

@@ -45,16 +45,13 @@ pub fn open_files() -> Finding {
 
 /// Measures WAL-like writes and fsyncs on the disk of the data directory.
 pub fn disk_syncs(dir: &Path) -> Finding {
-    let write_failed = |error: io::Error| {
-        Finding::fail(
+    match time_syncs(dir) {
+        Ok(took) => rate_syncs(dir, took),
+        Err(error) => Finding::fail(
             Check::Disk,
             format!("{} is not writable: {error}", dir.display()),
             "run this as the user that the member runs as; check the mount, and that the disk is not full",
-        )
-    };
-    match time_syncs(dir) {
-        Ok(took) => rate_syncs(dir, took),
-        Err(error) => write_failed(error),
+        ),
     }
 }
 

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_client::{ApiError, Client, ClientError, retry};
 use pontoon_proto::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
@@ -64,18 +64,14 @@ fn next_renewal(ttl: i64) -> Instant {
 }
 
 impl LeaseMirror {
-    fn granted(&self) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
-        self.granted.lock()
-    }
-
     fn ids(&self, filter: impl Fn(&Lease) -> bool) -> BTreeSet<i64> {
-        let granted = self.granted();
+        let granted = self.granted.lock();
         let matching = granted.iter().filter(|(_, lease)| filter(lease));
         matching.map(|(id, _)| *id).collect()
     }
 
     pub fn count(&self) -> usize {
-        self.granted().len()
+        self.granted.lock().len()
     }
 
     /// Records the source revision that the target has reached.
@@ -87,7 +83,7 @@ impl LeaseMirror {
     pub async fn adopt_existing(&self, target: &Client) -> Result<(), ClientError> {
         let adopt = async |id| {
             if let Some(ttl) = retry(report_retry, || granted_ttl(target, id)).await? {
-                self.granted().insert(id, Lease::new(ttl, Instant::now()));
+                self.granted.lock().insert(id, Lease::new(ttl, Instant::now()));
             }
             Ok(())
         };
@@ -102,7 +98,7 @@ impl LeaseMirror {
         source: &Client,
         target: &Client,
     ) -> Result<(), ClientError> {
-        ids.retain(|id| *id != 0 && !self.granted().contains_key(id));
+        ids.retain(|id| *id != 0 && !self.granted.lock().contains_key(id));
         let ensure = async |id| {
             let ttl = retry(report_retry, || granted_ttl(source, id)).await?;
             retry(report_retry, || {
@@ -123,7 +119,8 @@ impl LeaseMirror {
             }
             Err(error) => return Err(error),
         }
-        self.granted().insert(id, Lease::new(ttl, next_renewal(ttl)));
+        let lease = Lease::new(ttl, next_renewal(ttl));
+        self.granted.lock().insert(id, lease);
         Ok(())
     }
 
@@ -180,7 +177,7 @@ impl LeaseMirror {
         let gone = concurrently(&alive - &listed, confirm).await?;
         let gone: BTreeSet<i64> = gone.into_iter().flatten().collect();
         let revision = current_revision(source).await?;
-        for (id, lease) in self.granted().iter_mut() {
+        for (id, lease) in self.granted.lock().iter_mut() {
             if gone.contains(id) {
                 lease.gone_at = Some(revision);
             } else if listed.contains(id) {
@@ -192,7 +189,7 @@ impl LeaseMirror {
         let due = self.ids(|lease| lease.gone_at.is_some_and(|gone_at| gone_at <= applied));
         concurrently(due, async |id| self.revoke(target, id).await).await?;
         let grant = async |id| match granted_ttl(source, id).await? {
-            Some(ttl) if !self.granted().contains_key(&id) => self.grant(target, id, ttl).await,
+            Some(ttl) if !self.granted.lock().contains_key(&id) => self.grant(target, id, ttl).await,
             _ => Ok(()),
         };
         concurrently(&listed - &known, grant).await?;
@@ -202,7 +199,7 @@ impl LeaseMirror {
     async fn revoke(&self, target: &Client, id: i64) -> Result<(), ClientError> {
         // Removed first, so that a concurrent renewal does not report it as expired. If the request fails,
         // the lease expires by itself.
-        self.granted().remove(&id);
+        self.granted.lock().remove(&id);
         match target.lease_revoke(LeaseRevokeRequest { id }).await {
             Err(error) if error.code() != Some(Code::NotFound) => Err(error),
             _ => Ok(()),
@@ -219,7 +216,7 @@ impl LeaseMirror {
                 Err(error) if error.is_retryable() => return Ok(()),
                 Err(error) => return Err(error),
             };
-            let mut granted = self.granted();
+            let mut granted = self.granted.lock();
             if let Some(lease) = granted.get_mut(&id).filter(|_| is_alive) {
                 lease.renew_at = next_renewal(lease.ttl);
             } else if granted.remove(&id).is_some() {

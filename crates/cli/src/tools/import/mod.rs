@@ -142,10 +142,7 @@ impl Migration {
     async fn check(&self, args: &Args) -> Result<ExtraKeys, CommandError> {
         let from = self.source.status().await?;
         let to = self.target.status().await?;
-        let cluster = |header: &Option<pontoon_proto::pb::etcdserverpb::ResponseHeader>| {
-            header.as_ref().map(|header| header.cluster_id)
-        };
-        if cluster(&from.header) == cluster(&to.header) {
+        if from.header.map(|it| it.cluster_id) == to.header.map(|it| it.cluster_id) {
             return Err(CommandError::bad_arguments(
                 "--from and --to are the same cluster",
             ));

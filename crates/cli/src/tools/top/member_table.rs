@@ -74,12 +74,7 @@ impl Resources {
 
 fn date(seconds: u64) -> String {
     let time = std::time::UNIX_EPOCH + Duration::from_secs(seconds);
-    humantime::format_rfc3339_seconds(time)
-        .to_string()
-        .split('T')
-        .next()
-        .unwrap_or_default()
-        .to_string()
+    humantime::format_rfc3339_seconds(time).to_string()[.."YYYY-MM-DD".len()].to_string()
 }
 
 struct Column {

@@ -273,10 +273,9 @@ async fn toggle_partition(control: &ControlClient, name: &str) -> anyhow::Result
     let mut links = state["links"].as_array().into_iter().flatten();
     let is_own = |link: &Value| link["from"] == name || link["to"] == name;
     if links.any(|link| is_own(link) && link["mode"] != "up") {
-        control.set_links(name, "up").await?
-    } else {
-        control.set_links(name, "cut").await?;
-        return Ok(format!("{name} is partitioned"));
+        control.set_links(name, "up").await?;
+        return Ok(format!("the partition of {name} is healed"));
     }
-    Ok(format!("the partition of {name} is healed"))
+    control.set_links(name, "cut").await?;
+    Ok(format!("{name} is partitioned"))
 }

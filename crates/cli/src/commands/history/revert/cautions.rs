@@ -80,16 +80,9 @@ pub async fn check_kubernetes(context: &Context, totals: &Totals) -> Result<bool
         let Ok(mut pairs) = Pairs::at(&context.client, &key_span(&key, &key), 0).await else {
             continue;
         };
-        let object = pairs
-            .next()
-            .await?
-            .map(|pair| Object::read(&pair.key, &pair.value));
-        if object.is_none_or(|object| {
-            object
-                .ok()
-                .flatten()
-                .is_some_and(|object| object.is_being_deleted)
-        }) {
+        let pair = pairs.next().await?;
+        let object = pair.map(|pair| Object::read(&pair.key, &pair.value));
+        if object.is_none_or(|read| matches!(read, Ok(Some(object)) if object.is_being_deleted)) {
             let name = shown(name);
             return Err(CommandError::other(format!(
                 "the plan creates objects in namespace {name}, which is gone or being deleted, so nothing was \

@@ -32,15 +32,17 @@ pub async fn run(command: &str, limit: Duration) -> anyhow::Result<()> {
         .kill_on_drop(true)
         .spawn()
         .context("cannot start sh")?;
-    let group = ProcessGroup::of(&child);
+    let group = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     let output = Arc::new(Mutex::new(Vec::new()));
     let reading = tokio::spawn(collect_output(
         pipe::Receiver::from_owned_fd(reader.into())?,
         output.clone(),
     ));
     let ended = tokio::time::timeout(limit, child.wait()).await;
-    if ended.is_err() {
-        group.kill();
+    if let Some(group) = group.filter(|_| ended.is_err()) {
+        // The command's own process has not been waited for, so the group's id cannot belong to another one.
+        // An error means that no process is left.
+        let _ = kill_process_group(group, Signal::KILL);
     }
     // The task keeps reading after this time: a closed pipe would stop a process that still writes to it.
     let _ = tokio::time::timeout(OUTPUT_GRACE, reading).await;
@@ -50,22 +52,6 @@ pub async fn run(command: &str, limit: Duration) -> anyhow::Result<()> {
         Ok(status) if status.as_ref().is_ok_and(std::process::ExitStatus::success) => Ok(()),
         Ok(status) => bail!("`{command}` failed ({}): {output}", status?),
         Err(_) => bail!("`{command}` took longer than {limit:?}: {output}"),
-    }
-}
-
-struct ProcessGroup(Option<Pid>);
-
-impl ProcessGroup {
-    fn of(child: &tokio::process::Child) -> ProcessGroup {
-        ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.cast_signed())))
-    }
-
-    /// The command's own process has not been waited for, so the group's id cannot belong to another one.
-    fn kill(&self) {
-        if let Some(leader) = self.0 {
-            // An error means that no process is left.
-            let _ = kill_process_group(leader, Signal::KILL);
-        }
     }
 }
 
