@@ -117,17 +117,20 @@ impl Members {
         })
     }
 
-    /// Some if the member has applied all that the leader has. The leader's status is read first.
-    pub async fn has_caught_up(&self, member: usize) -> Option<()> {
+    /// Whether the member has applied all that the leader has. The leader's status is read first.
+    pub async fn has_caught_up(&self, member: usize) -> bool {
         let statuses = self.statuses().await;
-        let leader = statuses
+        let leaders = statuses
             .iter()
             .zip(&self.0)
-            .filter_map(|(status, member)| status.as_ref().filter(|status| status.leader == member.id))
-            .max_by_key(|status| status.raft_term)?;
-        let now = self.0[member].client.status().await.ok()?;
-        let follows = now.leader == leader.leader && now.raft_term == leader.raft_term;
-        (follows && now.raft_applied_index >= leader.raft_applied_index).then_some(())
+            .filter_map(|(status, member)| status.as_ref().filter(|status| status.leader == member.id));
+        let Some(leader) = leaders.max_by_key(|status| status.raft_term) else {
+            return false;
+        };
+        self.0[member].client.status().await.is_ok_and(|now| {
+            let follows = now.leader == leader.leader && now.raft_term == leader.raft_term;
+            follows && now.raft_applied_index >= leader.raft_applied_index
+        })
     }
 }
 

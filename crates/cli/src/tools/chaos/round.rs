@@ -78,7 +78,7 @@ impl RoundContext<'_> {
         let (fault_time, first) = failover?;
         undone.map_err(|error| Aborted::Failed(format!("{error:#}")))?;
         let what = format!("{} to catch up", victim.name);
-        let caught_up = async || self.members.has_caught_up(index).await;
+        let caught_up = async || self.members.has_caught_up(index).await.then_some(());
         self.interrupts.wait_until(self.limit, &what, caught_up).await?;
         let catch_up_ms = milliseconds(healed_at.elapsed());
 
