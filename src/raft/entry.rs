@@ -313,11 +313,8 @@ pub fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     let term = buf.get_u64_le();
     let member = buf.get_u64_le();
     let committed = buf.get_u8() != 0;
-    Ok(if committed {
-        Vote::new_committed(term, member)
-    } else {
-        Vote::new(term, member)
-    })
+    let leader_id = leader_id(term, member);
+    Ok(Vote { leader_id, committed })
 }
 
 /// Encodes a membership for snapshot files and the applied state.
@@ -419,7 +416,6 @@ fn from_wire_node(node: peer::Node) -> Node {
     }
 }
 
-/// A log id for the wire.
 pub fn to_wire_log_id(log_id: &LogId) -> peer::LogId {
     peer::LogId {
         term: log_id.leader_id.term,
@@ -428,12 +424,10 @@ pub fn to_wire_log_id(log_id: &LogId) -> peer::LogId {
     }
 }
 
-/// A log id from the wire.
 pub fn from_wire_log_id(wire: peer::LogId) -> LogId {
     new_log_id(wire.term, wire.leader, wire.index)
 }
 
-/// A vote for the wire.
 pub fn to_wire_vote(vote: &Vote) -> peer::Vote {
     peer::Vote {
         term: vote.leader_id.term,
@@ -442,12 +436,10 @@ pub fn to_wire_vote(vote: &Vote) -> peer::Vote {
     }
 }
 
-/// A vote from the wire.
 pub fn from_wire_vote(wire: peer::Vote) -> Vote {
-    if wire.committed {
-        Vote::new_committed(wire.term, wire.member)
-    } else {
-        Vote::new(wire.term, wire.member)
+    Vote {
+        leader_id: leader_id(wire.term, wire.member),
+        committed: wire.committed,
     }
 }
 

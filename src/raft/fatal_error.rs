@@ -1,8 +1,6 @@
 //! Errors after which this member must stop: a failed disk, corruption, a stopped Raft core. The first one is
 //! kept.
 
-use std::sync::Arc;
-
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tonic::Status;
@@ -10,17 +8,9 @@ use tonic::Status;
 use crate::raft::Raft;
 
 /// Reports fatal errors and lets tasks wait for them. Clones share the state.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct FatalErrorSignal {
-    reason: Arc<watch::Sender<Option<String>>>,
-}
-
-impl Default for FatalErrorSignal {
-    fn default() -> Self {
-        FatalErrorSignal {
-            reason: Arc::new(watch::channel(None).0),
-        }
-    }
+    reason: watch::Sender<Option<String>>,
 }
 
 impl FatalErrorSignal {

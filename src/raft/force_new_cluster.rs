@@ -41,13 +41,9 @@ use super::{Entry, LogId, Node, Role, Vote};
 
 /// Where a member keeps its log and snapshots.
 pub struct MemberStorage {
-    /// The file system.
     pub fs: Arc<dyn Fs>,
-    /// Directory of the log.
     pub wal_dir: PathBuf,
-    /// Directory of snapshot files.
     pub snapshot_dir: PathBuf,
-    /// The member's id.
     pub member_id: u64,
 }
 
@@ -68,7 +64,6 @@ pub struct LogSummary {
     pub members: BTreeMap<u64, (Node, bool)>,
     /// Whether a later membership excludes this member: it was removed, or was about to be.
     pub is_removed: bool,
-    /// The member's term.
     pub term: u64,
     /// Term and index of the last entry.
     pub last: Option<(u64, u64)>,

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::peer::HealthReport;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -42,12 +42,8 @@ impl Health {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock()
-    }
-
     pub(super) fn handle(&self, event: Event) {
-        if self.lock().handle(Instant::now(), event) {
+        if self.machine.lock().handle(Instant::now(), event) {
             self.event.notify_one();
         }
     }
@@ -58,7 +54,7 @@ impl Health {
 
     /// Polls the machine and publishes its state. Returns its actions, and when to poll it again.
     pub(super) fn poll(&self, local: Local) -> (Vec<Action>, Instant) {
-        let (mut machine, now) = (self.lock(), Instant::now());
+        let (mut machine, now) = (self.machine.lock(), Instant::now());
         machine.handle(now, Event::Observed(Box::new(local)));
         let actions = machine.poll(now);
         self.state.send_if_modified(|state| {
@@ -93,7 +89,7 @@ impl Health {
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
-        read(&self.lock())
+        read(&self.machine.lock())
     }
 
     pub(super) fn next_stream_number(&self) -> u64 {
@@ -102,12 +98,12 @@ impl Health {
 
     /// This member's health report.
     pub fn report(&self) -> HealthReport {
-        self.lock().report(Instant::now())
+        self.machine.lock().report(Instant::now())
     }
 
     /// Reads the link to `peer`. Returns `None` if this member does not probe it.
     pub fn link<T>(&self, peer: u64, read: impl FnOnce(&Link) -> T) -> Option<T> {
-        self.lock().link(peer).map(read)
+        self.machine.lock().link(peer).map(read)
     }
 
     /// Waits until the link to `peer` meets a condition.

@@ -14,7 +14,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::peer::Target;
 use tokio::time::Instant;
@@ -78,7 +78,6 @@ impl Identity {
         }
     }
 
-    /// This member's id.
     pub fn member_id(&self) -> u64 {
         self.member_id
     }
@@ -104,7 +103,7 @@ impl Identity {
         if contact.cluster_id == 0 || contact.cluster_id == self.cluster_id() {
             return;
         }
-        let mut last = self.last_contact();
+        let mut last = self.foreign_cluster.lock();
         if let Some((known, _)) = last.take()
             && contact.name.is_empty()
             && contact.member_id == known.member_id
@@ -116,13 +115,9 @@ impl Identity {
 
     /// The member of another cluster that recently expected a member at this address.
     pub fn foreign_cluster(&self) -> Option<Contact> {
-        let recent = self.last_contact().clone();
+        let recent = self.foreign_cluster.lock().clone();
         let recent = recent.filter(|(_, at)| at.elapsed() < FOREIGN_CLUSTER_TTL);
         recent.map(|(contact, _)| contact)
-    }
-
-    fn last_contact(&self) -> MutexGuard<'_, Option<(Contact, Instant)>> {
-        self.foreign_cluster.lock()
     }
 
     /// Joins a cluster permanently. The id is durable when this returns. Fails if the member belongs to

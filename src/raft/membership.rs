@@ -47,7 +47,6 @@ pub type Membership = openraft::Membership<u64, Node>;
 pub enum Change {
     /// Adds a learner, optionally replacing another learner in the same entry.
     Add {
-        /// The new member's id.
         id: u64,
         /// Its name, addresses and role.
         node: Node,
@@ -160,7 +159,6 @@ impl MembershipStatus {
         !self.voter_sets.is_empty() && super::quorum::is_quorum(&self.voter_sets, members)
     }
 
-    /// Whether member `id` is a read replica.
     pub fn is_read_replica(&self, id: u64) -> bool {
         self.nodes
             .get(&id)

@@ -59,11 +59,9 @@ use crate::raft::{LogId, Snapshot, SnapshotMeta, Timing};
 /// Options for opening a replica.
 #[derive(Clone)]
 pub struct Options {
-    /// Directory of the log.
     pub wal_dir: PathBuf,
     /// Whether the log must exist already.
     pub has_log: bool,
-    /// Directory of snapshot files.
     pub snapshot_dir: PathBuf,
     /// The engines that hold the applied state.
     pub engines: EngineDirs,
@@ -97,9 +95,7 @@ pub struct Options {
     pub dial_overrides: BTreeMap<String, String>,
     /// `--snapshot-count`. If 0, snapshots are taken by size only.
     pub snapshot_count: u64,
-    /// Member and cluster id.
     pub identity: Arc<Identity>,
-    /// Receives lease changes.
     pub lease_sink: LeaseSink,
     /// Receives auth token changes before any proposer gets its response.
     pub token_sink: TokenSink,

@@ -264,8 +264,8 @@ impl Peer for PeerService {
                         // The leader backs off before it retries.
                         return Err(Status::unavailable("this member's disk is full"));
                     };
-                    let reply = append_reply(append(&replica, request).await?);
-                    Ok(with_position(reply, &replica))
+                    let result = append(&replica, request).await?;
+                    Ok(append_reply(result, &replica))
                 }
             })
             .buffered(MAX_CONCURRENT);
@@ -280,7 +280,7 @@ impl Peer for PeerService {
         check_target(&self.replica, request.target)?;
         self.replica.record_leader_contact(request.vote);
         let result = heartbeat(&self.replica, request).await?;
-        Ok(Response::new(with_position(append_reply(result), &self.replica)))
+        Ok(Response::new(append_reply(result, &self.replica)))
     }
 
     async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteReply>, Status> {
@@ -381,13 +381,8 @@ impl Peer for PeerService {
             request.to,
             request.last.map(from_wire_log_id),
         );
-        let refused = self
-            .replica
-            .transfers()
-            .accept_transfer(raft_request)
-            .await
-            .err()
-            .unwrap_or_default();
+        let accepted = self.replica.transfers().accept_transfer(raft_request).await;
+        let refused = accepted.err().unwrap_or_default();
         Ok(Response::new(peer::TransferLeaderReply { refused }))
     }
 
@@ -445,12 +440,8 @@ impl Peer for PeerService {
         check_target(&self.replica, request.target)?;
         let vote = request.vote.map(from_wire_vote);
         use peer::read_index_reply::Result as Wire;
-        let result = match self
-            .replica
-            .read_indexes()
-            .read_index_for(request.asker, vote)
-            .await
-        {
+        let read_indexes = self.replica.read_indexes();
+        let result = match read_indexes.read_index_for(request.asker, vote).await {
             Ok(log_id) => Wire::Index(to_wire_log_id(&log_id)),
             Err(refused) => Wire::Refused(refused.to_string()),
         };
@@ -589,7 +580,7 @@ fn append_request(message: peer::AppendRequest) -> Result<AppendEntriesRequest<T
     })
 }
 
-fn append_reply(result: AppendResult<Types>) -> peer::AppendReply {
+fn append_reply(result: AppendResult<Types>, replica: &Replica) -> peer::AppendReply {
     use peer::append_reply::Result as Wire;
     let result = match result {
         Ok(last) => Wire::Appended(peer::Appended {
@@ -600,13 +591,6 @@ fn append_reply(result: AppendResult<Types>) -> peer::AppendReply {
     };
     peer::AppendReply {
         result: Some(result),
-        position: None,
-    }
-}
-
-fn with_position(reply: peer::AppendReply, replica: &Replica) -> peer::AppendReply {
-    peer::AppendReply {
         position: Some(replica.rollback().position()),
-        ..reply
     }
 }

@@ -202,11 +202,7 @@ async fn leader_state(raft: &Raft) -> Result<LeaderState, ReadIndexError> {
     if !vote.committed || vote.leader_id.node_id != me {
         return Err(ReadIndexError::NotLeader);
     }
-    let voters: Vec<BTreeSet<u64>> = membership
-        .get_joint_config()
-        .iter()
-        .map(|ids| ids.iter().copied().collect())
-        .collect();
+    let voters = membership.get_joint_config().clone();
     let is_voter = |id: &u64| voters.iter().any(|set| set.contains(id));
     let nodes = membership
         .nodes()

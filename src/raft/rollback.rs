@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::OnceLock;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::peer::{self, DiskPosition, Target};
 
 use self::progress::{Progress, excludes, is_later_term_of};
@@ -217,14 +217,10 @@ impl RollbackCheck {
 pub struct PeerPositions(Mutex<BTreeMap<u64, DiskPosition>>);
 
 impl PeerPositions {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, DiskPosition>> {
-        self.0.lock()
-    }
-
     /// Records a peer's position.
     pub fn record(&self, id: u64, reported: Option<DiskPosition>) {
         let Some(reported) = reported else { return };
-        let mut positions = self.lock();
+        let mut positions = self.0.lock();
         let latest = positions.entry(id).or_insert(reported);
         if progress_of(reported) > progress_of(*latest) {
             *latest = reported;
@@ -232,12 +228,12 @@ impl PeerPositions {
     }
 
     pub fn get(&self, id: u64) -> Option<DiskPosition> {
-        self.lock().get(&id).copied()
+        self.0.lock().get(&id).copied()
     }
 
     /// Drops the positions of members that are not in `ids`.
     pub fn retain(&self, ids: &BTreeSet<u64>) {
-        self.lock().retain(|id, _| ids.contains(id));
+        self.0.lock().retain(|id, _| ids.contains(id));
     }
 }
 

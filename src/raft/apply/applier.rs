@@ -80,16 +80,13 @@ pub type LeaseSink = Arc<dyn Fn(&[LeaseChange]) + Send + Sync>;
 pub struct StateMachineContext {
     /// The source of deferred entries.
     pub log: LogStore,
-    /// Snapshots on disk.
     pub snapshots: Arc<SnapshotStore>,
     /// Defragments, and opens engines for installed snapshots.
     pub defragmenter: Defragmenter,
-    /// The options for opening the state.
     pub options: pontoon_store::state::Options,
     /// The bytes that may wait for the apply thread, and the applied bytes that may wait for the engine. A member
     /// that replays or catches up reaches both limits, and a commit briefly holds a second copy of the latter.
     pub stage_bytes: usize,
-    /// Receives lease changes.
     pub lease_sink: LeaseSink,
     /// The applied index.
     pub applied: watch::Sender<u64>,
@@ -107,7 +104,6 @@ pub struct StateMachineContext {
     pub forwarded_proposals: Arc<ForwardedProposals>,
     /// Receives errors that must stop this member.
     pub failure: FatalErrorSignal,
-    /// Counters and the journal.
     pub metrics: Arc<Metrics>,
     pub journal: Arc<Journal>,
     /// Dropped when the state machine has stopped and everything is durable.
@@ -115,7 +111,6 @@ pub struct StateMachineContext {
     pub closed: tokio::sync::oneshot::Sender<()>,
 }
 
-/// A committed entry.
 pub(super) struct CommittedEntry {
     pub log_id: LogId,
     pub change: Change,

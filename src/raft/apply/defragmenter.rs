@@ -10,7 +10,7 @@
 use std::io;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_proto::message;
 use pontoon_store::state::{DefragResult, Persister};
 use pontoon_store::storage::{Engine, EngineDirs};
@@ -60,7 +60,6 @@ impl Defragmenter {
         }
     }
 
-    /// An empty engine.
     pub fn fresh_engine(&self) -> io::Result<Arc<dyn Engine>> {
         (self.fresh_engine)()
     }
@@ -68,7 +67,7 @@ impl Defragmenter {
     /// Requests a defragmentation and waits until it is done.
     pub async fn defragment(&self) -> DefragmentResult {
         let (tx, rx) = oneshot::channel();
-        self.waiting().push(tx);
+        self.waiting.lock().push(tx);
         self.requested.notify_one();
         rx.await.unwrap_or(Err(DefragmentError::Stopped))
     }
@@ -85,11 +84,7 @@ impl Defragmenter {
 
     /// Whether a defragmentation is running or requested.
     pub fn is_requested(&self) -> bool {
-        !self.waiting().is_empty()
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Vec<oneshot::Sender<DefragmentResult>>> {
-        self.waiting.lock()
+        !self.waiting.lock().is_empty()
     }
 
     /// Copies one slice, if a defragmentation is requested. Returns whether there is more to copy.
@@ -112,7 +107,7 @@ impl Defragmenter {
             }
             return Ok(true);
         }
-        if self.waiting().is_empty() {
+        if self.waiting.lock().is_empty() {
             return Ok(false);
         }
         if let Some(refusal) = self.refusal(persister) {
@@ -145,7 +140,7 @@ impl Defragmenter {
     }
 
     fn respond(&self, result: DefragmentResult) {
-        for waiting in self.waiting().drain(..) {
+        for waiting in self.waiting.lock().drain(..) {
             // The receiver is gone if the request was cancelled.
             let _ = waiting.send(result);
         }

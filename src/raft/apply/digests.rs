@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// 512 KiB. Older digests are dropped, so a member that lags further is compared once it has caught up.
 const CAPACITY: usize = 65_536;
@@ -20,13 +20,9 @@ struct Ring {
 }
 
 impl Digests {
-    fn lock(&self) -> MutexGuard<'_, Ring> {
-        self.0.lock()
-    }
-
     /// Records the digest after an entry. A gap, as after a snapshot, drops all earlier digests.
     pub(super) fn record(&self, index: u64, digest: u64) {
-        let mut ring = self.lock();
+        let mut ring = self.0.lock();
         if index != ring.next {
             ring.digests.clear();
         } else if ring.digests.len() == CAPACITY {
@@ -37,7 +33,7 @@ impl Digests {
     }
 
     pub fn at(&self, index: u64) -> Option<u64> {
-        let ring = self.lock();
+        let ring = self.0.lock();
         let first = ring.next - ring.digests.len() as u64;
         let position = usize::try_from(index.checked_sub(first)?).ok()?;
         ring.digests.get(position).copied()

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pontoon_store::state::{GcPace, Persister};
+use pontoon_store::storage;
 use pontoon_store::threads::{Thread, timeout};
 use tokio::sync::Notify;
 
@@ -36,7 +37,6 @@ pub struct PersistThread {
 }
 
 impl PersistThread {
-    /// Starts the thread.
     pub fn start(
         persister: Persister,
         defragmenter: Defragmenter,
@@ -96,7 +96,7 @@ impl PersistThread {
     }
 }
 
-fn report(failure: &FatalErrorSignal, error: &pontoon_store::storage::Error) {
+fn report(failure: &FatalErrorSignal, error: &storage::Error) {
     failure.report(format!("cannot persist the applied state: {error}"));
 }
 
@@ -105,7 +105,7 @@ async fn run(
     defragmenter: &Defragmenter,
     metrics: &Metrics,
     wake: &Notify,
-) -> Result<(), pontoon_store::storage::Error> {
+) -> storage::Result<()> {
     let mut throttle = BackgroundThrottle::new();
     let store = persister.store();
     let mut collected = (store.gc_revision(), Instant::now());
@@ -162,10 +162,7 @@ async fn run(
 
 /// One slice of the collection that precedes a defragmentation, which would otherwise copy compacted versions.
 /// Returns whether there is more.
-fn collect_before_defragmenting(
-    persister: &Persister,
-    defragmenter: &Defragmenter,
-) -> Result<bool, pontoon_store::storage::Error> {
+fn collect_before_defragmenting(persister: &Persister, defragmenter: &Defragmenter) -> storage::Result<bool> {
     if !defragmenter.is_requested() || persister.is_defragmenting() {
         return Ok(false);
     }
@@ -179,7 +176,7 @@ fn collect_garbage_slice(
     persister: &Persister,
     metrics: &Metrics,
     throttle: &mut BackgroundThrottle,
-) -> Result<bool, pontoon_store::storage::Error> {
+) -> storage::Result<bool> {
     let began = Instant::now();
     // Collect both versions and engine files. Otherwise the engine would keep growing until a long collection
     // ends.

@@ -18,17 +18,13 @@ use super::defragmenter::Defragmenter;
 use crate::raft::Snapshot;
 use crate::raft::snapshot::{LoadedState, SnapshotFile, SnapshotStore};
 
-/// Loads snapshots. See the module documentation.
 #[derive(Clone)]
 pub struct SnapshotLoader {
-    /// Opens the engines.
     defragmenter: Defragmenter,
-    /// The options for opening a state.
     options: Options,
 }
 
 impl SnapshotLoader {
-    /// Opens engines through `defragmenter`.
     pub fn new(defragmenter: Defragmenter, options: Options) -> Self {
         SnapshotLoader {
             defragmenter,

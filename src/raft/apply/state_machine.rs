@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use futures::{Stream, StreamExt, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_store::state::{Reader, SnapshotSource, State};
 use pontoon_store::storage::fs::{ReadFailure, is_disk_full};
 use pontoon_store::threads::{self, Thread};
@@ -157,7 +157,7 @@ impl StateMachine {
     async fn apply_batch(&self, mut batch: VecDeque<CommittedEntry>, deadline: Deadline) -> io::Result<()> {
         let arrived_at = tokio::time::Instant::now();
         if self.unfinished.load(Ordering::Acquire) == 0 {
-            let mut applier = lock(&self.applier);
+            let mut applier = self.applier.lock();
             if !applier.is_ahead() {
                 threads::without_disk_reads(|| applier.apply(arrived_at, &mut batch, Some(deadline)))?;
             }
@@ -187,10 +187,6 @@ fn stopped() -> io::Error {
     io::Error::other("the apply thread has stopped")
 }
 
-fn lock(applier: &Mutex<Applier>) -> MutexGuard<'_, Applier> {
-    applier.lock()
-}
-
 fn report(failure: &FatalErrorSignal, error: &io::Error) {
     failure.report(format!("cannot apply an entry: {error}"));
 }
@@ -204,16 +200,16 @@ async fn run(
 ) {
     while let Some(task) = queue.recv().await {
         match task {
-            Task::Query(query) => query(&mut lock(applier)),
+            Task::Query(query) => query(&mut applier.lock()),
             Task::Apply(mut batch, arrived_at) => loop {
-                lock(applier).wait_until_persisted();
-                if let Err(error) = lock(applier).apply(arrived_at, &mut batch, None) {
+                applier.lock().wait_until_persisted();
+                if let Err(error) = applier.lock().apply(arrived_at, &mut batch, None) {
                     return report(failure, &error);
                 }
                 if batch.is_empty() {
                     break;
                 }
-                if lock(applier).is_blocked() {
+                if applier.lock().is_blocked() {
                     tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
                 }
             },

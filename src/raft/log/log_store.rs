@@ -44,7 +44,6 @@ const READ_BYTES: usize = 1 << 20;
 /// The latest vote that this run has saved.
 #[derive(Debug, Clone, Copy)]
 pub struct VoteWrite {
-    /// The vote.
     pub vote: Vote,
     /// When it became durable, and how long that took.
     pub synced: Option<(Instant, Duration)>,
@@ -68,7 +67,6 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Creates a log store backed by `wal`.
     pub fn new(wal: Wal) -> Self {
         LogStore {
             wal,
@@ -173,19 +171,14 @@ impl LogStore {
     /// that it replaces are removed. A crash in between leaves uncommitted entries that conflict with the
     /// snapshot, or a log that ends before it: this removes them.
     pub fn reconcile_with_snapshot(&self, snapshot: &LogId) -> io::Result<()> {
-        match self.log_id_at(snapshot.index)? {
-            Some(found) if found != *snapshot => {
-                tracing::warn!(
-                    index = snapshot.index,
-                    "removing log entries that conflict with the snapshot"
-                );
-                self.wal.truncate_after(snapshot.index.checked_sub(1));
-            }
-            _ => {}
+        let index = snapshot.index;
+        if self.log_id_at(index)?.is_some_and(|found| found != *snapshot) {
+            tracing::warn!(index, "removing log entries that conflict with the snapshot");
+            self.wal.truncate_after(index.checked_sub(1));
         }
         let state = self.wal.state();
-        if state.last.map_or(state.first, |last| last + 1) <= snapshot.index {
-            self.wal.purge(snapshot.index, encode_log_id(snapshot));
+        if state.last.map_or(state.first, |last| last + 1) <= index {
+            self.wal.purge(index, encode_log_id(snapshot));
         }
         Ok(())
     }
@@ -406,7 +399,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         if let Some(snapshots) = &self.snapshots {
-            let covered = snapshots.current().and_then(|current| current.meta.last_log_id);
+            let covered = snapshots.last_log_id();
             assert!(
                 covered >= Some(log_id),
                 "the log is purged up to {log_id}, but the durable snapshot ends at {covered:?}"

@@ -233,7 +233,6 @@ fn spawn_requests(
     ReceiverStream::new(requests)
 }
 
-/// Sends one heartbeat.
 async fn send_heartbeat(
     peers: Arc<Peers>,
     target: u64,

@@ -44,7 +44,6 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates a network that replicates `log`.
     pub fn new(peers: Arc<Peers>, log: &LogStore) -> Self {
         Network {
             peers,

@@ -50,7 +50,6 @@ pub struct PeerMetrics {
 }
 
 impl PeerMetrics {
-    /// The counters of peer `id`.
     pub fn new(id: u64, metrics: Arc<Metrics>) -> Self {
         PeerMetrics {
             id,
@@ -130,7 +129,6 @@ pub struct MeteredService<S> {
 }
 
 impl<S> MeteredService<S> {
-    /// Counts requests to `service` in `metrics`.
     pub fn new(service: S, metrics: Arc<Metrics>) -> Self {
         MeteredService { service, metrics }
     }

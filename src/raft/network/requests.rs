@@ -1,14 +1,25 @@
-//! Requests to a peer that need nothing from this member's Raft: fences, statuses and activity.
+//! Requests to a peer that need nothing from this member's Raft, such as fences, statuses and activity.
 
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer;
+use tonic::Status;
 
 use super::{ChannelKind, Peers, with_timeout};
 use crate::raft::entry::{LeaderId, from_wire_log_id};
 use crate::raft::{LogId, Node};
 
 impl Peers {
+    /// Requests the identity of whichever member is at `url`.
+    pub async fn identify(&self, url: &str, limit: Duration) -> Result<peer::IdentifyReply, Status> {
+        let request = peer::IdentifyRequest {
+            cluster_id: self.identity().cluster_id(),
+            ..Default::default()
+        };
+        let mut client = self.client_at(url, ChannelKind::Control)?;
+        with_timeout(limit, client.identify(request)).await
+    }
+
     /// Requests a fence for a stream to `leader`. Returns the last entry that may have a command of that
     /// stream.
     pub async fn request_fence(
@@ -16,7 +27,7 @@ impl Peers {
         leader: LeaderId,
         node: &Node,
         stream: peer::ForwardStreamId,
-    ) -> Result<LogId, tonic::Status> {
+    ) -> Result<LogId, Status> {
         let request = peer::FenceRequest {
             target: Some(self.target(leader.node_id)),
             term: leader.term,
@@ -25,7 +36,7 @@ impl Peers {
         let mut client = self.client(leader.node_id, node, ChannelKind::Forward)?;
         let reply = with_timeout(self.timing.stream_idle(), client.fence(request)).await?;
         let last = reply.last.map(from_wire_log_id);
-        last.ok_or_else(|| tonic::Status::internal("fence reply without a log id"))
+        last.ok_or_else(|| Status::internal("fence reply without a log id"))
     }
 
     /// Requests another member's status, and its journal records after number `after` of run `run`.
@@ -36,7 +47,7 @@ impl Peers {
         run: u64,
         after: u64,
         limit: Duration,
-    ) -> Result<peer::LookReply, tonic::Status> {
+    ) -> Result<peer::LookReply, Status> {
         let request = peer::LookRequest {
             target: Some(self.target(id)),
             run,
@@ -53,13 +64,10 @@ impl Peers {
         node: &Node,
         max_age_ms: u64,
         limit: Duration,
-    ) -> Result<peer::ActivityReply, tonic::Status> {
+    ) -> Result<peer::ActivityReply, Status> {
         let target = Some(self.target(id));
+        let request = peer::ActivityRequest { target, max_age_ms };
         let mut client = self.client(id, node, ChannelKind::Status)?;
-        with_timeout(
-            limit,
-            client.activity(peer::ActivityRequest { target, max_age_ms }),
-        )
-        .await
+        with_timeout(limit, client.activity(request)).await
     }
 }

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use openraft::raft::AppendEntriesRequest;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::raft::entry::LeaderId;
 use crate::raft::log::log_store::LogStore;
@@ -31,17 +31,13 @@ struct VoterLog {
 }
 
 impl VoterLogs {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, VoterLog>> {
-        self.0.lock()
-    }
-
     /// Records the last entry of a voter that granted its vote. Only a later leader can have changed `own_log`
     /// since the request, and then nothing is replicated for this election.
     pub fn record(&self, voter: u64, election: LeaderId, last: LogId, own_log: &LogStore) {
         if !own_log.log_id_at(last.index).is_ok_and(|own| own == Some(last)) {
             return;
         }
-        let mut voters = self.lock();
+        let mut voters = self.0.lock();
         voters.retain(|_, known| known.election >= election);
         let log = VoterLog {
             election,
@@ -53,7 +49,7 @@ impl VoterLogs {
 
     /// The last entry that the voter had when it elected `leader`.
     pub fn last(&self, voter: u64, leader: LeaderId) -> Option<LogId> {
-        let voters = self.lock();
+        let voters = self.0.lock();
         let log = voters.get(&voter)?;
         (log.election == leader).then_some(log.last)
     }
@@ -65,7 +61,7 @@ impl VoterLogs {
             .last()
             .map(|entry| entry.log_id)
             .or(request.prev_log_id)?;
-        let mut voters = self.lock();
+        let mut voters = self.0.lock();
         let log = voters
             .get_mut(&voter)
             .filter(|log| log.election == request.vote.leader_id)?;

@@ -23,10 +23,9 @@ use tokio::sync::{Mutex, Semaphore, SemaphorePermit, mpsc, oneshot};
 
 use super::fence::Fences;
 use super::forwarded::ProposalOutcome;
-use crate::raft::ProposeError;
 use crate::raft::capacity::MIN_EFFECT;
 use crate::raft::entry::LeaderId;
-use crate::raft::{CommandBytes, CommandResult, LogId, Raft, Types};
+use crate::raft::{CommandBytes, CommandResult, LogId, ProposeError, Raft, Types};
 use crate::tasks::batch::gather;
 
 /// Maximum commands waiting for a batch. This far exceeds what members can have in flight.

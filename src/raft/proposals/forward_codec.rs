@@ -16,8 +16,7 @@ use pontoon_proto::pb::pontoon::peer;
 use pontoon_store::state::has_deferred_prev_kvs;
 use prost::Message;
 
-use crate::raft::CommandResult;
-use crate::raft::ProposeError;
+use crate::raft::{CommandResult, ProposeError};
 
 /// The largest reply that is sent. A full batch of them is encoded within milliseconds, and fits into one
 /// message.

@@ -37,18 +37,18 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use tokio::sync::oneshot;
 
-use crate::raft::CommandResult;
-use crate::raft::ProposeError;
 use crate::raft::entry::{LeaderId, LogId};
+use crate::raft::{CommandResult, ProposeError};
 
 /// The reply from apply, or the reason why there is none.
 pub type ProposalOutcome = Result<CommandResult, ProposeError>;
 /// Delivers an outcome. Closed when the request is cancelled.
 pub type OutcomeSender = oneshot::Sender<ProposalOutcome>;
+type Resolved = Vec<(OutcomeSender, ProposalOutcome)>;
 
 /// The commands that were forwarded and have no outcome yet. Their number is bounded by the requests in
 /// flight, because a cancelled request removes its command ([`ForwardedProposals::cancel`]).
@@ -86,7 +86,7 @@ impl ForwardedProposals {
     /// the request was cancelled, or a later leader's entry was already applied, which resolves the command
     /// immediately.
     pub fn register(&self, id: u64, leader: LeaderId, outcome_tx: OutcomeSender) -> bool {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         // Checked under the lock: a request that is cancelled after this finds its command in the table and
         // removes it.
         if outcome_tx.is_closed() {
@@ -116,47 +116,39 @@ impl ForwardedProposals {
         by: LeaderId,
         responses: impl IntoIterator<Item = (u64, ProposalOutcome)>,
     ) {
-        let mut table = self.lock();
-        let resolved: Vec<_> = responses
-            .into_iter()
-            .filter_map(|(id, outcome)| table.record_response(id, by, outcome))
-            .collect();
-        self.update_count(&table);
-        drop(table);
-        send_outcomes(resolved);
+        self.resolve(|table| {
+            let record = |(id, outcome)| table.record_response(id, by, outcome);
+            responses.into_iter().filter_map(record).collect()
+        });
     }
 
     /// Whether any of these commands is still registered for `leader`.
     pub fn is_any_pending(&self, leader: LeaderId, ids: &[u64]) -> bool {
-        let table = self.lock();
+        let table = self.table.lock();
         let mut found = ids.iter().filter_map(|id| table.pending.get(id));
         found.any(|pending| pending.leader == leader)
     }
 
     /// Records that `leader` has fenced the stream of these commands, and that its log then ended at `last`.
     pub fn record_fence(&self, leader: LeaderId, ids: &[u64], last: LogId) {
-        let mut table = self.lock();
-        for id in ids {
-            // The same command may have been registered again for a later leader.
-            if let Some(pending) = table
-                .pending
-                .get_mut(id)
-                .filter(|pending| pending.leader == leader)
-            {
-                pending.fenced_at = Some(last);
+        self.resolve(|table| {
+            for id in ids {
+                // The same command may have been registered again for a later leader.
+                if let Some(pending) = table.pending.get_mut(id)
+                    && pending.leader == leader
+                {
+                    pending.fenced_at = Some(last);
+                }
             }
-        }
-        table.last_fence = table.last_fence.max(Some(last));
-        let resolved = table.take_missing();
-        self.update_count(&table);
-        drop(table);
-        send_outcomes(resolved);
+            table.last_fence = table.last_fence.max(Some(last));
+            table.take_missing()
+        });
     }
 
     /// Removes the command of a cancelled request.
     pub fn cancel(&self, id: u64) {
-        let mut table = self.lock();
-        table.take(id, |_| true);
+        let mut table = self.table.lock();
+        table.take(id);
         self.update_count(&table);
     }
 
@@ -167,54 +159,60 @@ impl ForwardedProposals {
 
     /// Whether this command is registered, so that its reply will be used here.
     pub fn is_pending(&self, id: u64) -> bool {
-        self.has_pending() && self.lock().pending.contains_key(&id)
+        self.has_pending() && self.table.lock().pending.contains_key(&id)
     }
 
     /// Records that entries were applied up to `upto`. `commands` must include every registered command
     /// among them.
     pub fn applied(&self, upto: LogId, commands: impl IntoIterator<Item = (u64, CommandResult)>) {
-        let mut table = self.lock();
-        let mut resolved: Vec<(OutcomeSender, ProposalOutcome)> = commands
-            .into_iter()
-            .filter_map(|(id, reply)| table.take(id, |_| true).zip(Some(Ok(reply))))
-            .collect();
-        let before = table.applied.replace(upto);
-        if before.is_none_or(|before| before.leader_id != upto.leader_id) || before < table.last_fence {
-            resolved.extend(table.take_missing());
-        }
-        self.update_count(&table);
-        drop(table);
-        send_outcomes(resolved);
+        self.resolve(|table| {
+            let mut resolved: Resolved = commands
+                .into_iter()
+                .filter_map(|(id, reply)| table.take(id).zip(Some(Ok(reply))))
+                .collect();
+            // Only a new leader or a fence can prove a command missing, so most batches skip the scan.
+            let before = table.applied.replace(upto);
+            if before.is_none_or(|before| before.leader_id != upto.leader_id) || before < table.last_fence {
+                resolved.extend(table.take_missing());
+            }
+            resolved
+        });
     }
 
     /// Records that a snapshot replaced the entries up to `upto`. Their contents are unknown here, except for
     /// commands that the leader has acknowledged.
     pub fn snapshot_installed(&self, upto: Option<LogId>) {
-        let mut table = self.lock();
-        table.applied = upto;
-        for pending in table.pending.values_mut() {
-            pending.entries_skipped = true;
-        }
-        let mut resolved = table.take_acknowledged();
-        resolved.extend(table.take_missing());
-        self.update_count(&table);
-        drop(table);
-        send_outcomes(resolved);
+        self.resolve(|table| {
+            table.applied = upto;
+            for pending in table.pending.values_mut() {
+                pending.entries_skipped = true;
+            }
+            let mut resolved = table.take_acknowledged();
+            resolved.extend(table.take_missing());
+            resolved
+        });
     }
 
     /// Called when the member stops applying. Resolves the commands that the leader has acknowledged, and
     /// drops the rest.
     pub fn close(&self) {
-        let mut table = self.lock();
-        let resolved = table.take_acknowledged();
-        table.pending.clear();
-        self.update_count(&table);
-        drop(table);
-        send_outcomes(resolved);
+        self.resolve(|table| {
+            let resolved = table.take_acknowledged();
+            table.pending.clear();
+            resolved
+        });
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock()
+    /// Changes the table, and then sends the outcomes without the lock, as that wakes tasks.
+    fn resolve(&self, change: impl FnOnce(&mut Table) -> Resolved) {
+        let mut table = self.table.lock();
+        let resolved = change(&mut table);
+        self.update_count(&table);
+        drop(table);
+        for (outcome_tx, outcome) in resolved {
+            // Ignore requests that were cancelled meanwhile.
+            let _ = outcome_tx.send(outcome);
+        }
     }
 
     fn update_count(&self, table: &Table) {
@@ -223,12 +221,8 @@ impl ForwardedProposals {
 }
 
 impl Table {
-    fn take(&mut self, id: u64, is_match: impl FnOnce(&PendingCommand) -> bool) -> Option<OutcomeSender> {
-        if self.pending.get(&id).is_some_and(is_match) {
-            self.pending.remove(&id).map(|pending| pending.outcome_tx)
-        } else {
-            None
-        }
+    fn take(&mut self, id: u64) -> Option<OutcomeSender> {
+        self.pending.remove(&id).map(|pending| pending.outcome_tx)
     }
 
     /// Records one response from a leader. Returns the outcome if it is now final.
@@ -241,7 +235,7 @@ impl Table {
         // The same command may have been registered again for a later leader.
         let pending = self.pending.get_mut(&id).filter(|pending| pending.leader == by)?;
         if is_injected(InjectedBug::WriteRepeated) && outcome.is_err() {
-            return self.take(id, |_| true).zip(Some(Err(not_proposed())));
+            return self.take(id).zip(Some(Err(not_proposed())));
         }
         match outcome {
             Ok(reply) if !pending.entries_skipped => {
@@ -249,12 +243,12 @@ impl Table {
                 None
             }
             Err(ProposeError::Unknown(_)) => None,
-            outcome => self.take(id, |_| true).zip(Some(outcome)),
+            outcome => self.take(id).zip(Some(outcome)),
         }
     }
 
     /// Removes the unacknowledged commands whose entries can no longer arrive.
-    fn take_missing(&mut self) -> Vec<(OutcomeSender, ProposalOutcome)> {
+    fn take_missing(&mut self) -> Resolved {
         let Some(applied) = self.applied else {
             return Vec::new();
         };
@@ -276,21 +270,13 @@ impl Table {
     }
 
     /// Removes the commands that the leader has acknowledged.
-    fn take_acknowledged(&mut self) -> Vec<(OutcomeSender, ProposalOutcome)> {
+    fn take_acknowledged(&mut self) -> Resolved {
         let acknowledged = self
             .pending
             .extract_if(|_, pending| pending.acknowledged.is_some());
         acknowledged
             .filter_map(|(_, pending)| Some((pending.outcome_tx, Ok(pending.acknowledged?))))
             .collect()
-    }
-}
-
-/// Called without the lock, as it wakes tasks.
-fn send_outcomes(resolved: Vec<(OutcomeSender, ProposalOutcome)>) {
-    for (outcome_tx, outcome) in resolved {
-        // Ignore requests that were cancelled meanwhile.
-        let _ = outcome_tx.send(outcome);
     }
 }
 

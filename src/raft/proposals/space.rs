@@ -6,7 +6,7 @@
 //! An estimate may delay or refuse its own write, but never raises NOSPACE, which stops all others. Instead,
 //! the last write may pass a limit by a little, and the measurement then shows that the limit is reached.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::peer::Shortage;
 use tokio::sync::Notify;
 
@@ -121,7 +121,7 @@ impl SpaceLedger {
         if growth == Growth::default() {
             return Ok(None);
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(shortage) = state.space.shortage(state.pending, growth) {
             self.is_short.notify_one();
             return Err(shortage);
@@ -133,15 +133,15 @@ impl SpaceLedger {
 
     /// The latest measurement.
     pub fn space(&self) -> Space {
-        self.lock().space
+        self.state.lock().space
     }
 
     /// Runs a measurement, which replaces the charges of the writes that had finished before it.
     pub fn settle(&self, measure: impl FnOnce() -> Space) -> Space {
         let _measuring = self.measuring.lock();
-        let finished = std::mem::take(&mut self.lock().finished);
+        let finished = std::mem::take(&mut self.state.lock().finished);
         let space = measure();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.space = space;
         state.pending.stored -= finished.stored;
         state.pending.memory -= finished.memory;
@@ -152,15 +152,11 @@ impl SpaceLedger {
     pub async fn wait_short(&self) {
         self.is_short.notified().await;
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
 }
 
 impl Drop for Charge<'_> {
     fn drop(&mut self) {
-        let finished = &mut self.ledger.lock().finished;
+        let finished = &mut self.ledger.state.lock().finished;
         finished.stored += self.growth.stored;
         finished.memory += self.growth.memory;
     }

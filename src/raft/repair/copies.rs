@@ -91,11 +91,8 @@ pub(super) async fn fetch_versions(peers: &Peers, url: &str, spans: &[Span]) -> 
         cluster_id: peers.identity().cluster_id(),
         spans: spans.iter().map(to_wire_span).collect(),
     };
-    let reply = with_timeout(
-        REQUEST_TIMEOUT,
-        peers.repair_client_at(url)?.fetch_versions(request),
-    )
-    .await?;
+    let mut client = peers.repair_client_at(url)?;
+    let reply = with_timeout(REQUEST_TIMEOUT, client.fetch_versions(request)).await?;
     decode_copies(reply.block).map_err(unreadable)
 }
 
@@ -110,11 +107,8 @@ pub(super) async fn fetch_entries(
         from,
         before: Some(to_wire_log_id(&before)),
     };
-    with_timeout(
-        REQUEST_TIMEOUT,
-        peers.repair_client_at(url)?.fetch_entries(request),
-    )
-    .await
+    let mut client = peers.repair_client_at(url)?;
+    with_timeout(REQUEST_TIMEOUT, client.fetch_entries(request)).await
 }
 
 fn to_wire_span(span: &Span) -> peer::RevisionSpan {

@@ -50,7 +50,8 @@ impl<'a> Fetcher<'a> {
         if urls.is_empty() {
             return Err("the cluster has no other member".to_string());
         }
-        let members = erased::join_all(urls.iter().map(|url| self.identify(url))).await;
+        let members = urls.iter().map(|url| self.peers.identify(url, REQUEST_TIMEOUT));
+        let members = erased::join_all(members).await;
         if need.lost_before != Some(0) {
             let responding = urls.iter().zip(&members);
             let responding = responding.filter_map(|(url, member)| Some((url, member.as_ref().ok()?)));
@@ -77,15 +78,6 @@ impl<'a> Fetcher<'a> {
         Err(problems.join("; "))
     }
 
-    async fn identify(&self, url: &str) -> Result<peer::IdentifyReply, Status> {
-        let request = peer::IdentifyRequest {
-            cluster_id: self.peers.identity().cluster_id(),
-            ..Default::default()
-        };
-        let mut client = self.peers.client_at(url, ChannelKind::Control)?;
-        with_timeout(REQUEST_TIMEOUT, client.identify(request)).await
-    }
-
     /// Returns a member's last index, if a quorum confirms that it is the leader.
     async fn last_index_of_leader(&self, url: &str, before: &peer::IdentifyReply) -> Option<u64> {
         let request = peer::ReadIndexRequest {
@@ -99,7 +91,7 @@ impl<'a> Fetcher<'a> {
         let peer::read_index_reply::Result::Index(_) = reply.result? else {
             return None;
         };
-        let after = self.identify(url).await.ok()?;
+        let after = self.peers.identify(url, REQUEST_TIMEOUT).await.ok()?;
         // A leader that crashes may lose entries that its followers have acknowledged.
         let is_same_run = after.position?.run == before.position?.run;
         Some(after.last_entry.filter(|_| is_same_run)?.index)

@@ -20,11 +20,11 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pontoon_proto::message;
-use pontoon_proto::pb::pontoon::peer::{IdentifyRequest, Target};
+use pontoon_proto::pb::pontoon::peer::Target;
 use pontoon_store::state::Reader;
 use tonic::Status;
 
-use crate::raft::network::{ChannelKind, Peers, with_timeout};
+use crate::raft::network::Peers;
 use crate::raft::view::RaftView;
 
 /// How long the process at an old address may take to identify itself.
@@ -127,14 +127,8 @@ impl DuplicateGuard {
             record.map(|record| record.peer_urls)
         };
         let added = || {
-            Some(
-                self.view
-                    .membership_status()
-                    .nodes
-                    .remove(&id)?
-                    .peer_urls
-                    .to_vec(),
-            )
+            let node = self.view.membership_status().nodes.remove(&id)?;
+            Some(node.peer_urls.to_vec())
         };
         let announced = self.peers.addresses(id);
         announced.or_else(recorded).or_else(added).unwrap_or_default()
@@ -153,14 +147,7 @@ impl DuplicateGuard {
 
     async fn responder_at(&self, id: u64, url: &str) -> Option<Responder> {
         let cluster_id = self.peers.identity().cluster_id();
-        let request = IdentifyRequest {
-            cluster_id,
-            ..IdentifyRequest::default()
-        };
-        let mut client = self.peers.client_at(url, ChannelKind::Control).ok()?;
-        let reply = with_timeout(IDENTIFY_TIMEOUT, client.identify(request))
-            .await
-            .ok()?;
+        let reply = self.peers.identify(url, IDENTIFY_TIMEOUT).await.ok()?;
         let run = reply.position?.run;
         let url = url.to_string();
         (reply.cluster_id == cluster_id && reply.member_id == id).then_some(Responder { url, run })

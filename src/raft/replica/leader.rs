@@ -32,7 +32,6 @@ impl Replica {
             .is_some_and(|leader| leader.node_id == self.identity().member_id())
     }
 
-    /// The current term.
     pub fn term(&self) -> u64 {
         self.raft().server_metrics().borrow_watched().vote.leader_id.term
     }

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use openraft::EntryPayload;
-use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 use tokio::time::{Instant, sleep};
@@ -40,28 +39,20 @@ impl Replica {
     /// Whether this member is a voter or a read replica. Called for every request, so it copies nothing.
     pub fn serves_whole_api(&self) -> bool {
         let me = self.identity().member_id();
-        let metrics = self.raft().server_metrics();
-        let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership();
-        membership.get_joint_config().iter().any(|set| set.contains(&me)) || is_read_replica(membership, me)
+        self.view().with_membership(|it| {
+            it.get_joint_config().iter().any(|set| set.contains(&me)) || is_read_replica(it, me)
+        })
     }
 
     /// Whether the newest membership in the log includes this member, in any role.
     pub fn is_in_membership(&self) -> bool {
-        let metrics = self.raft().server_metrics();
-        let metrics = metrics.borrow_watched();
         let me = self.identity().member_id();
-        metrics.membership_config.membership().get_node(&me).is_some()
+        self.view().with_membership(|it| it.get_node(&me).is_some())
     }
 
-    /// Whether this member is a read replica.
     pub fn is_read_replica(&self) -> bool {
-        let metrics = self.raft().server_metrics();
-        let metrics = metrics.borrow_watched();
-        is_read_replica(
-            metrics.membership_config.membership(),
-            self.identity().member_id(),
-        )
+        let me = self.identity().member_id();
+        self.view().with_membership(|it| is_read_replica(it, me))
     }
 
     /// Makes one change, waits until it is applied locally, and returns the index of its entry. Fails on a

@@ -82,9 +82,7 @@ use crate::metrics::Metrics;
 /// Raft positions of this member, for status and readiness.
 #[derive(Debug, Clone, Default)]
 pub struct ReplicaStatus {
-    /// The current leader, if known.
     pub leader: Option<u64>,
-    /// The current term.
     pub term: u64,
     /// Index of the last entry in the log.
     pub last_index: u64,
@@ -92,7 +90,6 @@ pub struct ReplicaStatus {
     pub committed: u64,
     /// Index of the last applied entry.
     pub applied: u64,
-    /// Whether this member is a learner.
     pub is_learner: bool,
 }
 
@@ -123,7 +120,6 @@ impl Replica {
         self.inner.leader_priority
     }
 
-    /// openraft's handle.
     pub fn raft(&self) -> &Raft {
         &self.inner.handles.raft
     }
@@ -193,7 +189,6 @@ impl Replica {
         &self.inner.parts.installer
     }
 
-    /// Transfers leadership.
     pub fn transfers(&self) -> &Arc<Transfers> {
         &self.inner.parts.transfers
     }
@@ -208,7 +203,6 @@ impl Replica {
         &self.inner.handles.snapshots
     }
 
-    /// The Raft log.
     pub fn log(&self) -> &LogStore {
         &self.inner.handles.log
     }
@@ -295,12 +289,7 @@ impl Replica {
     /// Stops Raft, persists the applied state and closes the log. An error means that not everything is
     /// durable.
     pub async fn close(&self) -> io::Result<()> {
-        self.inner
-            .handles
-            .raft
-            .shutdown()
-            .await
-            .map_err(io::Error::other)?;
+        self.raft().shutdown().await.map_err(io::Error::other)?;
         if let Some(closed) = self.inner.state_closed.lock().await.take() {
             // The state machine drops the sender when everything is persisted.
             let _ = closed.await;

@@ -39,12 +39,8 @@ impl Proposals {
         // Forwarded commands also specify the leader, and openraft only batches commands that specify the
         // same one.
         let leader = self.view.leader_id();
-        await_outcome(
-            self.batcher
-                .enqueue(None, leader, command, Allowance::Small)
-                .await,
-        )
-        .await
+        let result = self.batcher.enqueue(None, leader, command, Allowance::Small);
+        await_outcome(result.await).await
     }
 
     /// Like `propose`, for a [large command](crate::raft::capacity). Fails while another one is not applied yet.
@@ -59,11 +55,8 @@ impl Proposals {
     /// retried safely.
     async fn admit(&self) -> Result<(), ProposeError> {
         self.log.backlog().wait_for_room().await;
-        if self
-            .view
-            .last_quorum_ack()
-            .is_some_and(|at| at.elapsed() >= self.timing.election)
-        {
+        let quorum_ack = self.view.last_quorum_ack();
+        if quorum_ack.is_some_and(|at| at.elapsed() >= self.timing.election) {
             return Err(ProposeError::NotProposed(
                 "the leader has lost its quorum".to_string(),
             ));

@@ -1,14 +1,13 @@
 //! Vote requests. The [leadership state machine](crate::raft::leadership) decides whether this member still
 //! supports its leader, and openraft checks the term and the log.
 
-use std::fmt::Display;
-
 use openraft::raft::{VoteRequest, VoteResponse};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::Replica;
 use crate::raft::entry::LeaderId;
+use crate::raft::fatal_error::stopping;
 use crate::raft::leadership::{Event, TransferStage};
 use crate::raft::{Raft, Types, Vote};
 
@@ -113,16 +112,12 @@ pub(in crate::raft) async fn vote_despite_lease(
     raft: &Raft,
     mut request: VoteRequest<Types>,
 ) -> Result<VoteResponse<Types>, Status> {
-    let stopping = |error: &dyn Display| Status::unavailable(format!("this member is stopping: {error}"));
     // The vote must equal the one in openraft's memory. A restarted leader has a different one in its log.
     let own = raft.with_raft_state(|state| *state.vote_ref()).await;
-    let mut own = own.map_err(|error| stopping(&error))?;
+    let mut own = own.map_err(stopping)?;
     loop {
         request.leadership_transfer_from = Some(own);
-        let response = raft
-            .vote(request.clone())
-            .await
-            .map_err(|error| stopping(&error))?;
+        let response = raft.vote(request.clone()).await.map_err(stopping)?;
         if response.vote_granted || response.vote == own {
             return Ok(response);
         }

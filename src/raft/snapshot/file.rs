@@ -93,7 +93,6 @@ impl SnapshotFile {
         self.value_files.values().map(exclusive).sum()
     }
 
-    /// The file name.
     pub fn name(&self) -> String {
         self.path
             .file_name()

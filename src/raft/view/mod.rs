@@ -14,7 +14,7 @@ pub(super) use self::progress::role;
 use crate::journal::{Id, Role};
 use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::log::log_store::LogStore;
-use crate::raft::membership::MembershipStatus;
+use crate::raft::membership::{Membership, MembershipStatus};
 use crate::raft::replica::next_change;
 use crate::raft::{LogId, Node, Raft, Types};
 
@@ -100,25 +100,25 @@ impl RaftView {
         Some(started_at + acked.saturating_duration_since(raft_started_at))
     }
 
-    /// The entry of a member in the membership.
-    pub(super) fn node(&self, id: u64) -> Option<Node> {
+    /// Reads the newest membership in the log without copying it. `read` runs under the lock of the metrics.
+    pub(super) fn with_membership<T>(&self, read: impl FnOnce(&Membership) -> T) -> T {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().get_node(&id).cloned()
+        read(metrics.membership_config.membership())
+    }
+
+    /// The entry of a member in the membership.
+    pub(super) fn node(&self, id: u64) -> Option<Node> {
+        self.with_membership(|membership| membership.get_node(&id).cloned())
     }
 
     /// Whether this member is in a voter set of its latest membership.
     pub fn is_voter(&self) -> bool {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let sets = metrics.membership_config.membership().get_joint_config();
-        sets.iter().any(|set| set.contains(&self.me))
+        self.with_membership(|it| it.get_joint_config().iter().any(|set| set.contains(&self.me)))
     }
 
     pub(super) fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().get_joint_config().clone()
+        self.with_membership(|membership| membership.get_joint_config().clone())
     }
 
     /// The members and their replication progress. `matched` and `since_last_contact` are empty unless this

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_store::state::{DIGEST_VERSION, Reader};
 use serde::{Deserialize, Serialize};
@@ -107,13 +107,9 @@ impl Agreement {
         Ok(reply)
     }
 
-    fn mismatches(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        self.mismatches.lock()
-    }
-
     /// Sets or clears the result of one check.
     pub fn set_mismatch(&self, check: &'static str, mismatch: Option<String>) {
-        let mut mismatches = self.mismatches();
+        let mut mismatches = self.mismatches.lock();
         match mismatch {
             Some(mismatch) => mismatches.insert(check, mismatch),
             None => mismatches.remove(check),
@@ -122,7 +118,7 @@ impl Agreement {
 
     /// Describes an unresolved mismatch, if there is one.
     pub fn mismatch(&self) -> Option<String> {
-        self.mismatches().values().next().cloned()
+        self.mismatches.lock().values().next().cloned()
     }
 
     /// Stops serving clients for the rest of this run, which ends once the divergence is reported as
