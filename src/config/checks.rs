@@ -46,8 +46,7 @@ impl Values {
             wal_dir: self.optional("wal-dir"),
             advertise_client_urls,
             initial_cluster: self.initial_cluster(&name, &initial_advertise_peer_urls)?,
-            is_default_cluster: self.get("initial-cluster").is_empty()
-                && self.get("discovery-srv").is_empty(),
+            is_default_cluster: !self.is_given("initial-cluster") && !self.is_given("discovery-srv"),
             is_default_token: self.is_default("initial-cluster-token"),
             discovery: self.discovery()?,
             initial_cluster_token: self.get("initial-cluster-token").to_string(),
@@ -88,16 +87,10 @@ impl Values {
                 _ => OnDivergence::Repair,
             },
             quota_bytes: self.quota()?,
-            disk_reserve_bytes: match self.get("disk-reserve-bytes") {
-                "" => None,
-                _ => Some(self.number("disk-reserve-bytes")?),
-            },
+            disk_reserve_bytes: self.optional_number("disk-reserve-bytes")?,
             auto_recover_space: self.boolean("auto-recover-space"),
             memory_limit: self.memory_limit()?,
-            cache_bytes: match self.get("cache-bytes") {
-                "" => None,
-                _ => Some(self.number("cache-bytes")?),
-            },
+            cache_bytes: self.optional_number("cache-bytes")?,
             leader_priority: self.number("leader-priority")?,
             scrub_bytes_per_second: self.number("scrub-bytes-per-second")?,
             listen_metrics_urls: self.list("listen-metrics-urls"),
@@ -154,32 +147,26 @@ impl Values {
     }
 
     fn max_feature_level(&self) -> anyhow::Result<Option<u32>> {
-        if self.get("max-feature-level").is_empty() {
+        if !self.is_given("max-feature-level") {
             return Ok(None);
         }
-        let level = self.get("max-feature-level").trim().parse().ok();
-        let level = level
-            .filter(|level| *level >= LOWEST_HELD_LEVEL)
-            .with_context(|| {
-                let label = self.label("max-feature-level");
-                format!(
-                    "{label}: must be a feature level of at least {LOWEST_HELD_LEVEL}, which is that of 0.4.0"
-                )
-            })?;
-        Ok(Some(level))
+        match self.get("max-feature-level").trim().parse::<u32>() {
+            Ok(level) if level >= LOWEST_HELD_LEVEL => Ok(Some(level)),
+            _ => bail!(
+                "{}: must be a feature level of at least {LOWEST_HELD_LEVEL}, which is that of 0.4.0",
+                self.label("max-feature-level")
+            ),
+        }
     }
 
     fn memory_limit(&self) -> anyhow::Result<Option<u64>> {
-        if self.get("memory-limit").is_empty() {
-            return Ok(None);
-        }
-        let limit = self.number("memory-limit")?;
+        let limit = self.optional_number::<u64>("memory-limit")?;
         ensure!(
-            limit >= MIN_MEMORY_LIMIT,
+            limit.is_none_or(|limit| limit >= MIN_MEMORY_LIMIT),
             "{}: must be at least 64MiB",
             self.label("memory-limit")
         );
-        Ok(Some(limit))
+        Ok(limit)
     }
 
     /// Warnings for valid settings that do not take effect as given.
@@ -229,13 +216,24 @@ impl Values {
 
     /// The value of a text setting, unless it is empty.
     pub(super) fn optional<T: From<String>>(&self, name: &str) -> Option<T> {
-        let value = self.get(name);
-        (!value.is_empty()).then(|| value.to_string().into())
+        self.is_given(name).then(|| self.get(name).to_string().into())
+    }
+
+    fn optional_number<T: TryFrom<i64>>(&self, name: &str) -> anyhow::Result<Option<T>> {
+        self.is_given(name).then(|| self.number(name)).transpose()
+    }
+
+    /// The value of a text setting that has its own parser, unless it is empty.
+    fn parsed<T>(&self, name: &str, parse: fn(&str) -> Result<T, String>) -> anyhow::Result<Option<T>> {
+        let parsed = self.is_given(name).then(|| parse(self.get(name))).transpose();
+        parsed
+            .map_err(anyhow::Error::msg)
+            .with_context(|| self.label(name))
     }
 
     /// Fails if any of the `dependents` of the unset setting `needed` is set.
     pub(super) fn reject_without(&self, needed: &str, dependents: &[&str]) -> anyhow::Result<()> {
-        match dependents.iter().find(|name| !self.get(name).is_empty()) {
+        match dependents.iter().find(|name| self.is_given(name)) {
             Some(name) => bail!("{}: needs --{needed}", self.label(name)),
             None => Ok(()),
         }
@@ -254,26 +252,14 @@ impl Values {
             )?;
             return Ok(None);
         };
-        let at = self
-            .optional("restore-at")
-            .map(|text: String| (self.parse_time)(&text));
-        let at = at.transpose().map_err(anyhow::Error::msg);
-        let cluster = |name| {
-            let selector = self
-                .optional(name)
-                .map(|text: String| text.parse::<ClusterSelector>());
-            selector
-                .transpose()
-                .map_err(anyhow::Error::msg)
-                .with_context(|| self.label(name))
-        };
+        let selector = |text: &str| text.parse::<ClusterSelector>().map_err(String::from);
         Ok(Some(ArchiveSource {
             location,
-            at_ms: at.with_context(|| self.label("restore-at"))?,
+            at_ms: self.parsed("restore-at", self.parse_time)?,
             key_file: self.optional("restore-key-file"),
-            at_text: self.optional("restore-at").unwrap_or_default(),
-            cluster: cluster("restore-cluster")?,
-            discard: cluster("restore-discard")?.map(|selector| selector.id),
+            at_text: self.get("restore-at").to_string(),
+            cluster: self.parsed("restore-cluster", selector)?,
+            discard: self.parsed("restore-discard", selector)?.map(|it| it.id),
             instance_credentials: self.boolean("restore-instance-credentials"),
         }))
     }
@@ -353,35 +339,25 @@ impl Values {
             return given;
         }
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let host = if host.trim().is_empty() {
-            "localhost"
-        } else {
-            host.trim()
+        let host = match host.trim() {
+            "" => "://localhost:".to_string(),
+            host => format!("://{host}:"),
         };
-        listen
-            .iter()
-            .map(|url| {
-                url.replace("://0.0.0.0:", &format!("://{host}:"))
-                    .replace("://[::]:", &format!("://{host}:"))
-            })
-            .collect()
+        let advertise = |url: &String| url.replace("://0.0.0.0:", &host).replace("://[::]:", &host);
+        listen.iter().map(advertise).collect()
     }
 
     fn initial_cluster(&self, name: &str, own: &[String]) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
-        let is_discovered = !self.get("discovery-srv").is_empty();
-        if is_discovered && !self.get("initial-cluster").is_empty() {
-            bail!(
+        let label = || self.label("initial-cluster");
+        match (self.get("initial-cluster"), self.is_given("discovery-srv")) {
+            ("", true) => Ok(BTreeMap::new()),
+            ("", false) => Ok(BTreeMap::from([(name.to_string(), own.to_vec())])),
+            (_, true) => bail!(
                 "{}: cannot be combined with --discovery-srv; set only one of them",
-                self.label("initial-cluster")
-            );
+                label()
+            ),
+            (text, false) => parse_initial_cluster(text).with_context(label),
         }
-        if is_discovered {
-            return Ok(BTreeMap::new());
-        }
-        if self.get("initial-cluster").is_empty() {
-            return Ok(BTreeMap::from([(name.to_string(), own.to_vec())]));
-        }
-        parse_initial_cluster(self.get("initial-cluster")).with_context(|| self.label("initial-cluster"))
     }
 
     fn discovery(&self) -> anyhow::Result<Option<Discovery>> {

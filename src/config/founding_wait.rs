@@ -22,7 +22,7 @@ const MIN_WAIT: Duration = Duration::from_secs(2);
 
 impl Values {
     pub(super) fn founding_wait(&self) -> Duration {
-        if !self.get("founding-wait").is_empty() {
+        if self.is_given("founding-wait") {
             self.duration("founding-wait")
         } else if self.is_only_member() && self.lacks_peer_address() {
             Duration::ZERO
@@ -37,7 +37,7 @@ impl Values {
     fn is_only_member(&self) -> bool {
         let finds_others = ["join", "discovery-srv", "statefulset"]
             .iter()
-            .any(|name| !self.get(name).is_empty());
+            .any(|name| self.is_given(name));
         !finds_others && kind::items(self.get("initial-cluster")).count() <= 1
     }
 
@@ -67,7 +67,7 @@ fn is_loopback(url: &Uri) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::tests::gather;
+    use crate::config::tests::{gather, words};
     use crate::raft::Timing;
 
     #[test]
@@ -91,7 +91,7 @@ mod tests {
                 2000,
             ),
         ] {
-            let values = gather(&Vec::from_iter(flags.split(' ')), &[]).unwrap();
+            let values = gather(&words(flags), &[]).unwrap();
             assert_eq!(values.founding_wait().as_millis(), millis, "{flags}");
             let timing = Timing {
                 heartbeat: values.duration("heartbeat-interval"),
@@ -123,7 +123,7 @@ mod tests {
             ("--join=http://b:2380 --election-timeout=3s", 6),
             ("--founding-wait=5s", 5),
         ] {
-            let values = gather(&Vec::from_iter(flags.split(' ')), &[]).unwrap();
+            let values = gather(&words(flags), &[]).unwrap();
             assert_eq!(values.founding_wait().as_secs(), seconds, "{flags}");
         }
     }

@@ -36,7 +36,7 @@ pub fn pod_ordinal(pod: &str, set: &str) -> Option<u32> {
 impl Values {
     /// Validates `--statefulset` and the settings that depend on it.
     pub(super) fn stateful_sets(&self, peer_urls: &[String]) -> anyhow::Result<Option<StatefulSets>> {
-        if self.get("statefulset").is_empty() {
+        if !self.is_given("statefulset") {
             let dependents = [
                 "read-replica-statefulset",
                 "volume-claim-template",
@@ -47,7 +47,7 @@ impl Values {
             return Ok(None);
         }
         for other in ["initial-cluster", "discovery-srv", "join"] {
-            if !self.get(other).is_empty() {
+            if self.is_given(other) {
                 bail!(
                     "{}: cannot be combined with --statefulset; set only one of them",
                     self.label(other)
@@ -59,7 +59,7 @@ impl Values {
         } else {
             "statefulset"
         };
-        if self.get(own_set).is_empty() {
+        if !self.is_given(own_set) {
             bail!("{}: needs --read-replica-statefulset", self.label("read-replica"));
         }
         let name = self.get("name");
@@ -91,7 +91,7 @@ impl Values {
     }
 
     fn recover(&self) -> anyhow::Result<Option<(String, u64)>> {
-        if self.get("recover").is_empty() {
+        if !self.is_given("recover") {
             return Ok(None);
         }
         let (pod, cluster) = self.get("recover").split_once('/').unwrap_or_default();

@@ -59,7 +59,7 @@ pub struct Rotation {
 }
 
 /// etcd's field names, in MB and days. `localtime` has no effect: the names of rotated files always use UTC.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct RotationJson {
     maxsize: u64,
@@ -68,18 +68,6 @@ struct RotationJson {
     #[serde(rename = "localtime")]
     _localtime: bool,
     compress: bool,
-}
-
-impl Default for RotationJson {
-    fn default() -> Self {
-        RotationJson {
-            maxsize: 100,
-            maxage: 0,
-            maxbackups: 0,
-            _localtime: false,
-            compress: false,
-        }
-    }
 }
 
 impl Values {

@@ -98,20 +98,16 @@ pub struct Connections {
     pub ping_timeout: Duration,
 }
 
-/// The validated settings of a member.
+/// The validated settings of a member. A field without a comment holds the flag of the same name.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// `--name`.
     pub name: String,
-    /// `--data-dir`.
     pub data_dir: PathBuf,
     /// `--wal-dir`; `None` puts the WAL in the data directory.
     pub wal_dir: Option<PathBuf>,
     /// `--listen-client-urls`, and `--listen-client-http-urls`.
     pub listen_client_urls: Vec<String>,
-    /// `--advertise-client-urls`.
     pub advertise_client_urls: Vec<String>,
-    /// `--listen-metrics-urls`.
     pub listen_metrics_urls: Vec<String>,
     /// `--metrics extensive`.
     pub metrics_extensive: bool,
@@ -125,9 +121,7 @@ pub struct Config {
     pub http: HttpOptions,
     /// Peer URLs, each with the URL to dial instead: `pontoon cluster` puts proxies between its members.
     pub dial_overrides: BTreeMap<String, String>,
-    /// `--listen-peer-urls`.
     pub listen_peer_urls: Vec<String>,
-    /// `--initial-advertise-peer-urls`.
     pub initial_advertise_peer_urls: Vec<String>,
     /// `--initial-cluster`: name and peer URLs of each member; empty with [`Config::discovery`].
     pub initial_cluster: BTreeMap<String, Vec<String>>,
@@ -135,77 +129,50 @@ pub struct Config {
     pub is_default_cluster: bool,
     /// `--discovery-srv`.
     pub discovery: Option<Discovery>,
-    /// `--initial-cluster-token`.
     pub initial_cluster_token: String,
     /// Whether `--initial-cluster-token` is unset.
     pub is_default_token: bool,
     /// `--initial-cluster-state existing`.
     pub initial_cluster_existing: bool,
-    /// `--founding-wait`.
     pub founding_wait: Duration,
-    /// `--join`.
     pub join: Vec<String>,
-    /// `--strict-reconfig-check`.
     pub strict_reconfig_check: bool,
-    /// `--max-learners`.
     pub max_learners: usize,
-    /// `--read-replica`.
     pub read_replica: bool,
-    /// `--max-read-replicas`.
     pub max_read_replicas: usize,
     /// `--statefulset`.
     pub stateful_sets: Option<StatefulSets>,
-    /// `--restore-from`.
     pub restore_from: Option<ArchiveSource>,
-    /// `--force-new-cluster`.
     pub force_new_cluster: bool,
-    /// `--heartbeat-interval`.
     pub heartbeat_interval: Duration,
-    /// `--election-timeout`.
     pub election_timeout: Duration,
     /// Whether `--election-timeout` is unset.
     pub is_default_election_timeout: bool,
-    /// `--snapshot-count`.
     pub snapshot_count: u64,
-    /// `--max-request-bytes`.
     pub max_request_bytes: usize,
-    /// `--max-txn-ops`.
     pub max_txn_ops: u32,
-    /// `--watch-progress-notify-interval`.
     pub watch_progress_notify_interval: Duration,
-    /// `--bulk-read-cpu-percent`.
     pub bulk_read_cpu_percent: u32,
-    /// `--max-in-flight`.
     pub max_in_flight: usize,
     /// `--max-concurrent-streams`, `--grpc-keepalive-interval`, `--grpc-keepalive-timeout`.
     pub connections: Connections,
-    /// `--auth-token`.
     pub auth_token: String,
-    /// `--auth-token-ttl`.
     pub auth_token_ttl: Duration,
-    /// `--root-password-file`.
     pub root_password_file: Option<PathBuf>,
-    /// `--bcrypt-cost`.
     pub bcrypt_cost: u32,
-    /// `--client-cert-auth`.
     pub client_cert_auth: bool,
-    /// `--lease-checkpoint-interval`.
     pub lease_checkpoint_interval: Duration,
     /// `--auto-compaction-mode` and `--auto-compaction-retention`; `None` disables automatic compaction.
     pub auto_compaction: Option<Retention>,
     /// `--corrupt-check-time`; `None` disables the periodic check.
     pub corrupt_check_time: Option<Duration>,
-    /// `--initial-corrupt-check`.
     pub initial_corrupt_check: bool,
-    /// `--max-feature-level`.
     pub max_feature_level: Option<u32>,
-    /// `--on-divergence`.
     pub on_divergence: OnDivergence,
     /// `--quota-backend-bytes`; `None` means no quota.
     pub quota_bytes: Option<u64>,
     /// `--disk-reserve-bytes`; `None` scales the reserve to the volume size.
     pub disk_reserve_bytes: Option<u64>,
-    /// `--auto-recover-space`.
     pub auto_recover_space: bool,
     /// `--memory-limit`; `None` uses the cgroup's limit or the physical memory.
     pub memory_limit: Option<u64>,
@@ -213,7 +180,6 @@ pub struct Config {
     pub cache_bytes: Option<u64>,
     /// `--scrub-bytes-per-second`; 0 disables scrubbing.
     pub scrub_bytes_per_second: u64,
-    /// `--leader-priority`.
     pub leader_priority: i32,
     /// TLS for the client port.
     pub client_tls: Tls,

@@ -98,7 +98,7 @@ impl Values {
             .get_one::<String>("config-file")
             .filter(|path| !path.is_empty())
             .cloned()
-            .or_else(|| from_environment("config-file", environment).map(|(path, _)| path));
+            .or_else(|| variables("config-file", environment).next().map(|(_, path)| path));
         let file = match file {
             Some(path) => file::read(Path::new(&path), dialect)?,
             None => file::Contents::default(),
@@ -186,6 +186,11 @@ impl Values {
         self.entries[name].origin == Origin::Default
     }
 
+    /// Whether the setting is not empty.
+    pub(super) fn is_given(&self, name: &str) -> bool {
+        !self.get(name).is_empty()
+    }
+
     /// A setting as messages show it: name, value and source.
     pub(super) fn label(&self, name: &str) -> String {
         let Entry { text, origin, .. } = &self.entries[name];
@@ -197,12 +202,10 @@ impl Values {
 
     /// The value of a text setting. For other types, the text that was parsed.
     pub(super) fn get(&self, name: &str) -> &str {
-        match &self.entries[name] {
-            Entry {
-                value: Some(Value::Text(text)),
-                ..
-            }
-            | Entry { text, .. } => text,
+        let entry = &self.entries[name];
+        match &entry.value {
+            Some(Value::Text(text)) => text,
+            _ => &entry.text,
         }
     }
 
@@ -298,11 +301,6 @@ impl Sources<'_> {
                 })
         })
     }
-}
-
-fn from_environment(name: &str, environment: Environment<'_>) -> Option<(String, Origin)> {
-    let (variable, value) = variables(name, environment).next()?;
-    Some((value, Origin::Env(variable)))
 }
 
 /// The variables that set a setting and their values, in order of precedence. An empty variable is treated as

@@ -11,10 +11,8 @@ pub fn gather(arguments_given: &[&str], environment: &[(&str, &str)]) -> anyhow:
     let command = arguments(Command::new("serve"));
     let matches = command.try_get_matches_from([&["serve"], arguments_given].concat())?;
     let get = |name: &str| {
-        environment
-            .iter()
-            .find(|(key, _)| *key == name)
-            .map(|(_, value)| value.to_string())
+        let variable = environment.iter().find(|(key, _)| *key == name);
+        variable.map(|(_, value)| value.to_string())
     };
     Values::gather(
         &matches,
@@ -22,6 +20,15 @@ pub fn gather(arguments_given: &[&str], environment: &[(&str, &str)]) -> anyhow:
         |_| Err("expected RFC 3339".to_string()),
         Dialect::Pontoon,
     )
+}
+
+pub fn config_of(arguments_given: &[&str]) -> Config {
+    gather(arguments_given, &[]).unwrap().config().unwrap()
+}
+
+/// Splits a command line.
+pub fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
 }
 
 pub fn refusal(arguments_given: &[&str]) -> String {
@@ -125,7 +132,7 @@ fn settings_that_depend_on_each_other_are_checked() {
             "needs --read-replica-statefulset",
         ),
     ] {
-        let error = refusal(&Vec::from_iter(given.split(' ')));
+        let error = refusal(&words(&given));
         assert!(error.contains(expected), "{given}: {error}");
     }
 }
@@ -148,14 +155,8 @@ fn compaction_retention_is_parsed_like_etcd() {
             }),
         ),
     ] {
-        let given = [
-            "--auto-compaction-mode",
-            mode,
-            "--auto-compaction-retention",
-            text,
-        ];
-        let config = gather(&given, &[]).and_then(|values| values.config());
-        assert_eq!(config.unwrap().auto_compaction, expected, "{mode} {text}");
+        let given = format!("--auto-compaction-mode {mode} --auto-compaction-retention {text}");
+        assert_eq!(config_of(&words(&given)).auto_compaction, expected, "{given}");
     }
     assert!(refusal(&["--auto-compaction-mode", "hourly"]).contains("periodic or revision"));
     assert!(refusal(&["--auto-compaction-retention", "soon"]).contains("expected hours, or a duration"));
@@ -180,8 +181,8 @@ fn quota_is_parsed_like_etcd() {
         ("8589934592", Some(8 << 30)),
         ("8GiB", Some(8 << 30)),
     ] {
-        let values = gather(&[&format!("--quota-backend-bytes={text}")], &[]).unwrap();
-        assert_eq!(values.config().unwrap().quota_bytes, expected, "{text}");
+        let config = config_of(&[&format!("--quota-backend-bytes={text}")]);
+        assert_eq!(config.quota_bytes, expected, "{text}");
     }
     assert!(refusal(&["--quota-backend-bytes=-x"]).contains("--quota-backend-bytes"));
 }
@@ -289,10 +290,7 @@ fn etcd_flags_are_accepted_as_flags_and_variables() {
 
 #[test]
 fn stream_limit_and_keepalive_are_parsed_like_etcd() {
-    let connections = |given: &[&str]| {
-        let config = gather(given, &[]).and_then(|values| values.config());
-        config.unwrap().connections
-    };
+    let connections = |given: &[&str]| config_of(given).connections;
     for (text, expected) in [("0", None), ("4294967295", None), ("250", Some(250))] {
         let given = ["--max-concurrent-streams", text];
         assert_eq!(connections(&given).max_streams, expected, "{text}");
@@ -309,22 +307,11 @@ fn stream_limit_and_keepalive_are_parsed_like_etcd() {
 
 #[test]
 fn last_repeated_flag_wins_and_booleans_use_go_syntax() {
-    let given = [
-        "--name=a",
-        "--name",
-        "b",
-        "--listen-client-urls",
-        "http://a:1",
-        "--listen-client-urls=http://b:1",
-        "--experimental-max-learners=3",
-        "--max-learners",
-        "4",
-        "--strict-reconfig-check=F",
-        "--enable-grpc-gateway",
-        "--quota-backend-bytes",
-        "-1",
-    ];
-    let config = gather(&given, &[]).and_then(|values| values.config()).unwrap();
+    let config = config_of(&words(
+        "--name=a --name b --listen-client-urls http://a:1 --listen-client-urls=http://b:1 \
+         --experimental-max-learners=3 --max-learners 4 \
+         --strict-reconfig-check=F --enable-grpc-gateway --quota-backend-bytes -1",
+    ));
     assert_eq!(config.name, "b");
     assert_eq!(config.listen_client_urls, ["http://b:1"]);
     assert_eq!(config.max_learners, 4);
@@ -543,16 +530,13 @@ fn data_dir_of_an_image_yields_to_every_source_unless_it_has_data() {
             "{source:?}"
         );
     };
-    let once_ignored = [("ETCD_DATA_DIR", "/given"), ("ETCD_CONFIG_FILE", &file)];
     check(("ETCD_DATA_DIR", ""), image, 0);
-    once_ignored
-        .into_iter()
-        .for_each(|source| check(source, "/given", 0));
+    check(("ETCD_DATA_DIR", "/given"), "/given", 0);
+    check(("ETCD_CONFIG_FILE", file.as_str()), "/given", 0);
 
     std::fs::create_dir(dir.path().join("member")).unwrap();
-    once_ignored
-        .into_iter()
-        .for_each(|source| check(source, image, 1));
+    check(("ETCD_DATA_DIR", "/given"), image, 1);
+    check(("ETCD_CONFIG_FILE", file.as_str()), image, 1);
     check(("ETCD_DATA_DIR", image), image, 0);
     check(("PONTOON_DATA_DIR", "/given"), "/given", 0);
 }
@@ -573,7 +557,7 @@ fn variables_that_disagree_cause_a_warning() {
 
 #[test]
 fn memory_limit_is_optional_and_has_a_minimum() {
-    let limit = |flags: &[&str]| gather(flags, &[]).unwrap().config().unwrap().memory_limit;
+    let limit = |flags: &[&str]| config_of(flags).memory_limit;
     assert_eq!(limit(&[]), None);
     assert_eq!(limit(&["--memory-limit=512MiB"]), Some(512 << 20));
     assert!(refusal(&["--memory-limit=512"]).contains("must be at least 64MiB"));

@@ -126,6 +126,7 @@ impl Values {
 
     fn tls_options(&self, names: &TlsSettings) -> anyhow::Result<Options> {
         let path = |name: &str| PathBuf::from(self.get(name));
+        let [min, max] = ["tls-min-version", "tls-max-version"].map(|name| self.get(name));
         let skips_address = names.skip_address.map(|name| self.boolean(name));
         Ok(Options {
             files: Files {
@@ -134,19 +135,13 @@ impl Values {
                 ca: path(&names.of("trusted-ca-file")),
                 crl: path(names.crl),
             },
-            protocol: self.protocol()?,
+            protocol: Protocol::new(min, max, &self.list("cipher-suites"))?,
             admission: Admission {
                 common_names: names.allowed_cn.map(|name| self.list(name)).unwrap_or_default(),
                 hosts: self.list(names.allowed_hostname),
                 from_its_address: skips_address == Some(false),
             },
         })
-    }
-
-    fn protocol(&self) -> anyhow::Result<Protocol> {
-        let min = "tls-min-version";
-        let max = "tls-max-version";
-        Protocol::new(self.get(min), self.get(max), &self.list("cipher-suites"))
     }
 
     /// Fails if client certificate checks are configured without a CA.
@@ -159,31 +154,24 @@ impl Values {
         if self.boolean(&must_show) {
             bail!("--{must_show}: needs --{ca}");
         }
-        for name in names
+        let mut checks = names
             .allowed_cn
-            .iter()
-            .chain([&names.crl, &names.allowed_hostname])
-        {
-            if self.is_given(name) {
-                bail!("--{name}: needs --{ca}");
-            }
+            .into_iter()
+            .chain([names.crl, names.allowed_hostname]);
+        if let Some(name) = checks.find(|name| self.is_given(name)) {
+            bail!("--{name}: needs --{ca}");
         }
         Ok(())
     }
 
     /// The client certificate that this member presents to peers, if a separate one is configured.
     pub(super) fn peer_client_cert(&self) -> anyhow::Result<Option<(PathBuf, PathBuf)>> {
-        let cert = self.get("peer-client-cert-file");
-        let key = self.get("peer-client-key-file");
-        match (cert.is_empty(), key.is_empty()) {
-            (true, true) => Ok(None),
-            (false, false) => Ok(Some((cert.into(), key.into()))),
+        let cert = self.optional::<PathBuf>("peer-client-cert-file");
+        match (cert, self.optional::<PathBuf>("peer-client-key-file")) {
+            (None, None) => Ok(None),
+            (Some(cert), Some(key)) => Ok(Some((cert, key))),
             _ => bail!("--peer-client-cert-file and --peer-client-key-file must be set together"),
         }
-    }
-
-    fn is_given(&self, name: &str) -> bool {
-        !self.get(name).is_empty()
     }
 
     fn is_encrypted(&self, urls: &[&str]) -> bool {
@@ -193,28 +181,15 @@ impl Values {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{gather, refusal};
+    use super::super::tests::{config_of, gather, refusal, words};
     use super::*;
 
-    const FILES: [&str; 6] = [
-        "--cert-file",
-        "c.pem",
-        "--key-file",
-        "c.key",
-        "--trusted-ca-file",
-        "ca.pem",
-    ];
-    const PEER_FILES: [&str; 6] = [
-        "--peer-cert-file",
-        "p.pem",
-        "--peer-key-file",
-        "p.key",
-        "--peer-trusted-ca-file",
-        "ca.pem",
-    ];
+    const FILES: &str = "--cert-file c.pem --key-file c.key --trusted-ca-file ca.pem";
+    const PEER_FILES: &str = "--peer-cert-file p.pem --peer-key-file p.key --peer-trusted-ca-file ca.pem";
+    const HTTPS: &str = "--listen-client-urls https://a:1 --listen-peer-urls https://a:2";
 
-    fn both(given: &[&str]) -> (Tls, Tls) {
-        let config = gather(given, &[]).and_then(|values| values.config()).unwrap();
+    fn both(given: &str) -> (Tls, Tls) {
+        let config = config_of(&words(given));
         (config.client_tls, config.peer_tls)
     }
 
@@ -228,14 +203,11 @@ mod tests {
     #[test]
     fn one_https_url_enables_tls_for_its_port() {
         for urls in [
-            [
-                "--listen-client-urls",
-                "http://127.0.0.1:2379,https://10.0.0.1:2379",
-            ],
-            ["--listen-metrics-urls", "https://10.0.0.1:2381"],
-            ["--listen-client-http-urls", "https://10.0.0.1:2382"],
+            "--listen-client-urls http://127.0.0.1:2379,https://10.0.0.1:2379",
+            "--listen-metrics-urls https://10.0.0.1:2381",
+            "--listen-client-http-urls https://10.0.0.1:2382",
         ] {
-            let (clients, peers) = both(&[&urls[..], &FILES].concat());
+            let (clients, peers) = both(&format!("{urls} {FILES}"));
             assert_eq!(options(clients).files.cert, PathBuf::from("c.pem"), "{urls:?}");
             assert_eq!(peers, Tls::Off);
         }
@@ -243,35 +215,22 @@ mod tests {
 
     #[test]
     fn member_with_plaintext_port_can_dial_https_peers() {
-        let urls = ["--initial-cluster", "default=http://a:1,b=https://b:1"];
-        let advertised = ["--initial-advertise-peer-urls", "http://a:1"];
-        let (_, peers) = both(&[&urls[..], &advertised].concat());
+        let urls = "--initial-cluster default=http://a:1,b=https://b:1 \
+                    --initial-advertise-peer-urls http://a:1";
+        let (_, peers) = both(urls);
         assert_eq!(options(peers).files, Files::default());
-        let (_, peers) = both(&[&urls[..], &advertised, &PEER_FILES].concat());
+        let (_, peers) = both(&format!("{urls} {PEER_FILES}"));
         assert_eq!(options(peers).files.ca, PathBuf::from("ca.pem"));
     }
 
     #[test]
     fn versions_suites_and_names_are_read() {
-        let urls = [
-            "--listen-client-urls",
-            "https://a:1",
-            "--listen-peer-urls",
-            "https://a:2",
-        ];
         let suite = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
-        let more = [
-            "--cipher-suites",
-            suite,
-            "--tls-max-version",
-            "TLS1.2",
-            "--peer-cert-allowed-cn",
-            "a,b",
-            "--client-cert-allowed-hostname",
-            "c",
-            "--experimental-peer-skip-client-san-verification",
-        ];
-        let (clients, peers) = both(&[&urls[..], &FILES, &PEER_FILES, &more].concat());
+        let (clients, peers) = both(&format!(
+            "{HTTPS} {FILES} {PEER_FILES} --cipher-suites {suite} --tls-max-version TLS1.2 \
+             --peer-cert-allowed-cn a,b --client-cert-allowed-hostname c \
+             --experimental-peer-skip-client-san-verification"
+        ));
         let clients = options(clients);
         let peers = options(peers);
         let protocol = Protocol::new("", "TLS1.2", &[suite.to_string()]).unwrap();
@@ -279,7 +238,7 @@ mod tests {
         assert_eq!(peers.admission.common_names, ["a", "b"]);
         assert_eq!(clients.admission.hosts, ["c"]);
         assert!(!peers.admission.from_its_address && !clients.admission.from_its_address);
-        let (_, peers) = both(&[&urls[..], &FILES, &PEER_FILES].concat());
+        let (_, peers) = both(&format!("{HTTPS} {FILES} {PEER_FILES}"));
         assert!(options(peers).admission.from_its_address);
     }
 
@@ -314,56 +273,33 @@ mod tests {
 
     #[test]
     fn settings_without_effect_are_refused() {
-        let https = [
-            "--listen-client-urls",
-            "https://a:1",
-            "--listen-peer-urls",
-            "https://a:2",
-            "--auto-tls",
-            "--peer-auto-tls",
-        ];
-        for (given, expected) in [
+        let auto_tls = format!("{HTTPS} --auto-tls --peer-auto-tls");
+        for (flag, value, problem) in [
+            ("--client-crl-file", "x", ": needs --trusted-ca-file"),
+            ("--peer-crl-file", "x", ": needs --peer-trusted-ca-file"),
+            ("--peer-cert-allowed-cn", "x", ": needs --peer-trusted-ca-file"),
             (
-                &["--client-crl-file", "x"][..],
-                "--client-crl-file: needs --trusted-ca-file",
+                "--peer-cert-allowed-hostname",
+                "x",
+                ": needs --peer-trusted-ca-file",
             ),
-            (
-                &["--peer-crl-file", "x"],
-                "--peer-crl-file: needs --peer-trusted-ca-file",
-            ),
-            (
-                &["--peer-cert-allowed-cn", "x"],
-                "--peer-cert-allowed-cn: needs --peer-trusted-ca-file",
-            ),
-            (
-                &["--peer-cert-allowed-hostname", "x"],
-                "--peer-cert-allowed-hostname: needs --peer-trusted-ca-file",
-            ),
-            (
-                &["--client-cert-allowed-hostname", "x"],
-                "--client-cert-allowed-hostname: needs --trusted-ca-file",
-            ),
-            (
-                &["--client-cert-auth"],
-                "--client-cert-auth: needs --trusted-ca-file",
-            ),
-            (
-                &["--cipher-suites", "TLS_NULL"],
-                "--cipher-suites \"TLS_NULL\": unknown",
-            ),
+            ("--client-cert-allowed-hostname", "x", ": needs --trusted-ca-file"),
+            ("--client-cert-auth", "", ": needs --trusted-ca-file"),
+            ("--cipher-suites", "TLS_NULL", " \"TLS_NULL\": unknown"),
         ] {
-            for given in [given.to_vec(), [&https[..], given].concat()] {
-                let error = refusal(&given);
-                assert!(error.contains(expected), "{expected:?} is not in {error}");
+            let expected = format!("{flag}{problem}");
+            for others in ["", auto_tls.as_str()] {
+                let error = refusal(&words(&format!("{others} {flag} {value}")));
+                assert!(error.contains(&expected), "{expected:?} is not in {error}");
             }
         }
-        let error = refusal(&[&https[..], &["--trusted-ca-file", "x"]].concat());
+        let error = refusal(&words(&format!("{auto_tls} --trusted-ca-file x")));
         assert!(
             error.contains("--auto-tls: generates a self-signed certificate"),
             "{error}"
         );
-        for given in [&FILES[..], &["--key-file", "x"], &["--auto-tls"], &PEER_FILES] {
-            assert!(refusal(given).contains("no listen URL uses https://"));
+        for given in [FILES, "--key-file x", "--auto-tls", PEER_FILES] {
+            assert!(refusal(&words(given)).contains("no listen URL uses https://"));
         }
     }
 }

@@ -25,11 +25,10 @@ impl Values {
     /// Validates the tracing settings. Returns `None` if tracing is off.
     pub(super) fn tracing(&self) -> anyhow::Result<Option<Tracing>> {
         let name = "distributed-tracing-address";
-        let instance_id = self.get("distributed-tracing-instance-id");
         let tracing = Tracing {
             address: collector_address(self.get(name)).with_context(|| self.label(name))?,
             service_name: self.get("distributed-tracing-service-name").to_string(),
-            instance_id: (!instance_id.is_empty()).then(|| instance_id.to_string()),
+            instance_id: self.optional("distributed-tracing-instance-id"),
             member_name: self.get("name").to_string(),
             samples_per_million: self.number("distributed-tracing-sampling-rate")?,
         };
@@ -57,11 +56,11 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::config::tests::{gather, refusal};
+    use crate::config::tests::{config_of, gather, refusal};
 
     #[test]
     fn defaults_match_etcd() {
-        let config = gather(&[], &[]).unwrap().config().unwrap();
+        let config = config_of(&[]);
         assert_eq!(config.tracing, None);
         assert_eq!(config.slow_request, Duration::from_millis(300));
         assert_eq!(config.slow_apply, Duration::from_millis(100));

@@ -6,7 +6,7 @@ use super::super::tests::gather;
 use super::super::{Config, Values};
 
 /// Writes a file with this name and text, and loads it together with the flags and environment.
-fn given(name: &str, text: &str, flags: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<Values> {
+fn given(name: &str, text: &[u8], flags: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<Values> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(name);
     std::fs::write(&path, text).unwrap();
@@ -14,14 +14,18 @@ fn given(name: &str, text: &str, flags: &[&str], environment: &[(&str, &str)]) -
     gather(&[&["--config-file", &path][..], flags].concat(), environment)
 }
 
+fn load(name: &str, text: impl AsRef<[u8]>) -> anyhow::Result<Values> {
+    given(name, text.as_ref(), &[], &[])
+}
+
 fn config(name: &str, text: &str) -> Config {
-    let config = given(name, text, &[], &[]).and_then(|values| values.config());
+    let config = load(name, text).and_then(|values| values.config());
     config.unwrap_or_else(|error| panic!("{text}\n{error:#}"))
 }
 
 /// The error message for an invalid file. Asserts that it names the file.
 fn refusal(name: &str, text: &str) -> String {
-    let result = given(name, text, &[], &[]).and_then(|values| values.config());
+    let result = load(name, text).and_then(|values| values.config());
     let error = format!("{:#}", result.unwrap_err());
     assert!(error.contains(name), "the error must name the file: {error}");
     error
@@ -91,7 +95,7 @@ tls-max-version: 'TLS1.3'
 
 #[test]
 fn every_key_of_etcds_sample_file_is_accepted() {
-    let values = given("etcd.conf.yml", SAMPLE, &[], &[]).unwrap();
+    let values = load("etcd.conf.yml", SAMPLE).unwrap();
     let config = values.config().unwrap();
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir.to_string_lossy(), "default.pontoon");
@@ -129,7 +133,7 @@ fn all_formats_give_the_same_values() {
         ("json", json),
         ("etcd.conf", json),
     ] {
-        let values = given(name, text, &[], &[]).unwrap_or_else(|error| panic!("{name}: {error:#}"));
+        let values = load(name, text).unwrap_or_else(|error| panic!("{name}: {error:#}"));
         for (setting, expected) in [
             ("name", "n1"),
             ("max-txn-ops", "7"),
@@ -195,7 +199,7 @@ fn flags_and_environment_override_the_file() {
         ("ETCD_MAX_TXN_OPS", "9"),
     ];
     let text = "name: file\ndata-dir: here\nmax-txn-ops: 1\nmax-learners: 2\n";
-    let values = given("a.yml", text, &["--max-txn-ops", "8"], &environment).unwrap();
+    let values = given("a.yml", text.as_bytes(), &["--max-txn-ops", "8"], &environment).unwrap();
     let config = values.config().unwrap();
     assert_eq!(
         (config.name.as_str(), config.max_txn_ops, config.max_learners),
@@ -300,29 +304,16 @@ fn file_errors_report_cause_and_line() {
 #[test]
 fn utf8_and_utf16_with_byte_order_marks_are_decoded() {
     let text = "name: n1\r\nelection-timeout: 2000\r\n";
-    let utf16 = |mark: u16, bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
-        std::iter::once(mark)
-            .chain(text.encode_utf16())
-            .flat_map(bytes)
-            .collect()
+    let utf16 = |bytes: fn(u16) -> [u8; 2]| {
+        let units = std::iter::once(0xfeff_u16).chain(text.encode_utf16());
+        Vec::from_iter(units.flat_map(bytes))
     };
     let with_mark = [&[0xef, 0xbb, 0xbf], text.as_bytes()].concat();
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("settings.yaml");
-    for bytes in [
-        with_mark,
-        utf16(0xfeff, u16::to_le_bytes),
-        utf16(0xfeff, u16::to_be_bytes),
-    ] {
-        std::fs::write(&path, &bytes).unwrap();
-        let config =
-            gather(&["--config-file", &path.to_string_lossy()], &[]).and_then(|values| values.config());
+    for bytes in [with_mark, utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+        let config = load("settings.yaml", &bytes).and_then(|values| values.config());
         assert_eq!(config.unwrap().name, "n1", "{:x?}", &bytes[..4]);
     }
-    std::fs::write(&path, b"name: \xe9t\xe9\n").unwrap();
-    let error = gather(&["--config-file", &path.to_string_lossy()], &[])
-        .err()
-        .unwrap();
+    let error = load("settings.yaml", b"name: \xe9t\xe9\n").err().unwrap();
     assert!(format!("{error:#}").contains("save it as UTF-8"), "{error:#}");
 }
 

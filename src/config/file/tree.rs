@@ -10,9 +10,7 @@ pub enum Node {
     Nothing,
     /// A string or a boolean.
     Text(String),
-    /// A number.
     Number(String),
-    /// A list of values.
     List(Vec<Node>),
     /// Nested keys.
     Section(Vec<Entry>),
@@ -33,18 +31,15 @@ pub fn toml_entries(text: &str) -> Result<Vec<Entry>, String> {
 }
 
 fn toml_table(text: &str, table: &DeTable<'_>) -> Vec<Entry> {
-    let entry = |(key, value): (
-        &toml::Spanned<toml::de::DeString<'_>>,
-        &toml::Spanned<DeValue<'_>>,
-    )| {
+    let entries = table.iter().map(|(key, value)| {
         let before = text.as_bytes().iter().take(key.span().start);
         Entry {
             key: key.get_ref().to_string(),
             line: 1 + before.filter(|byte| **byte == b'\n').count(),
             node: toml_node(text, value.get_ref()),
         }
-    };
-    table.iter().map(entry).collect()
+    });
+    entries.collect()
 }
 
 fn toml_node(text: &str, value: &DeValue<'_>) -> Node {
