@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
+use http::header::IntoHeaderName;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
@@ -13,6 +14,7 @@ use tonic::{Code, Status};
 
 use crate::grpc::request_body::RequestBody;
 
+pub(super) const JSON: &str = "application/json";
 /// How long a client may take to send the body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -38,20 +40,28 @@ async fn copy_body<B: http_body::Body<Data = Bytes> + Unpin>(mut body: B) -> Res
     Ok(bytes.into())
 }
 
-/// A response with plain text.
-pub(super) fn text_response(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::new(Full::new(text.into())));
+#[inline]
+pub(super) fn set_header(headers: &mut HeaderMap, name: impl IntoHeaderName, value: &'static str) {
+    headers.insert(name, HeaderValue::from_static(value));
+}
+
+#[inline]
+pub(super) fn new_response(status: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
     *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("text/plain; charset=utf-8"),
-    );
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
+    set_header(response.headers_mut(), header::CONTENT_TYPE, content_type);
     response
+}
+
+pub(super) fn text_response(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
+    let body = Body::new(Full::new(text.into()));
+    let mut response = new_response(status, "text/plain; charset=utf-8", body);
+    set_header(response.headers_mut(), header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+    response
+}
+
+pub(super) fn json_response(status: StatusCode, value: serde_json::Value) -> Response<Body> {
+    new_response(status, JSON, Body::new(Full::from(value.to_string())))
 }
 
 /// A body that sends each piece as it is produced. An error aborts it.
@@ -83,9 +93,7 @@ pub(super) fn status_code(code: Code) -> StatusCode {
 
 pub(super) fn method_not_allowed() -> Response<Body> {
     let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-    response
-        .headers_mut()
-        .insert(header::ALLOW, HeaderValue::from_static("GET"));
+    set_header(response.headers_mut(), header::ALLOW, "GET");
     response
 }
 
@@ -94,14 +102,4 @@ pub(super) fn add_date_header(headers: &mut HeaderMap) {
     if let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
         headers.insert(header::DATE, now);
     }
-}
-
-/// A response with JSON.
-pub fn json_response(status: StatusCode, value: serde_json::Value) -> Response<Body> {
-    let mut response = Response::new(Body::new(Full::from(value.to_string())));
-    *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
 }

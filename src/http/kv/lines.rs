@@ -11,7 +11,7 @@ use pontoon_proto::pb::pontoon::client::stamp::Cause;
 use pontoon_proto::pb::pontoon::client::{Change, Stamp};
 use tonic::Status;
 
-/// Appends the line of a list.
+/// Appends the line of a list, which is also the end of the line of an event or a change.
 pub(super) fn write_pair(kv: &KeyValue, keys_only: bool, lines: &mut String) {
     escape(&kv.key, lines);
     if !keys_only {
@@ -45,27 +45,11 @@ pub(super) fn watch_lines(response: Result<WatchResponse, Status>, keys_only: bo
 }
 
 fn write_event(event: &Event, keys_only: bool, lines: &mut String) {
-    let Some(KeyValue {
-        key,
-        value,
-        mod_revision,
-        ..
-    }) = &event.kv
-    else {
-        return;
-    };
+    let Some(kv) = &event.kv else { return };
     let is_put = event.r#type() == EventType::Put;
-    let _ = write!(
-        lines,
-        "{mod_revision}\t{}\t",
-        if is_put { "PUT" } else { "DELETE" }
-    );
-    escape(key, lines);
-    if is_put && !keys_only {
-        lines.push('\t');
-        escape(value, lines);
-    }
-    lines.push('\n');
+    let kind = if is_put { "PUT" } else { "DELETE" };
+    let _ = write!(lines, "{}\t{kind}\t", kv.mod_revision);
+    write_pair(kv, keys_only || !is_put, lines);
 }
 
 /// One line for each change: revision, time, user, client, kind, key and, for a put, the value.
@@ -92,12 +76,7 @@ pub(super) fn history_lines(changes: &[Change], keys_only: bool) -> String {
             Cause::LeaseRevoked => "LEASE_REVOKED\t",
             Cause::LeaseExpired => "LEASE_EXPIRED\t",
         });
-        escape(&kv.key, &mut lines);
-        if !change.deleted && !keys_only {
-            lines.push('\t');
-            escape(&kv.value, &mut lines);
-        }
-        lines.push('\n');
+        write_pair(kv, keys_only || change.deleted, &mut lines);
     }
     lines
 }

@@ -1,37 +1,31 @@
 //! Serves `?prefix`, with one line for each key.
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use futures::{StreamExt, stream};
-use http::uri::PathAndQuery;
-use http::{HeaderValue, StatusCode};
+use http::StatusCode;
+use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
-use pontoon_proto::{message, prefix_end};
 use prost::Message;
 use tonic::Status;
 
 use super::lines::write_pair;
-use super::request::{KvRequest, range_start};
+use super::request::KvRequest;
 use super::{KvEndpoint, KvResult, lines_response, with_revision_header};
-use crate::http::local_call::{self, Converter, Field};
-use crate::http::response::text_response;
+use crate::http::local_call::{Converter, Field};
+use crate::http::response::{set_header, text_response};
 
 impl KvEndpoint {
     pub(super) async fn list(&self, request: &KvRequest, revision: i64) -> KvResult {
         let keys_only = request.query.is_set("keys");
+        let (key, range_end) = request.keys();
         let range = RangeRequest {
-            range_end: prefix_end(&request.key),
-            key: range_start(request.key.clone()),
+            key,
+            range_end,
             keys_only,
             ..request.range(revision)?
         };
-        let method = PathAndQuery::from_static("/etcdserverpb.KV/Range");
         let request = request.message(stream::iter([range]));
-        let mut responses =
-            local_call::call(self.grpc.clone(), self.long_work.clone(), method, request).await?;
-        responses
-            .next_message()
-            .await?
-            .ok_or_else(message::malformed_response)?;
+        let mut responses = self.start_call("/etcdserverpb.KV/Range", request).await?;
         let range = RangeResponse::default();
         // The first part has all fields other than the keys.
         let (first, lines) = responses.convert(ListLines { keys_only, range }).await?;
@@ -50,9 +44,7 @@ impl KvEndpoint {
             lines_response(stream::iter([Ok(first)]).chain(rest))
         };
         if more {
-            response
-                .headers_mut()
-                .insert("pontoon-more", HeaderValue::from_static("true"));
+            set_header(response.headers_mut(), "pontoon-more", "true");
         }
         Ok(with_revision_header(response, header.as_ref()))
     }
@@ -67,10 +59,7 @@ struct ListLines {
 impl Converter for ListLines {
     fn convert(&mut self, input: &mut BytesMut, text: &mut Vec<u8>) -> Result<(), Status> {
         let mut lines = String::new();
-        while let Some(field) = take_field(input) {
-            self.range
-                .merge(field)
-                .map_err(|_| message::malformed_response())?;
+        while merge_field(input, &mut self.range)? {
             for kv in self.range.kvs.drain(..) {
                 write_pair(&kv, self.keys_only, &mut lines);
             }
@@ -80,8 +69,11 @@ impl Converter for ListLines {
     }
 }
 
-/// Takes the next field, if it is complete.
-pub(super) fn take_field(input: &mut BytesMut) -> Option<Bytes> {
-    let field = Field::peek(input).filter(|field| field.end <= input.len())?;
-    Some(input.split_to(field.end).freeze())
+/// Moves the next field from `input` into `target`. Returns false if that field is incomplete.
+pub(super) fn merge_field(input: &mut BytesMut, target: &mut impl Message) -> Result<bool, Status> {
+    let Some(field) = Field::peek(input).filter(|field| field.end <= input.len()) else {
+        return Ok(false);
+    };
+    let merged = target.merge(input.split_to(field.end).freeze());
+    merged.map(|()| true).map_err(|_| message::malformed_response())
 }

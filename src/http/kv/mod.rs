@@ -50,16 +50,16 @@ use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp,
-    ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    ResponseHeader, ResponseOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use prost::Message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use self::lines::{cancel_status, watch_lines};
-use self::list::take_field;
+use self::list::merge_field;
 use self::request::KvRequest;
-use super::local_call::{self, Converter};
+use super::local_call::{self, Converter, Responses};
 use super::query::{Query, percent_decode};
 use super::response::{read_body, status_code, streamed_body, text_response};
 use crate::grpc::Grpc;
@@ -97,16 +97,16 @@ impl KvEndpoint {
         };
         let result = match request.query.check(parameters(&request.head.method)) {
             Err(unknown) => Err(unknown),
-            Ok(()) => self.dispatch(&request.head.method, &request, body).await,
+            Ok(()) => self.dispatch(&request, body).await,
         };
         result.unwrap_or_else(|status| {
             text_response(kv_status_code(&status), format!("{}\n", status.message()))
         })
     }
 
-    async fn dispatch(&self, method: &Method, request: &KvRequest, body: RequestBody) -> KvResult {
+    async fn dispatch(&self, request: &KvRequest, body: RequestBody) -> KvResult {
         request.check_combination()?;
-        match *method {
+        match request.head.method {
             Method::GET | Method::HEAD if request.query.is_set("watch") => self.watch(request).await,
             Method::GET | Method::HEAD if request.query.is_set("history") => self.history(request).await,
             Method::GET | Method::HEAD => match request.query.get("at") {
@@ -124,6 +124,19 @@ impl KvEndpoint {
 
     fn kv(&self) -> KvClient<Grpc> {
         KvClient::new(self.grpc.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Calls a method, and starts its first response, which stays encoded.
+    async fn start_call(
+        &self,
+        method: &'static str,
+        request: tonic::Request<impl Stream<Item: Message> + Send + 'static>,
+    ) -> Result<Responses, Status> {
+        let method = PathAndQuery::from_static(method);
+        let call = local_call::call(self.grpc.clone(), self.long_work.clone(), method, request);
+        let mut responses = call.await?;
+        let first = responses.next_message().await?;
+        first.map(|_| responses).ok_or_else(message::malformed_response)
     }
 
     /// Reads a key or prefix at a revision, or at the current one for 0.
@@ -166,11 +179,8 @@ impl KvEndpoint {
         headers.insert("pontoon-version", kv.version.into());
         if kv.lease != 0 {
             // In hexadecimal, as etcdctl prints it.
-            headers.extend(
-                HeaderValue::from_str(&format!("{:x}", kv.lease))
-                    .ok()
-                    .map(|lease| (LEASE, lease)),
-            );
+            let lease = HeaderValue::from_str(&format!("{:x}", kv.lease));
+            headers.extend(lease.ok().map(|lease| (LEASE, lease)));
         }
         Ok(with_revision_header(response, reply.header.as_ref()))
     }
@@ -225,9 +235,7 @@ impl KvEndpoint {
                     .into_inner();
                 (done.header, done.deleted)
             }
-            Some(_) if is_prefix => {
-                return Err(message::precondition_on_prefix());
-            }
+            Some(_) if is_prefix => return Err(message::precondition_on_prefix()),
             Some(condition) => match self
                 .try_txn(request, condition, Op::RequestDeleteRange(delete))
                 .await?
@@ -297,25 +305,11 @@ impl KvEndpoint {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
         // The request stream stays open, so that the watch continues until the client disconnects.
-        let requests = stream::iter([create]).chain(stream::pending());
-        let method = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        let call = local_call::call(
-            self.grpc.clone(),
-            self.long_work.clone(),
-            method,
-            request.message(requests),
-        );
-        let mut replies = call.await?;
+        let requests = request.message(stream::iter([create]).chain(stream::pending()));
+        let mut replies = self.start_call("/etcdserverpb.Watch/Watch", requests).await?;
         let keys_only = request.query.is_set("keys");
-        replies
-            .next_message()
-            .await?
-            .ok_or_else(message::malformed_response)?;
-        let created = replies
-            .convert_whole(WatchLines::new(keys_only))
-            .await?
-            .1
-            .response;
+        let (_, first) = replies.convert_whole(WatchLines::new(keys_only)).await?;
+        let created = first.response;
         if created.canceled {
             return Err(cancel_status(&created));
         }
@@ -355,11 +349,7 @@ impl WatchLines {
 
 impl Converter for WatchLines {
     fn convert(&mut self, input: &mut BytesMut, text: &mut Vec<u8>) -> Result<(), Status> {
-        while let Some(field) = take_field(input) {
-            self.response
-                .merge(field)
-                .map_err(|_| message::malformed_response())?;
-        }
+        while merge_field(input, &mut self.response)? {}
         let events = WatchResponse {
             events: std::mem::take(&mut self.response.events),
             ..WatchResponse::default()
@@ -442,14 +432,10 @@ fn with_revision_header(mut response: Response<Body>, header: Option<&ResponseHe
     response
 }
 
-fn deleted(responses: &[pontoon_proto::pb::etcdserverpb::ResponseOp]) -> i64 {
-    let of = |response: &OpResponse| match response {
-        OpResponse::ResponseDeleteRange(done) => done.deleted,
+fn deleted(responses: &[ResponseOp]) -> i64 {
+    let of = |op: &ResponseOp| match &op.response {
+        Some(OpResponse::ResponseDeleteRange(done)) => done.deleted,
         _ => 0,
     };
-    responses
-        .iter()
-        .filter_map(|op| op.response.as_ref())
-        .map(of)
-        .sum()
+    responses.iter().map(of).sum()
 }

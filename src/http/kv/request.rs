@@ -46,10 +46,13 @@ impl KvRequest {
 
     /// Key and range end: a single key, or with `?prefix` all keys with that prefix.
     pub(super) fn keys(&self) -> (Bytes, Bytes) {
-        if self.query.is_set("prefix") {
-            (range_start(self.key.clone()), prefix_end(&self.key))
-        } else {
+        if !self.query.is_set("prefix") {
             (self.key.clone(), Bytes::new())
+        } else if self.key.is_empty() {
+            // An empty prefix starts at the zero byte.
+            (Bytes::from_static(b"\0"), prefix_end(&self.key))
+        } else {
+            (self.key.clone(), prefix_end(&self.key))
         }
     }
 
@@ -81,46 +84,31 @@ impl KvRequest {
     /// The precondition of a write, from `If-Match` and `If-None-Match`.
     pub(super) fn condition(&self) -> Result<Option<Compare>, Status> {
         let is_new = match self.header(header::IF_NONE_MATCH) {
-            Some("*") => Some(TargetUnion::ModRevision(0)),
+            Some("*") => Some(0),
             Some(_) => return Err(message::bad_if_none_match()),
             None => None,
         };
         let is_at = match self.header(header::IF_MATCH) {
             None => None,
             // Any revision: the key must exist.
-            Some("*") => {
-                return Ok(Some(
-                    self.compare(CompareResult::Greater, TargetUnion::ModRevision(0)),
-                ));
-            }
+            Some("*") => return Ok(Some(self.compare(CompareResult::Greater, 0))),
             Some(tag) => {
-                let revision = tag.trim().trim_matches('"').parse();
-                let revision = revision.map_err(|_| message::bad_if_match())?;
-                Some(TargetUnion::ModRevision(revision))
+                let revision = tag.trim().trim_matches('"').parse::<i64>();
+                Some(revision.map_err(|_| message::bad_if_match())?)
             }
         };
-        Ok(is_new
-            .or(is_at)
-            .map(|target| self.compare(CompareResult::Equal, target)))
+        let revision = is_new.or(is_at);
+        Ok(revision.map(|revision| self.compare(CompareResult::Equal, revision)))
     }
 
-    fn compare(&self, result: CompareResult, target: TargetUnion) -> Compare {
+    fn compare(&self, result: CompareResult, mod_revision: i64) -> Compare {
         Compare {
             key: self.key.clone(),
             result: result.into(),
             target: CompareTarget::Mod.into(),
-            target_union: Some(target),
+            target_union: Some(TargetUnion::ModRevision(mod_revision)),
             ..Compare::default()
         }
-    }
-}
-
-/// The first key of a prefix. An empty prefix starts at the zero byte.
-pub(super) fn range_start(key: Bytes) -> Bytes {
-    if key.is_empty() {
-        Bytes::from_static(b"\0")
-    } else {
-        key
     }
 }
 
