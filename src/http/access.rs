@@ -8,8 +8,11 @@ use std::net::IpAddr;
 use http::{HeaderMap, HeaderValue, Request, header};
 use pontoon_transport::tls::Encrypted;
 
+use super::response::set_header;
 use crate::config::HttpOptions;
 
+const ALLOWED_METHODS: &str = "POST, GET, OPTIONS, PUT, DELETE";
+const ALLOWED_HEADERS: &str = "accept, content-type, authorization, pontoon-label";
 pub(super) const ORIGIN_REFUSED: &str = "The request's Origin header is not allowed by --cors.\nIf pages \
      from that origin may change keys, add the origin to this member's --cors.\n";
 pub(super) const HOST_REFUSED: &str = "The request's Host header is not allowed by --host-whitelist.\nUse \
@@ -77,14 +80,8 @@ pub(super) fn add_cors_headers(
     };
     let Some(allowed) = allowed else { return };
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);
-    headers.insert(
-        header::ACCESS_CONTROL_ALLOW_METHODS,
-        HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
-    );
-    headers.insert(
-        header::ACCESS_CONTROL_ALLOW_HEADERS,
-        HeaderValue::from_static("accept, content-type, authorization, pontoon-label"),
-    );
+    set_header(headers, header::ACCESS_CONTROL_ALLOW_METHODS, ALLOWED_METHODS);
+    set_header(headers, header::ACCESS_CONTROL_ALLOW_HEADERS, ALLOWED_HEADERS);
 }
 
 #[cfg(test)]
@@ -93,7 +90,13 @@ mod tests {
 
     #[test]
     fn only_allowed_origins_are_returned() {
-        let allowed = |cors: &[&str], origin: Option<&'static str>, is_ours| {
+        for (cors, origin, is_ours, expected) in [
+            (&["*"][..], None, false, Some("*")),
+            (&["http://a"], Some("http://a"), false, Some("http://a")),
+            (&["http://a"], Some("http://b"), false, None),
+            (&["http://a"], Some("http://b"), true, Some("http://b")),
+            (&[], None, false, None),
+        ] {
             let options = HttpOptions {
                 gateway: true,
                 page: true,
@@ -107,20 +110,8 @@ mod tests {
             let mut headers = HeaderMap::new();
             let origin = origin.map(HeaderValue::from_static);
             add_cors_headers(&options, origin, is_ours, &mut headers);
-            headers
-                .get(header::ACCESS_CONTROL_ALLOW_ORIGIN)
-                .map(|origin| origin.to_str().unwrap().to_string())
-        };
-        assert_eq!(allowed(&["*"], None, false).as_deref(), Some("*"));
-        assert_eq!(
-            allowed(&["http://a"], Some("http://a"), false).as_deref(),
-            Some("http://a")
-        );
-        assert_eq!(allowed(&["http://a"], Some("http://b"), false), None);
-        assert_eq!(
-            allowed(&["http://a"], Some("http://b"), true).as_deref(),
-            Some("http://b")
-        );
-        assert_eq!(allowed(&[], None, false), None);
+            let allowed = headers.get(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+            assert_eq!(allowed.map(|origin| origin.to_str().unwrap()), expected);
+        }
     }
 }

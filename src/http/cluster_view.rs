@@ -17,18 +17,15 @@
 //! and a slow client gets fewer updates.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use bytes::Bytes;
 use futures::stream;
-use http::{HeaderValue, Response, StatusCode, header};
-use http_body::Frame;
-use http_body_util::StreamBody;
+use http::{Response, StatusCode, header};
 use serde_json::json;
 use tonic::body::Body;
 
 use super::query::Query;
-use super::response::{json_response, text_response};
+use super::response::{JSON, json_response, new_response, set_header, streamed_body, text_response};
 use crate::config::HttpOptions;
 use crate::server::cluster_monitor::{POLL_INTERVAL, Subscription};
 use crate::server::{Server, activity};
@@ -81,9 +78,7 @@ pub async fn respond(server: &Server, options: &HttpOptions, path: &str, query: 
 
 fn json_text(text: String) -> Response<Body> {
     let mut response = text_response(StatusCode::OK, text);
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    set_header(response.headers_mut(), header::CONTENT_TYPE, JSON);
     response
 }
 
@@ -155,21 +150,13 @@ impl EventStream {
 }
 
 fn events(stream_state: EventStream) -> Response<Body> {
-    let frames = stream::unfold(stream_state, |mut stream_state| async move {
+    let messages = stream::unfold(stream_state, |mut stream_state| async move {
         let text = stream_state.next().await?;
-        Some((Ok::<_, Infallible>(Frame::data(Bytes::from(text))), stream_state))
+        Some((Ok::<_, tonic::Status>(text.into_bytes()), stream_state))
     });
-    let mut response = Response::new(Body::new(StreamBody::new(frames)));
-    let headers = response.headers_mut();
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("text/event-stream"),
-    );
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
+    let mut response = new_response(StatusCode::OK, "text/event-stream", streamed_body(messages));
+    set_header(response.headers_mut(), header::CACHE_CONTROL, "no-store");
+    set_header(response.headers_mut(), header::X_CONTENT_TYPE_OPTIONS, "nosniff");
     response
 }
 

@@ -95,10 +95,8 @@ impl Check {
 
 /// Parses a path into its endpoint, that endpoint's checks, and the name of the selected check, if any.
 fn checks(path: &str) -> Option<(&'static str, &'static [Check], &str)> {
-    let (root, rest) = match path.get(1..)?.split_once('/') {
-        Some((root, rest)) => (root, rest),
-        None => (path.get(1..)?, ""),
-    };
+    let path = path.get(1..)?;
+    let (root, rest) = path.split_once('/').unwrap_or((path, ""));
     let (kind, set) = match root {
         "livez" => ("livez", LIVE),
         "readyz" => ("readyz", READY),
@@ -175,15 +173,12 @@ async fn run(server: &Server, kind: &'static str, checks: &[Check], query: &Quer
 async fn health(server: &Server, query: &Query) -> Response<Body> {
     let alarm = alarm(server, query);
     let leader = server.replica().status().leader;
+    let range_error = |problem: String| format!("RANGE ERROR:{problem}");
     let reason = match leader.filter(|_| server.replica().health().has_leader()) {
         _ if alarm.is_some() => alarm,
-        _ if query.is_set("serializable") => {
-            local_read(server).map(|problem| format!("RANGE ERROR:{problem}"))
-        }
+        _ if query.is_set("serializable") => local_read(server).map(range_error),
         None => Some(message::health_no_leader()),
-        Some(_) => linearizable_read(server)
-            .await
-            .map(|problem| format!("RANGE ERROR:{problem}")),
+        Some(_) => linearizable_read(server).await.map(range_error),
     };
     let (status, counter) = match reason {
         None => (StatusCode::OK, &server.metrics().health_successes),

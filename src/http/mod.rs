@@ -40,7 +40,7 @@ use self::access::{HOST_REFUSED, ORIGIN_REFUSED, add_cors_headers, host_of, is_h
 use self::gateway::Gateway;
 use self::kv::KvEndpoint;
 use self::query::Query;
-use self::response::{add_date_header, method_not_allowed, text_response};
+use self::response::{add_date_header, method_not_allowed, set_header, text_response};
 use crate::admission::Ticket;
 use crate::api;
 use crate::config::HttpOptions;
@@ -114,8 +114,7 @@ impl Http {
         add_cors_headers(&self.options, origin, is_ours, response.headers_mut());
         add_date_header(response.headers_mut());
         if is_last {
-            let close = HeaderValue::from_static("close");
-            response.headers_mut().insert(header::CONNECTION, close);
+            set_header(response.headers_mut(), header::CONNECTION, "close");
         }
         response
     }

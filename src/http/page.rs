@@ -10,10 +10,10 @@
 //! lists its four views.
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderValue, Response, StatusCode, header};
 use tonic::body::Body;
 
-use super::response::text_response;
+use super::response::{set_header, text_response};
 use crate::server::Server;
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -108,27 +108,15 @@ pub fn respond(server: &Server, control: Option<&str>, path: &str) -> Response<B
     };
     let mut response = text_response(StatusCode::OK, Bytes::from_static(text.as_bytes()));
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    add_security_headers(
-        headers,
-        &content_security_policy(&member_origins(server), control),
-    );
-    response
-}
-
-fn add_security_headers(headers: &mut HeaderMap, policy: &str) {
-    if let Ok(policy) = HeaderValue::from_str(policy) {
+    set_header(headers, header::CONTENT_TYPE, kind);
+    if let Ok(policy) = HeaderValue::from_str(&content_security_policy(&member_origins(server), control)) {
         headers.insert(header::CONTENT_SECURITY_POLICY, policy);
     }
-    let fixed = [
-        (header::X_FRAME_OPTIONS, "DENY"),
-        (header::REFERRER_POLICY, "no-referrer"),
-        // Revalidated each time, so that an upgrade takes effect.
-        (header::CACHE_CONTROL, "no-cache"),
-    ];
-    for (name, value) in fixed {
-        headers.insert(name, HeaderValue::from_static(value));
-    }
+    set_header(headers, header::X_FRAME_OPTIONS, "DENY");
+    set_header(headers, header::REFERRER_POLICY, "no-referrer");
+    // Revalidated each time, so that an upgrade takes effect.
+    set_header(headers, header::CACHE_CONTROL, "no-cache");
+    response
 }
 
 fn content_security_policy(members: &[String], control: Option<&str>) -> String {

@@ -30,7 +30,7 @@ use futures::future;
 use futures::stream::{self, Stream, StreamExt};
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, Method, Response, StatusCode, header};
+use http::{HeaderMap, Method, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use pontoon_proto::label;
 use pontoon_proto::message;
@@ -44,7 +44,9 @@ use tonic::{Code, Status};
 use self::json_pieces::{JsonResponses, parse_request};
 use self::protobuf_json::JsonObjectSplitter;
 use super::local_call;
-use super::response::{read_body, status_code, streamed_body, text_response};
+use super::response::{
+    JSON, json_response, new_response, read_body, set_header, status_code, streamed_body, text_response,
+};
 use crate::admission::{Account, Ticket};
 use crate::grpc::Grpc;
 use crate::grpc::request_body::RequestBody;
@@ -102,32 +104,20 @@ impl Gateway {
             return text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         }
         let (head, body) = request.into_parts();
-        match self.call(route, &head, body).await {
-            Ok(response) => response,
-            Err(status) => error_response(&status),
-        }
+        let result = self.call(route, &head, body).await;
+        result.unwrap_or_else(|status| error_response(&status))
     }
 
     async fn call(&self, route: &Route, head: &Parts, body: RequestBody) -> Result<Response<Body>, Status> {
         let account = account(head);
+        let of = &route.request_type;
+        let limit = self.json_limit();
         let requests: Requests = if route.is_client_streaming {
-            requests(
-                self.long_work.clone(),
-                account,
-                route.request_type.clone(),
-                body,
-                self.json_limit(),
-            )
-            .await?
+            requests(self.long_work.clone(), account, of.clone(), body, limit).await?
         } else {
-            let body = read_body(body, self.json_limit()).await?;
-            Box::pin(stream::iter([parse_request(
-                &self.long_work,
-                &account,
-                &route.request_type,
-                body,
-            )
-            .await?]))
+            let body = read_body(body, limit).await?;
+            let request = parse_request(&self.long_work, &account, of, body).await?;
+            Box::pin(stream::iter([request]))
         };
         self.invoke(route, head, requests).await
     }
@@ -162,15 +152,14 @@ impl Gateway {
         let first = match json.next().await {
             Ok(first) => first.unwrap_or_default(),
             Err(status) if route.is_server_streaming => {
-                let mut response = success(Body::new(Full::from(stream_error(&status))));
-                *response.status_mut() = status_code(status.code());
-                return Ok(response);
+                let body = Body::new(Full::from(stream_error(&status)));
+                return Ok(call_response(status_code(status.code()), body));
             }
             Err(status) => return Err(status),
         };
         if !route.is_server_streaming && !json.is_within_message() {
             json.finish().await?;
-            return Ok(success(Body::new(Full::from(first))));
+            return Ok(call_response(StatusCode::OK, Body::new(Full::from(first))));
         }
         let rest = stream::try_unfold(Some(json), |json| async move {
             let Some(mut json) = json else { return Ok(None) };
@@ -182,7 +171,8 @@ impl Gateway {
                 Err(status) => Ok(Some((stream_error(&status), None))),
             }
         });
-        Ok(success(streamed_body(stream::iter([Ok(first)]).chain(rest))))
+        let body = streamed_body(stream::iter([Ok(first)]).chain(rest));
+        Ok(call_response(StatusCode::OK, body))
     }
 }
 
@@ -360,27 +350,18 @@ async fn next_object(
     }
 }
 
-fn success(body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
+fn call_response(status: StatusCode, body: Body) -> Response<Body> {
+    let mut response = new_response(status, JSON, body);
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, JSON);
-    headers.insert(
-        "grpc-metadata-content-type",
-        http::HeaderValue::from_static("application/grpc"),
-    );
+    set_header(headers, "grpc-metadata-content-type", "application/grpc");
     response
 }
-
-const JSON: http::HeaderValue = http::HeaderValue::from_static("application/json");
 
 /// An error as JSON. Older clients read `error`, newer ones `message`.
 pub fn error_response(status: &Status) -> Response<Body> {
     let text = status.message();
     let body = json!({"error": text, "code": status.code() as i32, "message": text});
-    let mut response = Response::new(Body::new(Full::from(body.to_string())));
-    *response.status_mut() = status_code(status.code());
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    response
+    json_response(status_code(status.code()), body)
 }
 
 /// An error within a stream, as a line.

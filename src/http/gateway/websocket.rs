@@ -123,14 +123,8 @@ where
         sent = send(gateway, route, head, received, &mut responses) => return sent,
     };
     if let Err(status) = refusal {
-        send_piece(
-            head,
-            &mut responses,
-            stream_error(&status).into(),
-            Data::Text,
-            true,
-        )
-        .await?;
+        let text = Bytes::from(stream_error(&status));
+        send_piece(head, &mut responses, text, Data::Text, true).await?;
     }
     responses.close().await
 }
@@ -147,13 +141,8 @@ async fn receive(
         if !(message.is_text() || message.is_binary()) {
             continue;
         }
-        let request = parse_request(
-            &gateway.long_work,
-            &account,
-            &route.request_type,
-            message.into_data(),
-        )
-        .await?;
+        let text = message.into_data();
+        let request = parse_request(&gateway.long_work, &account, &route.request_type, text).await?;
         if requests.send(request).await.is_err() {
             // A unary call has received its request, so further messages are not read.
             std::future::pending::<()>().await;

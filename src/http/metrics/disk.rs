@@ -4,7 +4,6 @@ use super::text::MetricsText;
 use crate::journal::Journal;
 use crate::metrics::Metrics;
 
-/// Writes these metrics.
 pub fn write(page: &mut MetricsText, metrics: &Metrics, journal: &Journal) {
     page.counter(
         "pontoon_scrubbed_bytes_total",

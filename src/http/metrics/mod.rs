@@ -27,11 +27,12 @@ use std::io::Write;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use http::{HeaderValue, Response, header};
+use http::{Response, header};
 use http_body_util::Full;
 use tonic::body::Body;
 
 use self::text::MetricsText;
+use super::response::set_header;
 use crate::config::HttpOptions;
 use crate::server::Server;
 use crate::server::archives::hide_locations;
@@ -63,13 +64,10 @@ pub fn respond(
     let text = compressed.unwrap_or_else(|| page.0.into_bytes());
     let mut response = Response::new(Body::new(Full::from(text)));
     if is_compressed {
-        let gzip = HeaderValue::from_static("gzip");
-        response.headers_mut().insert(header::CONTENT_ENCODING, gzip);
+        set_header(response.headers_mut(), header::CONTENT_ENCODING, "gzip");
     }
-    response.headers_mut().insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"),
-    );
+    let content_type = "text/plain; version=0.0.4; charset=utf-8";
+    set_header(response.headers_mut(), header::CONTENT_TYPE, content_type);
     response
 }
 

@@ -7,68 +7,54 @@ use super::text::MetricsText;
 use crate::metrics::peer_traffic::PeerTraffic;
 use crate::metrics::{Histogram, Metrics};
 
-/// Name, type, description, label and value of a metric.
-type Row = (
-    &'static str,
-    &'static str,
-    &'static str,
-    &'static str,
-    fn(&PeerTraffic) -> u64,
-);
+/// Name, description, label and value of a counter.
+type Row = (&'static str, &'static str, &'static str, fn(&PeerTraffic) -> u64);
 
 const ROWS: [Row; 8] = [
     (
         "etcd_network_peer_sent_bytes_total",
-        "counter",
         "Bytes of requests and responses sent to a peer.",
         "To",
         |exchange| exchange.sent_bytes.get(),
     ),
     (
         "etcd_network_peer_received_bytes_total",
-        "counter",
         "Bytes of requests and responses received from a peer.",
         "From",
         |exchange| exchange.received_bytes.get(),
     ),
     (
         "etcd_network_peer_sent_failures_total",
-        "counter",
         "Requests to a peer that failed because the connection was missing or broke.",
         "To",
         |exchange| exchange.sent_failures.get(),
     ),
     (
         "etcd_network_peer_received_failures_total",
-        "counter",
         "Requests from a peer that were interrupted.",
         "From",
         |exchange| exchange.received_failures.get(),
     ),
     (
         "etcd_network_snapshot_send_success",
-        "counter",
         "Snapshots sent successfully to a peer.",
         "To",
         |exchange| exchange.snapshots_sent.succeeded.get(),
     ),
     (
         "etcd_network_snapshot_send_failures",
-        "counter",
         "Snapshots that could not be sent to a peer.",
         "To",
         |exchange| exchange.snapshots_sent.failed.get(),
     ),
     (
         "etcd_network_snapshot_receive_success",
-        "counter",
         "Snapshots received successfully from a peer.",
         "From",
         |exchange| exchange.snapshots_received.succeeded.get(),
     ),
     (
         "etcd_network_snapshot_receive_failures",
-        "counter",
         "Snapshots from a peer that were not received completely.",
         "From",
         |exchange| exchange.snapshots_received.failed.get(),
@@ -146,8 +132,8 @@ pub fn write(page: &mut MetricsText, me: u64, metrics: &Metrics, is_probed: impl
         exchange: exchange.clone(),
     };
     let others: Vec<Peer> = all.iter().map(other).collect();
-    for (name, kind, help, label, value) in ROWS {
-        page.head(kind, name, help);
+    for (name, help, label, value) in ROWS {
+        page.head("counter", name, help);
         for other in &others {
             page.sample(name, &[(label, &other.id)], value(&other.exchange));
         }

@@ -4,7 +4,6 @@ use super::text::MetricsText;
 use crate::config::HttpOptions;
 use crate::server::Server;
 
-/// Writes these metrics.
 pub fn write(page: &mut MetricsText, server: &Server, options: &HttpOptions) {
     build(page, server);
     feature_gates(page, options);

@@ -3,7 +3,6 @@
 use super::text::MetricsText;
 use crate::server::Server;
 
-/// Writes the Raft metrics.
 pub fn write(page: &mut MetricsText, server: &Server) {
     let status = server.replica().status();
     let metrics = server.metrics();

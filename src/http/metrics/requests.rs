@@ -3,35 +3,29 @@
 use super::text::MetricsText;
 use crate::metrics::{Counter, GRPC_CODES, MethodCalls, Metrics};
 
-/// A metric's name suffix, help text and counter.
-type Operation = (&'static str, &'static str, fn(&Metrics) -> &Counter);
-
-/// The operations on the store (`state/counts.rs`).
-const OPERATIONS: [Operation; 4] = [
-    (
-        "range_total",
-        "Ranges read on this member, by read requests and by applied commands.",
-        |metrics| &metrics.ranges,
-    ),
-    ("put_total", "Puts applied by this member.", |metrics| {
-        &metrics.puts
-    }),
-    ("delete_total", "Deletes applied by this member.", |metrics| {
-        &metrics.deletes
-    }),
-    (
-        "txn_total",
-        "Transactions with more than one range, put or delete.",
-        |metrics| &metrics.txns,
-    ),
-];
-
-/// Writes these metrics.
 pub fn write(page: &mut MetricsText, metrics: &Metrics) {
-    for (name, help, counter) in OPERATIONS {
+    // The operations on the store (`state/counts.rs`).
+    for (name, help, counter) in [
+        (
+            "range_total",
+            "Ranges read on this member, by read requests and by applied commands.",
+            &metrics.ranges,
+        ),
+        ("put_total", "Puts applied by this member.", &metrics.puts),
+        (
+            "delete_total",
+            "Deletes applied by this member.",
+            &metrics.deletes,
+        ),
+        (
+            "txn_total",
+            "Transactions with more than one range, put or delete.",
+            &metrics.txns,
+        ),
+    ] {
         // Export both of the names that etcd has used for this metric.
         for prefix in ["etcd_mvcc", "etcd_debugging_mvcc"] {
-            page.counter(&format!("{prefix}_{name}"), help, counter(metrics).get());
+            page.counter(&format!("{prefix}_{name}"), help, counter.get());
         }
     }
     page.counter(

@@ -6,7 +6,6 @@ use super::text::MetricsText;
 use crate::metrics::Metrics;
 use crate::server::Server;
 
-/// Writes these metrics.
 pub fn write(page: &mut MetricsText, server: &Server) {
     sizes(page, server);
     caches(page, server);
