@@ -27,7 +27,7 @@ mod startup_check;
 mod triggers;
 mod wiring;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
@@ -132,7 +132,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
     // Before this member announces or publishes its addresses.
     if let Some(original) = replica.duplicates().find_original(&bootstrap.peer_urls).await {
-        bail!(copy_of(&config.data_dir, &original));
+        bail!(message::member_copied(config.data_dir.display(), &original));
     }
     let triggers = ShutdownSignal {
         signals: signals.clone(),
@@ -222,7 +222,7 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
         certificates,
         status,
         signals: match &environment.stop {
-            Some(stop) => stop.clone().into(),
+            Some(stop) => Signals(stop.clone()),
             None => Signals::of_process()?,
         },
     })
@@ -312,7 +312,8 @@ fn track_removal(replica: Replica, bootstrap: &BootstrapConfig, data_dir: PathBu
                 removed_tx.send_replace(true);
             }
             Exclusion::CopyOf(original) => {
-                replica.failure().report(copy_of(&data_dir, &original));
+                let problem = message::member_copied(data_dir.display(), &original);
+                replica.failure().report(problem);
                 // A closed channel would count as a removal.
                 removed_tx.closed().await;
             }
@@ -429,8 +430,4 @@ async fn prepare_to_serve(
     let _ = tokio::time::timeout(2 * replica.timing().patience(), leader).await;
     checker(Check::Digest).check_once().await;
     Ok(())
-}
-
-fn copy_of(data_dir: &Path, original: &str) -> String {
-    message::member_copied(data_dir.display(), original)
 }

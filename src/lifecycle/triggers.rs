@@ -1,7 +1,6 @@
 //! Triggers for a graceful shutdown: a signal, removal from the cluster, corruption that needs repair, or a
 //! pod's decision to continue with other data.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -17,7 +16,11 @@ use crate::raft::replica::Replica;
 use crate::tasks::erased;
 
 /// The cluster removed this member.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "member {name:?} ({id:x}) was removed from its cluster and cannot rejoin under this id: to bring it \
+     back, move --data-dir {data_dir} aside and add the member again"
+)]
 pub struct Removed {
     name: String,
     id: u64,
@@ -33,21 +36,6 @@ impl Removed {
         }
     }
 }
-
-impl fmt::Display for Removed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "member {:?} ({:x}) was removed from its cluster and cannot rejoin under this id: to bring it \
-             back, move --data-dir {} aside and add the member again",
-            self.name,
-            self.id,
-            self.data_dir.display()
-        )
-    }
-}
-
-impl std::error::Error for Removed {}
 
 /// The reason for a graceful shutdown.
 pub enum ShutdownReason {
@@ -103,13 +91,7 @@ impl ShutdownSignal {
 
 /// A shutdown request.
 #[derive(Clone)]
-pub(super) struct Signals(watch::Receiver<bool>);
-
-impl From<watch::Receiver<bool>> for Signals {
-    fn from(stop: watch::Receiver<bool>) -> Signals {
-        Signals(stop)
-    }
-}
+pub(super) struct Signals(pub watch::Receiver<bool>);
 
 impl Signals {
     /// Handles SIGTERM and SIGINT. A second signal exits the process immediately.

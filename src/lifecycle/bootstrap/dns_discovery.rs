@@ -69,12 +69,10 @@ fn continue_without_dns(problem: &str) -> Vec<String> {
 }
 
 async fn urls(discovery: &Discovery) -> Result<Vec<String>, String> {
-    let Discovery {
-        domain,
-        name,
-        servers,
-    } = discovery;
-    let found = Resolver::new(servers).urls(SERVICE, name, domain).await;
+    let Discovery { domain, name, .. } = discovery;
+    let found = Resolver::new(&discovery.servers)
+        .urls(SERVICE, name, domain)
+        .await;
     let urls = found.map_err(|error| format!("--discovery-srv: {error}"))?;
     if !urls.is_empty() {
         Ok(urls)

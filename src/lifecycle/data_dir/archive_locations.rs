@@ -1,15 +1,13 @@
 //! `archives.json`: the locations that archivers have registered, so that a restart does not hide a dead one.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::client::ArchiveReport;
-use pontoon_store::threads;
 
-use super::durable_fs::{ignore_missing, replace_file};
+use super::durable_fs::{ignore_missing, replace_json};
 use crate::server::archives::Archives;
 
 pub(super) const FILE: &str = "archives.json";
@@ -40,7 +38,7 @@ pub fn load(dir: &Path, archives: Arc<Archives>) -> impl Future<Output = ()> + u
             let locations = archives.locations();
             if locations == saved {
                 archives.recorded.notified().await;
-            } else if let Err(error) = save(&path, &locations).await {
+            } else if let Err(error) = replace_json(path.clone(), &locations).await {
                 tracing::warn!(%error, "failed to write {FILE}; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             } else {
@@ -48,11 +46,6 @@ pub fn load(dir: &Path, archives: Arc<Archives>) -> impl Future<Output = ()> + u
             }
         }
     }
-}
-
-async fn save(path: &Path, locations: &BTreeMap<String, i64>) -> io::Result<()> {
-    let (path, json) = (path.to_path_buf(), serde_json::to_vec(locations)?);
-    threads::spawn_blocking(move || replace_file(&path, &json)).await?
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use pontoon_store::threads;
 
 /// Creates a directory and any missing parents. Only the owner may read it, as it holds keys, password hashes
 /// and tokens.
@@ -196,6 +197,12 @@ pub(super) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
     new.sync_all()?;
     std::fs::rename(&temporary, path)?;
     sync_dir(path.parent().unwrap_or(path))
+}
+
+/// Like [`replace_file`], for JSON, and on a blocking thread.
+pub(super) async fn replace_json(path: PathBuf, value: &impl serde::Serialize) -> io::Result<()> {
+    let json = serde_json::to_vec(value)?;
+    threads::spawn_blocking(move || replace_file(&path, &json)).await?
 }
 
 pub(super) fn cannot_write(path: &Path) -> String {

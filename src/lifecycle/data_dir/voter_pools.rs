@@ -5,10 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use pontoon_store::threads;
 use tokio::sync::watch;
 
-use super::durable_fs::replace_file;
+use super::durable_fs::replace_json;
 use crate::raft::capacity::Pools;
 
 pub(super) const FILE: &str = "voter-pools.json";
@@ -33,7 +32,7 @@ pub async fn store(dir: PathBuf, mut pools: watch::Receiver<Pools>) {
         .await
         .map(|pools| pools.clone())
     {
-        match save(dir.join(FILE), &current).await {
+        match replace_json(dir.join(FILE), &current).await {
             Ok(()) => saved = current,
             Err(error) => {
                 tracing::warn!(%error, "failed to write {FILE}; retrying");
@@ -41,11 +40,6 @@ pub async fn store(dir: PathBuf, mut pools: watch::Receiver<Pools>) {
             }
         }
     }
-}
-
-async fn save(path: PathBuf, pools: &Pools) -> io::Result<()> {
-    let json = serde_json::to_vec(pools)?;
-    threads::spawn_blocking(move || replace_file(&path, &json)).await?
 }
 
 #[cfg(test)]

@@ -162,8 +162,7 @@ impl ApiClient {
             self.namespace
         );
         let what = format!("read the scale of StatefulSet {name}");
-        self.call(&what, "get statefulsets/scale", Method::GET, &path, String::new())
-            .await
+        self.call(&what, "get statefulsets/scale", &path, None).await
     }
 
     /// The claims whose names start with `prefix`. A claim that was restored by hand may lack the release's
@@ -176,13 +175,7 @@ impl ApiClient {
             let path = format!("{}?limit={CLAIMS_PER_PAGE}&continue={next}", self.claims_path());
             let permission = "list persistentvolumeclaims";
             let page: ClaimPage = self
-                .call(
-                    "list the volume claims",
-                    permission,
-                    Method::GET,
-                    &path,
-                    String::new(),
-                )
+                .call("list the volume claims", permission, &path, None)
                 .await?;
             claims.extend(
                 page.items
@@ -201,7 +194,7 @@ impl ApiClient {
         let path = format!("{}/{name}", self.claims_path());
         let patch = json!({"metadata": {"annotations": {CLUSTER_ANNOTATION: format!("{cluster:x}")}}});
         let what = format!("annotate the volume claim {name}");
-        let patched = self.call(&what, "patch that claim", Method::PATCH, &path, patch.to_string());
+        let patched = self.call(&what, "patch that claim", &path, Some(patch.to_string()));
         patched.await.map(|IgnoredAny| ())
     }
 
@@ -209,20 +202,19 @@ impl ApiClient {
         format!("/api/v1/namespaces/{}/persistentvolumeclaims", self.namespace)
     }
 
-    /// Sends a request. `what` and `permission` describe it in an error.
+    /// Sends a GET request, or a PATCH request with `patch`. `what` and `permission` describe it in an error.
     async fn call<T: DeserializeOwned>(
         &self,
         what: &str,
         permission: &str,
-        method: Method,
         path: &str,
-        patch: String,
+        patch: Option<String>,
     ) -> Result<T, ApiError> {
         let error = |problem: String, status| ApiError {
             message: format!("cannot {what} at {}: {problem}", self.url),
             status,
         };
-        let response = tokio::time::timeout(TIMEOUT, self.send(method, path, patch)).await;
+        let response = tokio::time::timeout(TIMEOUT, self.send(path, patch)).await;
         match response
             .context("the request timed out")
             .and_then(|response| response)
@@ -238,22 +230,22 @@ impl ApiClient {
         }
     }
 
-    async fn send(&self, method: Method, path: &str, patch: String) -> anyhow::Result<(StatusCode, Bytes)> {
+    async fn send(&self, path: &str, patch: Option<String>) -> anyhow::Result<(StatusCode, Bytes)> {
         // The kubelet rotates the token.
         let token = tokio::fs::read_to_string(&self.token_file).await;
         let token = token.with_context(|| format!("cannot read {}", self.token_file.display()))?;
         let mut authorization = HeaderValue::try_from(format!("Bearer {}", token.trim()))?;
         authorization.set_sensitive(true);
         let request = Request::builder()
-            .method(method)
             .uri(path)
             .header(AUTHORIZATION, authorization)
             .header(ACCEPT, "application/json");
-        let request = if patch.is_empty() {
-            request.body(Body::empty())?
-        } else {
-            let request = request.header(CONTENT_TYPE, "application/merge-patch+json");
-            request.body(Body::new(Full::<Bytes>::from(patch)))?
+        let request = match patch {
+            None => request.body(Body::empty())?,
+            Some(patch) => request
+                .method(Method::PATCH)
+                .header(CONTENT_TYPE, "application/merge-patch+json")
+                .body(Body::new(Full::<Bytes>::from(patch)))?,
         };
 
         let connect = || self.options.connect(&self.url, None);
