@@ -11,7 +11,6 @@ pub mod request_body;
 mod slow_request;
 
 use std::convert::Infallible;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -85,7 +84,7 @@ where
 {
     type Response = CountedResponse;
     type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<CountedResponse, Infallible>> + Send>>;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         // The services are always ready.
@@ -120,7 +119,7 @@ where
                 Some(deadline) => match tokio::time::timeout_at(deadline, response).await {
                     Ok(response) if is_unary => response?,
                     Ok(response) => response?.map(|body| api::terminate_on(body, deadline_status(deadline))),
-                    Err(_) => deadline_exceeded().into_http(),
+                    Err(_) => message::deadline_exceeded().into_http(),
                 },
             };
             let response = match unknown {
@@ -182,14 +181,10 @@ fn timeout(text: &str) -> Option<Duration> {
     }
 }
 
-fn deadline_exceeded() -> Status {
-    message::deadline_exceeded()
-}
-
 /// Resolves at the deadline, with the status for the stream.
 async fn deadline_status(deadline: Instant) -> Status {
     tokio::time::sleep_until(deadline).await;
-    deadline_exceeded()
+    message::deadline_exceeded()
 }
 
 /// One call. It ends with a status, or counts as cancelled if it is dropped first.
