@@ -138,6 +138,7 @@ impl Refusals<'_> {
 /// Describes the error, if it is due to the bytes that the client has sent.
 fn protocol_violation(error: &(dyn Error + 'static)) -> Option<String> {
     let is_violation = |error: &&(dyn Error + 'static)| {
+        // h2 keeps only the text of an I/O error, so `MalformedBlock` cannot be found by its type.
         let io_cause = error.downcast_ref().and_then(io::Error::get_ref);
         error.downcast_ref().is_some_and(hyper::Error::is_parse)
             || error.downcast_ref().is_some_and(h2::Error::is_library)
