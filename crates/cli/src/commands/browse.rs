@@ -7,10 +7,11 @@ use bytes::Bytes;
 use pontoon_client::KeyPager;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
-use crate::terminal::args::{bytes_parser, prefix_range};
+use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::output;
+use crate::terminal::requests::get_prefix;
 use crate::terminal::shown::for_terminal;
 
 /// The maximum number of keys per request.
@@ -77,13 +78,10 @@ pub async fn exists(context: &Context, args: ExistsArgs) -> Result<ExitCode, Com
 }
 
 async fn read_keys(context: &Context, prefix: Bytes) -> Result<KeyPager<'_>, CommandError> {
-    let (key, range_end) = prefix_range(prefix);
     let request = RangeRequest {
-        key,
-        range_end,
         limit: PAGE,
         keys_only: true,
-        ..RangeRequest::default()
+        ..get_prefix(prefix)
     };
     Ok(KeyPager::open(&context.client, request).await?)
 }

@@ -17,6 +17,7 @@ use crate::terminal::args::{parse_duration, prefix_range};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::output;
+use crate::terminal::requests::get_prefix;
 use crate::terminal::signals::Signals;
 use crate::tools::bench::client::Shared;
 use crate::tools::bench::load::Load;
@@ -244,12 +245,9 @@ async fn write_keys(
 }
 
 async fn ensure_prefix_is_empty(context: &Context, prefix: &str) -> Result<(), CommandError> {
-    let (key, range_end) = prefix_range(prefix.to_string().into());
     let request = RangeRequest {
-        key,
-        range_end,
         count_only: true,
-        ..RangeRequest::default()
+        ..get_prefix(prefix.to_string().into())
     };
     if context.client.range(request).await?.count > 0 {
         let reason = format!("prefix {prefix:?} has keys. Delete with `del --prefix {prefix}` first");

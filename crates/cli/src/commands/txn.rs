@@ -24,7 +24,7 @@ use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::txn_lines;
 use crate::terminal::program::Program;
-use crate::terminal::{go_flags, output};
+use crate::terminal::{go_flags, output, requests};
 
 const HELP_TXN: &str = "\
 The transaction is read from stdin in three parts, each followed by an empty line: the comparisons, \
@@ -173,9 +173,7 @@ fn parse_op(line: &[u8]) -> Result<RequestOp, CommandError> {
         Op::Put(args) => Request::RequestPut(kv::put_request(args, || Err(kv::no_value()))?),
         Op::Del(args) => Request::RequestDeleteRange(kv::del_request(args)?),
     };
-    Ok(RequestOp {
-        request: Some(request),
-    })
+    Ok(requests::op(request))
 }
 
 #[cfg(test)]

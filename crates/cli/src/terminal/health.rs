@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use pontoon_client::{Client, ClientError};
-use pontoon_proto::pb::etcdserverpb::{AlarmRequest, RangeRequest};
+use pontoon_proto::lock_queue::get_key;
+use pontoon_proto::pb::etcdserverpb::AlarmRequest;
 use tonic::Code;
 
 use super::format::alarm_name;
@@ -14,11 +15,7 @@ fn denied(error: &ClientError) -> bool {
 
 /// Checks that a linearizable read succeeds, which requires a quorum.
 pub async fn check_read(client: &Client) -> Result<(), ClientError> {
-    let request = RangeRequest {
-        key: Bytes::from_static(b"health"),
-        ..RangeRequest::default()
-    };
-    match client.range(request).await {
+    match client.range(get_key(&Bytes::from_static(b"health"))).await {
         Err(error) if !denied(&error) => Err(error),
         _ => Ok(()),
     }

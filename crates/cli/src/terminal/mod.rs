@@ -16,6 +16,7 @@ pub(crate) mod health;
 pub mod output;
 pub(crate) mod password;
 pub mod program;
+pub(crate) mod requests;
 pub(crate) mod shown;
 pub(crate) mod signals;
 pub mod time;

@@ -138,7 +138,7 @@ async fn deletions_to_fold(context: &Context, range: &KeyRange) -> Vec<Deletion>
         return Vec::new();
     }
     // If this read fails, the search reports the reason.
-    let versions = Versions::read(&context.client, KeyRange { key, range_end }).await;
+    let versions = Versions::read(&context.client, &KeyRange { key, range_end }).await;
     versions.unwrap_or_default().deletions()
 }
 

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use pontoon_client::{Client, ClientError};
-use pontoon_proto::pb::pontoon::client::{Change, ListHistoryRequest};
+use pontoon_proto::pb::pontoon::client::Change;
 
-use super::search::for_each_change;
+use super::search::{for_each_change, list_request};
 use crate::commands::KeyRange;
 use crate::kubernetes::keys::{self, Place};
 use crate::kubernetes::{Object, Unreadable};
@@ -57,12 +57,8 @@ pub struct Versions {
 
 impl Versions {
     /// Reads the versions that the cluster retains.
-    pub async fn read(client: &Client, range: KeyRange) -> Result<Versions, ClientError> {
-        let request = ListHistoryRequest {
-            key: range.key,
-            range_end: range.range_end,
-            ..ListHistoryRequest::default()
-        };
+    pub async fn read(client: &Client, range: &KeyRange) -> Result<Versions, ClientError> {
+        let request = list_request(range, 0..0);
         let mut versions = Versions::default();
         versions.compacted = for_each_change(client, request, |change| versions.add(change)).await?;
         Ok(versions)

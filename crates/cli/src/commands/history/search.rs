@@ -3,6 +3,8 @@
 //! Times are resolved to revisions first. A filtered list reads the summaries, and then the changes of the matching
 //! revisions. The member filters by one author and one label at most, so the filter is applied here too.
 
+use std::ops::Range;
+
 use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
 use pontoon_proto::pb::pontoon::client::{
@@ -125,7 +127,7 @@ impl<'a> Search<'a> {
     pub async fn changes(&self, limit: usize) -> Result<ListHistoryResponse, CommandError> {
         let mut found = ListHistoryResponse::default();
         if self.filter.writers.is_everyone() && !self.filter.deletes {
-            let request = list_request(self.range.clone(), self.min_revision, self.before_revision);
+            let request = list_request(&self.range, self.min_revision..self.before_revision);
             self.add_changes(request, limit, &mut found).await?;
             return Ok(found);
         }
@@ -134,7 +136,7 @@ impl<'a> Search<'a> {
         found.compact_revision = revisions.compact_revision;
         for summary in revisions.summaries {
             let range = key_span(&summary.first_key, &summary.last_key);
-            let request = list_request(range, summary.revision, summary.revision + 1);
+            let request = list_request(&range, summary.revision..summary.revision + 1);
             self.add_changes(request, limit, &mut found).await?;
         }
         Ok(found)
@@ -191,12 +193,13 @@ pub fn only(names: &[impl ToString]) -> String {
     }
 }
 
-fn list_request(range: KeyRange, min_revision: i64, before_revision: i64) -> ListHistoryRequest {
+/// A request for the changes within `revisions`. A bound of 0 means none.
+pub fn list_request(range: &KeyRange, revisions: Range<i64>) -> ListHistoryRequest {
     ListHistoryRequest {
-        key: range.key,
-        range_end: range.range_end,
-        min_revision,
-        before_revision,
+        key: range.key.clone(),
+        range_end: range.range_end.clone(),
+        min_revision: revisions.start,
+        before_revision: revisions.end,
         ..ListHistoryRequest::default()
     }
 }

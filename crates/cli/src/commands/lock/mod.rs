@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_client::{MutexGuard, Session, StreamExt, retry};
-use pontoon_proto::lock_queue::{oldest_key, prefix};
+use pontoon_proto::lock_queue::{get_key, oldest_key, prefix};
 use pontoon_proto::message;
-use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use pontoon_proto::pb::etcdserverpb::RangeResponse;
 use rustix::process::Signal;
 
 use self::job::Job;
@@ -180,11 +180,7 @@ async fn hold(
 
 /// Prints the key-value pair that represents the lock or the leadership.
 async fn print_key(context: &Context, key: &[u8]) -> Result<(), CommandError> {
-    let request = RangeRequest {
-        key: key.to_vec().into(),
-        ..RangeRequest::default()
-    };
-    let response = context.client.range(request).await?;
+    let response = context.client.range(get_key(&key.to_vec().into())).await?;
     context.print(pair_lines(&response.kvs, context.style), &response)
 }
 

@@ -9,12 +9,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
+use pontoon_proto::lock_queue::modified_at;
 use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon_proto::pb::etcdserverpb::{
-    Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest,
+    PutResponse, RangeRequest, TxnRequest, TxnResponse,
 };
 use prost::Message;
 use tokio::sync::watch;
@@ -30,6 +29,7 @@ use super::kubernetes::{self, Kubernetes};
 use super::plan::{Plan, Workload};
 use super::schedule::{Interval, Schedule};
 use super::stats::{LoadStats, Outcome};
+use crate::terminal::requests::{get_op, put_op};
 
 /// The pause after a failed operation, so that immediate failures do not cause a busy loop.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -331,29 +331,10 @@ impl Renewal {
 
 /// Builds a transaction that puts `value` if the key's revision is `known`, and otherwise reads the key.
 fn compare_and_swap_request(key: Bytes, known: i64, value: Bytes, keys_only: bool) -> TxnRequest {
-    let op = |request| RequestOp {
-        request: Some(request),
-    };
-    let put = PutRequest {
-        key: key.clone(),
-        value,
-        ..PutRequest::default()
-    };
-    let read = RangeRequest {
-        key: key.clone(),
-        keys_only,
-        ..RangeRequest::default()
-    };
     TxnRequest {
-        compare: vec![Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
-            key,
-            range_end: Bytes::new(),
-            target_union: Some(TargetUnion::ModRevision(known)),
-        }],
-        success: vec![op(Op::RequestPut(put))],
-        failure: vec![op(Op::RequestRange(read))],
+        compare: vec![modified_at(&key, known)],
+        success: vec![put_op(key.clone(), value, 0)],
+        failure: vec![get_op(key, keys_only)],
     }
 }
 

@@ -5,10 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use pontoon_client::ClientError;
-use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
-use pontoon_proto::pb::etcdserverpb::{
-    PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
-};
+use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use prost::Message;
 
 use super::args::Preload;
@@ -21,6 +18,7 @@ use super::plan::Plan;
 use super::workers::Workers;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
+use crate::terminal::requests::put_op;
 
 /// The number of puts in a transaction. Servers accept 128 by default.
 const BATCH_KEYS: u64 = 100;
@@ -94,16 +92,9 @@ fn puts(shared: &Shared, keys: std::ops::Range<u64>) -> Result<TxnRequest, Comma
     let plan = &shared.plan;
     let mut generator = DataGenerator::new(plan.distribution, plan.space.size, plan.seed, keys.start, 1)
         .ok_or_else(|| CommandError::bad_arguments("--distribution: invalid parameters"))?;
-    let put = |number| PutRequest {
-        key: plan.space.key(number),
-        value: generator.value(&shared.values),
-        ..PutRequest::default()
-    };
-    let op = |put| RequestOp {
-        request: Some(Op::RequestPut(put)),
-    };
+    let put = |number| put_op(plan.space.key(number), generator.value(&shared.values), 0);
     Ok(TxnRequest {
-        success: keys.map(put).map(op).collect(),
+        success: keys.map(put).collect(),
         ..TxnRequest::default()
     })
 }

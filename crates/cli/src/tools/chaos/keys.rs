@@ -8,10 +8,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_client::{Condition, Op, Txn};
+use pontoon_proto::lock_queue::get_key;
 use pontoon_proto::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest,
 };
 use pontoon_proto::prefix_end;
 
@@ -49,40 +49,27 @@ impl Keys {
 
     /// Creates a writer's counter.
     pub fn initial_counter(&self, writer: usize) -> PutRequest {
-        put(self.counter_key(writer), sortable(0))
+        PutRequest {
+            key: self.counter_key(writer),
+            value: sortable(0).into(),
+            ..PutRequest::default()
+        }
     }
 
     /// See [`super::write_history`] for why a write has this form.
     pub fn write(&self, writer: usize, number: u64) -> TxnRequest {
         let counter = self.counter_key(writer);
         let write_key = format!("{}{}", self.write_prefix(writer), sortable(number));
-        let is_lower = Compare {
-            result: CompareResult::Less as i32,
-            target: CompareTarget::Value as i32,
-            key: counter.clone(),
-            range_end: Bytes::new(),
-            target_union: Some(TargetUnion::Value(sortable(number).into())),
-        };
-        let puts = [
-            put(counter, sortable(number)),
-            put(write_key.into(), String::new()),
-        ];
-        let request = |put| RequestOp {
-            request: Some(Request::RequestPut(put)),
-        };
-        TxnRequest {
-            compare: vec![is_lower],
-            success: puts.map(request).into(),
-            failure: Vec::new(),
-        }
+        Txn::new()
+            .when(Condition::value(&counter).less_than(sortable(number)))
+            .then(Op::put(&counter, sortable(number)))
+            .then(Op::put(write_key, ""))
+            .into()
     }
 
     /// A linearizable read of a counter.
     pub fn counter(&self, writer: usize) -> RangeRequest {
-        RangeRequest {
-            key: self.counter_key(writer),
-            ..RangeRequest::default()
-        }
+        get_key(&self.counter_key(writer))
     }
 
     /// 0 if this is not a number.
@@ -121,16 +108,9 @@ impl Keys {
     }
 }
 
-fn put(key: Bytes, value: String) -> PutRequest {
-    PutRequest {
-        key,
-        value: value.into(),
-        ..PutRequest::default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb::etcdserverpb::request_op::Request;
     use pontoon_proto::pb::mvccpb::KeyValue;
 
     use super::*;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pontoon_client::{Client, ClientError, Options};
-use pontoon_proto::pb::etcdserverpb::{MemberListRequest, StatusResponse};
+use pontoon_proto::pb::etcdserverpb::StatusResponse;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_millis(1);
@@ -43,7 +43,7 @@ impl Members {
         let list = Client::with(given, options.clone())
             .map(Client::fail_fast)
             .map_err(|error| error.to_string())?;
-        let list = list.member_list_as(MemberListRequest { linearizable: false });
+        let list = list.members(false);
         let list = list.await.map_err(|error| error.to_string())?.members;
         let options = Options {
             timeout: options.timeout.min(STATUS_TIMEOUT),

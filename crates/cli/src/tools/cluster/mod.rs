@@ -27,7 +27,6 @@ use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use futures::future::{Fuse, FusedFuture};
 use pontoon_client::Client;
-use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use rustix::process::Signal;
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
@@ -232,13 +231,7 @@ async fn is_serving(endpoint: &str) -> bool {
     let Ok(client) = Client::new(&[endpoint.to_string()], second, second).map(Client::fail_fast) else {
         return false;
     };
-    client
-        .range(RangeRequest {
-            key: bytes::Bytes::from_static(b"health"),
-            ..RangeRequest::default()
-        })
-        .await
-        .is_ok()
+    client.get("health").await.is_ok()
 }
 
 async fn stop_members(cluster: &LocalCluster, mut children: Vec<Option<Child>>) {

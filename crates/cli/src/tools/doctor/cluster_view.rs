@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::{Member, MemberListRequest, StatusResponse};
+use pontoon_proto::pb::etcdserverpb::{Member, StatusResponse};
 use pontoon_proto::pb::pontoon::client::ArchivesRequest;
 use pontoon_proto::status::alarm;
 use pontoon_proto::status::cluster::{ClusterSnapshot, MemberSnapshot, Verbatim};
@@ -50,8 +50,7 @@ impl ClusterView {
 
     async fn list(context: &Context) -> Option<ClusterView> {
         // A serializable request also works without a quorum, and on a partitioned member.
-        let request = MemberListRequest { linearizable: false };
-        let (members, cluster_id) = match context.client.member_list_as(request).await {
+        let (members, cluster_id) = match context.client.members(false).await {
             Ok(list) => (
                 context.reachable(list.members).into_iter().map(listed).collect(),
                 list.header.map(|header| header.cluster_id),

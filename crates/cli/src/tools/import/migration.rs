@@ -8,6 +8,7 @@ use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
 use super::leases::LeaseMirror;
+use crate::terminal::requests::get_prefix;
 
 /// How often progress is printed.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,11 +26,7 @@ pub struct Migration {
 
 /// The range of all keys.
 pub fn all_keys() -> RangeRequest {
-    RangeRequest {
-        key: Bytes::from_static(b"\0"),
-        range_end: Bytes::from_static(b"\0"),
-        ..RangeRequest::default()
-    }
+    get_prefix(Bytes::new())
 }
 
 /// The number of keys at `revision`, or at the current revision for 0.

@@ -26,8 +26,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pontoon_client::retry;
-use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pontoon_client::{Condition, retry};
 use pontoon_proto::pb::etcdserverpb::{Compare, TxnRequest};
 use tonic::Code;
 
@@ -184,10 +183,10 @@ fn chain<'a>(batches: impl Iterator<Item = &'a Batch>, revision: i64) -> Vec<Txn
             .iter()
             .filter_map(|change| Some(&change.pair()?.key));
         let witness = puts.find(|key| !touched.contains(key) && !batch.is_oversized());
-        let after = predecessor.map(|key| mod_revision(key, CompareResult::Greater, revision));
-        let once = witness.map(|key| mod_revision(key, CompareResult::Less, revision + 1));
+        let after = predecessor.map(|key| Condition::mod_revision(key).greater_than(revision));
+        let once = witness.map(|key| Condition::mod_revision(key).less_than(revision + 1));
         txns.push(TxnRequest {
-            compare: after.into_iter().chain(once).collect(),
+            compare: after.into_iter().chain(once).map(Compare::from).collect(),
             success: batch.ops(),
             failure: Vec::new(),
         });
@@ -197,18 +196,10 @@ fn chain<'a>(batches: impl Iterator<Item = &'a Batch>, revision: i64) -> Vec<Txn
     txns
 }
 
-fn mod_revision(key: &Bytes, result: CompareResult, revision: i64) -> Compare {
-    Compare {
-        key: key.clone(),
-        result: result as i32,
-        target: CompareTarget::Mod as i32,
-        target_union: Some(TargetUnion::ModRevision(revision)),
-        ..Compare::default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, TargetUnion};
+
     use super::*;
     use crate::tools::replication::batch::tests::pack;
 

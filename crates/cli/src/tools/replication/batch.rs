@@ -8,10 +8,11 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
-use pontoon_proto::pb::etcdserverpb::request_op::Request;
-use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp};
+use pontoon_proto::pb::etcdserverpb::RequestOp;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::mvccpb::event::EventType;
+
+use crate::terminal::requests::{delete_op, put_op};
 
 /// The approximate size of a transaction, well below the default request limit.
 const MAX_BYTES: usize = 512 << 10;
@@ -54,21 +55,9 @@ impl Change {
     }
 
     fn op(&self) -> RequestOp {
-        let key = self.key().clone();
-        let request = match self.pair() {
-            Some(kv) => Request::RequestPut(PutRequest {
-                key,
-                value: kv.value.clone(),
-                lease: kv.lease,
-                ..PutRequest::default()
-            }),
-            None => Request::RequestDeleteRange(DeleteRangeRequest {
-                key,
-                ..DeleteRangeRequest::default()
-            }),
-        };
-        RequestOp {
-            request: Some(request),
+        match self.pair() {
+            Some(kv) => put_op(kv.key.clone(), kv.value.clone(), kv.lease),
+            None => delete_op(self.key().clone()),
         }
     }
 }

@@ -10,23 +10,16 @@ pub mod read_ahead;
 
 use bytes::Bytes;
 use pontoon_client::{Client, ClientError, KeyPager};
-use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 
 use self::batch::Change;
 use self::read_ahead::revision_of;
-use crate::terminal::args::prefix_range;
 use crate::terminal::output;
+use crate::terminal::requests::get_prefix;
 
 /// Starts to read the keys with this prefix, or all keys if it is empty.
 pub async fn read_prefix(client: &Client, prefix: Bytes) -> Result<KeyPager<'_>, ClientError> {
-    let (key, range_end) = prefix_range(prefix);
-    let request = RangeRequest {
-        key,
-        range_end,
-        ..RangeRequest::default()
-    };
-    KeyPager::open(client, request).await
+    KeyPager::open(client, get_prefix(prefix)).await
 }
 
 #[derive(clap::Args)]

@@ -10,7 +10,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::{Change, ListHistoryRequest};
 
 use crate::commands::history::pairs::Pairs;
-use crate::commands::history::search::for_each_change;
+use crate::commands::history::search::{for_each_change, list_request};
 use crate::commands::history::{is_unimplemented, key_span, service_error};
 use crate::commands::{ArchivedInterval, BackupPairs, KeyRange};
 use crate::terminal::error::CommandError;
@@ -31,7 +31,7 @@ pub enum Records {
 impl Records {
     /// Also returns the compacted revision, if the server reports it.
     pub async fn of(client: &Client, range: &KeyRange) -> Result<(Records, i64), ClientError> {
-        let request = list_request(&key_span(&range.key, &range.key), 1..1);
+        let request = keys_request(&key_span(&range.key, &range.key), 1..1);
         match client.history(request).await {
             Ok(page) if page.records_labels => Ok((Records::Labels, page.compact_revision)),
             Ok(page) => Ok((Records::Authors, page.compact_revision)),
@@ -124,10 +124,7 @@ impl Archived {
             changes: older,
             last_revision,
         } = interval;
-        let request = ListHistoryRequest {
-            keys_only: false,
-            ..list_request(range, start.revision + 1..now + 1)
-        };
+        let request = list_request(range, start.revision + 1..now + 1);
         let mut newer = Vec::new();
         let compacted = for_each_change(client, request, |change| newer.push(change)).await;
         let compacted = compacted.map_err(service_error)?;
@@ -195,21 +192,17 @@ pub async fn changed_among(
     };
     let range = key_span(first, last);
     let collect = |change: Change| changed.extend(keys.take(key_of(&change)));
-    match for_each_change(client, list_request(&range, revisions), collect).await {
+    match for_each_change(client, keys_request(&range, revisions), collect).await {
         Err(error) if !is_unimplemented(&error) => Err(error),
         _ => Ok(changed),
     }
 }
 
 /// A request for changes without their values.
-pub fn list_request(range: &KeyRange, revisions: Range<i64>) -> ListHistoryRequest {
+pub fn keys_request(range: &KeyRange, revisions: Range<i64>) -> ListHistoryRequest {
     ListHistoryRequest {
-        key: range.key.clone(),
-        range_end: range.range_end.clone(),
-        min_revision: revisions.start,
-        before_revision: revisions.end,
         keys_only: true,
-        ..ListHistoryRequest::default()
+        ..list_request(range, revisions)
     }
 }
 

@@ -11,7 +11,7 @@ use pontoon_proto::pb::pontoon::client::Change;
 use pontoon_proto::pb::pontoon::client::stamp::Cause;
 
 use super::bounds::Revisions;
-use super::history::{self, Archived, History, Records, key_of, list_request, revision_of};
+use super::history::{self, Archived, History, Records, key_of, keys_request, revision_of};
 use super::policy::{self, Action, Facts, Leases, Reason};
 use super::selection::{Matches, Selection};
 use super::trace::{Tracer, Traces};
@@ -369,7 +369,7 @@ impl<'a> Plan<'a> {
             }
         };
         self.history
-            .for_each(list_request(&range, start..now + 1), add)
+            .for_each(keys_request(&range, start..now + 1), add)
             .await?;
         Ok(())
     }

@@ -9,13 +9,14 @@ use std::hash::{BuildHasher, RandomState};
 
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
-use pontoon_proto::pb::pontoon::client::{Change, ListHistoryRequest};
+use pontoon_proto::pb::pontoon::client::Change;
 
 use super::bounds::Revisions;
-use super::history::{History, key_of, list_request, revision_of};
+use super::history::{History, key_of, keys_request, revision_of};
 use super::rule::{self, Entry, Outcome, Role};
 use super::selection::{Matches, Selection};
 use crate::commands::KeyRange;
+use crate::commands::history::search::list_request;
 use crate::commands::history::{compacted_error, key_span};
 use crate::terminal::error::CommandError;
 
@@ -104,7 +105,7 @@ impl Tracer<'_> {
         };
         let complete_after = self
             .history
-            .for_each(list_request(range, target + 1..now + 1), add)
+            .for_each(keys_request(range, target + 1..now + 1), add)
             .await?;
         if complete_after > target {
             return Err(compacted_error(target));
@@ -138,10 +139,7 @@ impl Tracer<'_> {
                 Some(selected) => is_repeated |= selected.is_some() && *selected == value,
             }
         };
-        let request = ListHistoryRequest {
-            keys_only: false,
-            ..list_request(&key_span(key, key), target + 1..outcome.base_until + 2)
-        };
+        let request = list_request(&key_span(key, key), target + 1..outcome.base_until + 2);
         let visit = |change: &Change| {
             // The state to restore is not one that was replaced.
             if revision_of(change) != outcome.base {
@@ -182,10 +180,7 @@ impl Tracer<'_> {
                 state: state(change.kv.as_ref().filter(|_| !change.deleted)),
             });
         };
-        let request = ListHistoryRequest {
-            keys_only: false,
-            ..list_request(&key_span(key, key), start + 1..now + 1)
-        };
+        let request = list_request(&key_span(key, key), start + 1..now + 1);
         if self.history.for_each(request, add).await? > start {
             return Err(compacted_error(start));
         }

@@ -13,18 +13,17 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 use pontoon_client::{Client, ClientError};
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::lock_queue::modified_at;
 use pontoon_proto::pb::etcdserverpb::response_op::Response;
 use pontoon_proto::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-    RequestOp, TxnRequest,
+    Compare, LeaseGrantRequest, LeaseTimeToLiveRequest, RequestOp, TxnRequest,
 };
 
 use super::history;
 use super::plan::Step;
 use super::policy::{Action, Leases};
 use crate::commands::history::differences::Difference;
+use crate::terminal::requests::{delete_op, get_op, put_op};
 use crate::terminal::time::Time;
 
 /// An upper bound for the encoding of one guard and one write, apart from the key and the value.
@@ -126,8 +125,9 @@ impl<'a> Writer<'a> {
 
     /// Returns the keys that caused a [`Failure::Conflict`].
     pub async fn changed_keys(&self, writes: &[Write]) -> Result<BTreeSet<Bytes>, ClientError> {
+        let read = |write: &Write| get_op(write.key.clone(), true);
         let request = TxnRequest {
-            success: writes.iter().map(Write::read).collect(),
+            success: writes.iter().map(read).collect(),
             ..TxnRequest::default()
         };
         let mut changed = self.created_keys(writes, i64::MAX).await?;
@@ -236,42 +236,13 @@ impl Write {
     }
 
     pub fn guard(&self) -> Compare {
-        Compare {
-            key: self.key.clone(),
-            target: CompareTarget::Mod.into(),
-            result: CompareResult::Equal.into(),
-            target_union: Some(TargetUnion::ModRevision(self.expected_revision)),
-            range_end: Bytes::new(),
-        }
-    }
-
-    fn read(&self) -> RequestOp {
-        let range = RangeRequest {
-            key: self.key.clone(),
-            keys_only: true,
-            ..RangeRequest::default()
-        };
-        RequestOp {
-            request: Some(Request::RequestRange(range)),
-        }
+        modified_at(&self.key, self.expected_revision)
     }
 
     fn operation(&self, lease: i64) -> RequestOp {
-        let key = self.key.clone();
-        let request = match self.value.clone() {
-            Some(value) => Request::RequestPut(PutRequest {
-                key,
-                value,
-                lease,
-                ..PutRequest::default()
-            }),
-            None => Request::RequestDeleteRange(DeleteRangeRequest {
-                key,
-                ..DeleteRangeRequest::default()
-            }),
-        };
-        RequestOp {
-            request: Some(request),
+        match self.value.clone() {
+            Some(value) => put_op(self.key.clone(), value, lease),
+            None => delete_op(self.key.clone()),
         }
     }
 }

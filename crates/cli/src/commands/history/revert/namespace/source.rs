@@ -10,7 +10,7 @@ use super::plan::{Namespace, State};
 use crate::commands::history::namespace_deletions::{Deletion, Versions};
 use crate::commands::history::pairs::Pairs;
 use crate::commands::history::revert::cautions::unreadable_error;
-use crate::commands::history::revert::history::{key_of, list_request, revision_of};
+use crate::commands::history::revert::history::{key_of, keys_request, revision_of};
 use crate::commands::history::search::for_each_change;
 use crate::commands::history::{count_keys, key_span, service_error};
 use crate::commands::{ArchiveOptions, ArchiveQuery, IntervalQuery, KeyRange, LocalData, Point};
@@ -88,7 +88,7 @@ impl<'a> Source<'a> {
             let state = self.read(Pairs::of_backup(pairs)).await?;
             return Ok(Target { state, warnings });
         }
-        let versions = Versions::read(self.client, self.own_range.clone()).await;
+        let versions = Versions::read(self.client, &self.own_range).await;
         let mut versions = versions.map_err(service_error)?;
         let compacted = versions.compacted;
         // The archive may not have the newest revisions yet.
@@ -210,7 +210,7 @@ impl<'a> Source<'a> {
                 .revision_at(RevisionAtRequest { time_ms })
                 .await?
                 .revision;
-            let request = list_request(&self.range, start + 1..deletion.began);
+            let request = keys_request(&self.range, start + 1..deletion.began);
             let add = |change| deletes.extend(Some(change).filter(is_selected));
             for_each_change(self.client, request, add).await?;
         }
