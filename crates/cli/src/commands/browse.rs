@@ -9,7 +9,7 @@ use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
 use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::error::{CommandError, failure_if};
 use crate::terminal::output;
 use crate::terminal::requests::get_prefix;
 use crate::terminal::shown::for_terminal;
@@ -70,11 +70,7 @@ pub async fn exists(context: &Context, args: ExistsArgs) -> Result<ExitCode, Com
     };
     let response = context.client.range(request).await;
     let response = response.map_err(|error| CommandError::from(error).unlike_missing_key())?;
-    Ok(ExitCode::from(if response.count == 0 {
-        Exit::Error
-    } else {
-        Exit::Success
-    }))
+    Ok(failure_if(response.count == 0))
 }
 
 async fn read_keys(context: &Context, prefix: Bytes) -> Result<KeyPager<'_>, CommandError> {
@@ -95,7 +91,7 @@ fn up_to_next_slash<'a>(key: &'a [u8], prefix: &[u8]) -> &'a [u8] {
     }
 }
 
-pub async fn ls(context: &Context, args: LsArgs) -> Result<ExitCode, CommandError> {
+pub async fn ls(context: &Context, args: LsArgs) -> Result<(), CommandError> {
     let prefix = args.prefix.unwrap_or_default();
     let mut pages = read_keys(context, prefix.clone()).await?;
     while let Some(page) = pages.next_page().await? {
@@ -114,7 +110,7 @@ pub async fn ls(context: &Context, args: LsArgs) -> Result<ExitCode, CommandErro
             pages.skip_past(last);
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// A path segment and its children.
@@ -148,7 +144,7 @@ impl TreeNode {
     }
 }
 
-pub async fn tree(context: &Context, args: TreeArgs) -> Result<ExitCode, CommandError> {
+pub async fn tree(context: &Context, args: TreeArgs) -> Result<(), CommandError> {
     let prefix = args.prefix.unwrap_or_default();
     let limit = args.limit;
     let depth = usize::try_from(args.depth.unwrap_or(0))
@@ -168,8 +164,7 @@ pub async fn tree(context: &Context, args: TreeArgs) -> Result<ExitCode, Command
     }
     let mut out = [&for_terminal(&prefix)[..], b"\n"].concat();
     root.draw("", &mut out);
-    output::write(&out)?;
-    Ok(ExitCode::SUCCESS)
+    output::write(&out)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use pontoon_proto::pb::etcdserverpb::{
 
 use crate::terminal::args::{parse_duration, prefix_range};
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::error::{CommandError, Exit, failure_if};
 use crate::terminal::output;
 use crate::terminal::requests::get_prefix;
 use crate::terminal::signals::Signals;
@@ -121,7 +121,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         Check::Datascale(common) => datascale(context, &common).await?,
     };
     output::line(report)?;
-    Ok(ExitCode::from(if passed { Exit::Success } else { Exit::Error }))
+    Ok(failure_if(!passed))
 }
 
 async fn perf(context: &Context, args: &CommonArgs, duration: &str) -> Result<(bool, String), CommandError> {
@@ -196,17 +196,13 @@ async fn datascale(context: &Context, args: &CommonArgs) -> Result<(bool, String
     clean_up(context, args).await?;
     written?;
     let used = (after? - before) / 1e6;
-    Ok(if used < 0.0 {
-        (
-            false,
-            format!("FAIL: memory usage decreased during the check: {used:.2} MB."),
-        )
+    let has_decreased = used < 0.0;
+    let report = if has_decreased {
+        format!("FAIL: memory usage decreased during the check: {used:.2} MB.")
     } else {
-        (
-            true,
-            format!("PASS: Approximate system memory used : {used:.2} MB."),
-        )
-    })
+        format!("PASS: Approximate system memory used : {used:.2} MB.")
+    };
+    Ok((!has_decreased, report))
 }
 
 async fn resident_memory(context: &Context, endpoint: &str) -> Result<f64, CommandError> {

@@ -1,7 +1,6 @@
 //! `du`: the sizes of a prefix's children.
 
 use std::cmp::Reverse;
-use std::process::ExitCode;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
@@ -37,7 +36,7 @@ pub struct Args {
     prefix: Option<Bytes>,
 }
 
-pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let prefix = args.prefix.unwrap_or_default();
     let measure = async |by_next_byte| {
         let request = UsageRequest {
@@ -62,8 +61,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         groups,
         style: context.style,
     };
-    context.print(report.lines().into_bytes(), &report)?;
-    Ok(ExitCode::SUCCESS)
+    context.print(report.lines().into_bytes(), &report)
 }
 
 fn is_folder(child: &KeyUsage) -> bool {

@@ -8,7 +8,7 @@ use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::etcdserverpb::HashKvRequest;
 
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::error::{CommandError, Exit, failure_if};
 use crate::terminal::format::{EndpointHealth, EndpointResponse, OutputFormat, PerEndpoint};
 use crate::terminal::health::check_health;
 use crate::terminal::output;
@@ -67,10 +67,6 @@ pub async fn endpoints(context: &Context, cluster: bool) -> Result<Vec<String>, 
         .collect())
 }
 
-fn exit_code(failed: bool) -> ExitCode {
-    ExitCode::from(if failed { Exit::Error } else { Exit::Success })
-}
-
 /// Sends a request to all endpoints concurrently, and returns the responses in their order.
 async fn query_all<T>(
     context: &Context,
@@ -100,7 +96,7 @@ fn successes<T>(
             )),
         }
     }
-    let code = exit_code(responses.len() < count);
+    let code = failure_if(responses.len() < count);
     (PerEndpoint(responses), code)
 }
 
@@ -135,7 +131,7 @@ async fn health(context: &Context, endpoints: Vec<String>) -> Result<ExitCode, C
     if !is_healthy {
         output::error_line("Error: unhealthy cluster");
     }
-    Ok(exit_code(!is_healthy))
+    Ok(failure_if(!is_healthy))
 }
 
 fn print_health(health: &EndpointHealth) -> Result<(), CommandError> {
@@ -162,7 +158,7 @@ pub async fn local_health(context: &Context) -> Result<ExitCode, CommandError> {
         Ok(()) => output::line(format!("healthy: took {:?}", started.elapsed()))?,
         Err(error) => {
             output::error_line(format!("unhealthy: {error}"));
-            return Ok(exit_code(true));
+            return Ok(Exit::Error.into());
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -16,7 +16,7 @@ use crate::terminal::args::{
     OPEN_END, bytes_parser, is_serializable, parse_decimal, parse_lease_id, prefix_range,
 };
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::error::{CommandError, Exit, failure_if};
 use crate::terminal::format::{OutputFormat, Style, delete_lines, pair_lines, put_lines};
 use crate::terminal::output;
 use crate::terminal::program::Program;
@@ -265,8 +265,7 @@ pub async fn get(context: &Context, mut args: GetArgs) -> Result<ExitCode, Comma
         pair_lines(&response.kvs, style)
     };
     context.print(simple, &response)?;
-    let missing = fail && response.count == 0;
-    Ok(ExitCode::from(if missing { Exit::Error } else { Exit::Success }))
+    Ok(failure_if(fail && response.count == 0))
 }
 
 /// Reads a range in chunks. In the simple format, key-value pairs are printed as they arrive and omitted from
@@ -346,11 +345,10 @@ fn value_from_stdin() -> Result<Bytes, CommandError> {
     Ok(value.into())
 }
 
-pub async fn put(context: &Context, args: PutArgs) -> Result<ExitCode, CommandError> {
+pub async fn put(context: &Context, args: PutArgs) -> Result<(), CommandError> {
     let request = put_request(args, value_from_stdin)?;
     let response = context.client.put(request).await?;
-    context.print(put_lines(&response, context.style), &response)?;
-    Ok(ExitCode::SUCCESS)
+    context.print(put_lines(&response, context.style), &response)
 }
 
 pub fn del_request(args: DelArgs) -> Result<DeleteRangeRequest, CommandError> {
@@ -362,19 +360,17 @@ pub fn del_request(args: DelArgs) -> Result<DeleteRangeRequest, CommandError> {
     })
 }
 
-pub async fn del(context: &Context, args: DelArgs) -> Result<ExitCode, CommandError> {
+pub async fn del(context: &Context, args: DelArgs) -> Result<(), CommandError> {
     let response = context.client.delete_range(del_request(args)?).await?;
-    context.print(delete_lines(&response, context.style), &response)?;
-    Ok(ExitCode::SUCCESS)
+    context.print(delete_lines(&response, context.style), &response)
 }
 
-pub async fn compaction(context: &Context, args: CompactionArgs) -> Result<ExitCode, CommandError> {
+pub async fn compaction(context: &Context, args: CompactionArgs) -> Result<(), CommandError> {
     let revision = parse_decimal("revision", &args.revision).map_err(|error| error.in_etcd(Exit::Error))?;
     let request = CompactionRequest {
         revision,
         physical: args.physical,
     };
     context.client.compact(request).await?;
-    output::line(format!("compacted revision {revision}"))?;
-    Ok(ExitCode::SUCCESS)
+    output::line(format!("compacted revision {revision}"))
 }

@@ -1,7 +1,5 @@
 //! `leader` and `move-leader`.
 
-use std::process::ExitCode;
-
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pontoon_client::ApiError;
@@ -40,7 +38,7 @@ fn name_of(members: &[Member], id: u64) -> String {
     member.map_or_else(|| format!("{id:x}"), |member| member.name.clone())
 }
 
-pub async fn show(context: &Context) -> Result<ExitCode, CommandError> {
+pub async fn show(context: &Context) -> Result<(), CommandError> {
     // This read is linearizable, so it waits for an election, and fails on a partitioned member.
     let members = context.client.member_list().await?.members;
     let status = context.client.status().await?;
@@ -52,12 +50,11 @@ pub async fn show(context: &Context) -> Result<ExitCode, CommandError> {
         id: status.leader,
         term: status.raft_term,
     };
-    context.print_line(shown(&leader.name), &leader)?;
-    Ok(ExitCode::SUCCESS)
+    context.print_line(shown(&leader.name), &leader)
 }
 
 /// Only the leader accepts this request, so this looks for the leader among the endpoints.
-pub async fn move_to(context: &Context, args: MoveArgs) -> Result<ExitCode, CommandError> {
+pub async fn move_to(context: &Context, args: MoveArgs) -> Result<(), CommandError> {
     if !Program::current().is_etcds() {
         // Just after a start or a failover, no endpoint is the leader yet. This waits for one.
         context.client.member_list().await?;
@@ -79,8 +76,7 @@ pub async fn move_to(context: &Context, args: MoveArgs) -> Result<ExitCode, Comm
         let members = client.members(false).await?.members;
         let target_id = member_id::select(&members, &args.member).map_err(CommandError::bad_arguments)?;
         let response = client.move_leader(MoveLeaderRequest { target_id }).await?;
-        context.print_line(describe_move(&members, member_id, target_id), &response)?;
-        return Ok(ExitCode::SUCCESS);
+        return context.print_line(describe_move(&members, member_id, target_id), &response);
     }
     if let Some(error) = failure {
         return Err(error.into());

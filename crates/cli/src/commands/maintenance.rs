@@ -8,7 +8,7 @@ use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmResponse, DefragmentReq
 
 use super::endpoint::endpoints;
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::error::{CommandError, failure_if};
 use crate::terminal::format::alarm_lines;
 use crate::terminal::output;
 use crate::terminal::program::Program;
@@ -57,14 +57,13 @@ pub enum DowngradeCommand {
     Cancel,
 }
 
-pub async fn alarm(context: &Context, command: AlarmCommand) -> Result<ExitCode, CommandError> {
+pub async fn alarm(context: &Context, command: AlarmCommand) -> Result<(), CommandError> {
     let active = context.client.alarm(AlarmRequest::default()).await?;
     let response = match command {
         AlarmCommand::List => active,
         AlarmCommand::Disarm => disarm(context, active).await?,
     };
-    context.print(alarm_lines(&response), &response)?;
-    Ok(ExitCode::SUCCESS)
+    context.print(alarm_lines(&response), &response)
 }
 
 /// Sends one request for each active alarm, and returns those that were cleared.
@@ -81,7 +80,7 @@ async fn disarm(context: &Context, active: AlarmResponse) -> Result<AlarmRespons
     Ok(cleared)
 }
 
-pub async fn downgrade(context: &Context, command: DowngradeCommand) -> Result<ExitCode, CommandError> {
+pub async fn downgrade(context: &Context, command: DowngradeCommand) -> Result<(), CommandError> {
     let (name, action, version) = match command {
         DowngradeCommand::Validate { version } => ("validate", DowngradeAction::Validate, version),
         DowngradeCommand::Enable { version } => ("enable", DowngradeAction::Enable, version),
@@ -93,8 +92,7 @@ pub async fn downgrade(context: &Context, command: DowngradeCommand) -> Result<E
     };
     let response = context.client.downgrade(request).await?;
     let line = format!("Downgrade {name} success, cluster version {}", response.version);
-    context.print_line(line, &response)?;
-    Ok(ExitCode::SUCCESS)
+    context.print_line(line, &response)
 }
 
 /// Succeeds, because init containers and `ExecStartPre` lines run it before they start a member.
@@ -128,5 +126,5 @@ pub async fn defrag(context: &Context, args: DefragArgs) -> Result<ExitCode, Com
             }
         }
     }
-    Ok(ExitCode::from(if failed { Exit::Error } else { Exit::Success }))
+    Ok(failure_if(failed))
 }

@@ -137,9 +137,9 @@ impl Command {
         let context = || Context::new(global, Wait::UntilTimeout);
         let patient = || Context::new(global, Wait::AsEtcdctl);
         let tool = || Context::new(global, Wait::Never);
-        let success = |()| ExitCode::SUCCESS;
-        match self {
-            Self::Get(args) => kv::get(&context().await?, args).await,
+        // The commands that choose their own exit code return early.
+        let result = match self {
+            Self::Get(args) => return kv::get(&context().await?, args).await,
             Self::Put(args) => kv::put(&context().await?, args).await,
             Self::Del(args) => kv::del(&context().await?, args).await,
             Self::Txn(args) => txn::run(&patient().await?, args).await,
@@ -148,47 +148,50 @@ impl Command {
             Self::Ls(args) => browse::ls(&context().await?, args).await,
             Self::Tree(args) => browse::tree(&context().await?, args).await,
             Self::Du(args) => du::run(&context().await?, args).await,
-            Self::Exists(args) => browse::exists(&context().await?, args).await,
+            Self::Exists(args) => return browse::exists(&context().await?, args).await,
             Self::History(args) => history::list::run(&context().await?, args, local_data).await,
             Self::Diff(args) => history::diff::run(&context().await?, args).await,
-            Self::Revert(args) => history::revert::run(&context().await?, global, args, local_data).await,
+            Self::Revert(args) => {
+                return history::revert::run(&context().await?, global, args, local_data).await;
+            }
             Self::RestoreNamespace(args) => {
                 history::revert::namespace::run(&context().await?, args, local_data).await
             }
             Self::Lease(command) if command.waits_in_etcdctl() => {
-                lease::run(&patient().await?, command).await.map(success)
+                lease::run(&patient().await?, command).await
             }
-            Self::Lease(command) => lease::run(&context().await?, command).await.map(success),
-            Self::Lock(args) => lock::lock(&patient().await?, args).await,
-            Self::Elect(args) => lock::elect(&patient().await?, args).await,
-            Self::Member(command) => member::run(&context().await?, command).await.map(success),
-            Self::Endpoint(args) => endpoint::run(&context().await?, args).await,
-            Self::Health => endpoint::local_health(&tool().await?).await,
+            Self::Lease(command) => lease::run(&context().await?, command).await,
+            Self::Lock(args) => return lock::lock(&patient().await?, args).await,
+            Self::Elect(args) => return lock::elect(&patient().await?, args).await,
+            Self::Member(command) => member::run(&context().await?, command).await,
+            Self::Endpoint(args) => return endpoint::run(&context().await?, args).await,
+            Self::Health => return endpoint::local_health(&tool().await?).await,
             Self::Alarm(command) => maintenance::alarm(&context().await?, command).await,
-            Self::Defrag(args) if args.is_offline() => offline_defrag(),
-            Self::Defrag(args) => maintenance::defrag(&context().await?, args).await,
+            Self::Defrag(args) if args.is_offline() => return offline_defrag(),
+            Self::Defrag(args) => return maintenance::defrag(&context().await?, args).await,
             Self::Downgrade(command) => maintenance::downgrade(&context().await?, command).await,
             Self::Leader => leader::show(&context().await?).await,
             Self::MoveLeader(args) => leader::move_to(&context().await?, args).await,
-            Self::Snapshot(command) => local_data.snapshot(global, command).await.map(success),
-            Self::Auth(command) => auth::run_auth(&context().await?, command).await.map(success),
-            Self::User(command) => auth::run_user(&patient().await?, command).await.map(success),
-            Self::Role(command) => auth::run_role(&patient().await?, command).await.map(success),
-            Self::LoginProof(args) => auth::user_keys::login_proof(global, args).await.map(success),
+            Self::Snapshot(command) => local_data.snapshot(global, command).await,
+            Self::Auth(command) => auth::run_auth(&context().await?, command).await,
+            Self::User(command) => auth::run_user(&patient().await?, command).await,
+            Self::Role(command) => auth::run_role(&patient().await?, command).await,
+            Self::LoginProof(args) => auth::user_keys::login_proof(global, args).await,
             Self::MakeMirror(args) => mirror::run(&patient().await?, args).await,
             Self::Import(args) => import::run(&tool().await?, args).await,
-            Self::Check(args) => check::run(&context().await?, args).await,
+            Self::Check(args) => return check::run(&context().await?, args).await,
             Self::Events(args) => events::run(&tool().await?, args).await,
             Self::Top(args) => top::run(&tool().await?, args).await,
-            Self::Bench(args) => bench::run(&tool().await?, args).await,
-            Self::Chaos(args) => chaos::run(&tool().await?, args).await,
-            Self::Doctor(args) => doctor::run(&tool().await?, args).await,
+            Self::Bench(args) => return bench::run(&tool().await?, args).await,
+            Self::Chaos(args) => return chaos::run(&tool().await?, args).await,
+            Self::Doctor(args) => return doctor::run(&tool().await?, args).await,
             Self::Explain(args) => explain::run(args),
-            Self::Version if Program::current().is_etcds() => version(),
+            Self::Version if Program::current().is_etcds() => return version(),
             // Invalid global options are an error here too.
-            Self::Version => context().await.and_then(|_| version()),
-            Self::Options => print_options().map(success),
-        }
+            Self::Version => return context().await.and_then(|_| version()),
+            Self::Options => print_options(),
+        };
+        result.map(|()| ExitCode::SUCCESS)
     }
 }
 

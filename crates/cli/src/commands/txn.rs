@@ -10,7 +10,6 @@
 //! ```
 
 use std::io::{BufRead, IsTerminal};
-use std::process::ExitCode;
 
 use bytes::Bytes;
 use clap::{CommandFactory, Parser};
@@ -62,13 +61,12 @@ enum Op {
     Del(kv::DelArgs),
 }
 
-pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let stdin = std::io::stdin();
     let interactive = args.interactive || (stdin.is_terminal() && !Program::current().is_etcds());
     let request = read(&mut stdin.lock(), interactive)?;
     let response = context.client.txn(request).await?;
-    context.print(txn_lines(&response, context.style), &response)?;
-    Ok(ExitCode::SUCCESS)
+    context.print(txn_lines(&response, context.style), &response)
 }
 
 /// Reads a transaction. If `interactive`, prompts for each of its parts.

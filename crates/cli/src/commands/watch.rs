@@ -1,10 +1,9 @@
 //! `watch`: one watch, several interactive ones, or a command for each event.
 
-use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::io::BufRead;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::process::{ExitCode, Stdio};
+use std::process::Stdio;
 
 use bytes::Bytes;
 use clap::{CommandFactory, Parser};
@@ -78,21 +77,16 @@ pub struct Args {
     interactive: bool,
 }
 
-pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     if args.interactive {
         return interactive(context).await;
     }
     let has_separator = std::env::args_os().any(|arg| arg == "--");
     let target = WatchTarget::new(args, has_separator)?;
     let (_progress, progress_requests) = watch::channel(());
-    match follow(context, target, progress_requests).await {
-        Err(WatchEnd::Failed(failed)) => Err(failed),
-        Err(WatchEnd::Canceled) => {
-            let message = "watch is canceled by the server";
-            Err(CommandError::new(Exit::Interrupted, message))
-        }
-        Ok(never) => match never {},
-    }
+    follow(context, target, progress_requests).await?;
+    let message = "watch is canceled by the server";
+    Err(CommandError::new(Exit::Interrupted, message))
 }
 
 /// The range to watch, and the command to run for each event.
@@ -150,28 +144,22 @@ fn watched_range(args: &Args) -> Result<(Bytes, Bytes), CommandError> {
     }
 }
 
-enum WatchEnd {
-    /// The server canceled the watch, and the reason has been printed.
-    Canceled,
-    Failed(CommandError),
-}
-
-impl From<CommandError> for WatchEnd {
-    fn from(failed: CommandError) -> WatchEnd {
-        WatchEnd::Failed(failed)
-    }
-}
-
+/// Returns `Ok` once the server has canceled the watch, and the reason has been printed.
 async fn follow(
     context: &Context,
     target: WatchTarget,
     mut progress: watch::Receiver<()>,
-) -> Result<Infallible, WatchEnd> {
-    let watch_ended = |error: WatchError| watch_ended(context, error);
-    let mut watcher = context.client.watch(target.request).await.map_err(watch_ended)?;
+) -> Result<(), CommandError> {
+    let mut watcher = match context.client.watch(target.request).await {
+        Ok(watcher) => watcher,
+        Err(error) => return watch_ended(context, error),
+    };
     loop {
         let response = tokio::select! {
-            response = watcher.next() => response.map_err(watch_ended)?,
+            response = watcher.next() => match response {
+                Ok(response) => response,
+                Err(error) => return watch_ended(context, error),
+            },
             Ok(()) = progress.changed() => {
                 watcher.request_progress();
                 continue;
@@ -187,16 +175,13 @@ async fn follow(
 }
 
 /// Prints why a watch ended, and the response that carried the reason.
-fn watch_ended(context: &Context, error: WatchError) -> WatchEnd {
+fn watch_ended(context: &Context, error: WatchError) -> Result<(), CommandError> {
     let reason = error.to_string();
     match error {
-        WatchError::Client(error) => WatchEnd::Failed(error.into()),
+        WatchError::Client(error) => Err(error.into()),
         WatchError::Compacted(response) | WatchError::Canceled(response) => {
             output::error_line(format!("watch was canceled ({reason})"));
-            match context.print(Vec::new(), response.as_ref()) {
-                Ok(()) => WatchEnd::Canceled,
-                Err(failed) => WatchEnd::Failed(failed),
-            }
+            context.print(Vec::new(), response.as_ref())
         }
     }
 }
@@ -241,7 +226,7 @@ async fn run_command(
 }
 
 /// Reads watches from stdin and runs them concurrently.
-async fn interactive(context: &Context) -> Result<ExitCode, CommandError> {
+async fn interactive(context: &Context) -> Result<(), CommandError> {
     let mut lines = stdin_lines();
     let (progress, progress_requests) = watch::channel(());
     let mut watches = FuturesUnordered::new();
@@ -249,9 +234,8 @@ async fn interactive(context: &Context) -> Result<ExitCode, CommandError> {
         let line = tokio::select! {
             line = lines.recv() => line,
             Some(ended) = watches.next() => match ended {
-                Err(WatchEnd::Failed(failed)) => return Err(failed),
-                Err(WatchEnd::Canceled) => continue,
-                Ok::<Infallible, _>(never) => match never {},
+                Ok(()) => continue,
+                Err(failed) => return Err(failed),
             },
         };
         let Some(line) = line else {

@@ -138,6 +138,14 @@ impl Context {
         self.print((simple + "\n").into_bytes(), response)
     }
 
+    /// Rejects the other formats, before the command has done anything.
+    pub(crate) fn require_simple_or_json(&self) -> Result<(), CommandError> {
+        match self.format {
+            OutputFormat::Simple | OutputFormat::Json => Ok(()),
+            _ => Err(self.unsupported_format()),
+        }
+    }
+
     /// The error for a command that does not support the selected format. For example, `get` has no table
     /// format.
     pub fn unsupported_format(&self) -> CommandError {

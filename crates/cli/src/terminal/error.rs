@@ -61,6 +61,11 @@ impl From<Exit> for ExitCode {
     }
 }
 
+/// The exit code of a command that has printed its result, which may be a failure.
+pub(crate) fn failure_if(has_failed: bool) -> ExitCode {
+    ExitCode::from(if has_failed { Exit::Error } else { Exit::Success })
+}
+
 #[derive(Debug)]
 pub struct CommandError {
     /// Empty if nothing is to be printed.

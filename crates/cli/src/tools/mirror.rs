@@ -10,7 +10,6 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -89,7 +88,7 @@ struct Destination {
 }
 
 /// Runs until it is interrupted.
-pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let rev = args.rev;
     let destination = Destination::new(context, args)?;
     let copying = async {
@@ -165,7 +164,7 @@ impl Destination {
         Ok(source.revision())
     }
 
-    async fn follow(&self, context: &Context, from: i64) -> Result<ExitCode, CommandError> {
+    async fn follow(&self, context: &Context, from: i64) -> Result<(), CommandError> {
         let (key, range_end) = prefix_range(self.prefix.clone());
         let request = WatchCreateRequest {
             key,
@@ -203,7 +202,7 @@ impl Destination {
         Ok(())
     }
 
-    async fn report(&self) -> Result<ExitCode, CommandError> {
+    async fn report(&self) -> Result<(), CommandError> {
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
             output::line(self.written.load(Ordering::Relaxed).to_string())?;

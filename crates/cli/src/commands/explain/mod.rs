@@ -9,8 +9,6 @@ mod advice;
 mod others;
 mod startup;
 
-use std::process::ExitCode;
-
 use pontoon_proto::error::Error;
 use pontoon_proto::message::Topic;
 
@@ -29,31 +27,19 @@ pub struct Args {
     code: Option<String>,
 }
 
-pub fn run(args: Args) -> Result<ExitCode, CommandError> {
+pub fn run(args: Args) -> Result<(), CommandError> {
     let wanted = args.code.as_deref().unwrap_or_default();
+    let explanations = explanations();
     if wanted.is_empty() {
-        let width = explanations()
-            .iter()
-            .map(|explanation| explanation.code.len())
-            .max()
-            .unwrap_or(0);
-        for explanation in explanations() {
+        let width = explanations.iter().map(|it| it.code.len()).max().unwrap_or(0);
+        for explanation in explanations {
             output::line(format!("{:<width$}  {}", explanation.code, explanation.text))?;
         }
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
-    let found = explanations()
-        .into_iter()
-        .find(|explanation| explanation.code == wanted.to_lowercase());
-    let found = found.or_else(|| {
-        error_code_in(wanted).and_then(|code| {
-            explanations()
-                .into_iter()
-                .find(|explanation| explanation.code == code)
-        })
-    });
-    match found {
-        Some(explanation) => output::write(explanation.to_text().as_bytes()).map(|()| ExitCode::SUCCESS),
+    let find = |code: String| explanations.iter().find(|it| it.code == code);
+    match find(wanted.to_lowercase()).or_else(|| find(error_code_in(wanted)?)) {
+        Some(explanation) => output::write(explanation.to_text().as_bytes()),
         None => Err(CommandError::bad_arguments(format!(
             "{wanted:?} is not a known error code or message; run pontoon explain to list all codes"
         ))),

@@ -1,6 +1,5 @@
 //! `diff`: shows how values have changed since a time or a revision.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
 use pontoon_proto::pb::mvccpb::KeyValue;
@@ -41,8 +40,8 @@ pub struct Args {
     rev: Option<i64>,
 }
 
-pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
-    Record::check_format(context)?;
+pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
+    context.require_simple_or_json()?;
     let revision = match args.since {
         Some(time) => resolve::revision_at(context, time).await?,
         None => args.rev.expect("clap requires --since or --rev"),
@@ -72,7 +71,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     if count == 0 {
         args.keys.suggest_prefix();
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn value(pair: &Option<KeyValue>) -> Option<&[u8]> {

@@ -1,7 +1,6 @@
 //! `history`: lists the versions of a key or prefix, from the cluster or from an archive.
 
 use std::collections::HashSet;
-use std::process::ExitCode;
 
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{Change, ListHistoryResponse, RevisionSummary};
@@ -56,11 +55,7 @@ pub struct Args {
     archive_options: ArchiveOptions,
 }
 
-pub async fn run(
-    context: &Context,
-    args: Args,
-    local_data: &dyn LocalData,
-) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args, local_data: &dyn LocalData) -> Result<(), CommandError> {
     args.filter.check()?;
     // One more than the limit shows whether there are older changes.
     let limit = args.limit as usize + 1;
@@ -93,7 +88,7 @@ pub async fn run(
         };
         canary.print_note();
         notes.print(&args, 0);
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     args.archive_options.reject()?;
     let search = Search::new(context, args.keys.range(), &args.filter, &canary).await?;
@@ -111,7 +106,7 @@ pub async fn run(
     };
     canary.print_note();
     notes.print(&args, search.min_revision);
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn print_changes(

@@ -25,9 +25,8 @@ use tonic::Code;
 
 use super::KeyRange;
 use crate::terminal::args::{bytes_parser, prefix_range};
-use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
-use crate::terminal::format::{OutputFormat, Printable};
+use crate::terminal::format::Printable;
 use crate::terminal::output;
 
 /// The fix for every error about compacted history.
@@ -77,16 +76,6 @@ impl Keys {
 
 /// One item of output that can be too long to collect. With `-w json`, each item is a line.
 struct Record(Value);
-
-impl Record {
-    /// Rejects the formats that cannot be streamed, before the command has done anything.
-    fn check_format(context: &Context) -> Result<(), CommandError> {
-        match context.format {
-            OutputFormat::Simple | OutputFormat::Json => Ok(()),
-            _ => Err(context.unsupported_format()),
-        }
-    }
-}
 
 impl Printable for Record {
     fn json(&self) -> Value {

@@ -47,7 +47,7 @@ use workers::Workers;
 
 use super::metrics;
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::error::{CommandError, failure_if};
 use crate::terminal::format::{OutputFormat, Printable};
 use crate::terminal::output;
 
@@ -78,10 +78,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     };
     let table = report.table().unwrap_or_default();
     context.print(table.into_bytes(), &report)?;
-    Ok(ExitCode::from(match report.results.stats.completed {
-        0 => Exit::Error,
-        _ => Exit::Success,
-    }))
+    Ok(failure_if(report.results.stats.completed == 0))
 }
 
 async fn leader(context: &Context) -> Result<String, CommandError> {

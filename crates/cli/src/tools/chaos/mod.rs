@@ -60,9 +60,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_VOTERS: usize = 3;
 
 pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
-    if !matches!(context.format, OutputFormat::Simple | OutputFormat::Json) {
-        return Err(context.unsupported_format());
-    }
+    context.require_simple_or_json()?;
     let interrupts = Interrupts::listen().map_err(|error| CommandError::other(error.to_string()))?;
     let fault = args.fault;
     let limit = parse_duration("limit", &args.limit)?;

@@ -18,7 +18,7 @@ use pontoon_proto::status::health::{Check, Finding, Verdict};
 use self::cluster_view::ClusterView;
 use self::report::Findings;
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::error::{CommandError, failure_if};
 
 const LONG_ABOUT: &str = "\
 Check this machine and the cluster for problems, and suggest fixes.
@@ -75,8 +75,5 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     }
     let findings = Findings(findings);
     context.print(findings.lines().into_bytes(), &findings)?;
-    Ok(match findings.worst() {
-        Verdict::Fail => ExitCode::from(Exit::Error),
-        _ => ExitCode::SUCCESS,
-    })
+    Ok(failure_if(findings.worst() == Verdict::Fail))
 }

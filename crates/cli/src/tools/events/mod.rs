@@ -8,7 +8,6 @@ pub mod incident_file;
 pub mod journal;
 
 use std::collections::BTreeSet;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use pontoon_client::Messages;
@@ -59,10 +58,8 @@ pub struct Args {
     from: Option<String>,
 }
 
-pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
-    if !matches!(context.format, OutputFormat::Simple | OutputFormat::Json) {
-        return Err(context.unsupported_format());
-    }
+pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
+    context.require_simple_or_json()?;
     let mut printer = EventPrinter {
         json: context.format == OutputFormat::Json,
         explain: args.explain,
@@ -82,7 +79,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
             }
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 async fn print_from_members(

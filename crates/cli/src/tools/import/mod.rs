@@ -23,7 +23,6 @@ mod migration;
 mod revision;
 mod writer;
 
-use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use pontoon_client::{Client, Options};
@@ -83,7 +82,7 @@ pub struct Args {
     txn_limit: TxnLimit,
 }
 
-pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let migration = Migration::from_args(context, &args)?;
     let mut extra = migration.check(&args).await?;
     let keeps_others = extra == ExtraKeys::Keep;
@@ -106,7 +105,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
             }
         };
         let Followed::Interrupted(why) = outcome else {
-            return Ok(ExitCode::SUCCESS);
+            return Ok(());
         };
         output::error_line(format!("{why}: comparing source and target again"));
         // From now on the target holds keys that this import has written.

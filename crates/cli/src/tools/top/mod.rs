@@ -12,7 +12,6 @@ pub mod text;
 mod vantage;
 
 use std::io::{IsTerminal, Write};
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -60,10 +59,9 @@ pub struct Args {
     cluster: Option<String>,
 }
 
-pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     if context.format == OutputFormat::Json {
-        context.print(Vec::new(), &clients::read(&context.client).await?)?;
-        return Ok(ExitCode::SUCCESS);
+        return context.print(Vec::new(), &clients::read(&context.client).await?);
     }
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
         return Err(CommandError::bad_arguments(
@@ -90,8 +88,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         view: View::default(),
         events: Vec::new(),
     };
-    top.run(Messages::of(stream), &mut pressed).await?;
-    Ok(ExitCode::SUCCESS)
+    top.run(Messages::of(stream), &mut pressed).await
 }
 
 struct Top<'a> {

@@ -43,10 +43,10 @@ use self::writer::Write;
 use super::canary::CanaryFilter;
 use super::filter::Filter;
 use super::search::Search;
-use super::{Keys, Record, count_keys, resolve};
+use super::{Keys, count_keys, resolve};
 use crate::commands::{ArchiveOptions, IntervalQuery, LocalData, Point};
 use crate::terminal::context::Context;
-use crate::terminal::error::{CommandError, Exit};
+use crate::terminal::error::{CommandError, failure_if};
 use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::output;
 use crate::terminal::time::{Time, format_time};
@@ -237,7 +237,7 @@ pub async fn run(
     args: Args,
     local_data: &dyn LocalData,
 ) -> Result<ExitCode, CommandError> {
-    Record::check_format(context)?;
+    context.require_simple_or_json()?;
     let (scope, current) = args.scope(context, local_data).await?;
     let mut plan = Plan::new(&context.client, local_data, &scope, current).await?;
     if let Some((then, now)) = plan.differing_clusters() {
@@ -274,7 +274,7 @@ pub async fn run(
     let is_risky = cautions::warn_of_lost_keys(context, &scope, &totals, &plan).await?;
     // Scripts rely on the exit code 0 of a revert that has neither option.
     let must_restore = args.yes && (has_selection || args.regrant_leases.is_some());
-    let nothing_restored = ExitCode::from(if must_restore { Exit::Error } else { Exit::Success });
+    let nothing_restored = failure_if(must_restore);
     if totals.writes() == 0 {
         if totals.skip > 0 {
             let skipped = count_keys(totals.skip);

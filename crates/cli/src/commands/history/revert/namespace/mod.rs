@@ -9,7 +9,6 @@ mod plan;
 mod source;
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -77,12 +76,8 @@ fn parse_name(text: &str) -> Result<String, &'static str> {
     Ok(text.to_string())
 }
 
-pub async fn run(
-    context: &Context,
-    args: Args,
-    local_data: &dyn LocalData,
-) -> Result<ExitCode, CommandError> {
-    Record::check_format(context)?;
+pub async fn run(context: &Context, args: Args, local_data: &dyn LocalData) -> Result<(), CommandError> {
+    context.require_simple_or_json()?;
     if args.archive.is_none() {
         args.archive_options.reject()?;
     }
@@ -136,7 +131,7 @@ pub async fn run(
             "Nothing was written. To apply this plan, add {same_plan}--yes."
         ));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn refusal_error(refusal: Refusal, args: &Args, revision: i64) -> CommandError {
