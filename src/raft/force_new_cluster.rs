@@ -304,13 +304,18 @@ mod tests {
     use crate::raft::entry::encode_log_id;
     use crate::raft::{SnapshotMeta, StoredMembership};
 
-    fn storage(fs: &Arc<dyn Fs>) -> MemberStorage {
+    /// Member 3, with an empty disk.
+    fn storage() -> MemberStorage {
         MemberStorage {
-            fs: fs.clone(),
+            fs: Arc::new(SimFs::default()),
             wal_dir: PathBuf::from("/wal"),
             snapshot_dir: PathBuf::from("/snapshots"),
             member_id: 3,
         }
+    }
+
+    fn open_wal(storage: &MemberStorage) -> Wal {
+        Wal::open(storage.fs.clone(), &storage.wal_dir, WalOptions::default()).unwrap()
     }
 
     fn three() -> Membership<u64, Node> {
@@ -321,9 +326,8 @@ mod tests {
 
     #[test]
     fn survivor_keeps_its_log_and_becomes_sole_member_in_a_higher_term() {
-        let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
-        let storage = storage(&fs);
-        let wal = Wal::open(fs, &storage.wal_dir, WalOptions::default()).unwrap();
+        let storage = storage();
+        let wal = open_wal(&storage);
         let payloads = [
             EntryPayload::Membership(three()),
             EntryPayload::Blank,
@@ -352,9 +356,8 @@ mod tests {
 
     #[test]
     fn member_with_pending_removal_is_recoverable() {
-        let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
-        let storage = storage(&fs);
-        let wal = Wal::open(fs, &storage.wal_dir, WalOptions::default()).unwrap();
+        let storage = storage();
+        let wal = open_wal(&storage);
         let without = |id: u64| {
             let nodes = (1..=3).filter(|other| *other != id);
             let nodes: BTreeMap<u64, Node> = nodes.map(|id| (id, Node::default())).collect();
@@ -384,14 +387,13 @@ mod tests {
             last_membership: StoredMembership::new(Some(at), three()),
         };
         for log in [0..0, 0..4, 0..15] {
-            let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
-            let storage = storage(&fs);
-            let wal = Wal::open(fs.clone(), &storage.wal_dir, WalOptions::default()).unwrap();
+            let storage = storage();
+            let wal = open_wal(&storage);
             let blank = |index| Entry::new(new_log_id(2, 2, index), EntryPayload::Blank).encoded();
             let entries = log.clone().map(|index| (index, blank(index)));
             wal.append(entries.collect(), Box::new(|_| {}));
             wal.close().unwrap();
-            let snapshots = SnapshotStore::open(fs, &storage.snapshot_dir).unwrap();
+            let snapshots = SnapshotStore::open(storage.fs.clone(), &storage.snapshot_dir).unwrap();
             let draft = snapshots.draft(crate::raft::snapshot::Format::for_level(1), meta.clone());
             let snapshot = draft.unwrap().finish().unwrap();
             snapshots.mark_installed(&snapshot.snapshot, &meta).unwrap();
@@ -399,7 +401,7 @@ mod tests {
             let found = force_single_voter(&storage).unwrap();
             assert_eq!((found.members.len(), found.last), (3, Some((4, 9))), "{log:?}");
             // Open the log as a normal startup does.
-            let wal = Wal::open(storage.fs.clone(), &storage.wal_dir, WalOptions::default()).unwrap();
+            let wal = open_wal(&storage);
             LogStore::new(wal.clone()).reconcile_with_snapshot(&at).unwrap();
             wal.close().unwrap();
             let now = inspect(&storage).unwrap();
@@ -410,8 +412,7 @@ mod tests {
 
     #[test]
     fn empty_disk_is_rejected() {
-        let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
-        let refusal = force_single_voter(&storage(&fs)).unwrap_err().to_string();
+        let refusal = force_single_voter(&storage()).unwrap_err().to_string();
         assert!(refusal.contains("nothing to recover"), "{refusal}");
     }
 }

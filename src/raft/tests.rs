@@ -43,7 +43,14 @@ use super::fatal_error::FatalErrorSignal;
 use super::log::log_store::LogStore;
 use super::replica::next_change;
 use super::snapshot::SnapshotStore;
-use super::{CommandBytes, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
+use super::{CommandBytes, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Timing, Types};
+
+/// The default heartbeat interval, with a fixed election timeout.
+pub(super) const TIMING: Timing = Timing {
+    heartbeat: Duration::from_millis(100),
+    election: Duration::from_secs(1),
+    is_adaptive: false,
+};
 
 fn memory() -> Arc<dyn Engine> {
     Arc::new(MemoryEngine::default())
@@ -299,9 +306,7 @@ async fn preloaded_snapshot_is_installed_without_reloading() {
 
 #[test(multi_thread)]
 async fn next_change_ignores_earlier_changes() {
-    let cluster = Cluster::start(Duration::from_millis(500), false).await;
-    let warm = cluster.must_put(0, "warm").await;
-    cluster.all_applied(warm.index).await;
+    let (cluster, _) = Cluster::warm(Duration::from_millis(500)).await;
     let changed = next_change(cluster.members[0].raft.server_metrics());
     assert!(
         changed.now_or_never().is_none(),

@@ -451,15 +451,10 @@ mod tests {
         let mut loader = EntryLoader::new(&log);
         let mut lengths = Vec::new();
         let deadline = Deadline::now() + TURN;
-        while let Some(length) = next_batch(&mut entries, &mut loader, deadline)
-            .await
-            .ok()
-            .map(|batch| batch.len())
+        while let Ok(batch) = next_batch(&mut entries, &mut loader, deadline).await
+            && !batch.is_empty()
         {
-            if length == 0 {
-                break;
-            }
-            lengths.push(length);
+            lengths.push(batch.len());
         }
         assert_eq!(lengths, [2, 2]);
     }

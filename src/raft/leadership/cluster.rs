@@ -298,6 +298,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
+    use crate::raft::tests::TIMING;
 
     /// Members 1 to `count`, all healthy.
     fn healthy(count: u64) -> Reports {
@@ -326,11 +327,7 @@ mod tests {
     impl Reports {
         fn cluster(&self) -> Cluster<'_> {
             Cluster {
-                timing: Timing {
-                    heartbeat: Duration::from_millis(100),
-                    election: Duration::from_secs(1),
-                    is_adaptive: false,
-                },
+                timing: TIMING,
                 voters: &self.voters,
                 reports: self.reports.iter().map(|(id, report)| (*id, report)).collect(),
             }

@@ -97,13 +97,9 @@ impl RecentPeak {
 mod tests {
     use super::*;
     use crate::raft::entry::leader_id;
+    use crate::raft::tests::TIMING;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const TIMING: Timing = Timing {
-        heartbeat: Duration::from_millis(100),
-        election: SECOND,
-        is_adaptive: false,
-    };
 
     #[test]
     fn change_of_leader_does_not_count_as_a_large_frame() {

@@ -329,13 +329,9 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::tests::TIMING;
 
     const MS: Duration = Duration::from_millis(1);
-    const TIMING: Timing = Timing {
-        heartbeat: Duration::from_millis(100),
-        election: Duration::from_secs(1),
-        is_adaptive: false,
-    };
 
     fn reply(link: &mut Link, now: Instant, round_trip_ms: u32, is_busy: bool) {
         let event = LinkEvent::ProbeReply(round_trip_ms * MS, None, HealthReport::default());

@@ -133,20 +133,16 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::Vote;
     use crate::raft::leadership::Event;
-    use crate::raft::{Timing, Vote};
+    use crate::raft::tests::TIMING;
 
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
     fn support_for_the_target_of_a_transfer_depends_on_its_stage() {
         let now = Instant::now();
-        let timing = Timing {
-            heartbeat: 100 * MS,
-            election: 1000 * MS,
-            is_adaptive: false,
-        };
-        let mut machine = Machine::new(1, timing, now);
+        let mut machine = Machine::new(1, TIMING, now);
         let vote = Vote::new(5, 2);
         machine.local.vote_write = Some(VoteWrite {
             vote,

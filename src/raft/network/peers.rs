@@ -391,19 +391,14 @@ mod tests {
     use tonic::body::Body;
 
     use super::*;
+    use crate::raft::tests::TIMING;
 
     fn identity(member: u64) -> Arc<Identity> {
         Arc::new(Identity::new(member, 1, Box::new(|_| Ok(()))))
     }
 
     fn peers() -> Peers {
-        let second = Duration::from_secs(1);
-        let timing = Timing {
-            heartbeat: second / 10,
-            election: second,
-            is_adaptive: false,
-        };
-        Peers::new(identity(1), timing, None, Arc::default(), Arc::default())
+        Peers::new(identity(1), TIMING, None, Arc::default(), Arc::default())
     }
 
     #[test]

@@ -13,9 +13,7 @@ const ELECTION: Duration = Duration::from_millis(500);
 
 /// A cluster led by member 0, whose appends carry no commit index.
 async fn without_commit_index() -> Cluster {
-    let cluster = Cluster::start(ELECTION, false).await;
-    let warm = cluster.must_put(0, "warm").await;
-    cluster.all_applied(warm.index).await;
+    let (cluster, _) = Cluster::warm(ELECTION).await;
     cluster.network.hide_commit_index(true);
     cluster
 }

@@ -10,13 +10,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
-use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_store::state::Reader;
 use pontoon_store::storage::Sizes;
 use pontoon_store::storage::fs::{DiskOp, Fs, SimFs};
 use pontoon_store::storage::wal::{Wal, WalOptions};
-use prost::Message;
 
 use super::context;
 use super::sim_network::{NetworkLinks, Peer, SimNetwork, VoteRequests};
@@ -27,7 +25,7 @@ use crate::raft::proposals::batcher::ProposalBatcher;
 use crate::raft::proposals::forwarded::ForwardedProposals;
 use crate::raft::read_index::ReadIndexBatcher;
 use crate::raft::snapshot::SnapshotStore;
-use crate::raft::{CommandBytes, LogId, Node, Raft, Timing};
+use crate::raft::{LogId, Node, Raft, Timing};
 
 /// Timeout for each wait. It is generous because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -91,6 +89,14 @@ impl Cluster {
         cluster
     }
 
+    /// Starts a cluster that member 0 leads until [`Cluster::elect`], and returns a write that all have applied.
+    pub async fn warm(election: Duration) -> (Cluster, LogId) {
+        let cluster = Cluster::start(election, false).await;
+        let last = cluster.must_put(0, "warm").await;
+        cluster.all_applied(last.index).await;
+        (cluster, last)
+    }
+
     async fn open(&self, id: u64, disk: SimFs) -> Member {
         let fs: Arc<dyn Fs> = Arc::new(disk.clone());
         let options = WalOptions {
@@ -102,7 +108,7 @@ impl Cluster {
         let wal = Wal::open(fs.clone(), &PathBuf::from("/wal"), options).unwrap();
         let snapshots = SnapshotStore::open(fs, &PathBuf::from("/snapshots")).unwrap();
         let log = LogStore::new(wal.clone());
-        if let Some(at) = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id) {
+        if let Some(at) = snapshots.last_log_id() {
             log.reconcile_with_snapshot(&at).unwrap();
         }
         let (state, applied_meta) = rebuild(&super::defragmenter(), &snapshots, Default::default()).unwrap();
@@ -261,11 +267,7 @@ pub async fn put(raft: Raft, key: String) -> Result<LogId, String> {
         key: Bytes::from(key),
         ..Default::default()
     });
-    let command = Command {
-        header: None,
-        op: Some(op),
-    };
-    let write = raft.client_write(CommandBytes(command.encode_to_vec().into()));
+    let write = raft.client_write(super::command(op));
     match tokio::time::timeout(WRITE_LIMIT, write).await {
         Ok(Ok(written)) => Ok(*written.log_id()),
         Ok(Err(error)) => Err(error.to_string()),

@@ -51,6 +51,18 @@ async fn snapshot(machine: &mut StateMachine) -> Snapshot {
     builder.build_snapshot().await.unwrap()
 }
 
+fn meta_at(index: u64) -> SnapshotMeta {
+    SnapshotMeta {
+        last_log_id: Some(new_log_id(1, 1, index)),
+        ..SnapshotMeta::default()
+    }
+}
+
+fn apply_op(state: &mut State, index: u64, op: Op) {
+    let command = Command::decode(super::command(op).0).unwrap();
+    state.apply(EntryPosition { term: 1, index }, &command).unwrap();
+}
+
 fn at(snapshot: &Snapshot) -> LogId {
     snapshot.meta.last_log_id.unwrap()
 }
@@ -171,11 +183,7 @@ fn opened_snapshot_survives_power_loss() {
     let dir = PathBuf::from("/snapshots");
     let open = |fs: &SimFs| SnapshotStore::open(Arc::new(fs.clone()), &dir).unwrap();
     let at = new_log_id(1, 1, 9);
-    let meta = SnapshotMeta {
-        last_log_id: Some(at),
-        ..SnapshotMeta::default()
-    };
-    let draft = open(&fs).draft(Format::for_level(1), meta);
+    let draft = open(&fs).draft(Format::for_level(1), meta_at(at.index));
     let written = draft.unwrap().finish().unwrap();
     let unnamed = dir.join(written.snapshot.name());
     fs.rename(&unnamed, &dir.join("9.snapshot")).unwrap();
@@ -214,16 +222,13 @@ fn snapshot_always_has_its_value_files() {
     let mut readers = Vec::new();
     for index in 1..=4 {
         for key in 0..5 {
-            let command = Command::decode(super::command(put(key, index as u32)).0).unwrap();
-            state.apply(EntryPosition { term: 1, index }, &command).unwrap();
+            apply_op(&mut state, index, put(key, index as u32));
         }
         state.publish(Bytes::from(vec![index as u8; 3]));
         persister.save().unwrap();
-        let meta = SnapshotMeta {
-            last_log_id: Some(new_log_id(1, 1, index)),
-            ..SnapshotMeta::default()
-        };
-        let built = store.build(meta, state.snapshot(), Need::Required).unwrap();
+        let built = store
+            .build(meta_at(index), state.snapshot(), Need::Required)
+            .unwrap();
         sizes.push(built.snapshot.size());
         readers.push(built.snapshot.records().unwrap());
         fs.mark(index);
@@ -261,18 +266,12 @@ fn snapshot_of_one_entry_is_replaced_atomically() {
             unreachable!()
         };
         request.value = vec![key as u8; 4000].into();
-        let command = Command::decode(super::command(Op::Put(request)).0).unwrap();
-        state
-            .apply(EntryPosition { term: 1, index: 1 }, &command)
-            .unwrap();
+        apply_op(&mut state, 1, Op::Put(request));
     }
     state.publish(Bytes::from_static(b"mark"));
     state.persister().save().unwrap();
     let records = Vec::from_iter(state.snapshot().records().map(Result::unwrap));
-    let meta = SnapshotMeta {
-        last_log_id: Some(new_log_id(1, 1, 1)),
-        ..SnapshotMeta::default()
-    };
+    let meta = meta_at(1);
 
     let fs = SimFs::default();
     fs.record();
@@ -331,19 +330,14 @@ fn value_files_created_during_a_build_are_not_linked() {
     let mut sources = Vec::new();
     for index in 1..=8 {
         for key in 0..60 {
-            let command = Command::decode(super::command(put(key, index as u32)).0).unwrap();
-            state.apply(EntryPosition { term: 1, index }, &command).unwrap();
+            apply_op(&mut state, index, put(key, index as u32));
         }
         state.publish(Bytes::new());
         sources.push(state.snapshot());
         persister.save().unwrap();
     }
     for (index, source) in (1..).zip(sources) {
-        let meta = SnapshotMeta {
-            last_log_id: Some(new_log_id(1, 1, index)),
-            ..SnapshotMeta::default()
-        };
-        let built = store.build(meta, source, Need::Required).unwrap();
+        let built = store.build(meta_at(index), source, Need::Required).unwrap();
         let name = built.snapshot.name();
         let stem = name.strip_suffix(".snapshot").unwrap();
         let mut names = RealFs.list(&dir).unwrap();

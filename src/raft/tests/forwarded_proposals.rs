@@ -21,7 +21,7 @@ use super::cluster::{Cluster, until, versions};
 use crate::raft::ProposeError;
 use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::network::append_coalescing::advance_commit_index;
-use crate::raft::proposals::batcher::{Allowance, await_entry, await_outcome};
+use crate::raft::proposals::batcher::{Allowance, WriteResultReceiver, await_entry, await_outcome};
 use crate::raft::proposals::forwarded::ProposalOutcome;
 
 const ELECTION: Duration = Duration::from_millis(500);
@@ -43,6 +43,14 @@ fn put_command(id: u64, key: &str) -> Bytes {
     command.encode_to_vec().into()
 }
 
+/// Queues a command on the member that is, or was, `leader`.
+async fn enqueue(cluster: &Cluster, leader: LeaderId, command: Bytes) -> WriteResultReceiver {
+    let proposals = &cluster.members[leader.node_id as usize].proposals;
+    proposals
+        .enqueue(None, Some(leader), command, Allowance::Small)
+        .await
+}
+
 /// The leader according to `member`.
 fn leader_of(cluster: &Cluster, member: u64) -> Option<LeaderId> {
     let metrics = cluster.members[member as usize].raft.server_metrics();
@@ -52,9 +60,7 @@ fn leader_of(cluster: &Cluster, member: u64) -> Option<LeaderId> {
 }
 
 async fn led_by_0() -> (Cluster, LeaderId) {
-    let cluster = Cluster::start(ELECTION, false).await;
-    let warm = cluster.must_put(0, "warm").await;
-    cluster.all_applied(warm.index).await;
+    let (cluster, _) = Cluster::warm(ELECTION).await;
     let leader = leader_of(&cluster, 2).unwrap();
     (cluster, leader)
 }
@@ -73,13 +79,7 @@ async fn forward_without_response(
             .forwarded_proposals
             .register(id, to, outcome_tx)
     );
-    let leader = &cluster.members[to.node_id as usize];
-    drop(
-        leader
-            .proposals
-            .enqueue(None, Some(to), put_command(id, key), Allowance::Small)
-            .await,
-    );
+    drop(enqueue(cluster, to, put_command(id, key)).await);
     outcome
 }
 
@@ -132,13 +132,7 @@ async fn command_arriving_in_a_later_term_is_rejected() {
         leader_of(&cluster, 0).is_some_and(|now| now > leader)
     })
     .await;
-    let proposals = &cluster.members[0].proposals;
-    let late = await_outcome(
-        proposals
-            .enqueue(None, Some(leader), put_command(7, "late"), Allowance::Small)
-            .await,
-    )
-    .await;
+    let late = await_outcome(enqueue(&cluster, leader, put_command(7, "late")).await).await;
     assert!(matches!(late, Err(ProposeError::NotProposed(_))));
     let last = cluster.must_put(0, "last").await;
     cluster.all_applied(last.index).await;
@@ -221,12 +215,7 @@ async fn attempt(
     };
     let member = &cluster.members[from as usize];
     if leader.node_id == from {
-        let outcome = await_outcome(
-            member
-                .proposals
-                .enqueue(None, Some(leader), put_command(id, key), Allowance::Small)
-                .await,
-        );
+        let outcome = await_outcome(enqueue(cluster, leader, put_command(id, key)).await);
         return tokio::time::timeout(2 * ELECTION, outcome).await.ok();
     }
     let (outcome_tx, outcome) = oneshot::channel();
@@ -236,13 +225,7 @@ async fn attempt(
         // This continues if the requester cancels, like a request in a socket buffer.
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
-            let proposals = &cluster.members[leader.node_id as usize].proposals;
-            let entry = await_entry(
-                proposals
-                    .enqueue(None, Some(leader), command, Allowance::Small)
-                    .await,
-            )
-            .await;
+            let entry = await_entry(enqueue(&cluster, leader, command).await).await;
             if cluster.network.can_reach(leader.node_id, from) {
                 let member = &cluster.members[from as usize];
                 if let Ok((entry, _)) = &entry {

@@ -15,9 +15,7 @@ const ELECTION: Duration = Duration::from_millis(500);
 
 #[test(multi_thread)]
 async fn leader_that_lost_entries_restarts_as_a_follower() {
-    let mut cluster = Cluster::start(ELECTION, false).await;
-    let warm = cluster.must_put(0, "warm").await;
-    cluster.all_applied(warm.index).await;
+    let (mut cluster, _) = Cluster::warm(ELECTION).await;
 
     cluster.members[0].disk.stall(true);
     let first = cluster.must_put(0, "first").await;

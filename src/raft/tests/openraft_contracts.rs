@@ -15,13 +15,7 @@ use crate::raft::proposals::batcher::{Allowance, await_outcome};
 use crate::raft::replica::votes::vote_despite_lease;
 use crate::raft::{Entry, LogId, ProposeError, Vote};
 
-/// A cluster that member 0 leads, and its last entry.
-async fn start() -> (Cluster, LogId) {
-    let cluster = Cluster::start(Duration::from_secs(1), false).await;
-    let last = cluster.must_put(0, "first").await;
-    cluster.all_applied(last.index).await;
-    (cluster, last)
-}
+const ELECTION: Duration = Duration::from_secs(1);
 
 fn matched(cluster: &Cluster, leader: usize, follower: u64) -> Option<LogId> {
     let metrics = cluster.members[leader].raft.metrics();
@@ -52,7 +46,7 @@ async fn await_acknowledgments(cluster: &Cluster, leader: usize) {
 /// heartbeat without checking the log while it saves a vote.
 #[test(multi_thread)]
 async fn heartbeat_response_is_not_replication_progress() {
-    let (cluster, first) = start().await;
+    let (cluster, first) = Cluster::warm(ELECTION).await;
     until("member 2 to match", || matched(&cluster, 0, 2) == Some(first)).await;
     cluster.network.link(0, 2, false);
     let second = cluster.must_put(0, "second").await;
@@ -68,7 +62,7 @@ async fn heartbeat_response_is_not_replication_progress() {
 /// `network/voter_logs.rs` acknowledges entries of earlier terms on behalf of a voter.
 #[test(multi_thread)]
 async fn progress_on_entries_of_earlier_terms_commits_nothing() {
-    let (cluster, first) = start().await;
+    let (cluster, first) = Cluster::warm(ELECTION).await;
     cluster.network.silence(1, 0);
     cluster.network.silence(2, 0);
     tokio::spawn(put(cluster.members[0].raft.clone(), "second".to_string()));
@@ -93,7 +87,7 @@ async fn progress_on_entries_of_earlier_terms_commits_nothing() {
 /// `vote_despite_lease` marks every vote request as a leadership transfer.
 #[test(multi_thread)]
 async fn transfer_flag_skips_the_leader_lease_but_no_other_check() {
-    let (cluster, last) = start().await;
+    let (cluster, last) = Cluster::warm(ELECTION).await;
     let (voter, term) = (&cluster.members[2].raft, last.leader_id.term);
     let is_granted = async |term, last| {
         let request = VoteRequest::new(Vote::new(term, 1), last);
@@ -107,7 +101,7 @@ async fn transfer_flag_skips_the_leader_lease_but_no_other_check() {
 /// `adopt_vote` requests a vote for another candidate, with the log of the voter itself.
 #[test(multi_thread)]
 async fn adopted_vote_is_not_granted_to_a_candidate_with_a_shorter_log() {
-    let (cluster, last) = start().await;
+    let (cluster, last) = Cluster::warm(ELECTION).await;
     let (voter, vote) = (&cluster.members[2], Vote::new(last.leader_id.term + 1, 1));
     vote_despite_lease(&voter.raft, VoteRequest::new(vote, Some(last)))
         .await
@@ -121,7 +115,7 @@ async fn adopted_vote_is_not_granted_to_a_candidate_with_a_shorter_log() {
 #[test(multi_thread)]
 async fn transfer_flag_skips_the_leader_lease_after_a_restart() {
     for voter in [0, 2] {
-        let (mut cluster, last) = start().await;
+        let (mut cluster, last) = Cluster::warm(ELECTION).await;
         cluster.lose_power(voter, |_| true).await;
         let request = VoteRequest::new(Vote::new(last.leader_id.term + 1, 1), Some(last));
         let response = vote_despite_lease(&cluster.members[voter as usize].raft, request).await;
@@ -132,7 +126,7 @@ async fn transfer_flag_skips_the_leader_lease_after_a_restart() {
 /// Otherwise slow disks would cost a healthy leader its quorum.
 #[test(multi_thread)]
 async fn heartbeat_response_does_not_wait_for_earlier_appends() {
-    let (cluster, first) = start().await;
+    let (cluster, first) = Cluster::warm(ELECTION).await;
     let followers = &cluster.members[1..];
     until("the first entry to be durable", || {
         followers.iter().all(|it| it.log.synced_entry() == Some(first))
@@ -178,7 +172,7 @@ async fn write_and_purge(cluster: &Cluster, leader: u64) -> LogId {
 /// `log/deferred.rs` reads an entry only when the state machine reaches it.
 #[test(multi_thread)]
 async fn entries_that_wait_to_be_applied_are_not_purged() {
-    let (cluster, _) = start().await;
+    let (cluster, _) = Cluster::warm(ELECTION).await;
     let follower = &cluster.members[2];
     let blocked = block_state_machine(&cluster, 2).await;
     let waiting = cluster.must_put(0, "waiting").await;
@@ -223,7 +217,7 @@ async fn entries_that_wait_to_be_applied_are_not_purged() {
 /// were still waiting then, openraft would look up its entry and panic.
 #[test(multi_thread)]
 async fn deposed_leader_ends_its_waiting_writes_before_it_installs_a_snapshot() {
-    let (cluster, first) = start().await;
+    let (cluster, first) = Cluster::warm(ELECTION).await;
     let blocked = block_state_machine(&cluster, 0).await;
     cluster.network.link(0, 1, false);
     cluster.network.link(0, 2, false);
@@ -247,7 +241,7 @@ async fn deposed_leader_ends_its_waiting_writes_before_it_installs_a_snapshot() 
 /// continued would read a range that ends before it starts.
 #[test(multi_thread)]
 async fn requests_of_a_deposed_leader_end_after_its_log_is_truncated() {
-    let (cluster, first) = start().await;
+    let (cluster, first) = Cluster::warm(ELECTION).await;
     until("the followers to match", || {
         (1..3).all(|id| matched(&cluster, 0, id) == Some(first))
     })

@@ -12,14 +12,6 @@ use crate::raft::{LogId, Vote};
 
 const ELECTION: Duration = Duration::from_millis(500);
 
-/// A cluster led by member 0, with one write that all members applied.
-async fn led_by_0(election: Duration) -> Cluster {
-    let cluster = Cluster::start(election, false).await;
-    let warm = cluster.must_put(0, "warm").await;
-    cluster.all_applied(warm.index).await;
-    cluster
-}
-
 /// Member 1 is elected by member 2 and acknowledges a write. Member 0 does not notice.
 async fn replace_0_by_1(cluster: &Cluster) -> LogId {
     for other in [1, 2] {
@@ -42,7 +34,7 @@ fn assert_not_older(result: Result<LogId, ReadIndexError>, acknowledged: &LogId)
 
 #[test(multi_thread)]
 async fn leader_is_confirmed_while_all_disks_stall() {
-    let cluster = led_by_0(ELECTION).await;
+    let (cluster, _) = Cluster::warm(ELECTION).await;
     let acknowledged = cluster.must_put(0, "acknowledged").await;
     for member in &cluster.members {
         member.disk.stall(true);
@@ -56,7 +48,7 @@ async fn leader_is_confirmed_while_all_disks_stall() {
 
 #[test(multi_thread)]
 async fn partitioned_and_replaced_leader_is_not_confirmed() {
-    let cluster = led_by_0(ELECTION).await;
+    let (cluster, _) = Cluster::warm(ELECTION).await;
     let new = replace_0_by_1(&cluster).await;
     assert!(cluster.members[0].read_indexes.read_index().await.is_err());
     // Now vote requests pass, but nothing else.
@@ -77,7 +69,7 @@ async fn partitioned_and_replaced_leader_is_not_confirmed() {
 #[test(multi_thread)]
 async fn leader_is_confirmed_by_any_majority() {
     for away in [1, 2] {
-        let cluster = led_by_0(4 * ELECTION).await;
+        let (cluster, _) = Cluster::warm(4 * ELECTION).await;
         cluster.network.link(0, away, false);
         let batcher = &cluster.members[0].read_indexes;
         assert!(batcher.read_index().await.is_ok());
@@ -96,14 +88,11 @@ async fn leader_is_confirmed_by_any_majority() {
 /// A follower's request carries its vote. With the leader's own vote that is a majority of three.
 #[test(multi_thread)]
 async fn follower_request_confirms_the_leader() {
-    let cluster = led_by_0(ELECTION).await;
+    let (cluster, _) = Cluster::warm(ELECTION).await;
     let acknowledged = cluster.must_put(0, "acknowledged").await;
     // No other member could respond.
     cluster.network.hold_vote_responses(true);
-    let index = cluster.members[0]
-        .read_indexes
-        .read_index_for(1, saved_vote(&cluster, 1))
-        .await;
+    let index = read_index_for(&cluster, 0, 1).await;
     assert!(index.is_ok_and(|at| at.index >= acknowledged.index));
     assert_eq!(*cluster.network.vote_requests.borrow(), 0);
     // The vote of a non-member does not count.
@@ -116,20 +105,21 @@ async fn follower_request_confirms_the_leader() {
 
 #[test(multi_thread)]
 async fn follower_with_a_later_vote_does_not_confirm_the_former_leader() {
-    let cluster = led_by_0(ELECTION).await;
+    let (cluster, _) = Cluster::warm(ELECTION).await;
     let new = replace_0_by_1(&cluster).await;
     for other in [1, 2] {
-        let index = cluster.members[0]
-            .read_indexes
-            .read_index_for(other, saved_vote(&cluster, other))
-            .await;
+        let index = read_index_for(&cluster, 0, other).await;
         assert!(index.is_err());
     }
-    let index = cluster.members[1]
-        .read_indexes
-        .read_index_for(2, saved_vote(&cluster, 2))
-        .await;
+    let index = read_index_for(&cluster, 1, 2).await;
     assert!(index.is_ok_and(|at| at.index >= new.index));
+}
+
+async fn read_index_for(cluster: &Cluster, leader: usize, follower: u64) -> Result<LogId, ReadIndexError> {
+    let batcher = &cluster.members[leader].read_indexes;
+    batcher
+        .read_index_for(follower, saved_vote(cluster, follower))
+        .await
 }
 
 /// A member's vote, as its request would carry it.
@@ -140,7 +130,7 @@ fn saved_vote(cluster: &Cluster, id: u64) -> Option<Vote> {
 /// The leader is replaced after it has read its state and before the responses arrive.
 #[test(multi_thread)]
 async fn leader_replaced_during_its_round_is_not_confirmed() {
-    let cluster = led_by_0(ELECTION).await;
+    let (cluster, _) = Cluster::warm(ELECTION).await;
     cluster.network.hold_vote_responses(true);
     let batcher = cluster.members[0].read_indexes.clone();
     let round = tokio::spawn(async move { batcher.read_index().await });
@@ -160,7 +150,7 @@ async fn leader_replaced_during_its_round_is_not_confirmed() {
 
 #[test(multi_thread)]
 async fn overlapping_round_takes_its_own_commit_index() {
-    let cluster = led_by_0(4 * ELECTION).await;
+    let (cluster, _) = Cluster::warm(4 * ELECTION).await;
     cluster.network.hold_vote_responses(true);
     let mut reads = Vec::new();
     for round in 1..=3 {
@@ -186,7 +176,7 @@ async fn overlapping_round_takes_its_own_commit_index() {
 #[test(multi_thread)]
 async fn leader_lease_does_not_confirm_reads_after_a_transfer() {
     for attempt in 0..10 {
-        let cluster = led_by_0(16 * ELECTION).await;
+        let (cluster, _) = Cluster::warm(16 * ELECTION).await;
         cluster.network.link(0, 2, false);
         cluster.network.link(0, 1, false);
         let request = TransferLeaderRequest::new(saved_vote(&cluster, 2).unwrap(), 2, None);
@@ -220,7 +210,7 @@ async fn leader_lease_does_not_confirm_reads_after_a_transfer() {
 /// Its log holds its vote for itself, but it does not resume leadership.
 #[test(multi_thread)]
 async fn restarted_leader_is_not_confirmed() {
-    let mut cluster = led_by_0(ELECTION).await;
+    let (mut cluster, _) = Cluster::warm(ELECTION).await;
     cluster.lose_power(0, |_| false).await;
     assert_eq!(
         cluster.members[0].read_indexes.read_index().await,

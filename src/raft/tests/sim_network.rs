@@ -20,8 +20,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::raft::log::log_store::LogStore;
 use crate::raft::read_index::VoteClient;
-use crate::raft::snapshot::SnapshotFile;
-use crate::raft::snapshot::SnapshotStore;
+use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
 use crate::raft::{LogId, Node, Raft, Snapshot, Types, Vote};
 
 /// The requests that are acknowledged without being delivered. All other entries are lost.
@@ -36,6 +35,7 @@ type Requests = BoxStream<'static, AppendEntriesRequest<Types>>;
 type Responses<'a> = BoxStream<'a, Result<AppendResult<Types>, RPCError<Types>>>;
 
 /// The running members and the partitioned links.
+#[derive(Default)]
 pub struct SimNetwork {
     peers: Mutex<BTreeMap<u64, Peer>>,
     cut: Mutex<BTreeSet<(u64, u64)>>,
@@ -50,21 +50,6 @@ pub struct SimNetwork {
     interceptor: Mutex<Option<oneshot::Sender<Requests>>>,
     /// The number of vote requests sent so far.
     pub vote_requests: watch::Sender<usize>,
-}
-
-impl Default for SimNetwork {
-    fn default() -> Self {
-        SimNetwork {
-            peers: Mutex::default(),
-            cut: Mutex::default(),
-            hold_vote_responses: watch::channel(false).0,
-            vote_requests_pass: AtomicBool::default(),
-            hides_commit_index: AtomicBool::default(),
-            invented: Mutex::default(),
-            interceptor: Mutex::default(),
-            vote_requests: watch::channel(0).0,
-        }
-    }
 }
 
 impl SimNetwork {
