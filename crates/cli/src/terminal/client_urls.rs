@@ -54,8 +54,9 @@ mod tests {
 
     #[test]
     fn loopback_urls_are_replaced_only_from_the_members_network() {
+        let local = "http://localhost:12379";
         for (endpoint, peer, advertised, expected) in [
-            ("http://b:2379", "a", "http://localhost:12379", "http://a:2379"),
+            ("http://b:2379", "a", local, "http://a:2379"),
             (
                 "https://b:1",
                 "[fd00::1]",
@@ -63,24 +64,9 @@ mod tests {
                 "https://[fd00::1]:1",
             ),
             ("http://b:2379", "a", "http://public:12379", "http://public:12379"),
-            (
-                "http://127.0.0.1:2379",
-                "a",
-                "http://localhost:12379",
-                "http://localhost:12379",
-            ),
-            (
-                "http://other:2379",
-                "a",
-                "http://localhost:12379",
-                "http://localhost:12379",
-            ),
-            (
-                "http://b:2379",
-                "127.0.0.1",
-                "http://localhost:12379",
-                "http://localhost:12379",
-            ),
+            ("http://127.0.0.1:2379", "a", local, local),
+            ("http://other:2379", "a", local, local),
+            ("http://b:2379", "127.0.0.1", local, local),
         ] {
             let mut members = [peer, "b"].map(|host| Member {
                 peer_ur_ls: vec![format!("http://{host}:2380")],

@@ -180,14 +180,11 @@ mod tests {
         let path = dir.path().join("incident").display().to_string();
         let mut writer = IncidentWriter::create(&path).unwrap();
         writer.set_source(json!({"cluster": "c1", "version": "9"}));
-        let state = json!({"members": [{"id": "a1", "name": "node1", "voter": true, "age_ms": 3}]});
-        let later = json!({"members": [{"id": "a1", "name": "node1", "voter": true, "age_ms": 9}]});
-        writer
-            .write_state(&serde_json::from_value(state).unwrap())
-            .unwrap();
-        writer
-            .write_state(&serde_json::from_value(later).unwrap())
-            .unwrap();
+        for age_ms in [3, 9] {
+            let state = json!({"members": [{"id": "a1", "name": "node1", "voter": true, "age_ms": age_ms}]});
+            let state: ClusterSnapshot = serde_json::from_value(state).unwrap();
+            writer.write_state(&state).unwrap();
+        }
         for at in [5, 3] {
             let json = serde_json::from_str(&event_json(at)).unwrap();
             let event = JournalEvent::parse(json).unwrap();

@@ -219,8 +219,15 @@ mod tests {
 
     use super::*;
 
-    fn state(json: Value) -> ClusterSnapshot {
-        serde_json::from_value(json).unwrap()
+    fn update(view: &mut View, now: u64, members: &[Value]) {
+        let state: ClusterSnapshot = serde_json::from_value(json!({"now": now, "members": members})).unwrap();
+        view.update_members(&state);
+    }
+
+    fn view_of(members: &[Value]) -> View {
+        let mut view = View::default();
+        update(&mut view, 0, members);
+        view
     }
 
     fn event(description: &str, explain: &str) -> JournalEvent {
@@ -257,13 +264,12 @@ mod tests {
 
     #[test]
     fn screen_shows_the_leader_and_unreachable_members() {
-        let mut view = View::default();
         let members = [
             member("b", "follower", 0),
             member("a", "leader", 20),
             member("c", "follower", 9000),
         ];
-        view.update_members(&state(json!({"members": members})));
+        let mut view = view_of(&members);
         view.select(1);
         let events = [event("a became leader in term 7", "Why.")];
         view.explain = true;
@@ -296,10 +302,7 @@ mod tests {
 
     #[test]
     fn lines_fit_and_less_important_columns_are_dropped() {
-        let mut view = View::default();
-        view.update_members(&state(
-            json!({"members": [member("a", "leader", 20), member("b", "follower", 0)]}),
-        ));
+        let mut view = view_of(&[member("a", "leader", 20), member("b", "follower", 0)]);
         view.explain = true;
         let events = [event(&"word ".repeat(40), &"word ".repeat(40))];
         for (width, headings) in [
@@ -330,8 +333,8 @@ mod tests {
     #[test]
     fn unknown_values_are_shown_as_unknown() {
         let mut view = View::default();
-        let silent = json!({"id": "c", "name": "c", "here": false, "age_ms": null, "figures": null});
-        view.update_members(&state(json!({"now": 1000, "members": [silent]})));
+        let silent = [json!({"id": "c", "name": "c", "here": false, "age_ms": null, "figures": null})];
+        update(&mut view, 1000, &silent);
         let screen = plain(&view.draw(&[], true, 80, 10));
         let cells: Vec<&str> = screen[3].split_whitespace().collect();
         assert_eq!(cells.join(" "), "c ✕ no answer – – – – – – never");
@@ -341,10 +344,8 @@ mod tests {
             screen[9]
         );
         // Data from one member is kept when another one has none.
-        view.update_members(&state(
-            json!({"now": 2000, "members": [member("c", "follower", 0)]}),
-        ));
-        view.update_members(&state(json!({"now": 4500, "members": [silent]})));
+        update(&mut view, 2000, &[member("c", "follower", 0)]);
+        update(&mut view, 4500, &silent);
         let screen = plain(&view.draw(&[], true, 80, 10));
         let cells: Vec<&str> = screen[3].split_whitespace().collect();
         assert_eq!(cells.join(" "), "c ✕ no answer 7 12 11 10 0 – 2.5 s ago");
@@ -352,8 +353,7 @@ mod tests {
 
     #[test]
     fn no_leader_is_shown_if_all_members_are_unreachable() {
-        let mut view = View::default();
-        view.update_members(&state(json!({"members": [member("a", "leader", 20)]})));
+        let mut view = view_of(&[member("a", "leader", 20)]);
         view.mark_unreachable(Duration::from_millis(1480));
         let screen = plain(&view.draw(&[], false, 80, 10));
         assert_eq!(
@@ -377,8 +377,7 @@ mod tests {
         members[1]["figures"]["unavailable"] = "it is behind".into();
         members[2]["figures"]["problems"] =
             json!([{"member": "a", "problem": "partitioned", "says": "stale"}]);
-        let mut view = View::default();
-        view.update_members(&state(json!({"members": members})));
+        let mut view = view_of(&members);
         view.last_election = "b crashed".to_string();
         let screen = plain(&view.draw(&[], false, 120, 14));
         assert!(screen[4].contains("follower (slow-log)"), "{screen:#?}");
@@ -396,20 +395,18 @@ mod tests {
 
     #[test]
     fn stale_leader_is_not_shown() {
-        let mut view = View::default();
-        view.update_members(&state(json!({"members": [member("a", "leader", 9000)]})));
+        let mut view = view_of(&[member("a", "leader", 9000)]);
         view.select(-3);
         assert!(plain(&view.draw(&[], false, 80, 10))[0].starts_with("Pontoon  leader none"));
     }
 
     #[test]
     fn requests_are_counted_between_samples() {
-        let mut view = View::default();
         let mut sample = member("a", "leader", 0);
-        view.update_members(&state(json!({"members": [sample]})));
+        let mut view = view_of(std::slice::from_ref(&sample));
         sample["figures"]["now"] = 1500.into();
         sample["figures"]["requests"] = 105.into();
-        view.update_members(&state(json!({"members": [sample]})));
+        update(&mut view, 0, &[sample]);
         assert_eq!(view.rows[0].rate, 40.0);
     }
 }
