@@ -1,7 +1,6 @@
 //! `user add-key`, `user revoke-key`, `user list-keys`, `login-proof`: public key authentication.
 
 use std::io::Read;
-use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
@@ -49,7 +48,7 @@ pub fn read_keys(path: &str) -> Result<Vec<PublicKey>, CommandError> {
             let mut bytes = Vec::new();
             std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
         }
-        _ => std::fs::read(Path::new(path)),
+        _ => std::fs::read(path),
     };
     let bytes = bytes.map_err(|error| invalid(error.to_string()))?;
     let file = pontoon_proto::input::decode_text(&bytes).map_err(|error| invalid(error.to_string()))?;
@@ -129,10 +128,8 @@ async fn list_keys(context: &Context, user: &str) -> Result<ListKeysResponse, Co
 
 /// The fingerprint as `ssh-keygen -l` prints it.
 fn fingerprint(key: &PublicKey) -> String {
-    format!(
-        "SHA256:{}",
-        BASE64_STANDARD_NO_PAD.encode(Sha256::digest(&key.blob))
-    )
+    let digest = Sha256::digest(&key.blob);
+    format!("SHA256:{}", BASE64_STANDARD_NO_PAD.encode(digest))
 }
 
 #[cfg(test)]
