@@ -219,6 +219,7 @@ impl Housekeeping {
                     || purge::retains_for_read_replica(wal, *index, is_disk_low, self.budget))
         };
         let matched = membership.matched.iter().map(|(id, index)| (*id, *index));
+        // A member that is down may never return, so nothing is retained for it.
         let responding = matched.filter(|(id, _)| self.peers.health().link(*id, Link::is_down) != Some(true));
         let positions = responding.chain(self.peers.snapshots_in_transit());
         positions.filter(is_retained_for).map(|(_, index)| index).min()

@@ -74,6 +74,7 @@ pub(super) fn apply_change(now: &Membership, change: &Change) -> Option<Membersh
     let mut sets: Vec<BTreeSet<u64>> = now.get_joint_config().clone();
     let voters = sets.last()?.clone();
     let is_voter = |id: &u64| sets.iter().any(|set| set.contains(id));
+    // A joint membership must be left before the next change (Raft dissertation, section 4.3).
     if sets.len() > 1 && *change != Change::LeaveJoint {
         return None;
     }
@@ -102,6 +103,7 @@ pub(super) fn apply_change(now: &Membership, change: &Change) -> Option<Membersh
             if sets.len() < 2 {
                 return None;
             }
+            // The replaced voter is removed, and the learners stay.
             nodes.retain(|id, _| voters.contains(id) || !is_voter(id));
             sets = vec![voters];
         }

@@ -326,7 +326,7 @@ pub(super) fn open_engine(
 }
 
 /// Makes a state that is ahead of the log the current snapshot, unless the log has also lost the vote for its
-/// leader.
+/// leader. With an older vote, a deposed leader could append after the snapshot.
 fn snapshot_if_ahead(
     state: &State,
     meta: &AppliedMeta,

@@ -209,6 +209,7 @@ impl Peer for PeerService {
                 name: request.name.clone(),
             });
         }
+        // Members that do not share a cluster id yet recognize each other by the token.
         if !is_ours && request.token != self.info.token {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
         }

@@ -237,6 +237,7 @@ async fn confirming_quorum(
         };
         match response {
             Some((id, vote)) if is_vote_for(vote, leader.vote) => drop(quorum.insert(id)),
+            // A voter disagrees, has failed or is late, so the first voters may not form a quorum.
             _ => responses.extend(rest.drain(..).map(request_vote)),
         }
     }

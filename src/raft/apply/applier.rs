@@ -286,6 +286,7 @@ impl Applier {
             (self.context.feature_level_sink)(self.feature_level)?;
         }
         self.publish();
+        // Only now can a proposer read its own write.
         for (responder, reply) in responses.proposed {
             responder.send(reply);
         }
@@ -415,17 +416,20 @@ impl Applier {
     ) -> storage::Result<Option<ApplyOutcome>> {
         let waited = self.blocked_since.get_or_insert_with(Instant::now).elapsed();
         let store = self.state.reader().store();
+        // A quick repair gives the client its full response.
         if store.is_repairing() && waited < RESPONSE_REPAIR_TIMEOUT {
             return Ok(None);
         }
-        match self
+        // If only the response needs the version, the command can still take effect as on the other members.
+        let without_response = self
             .state
-            .try_apply(position, command, false, WriteBudget::unlimited())
-        {
+            .try_apply(position, command, false, WriteBudget::unlimited());
+        match without_response {
             Ok(outcome) => Ok(outcome.map(|outcome| ApplyOutcome {
                 response: outcome.response.and(Err(Error::ResponseDamaged)),
                 ..outcome
             })),
+            // The effect depends on the version. Rejecting the command would make this member diverge.
             Err(error) if error.is_repairable() && waited < RESULT_REPAIR_TIMEOUT => Ok(None),
             Err(error) => {
                 store.require_restart(format!(

@@ -118,6 +118,7 @@ impl ChangeFeed {
 
     /// Queues the changes of newly published revisions. `view` creates a view of the store after them.
     pub fn publish(&self, new: NewRevisions, view: impl FnOnce() -> View) {
+        // Reading the changes delays apply, so it is skipped if they would be dropped anyway.
         let least = new.change_count.saturating_mul(EVENT_OVERHEAD);
         let is_wanted = {
             let queue = self.queue();

@@ -42,7 +42,7 @@ pub type FreshEngine = Arc<dyn Fn() -> io::Result<Arc<dyn Engine>> + Send + Sync
 pub struct Defragmenter {
     dirs: EngineDirs,
     fresh_engine: FreshEngine,
-    /// Requests that arrive during a defragmentation share its result.
+    /// Requests that arrive during a defragmentation share its result, which empties the list.
     waiting: Arc<Mutex<Vec<oneshot::Sender<DefragmentResult>>>>,
     requested: Arc<Notify>,
     completed: watch::Sender<u64>,

@@ -108,14 +108,15 @@ async fn run(
 ) -> storage::Result<()> {
     let mut throttle = BackgroundThrottle::new();
     let store = persister.store();
-    let mut collected = (store.gc_revision(), Instant::now());
+    let (mut gc_revision, mut collected_at) = (store.gc_revision(), Instant::now());
     loop {
         let began = Instant::now();
-        if store.gc_revision() != collected.0 {
-            collected = (store.gc_revision(), began);
-        } else if began - collected.1 > MAX_GC_DELAY {
+        if store.gc_revision() != gc_revision {
+            (gc_revision, collected_at) = (store.gc_revision(), began);
+        } else if began - collected_at > MAX_GC_DELAY {
             store.request_gc(GcPace::Gentle);
         }
+
         let has_saved = persister.save()?;
         if has_saved {
             metrics.backend_commits.observe(began.elapsed());
@@ -126,17 +127,18 @@ async fn run(
             // Bypass the throttle, so that collection keeps up with steady writes.
             persister.collect_garbage()?;
         }
+
         // A client is waiting for the defragmentation, so it takes priority over garbage collection.
-        if can_collect && collect_before_defragmenting(persister, defragmenter)?
-            || defragmenter.step(persister)?
-            || can_collect
-                && throttle.remaining_pause().is_zero()
-                && collect_garbage_slice(persister, metrics, &mut throttle)?
-        {
+        let is_defragmenting = (can_collect && collect_before_defragmenting(persister, defragmenter)?)
+            || defragmenter.step(persister)?;
+        let may_collect = !is_defragmenting && can_collect && throttle.remaining_pause().is_zero();
+        if is_defragmenting || (may_collect && collect_garbage_slice(persister, metrics, &mut throttle)?) {
             // Yield, so that the thread can be stopped here.
             tokio::task::yield_now().await;
             continue;
         }
+
+        // With work left, pause only briefly. Otherwise sleep, so that an idle member rarely wakes up.
         let has_work = has_saved
             || !throttle.remaining_pause().is_zero()
             || defragmenter.is_requested()

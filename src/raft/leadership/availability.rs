@@ -87,11 +87,17 @@ impl Machine {
             election_timeout: self.timeout(now, round_trip),
             problems: cluster.problems(),
         };
+        self.retain_lasting(now, &mut state.problems);
+        self.state = state;
+    }
+
+    /// Drops the problems that are too recent, so that a short stall is not reported.
+    fn retain_lasting(&mut self, now: Instant, problems: &mut Vec<Problem>) {
+        let patience = self.timing.patience();
         let key = |problem: &Problem| (problem.member, problem.problem);
         let since = &mut self.problems_since;
-        since.retain(|known, _| state.problems.iter().any(|problem| key(problem) == *known));
-        (state.problems).retain(|problem| now - *since.entry(key(problem)).or_insert(now) >= patience);
-        self.state = state;
+        since.retain(|known, _| problems.iter().any(|problem| key(problem) == *known));
+        problems.retain(|problem| now - *since.entry(key(problem)).or_insert(now) >= patience);
     }
 
     /// Whether this member can send requests to a leader, or is part of a majority that is electing one.
@@ -100,6 +106,7 @@ impl Machine {
         if self.has_contact(now) && self.contact.is_some_and(|(leader, _)| responds(leader.node_id)) {
             return true;
         }
+        // If another voter has a leader, only this member has lost contact, and no election will follow.
         let cluster = self.cluster(now);
         let mut others = cluster.reports.iter().filter(|(id, _)| **id != self.me);
         cluster.is_connected(self.me) && !others.any(|(id, it)| self.local.is_voter(*id) && it.has_leader)
@@ -110,6 +117,8 @@ impl Machine {
         let is_disconnected = now - self.connected_at >= patience * 3 / 2;
         let (log_lag, apply_lag) = (self.local.log_lag, self.lags.apply);
         let commit_wait = self.local.leader.map(|it| cluster.commit_wait(it.node_id));
+        // A client gains nothing by moving to a member that is just as slow, so lags are compared with those
+        // of the majority. Only a very long log lag counts on its own.
         if log_lag >= 5 * patience || (log_lag >= 2 * patience && cluster.is_outlier(log_lag)) {
             Some("writes to its log do not complete")
         } else if is_disconnected && !cluster.is_connected(self.me) {
@@ -137,6 +146,7 @@ impl Machine {
             _ if report.is_some_and(|report| report.has_lost_quorum) => LeaderLossReason::NoMajority,
             LeaderLossReason::Silent if is_silent => LeaderLossReason::Silent,
             reason if reason != LeaderLossReason::Silent && support.until <= now => reason,
+            // Support for that leader would have lasted, so a later vote has ended it.
             _ => LeaderLossReason::Superseded,
         }
     }

@@ -118,6 +118,7 @@ impl Cluster<'_> {
             let is_arriving = report.is_receiving && wait < 3 * self.stall_limit();
             id != leader && !report.disk_is_low && !is_arriving && SLOW_FACTOR * log_lag <= wait
         };
+        // A follower that cannot connect to the leader cannot forward the writes of its clients.
         let can_forward =
             |link: &LinkReport| self.link(link.peer, leader).is_none_or(|it| !it.cannot_connect);
         let is_stalled = self.lags(leader, self.stall_limit()) || self.is_blocked(leader);

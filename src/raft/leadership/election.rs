@@ -119,13 +119,13 @@ impl Machine {
         let (heartbeat, voted_for) = (self.timing.heartbeat, self.local.voted_for);
         // A voter refuses pre-votes for terms that it has passed. Without adopting its term, a member with
         // the longest log and an old term could never be elected.
-        let votes = round.responders().map(|(_, response)| response.vote.leader_id);
-        let latest = votes.filter(|vote| vote.node_id != self.me).max();
-        if let Some(later) = latest.filter(|latest| Some(*latest) > voted_for) {
+        if let Some(later) = self.later_vote(round) {
             actions.push(Action::AdoptVote(later));
             return Some(PreVote::new(voted_for, now + heartbeat, false));
         }
 
+        // A quorum suffices to campaign (Raft dissertation, section 9.6). But the ranking needs the logs of
+        // the other voters too, so they get about as long again to respond.
         if round.ends_at.is_none() && is_quorum(&self.local.voters, &self.grants(now, support, round)) {
             let wait = (now - round.begins_at).min(heartbeat).max(STRAGGLER_WAIT);
             round.ends_at = Some(now + wait);
@@ -135,6 +135,7 @@ impl Machine {
         let voters: BTreeSet<u64> = voters.filter(|id| *id != self.me).collect();
         let has_all = (voters.iter()).all(|id| Some(*id) == failed || round.responses.contains_key(id));
         if round.ends_at.is_some_and(|at| has_all || now >= at) {
+            // Better candidates get only one turn, because they may be unable to win.
             let better = self.better_candidates(now, round, support);
             if better > 0 && !round.has_waited {
                 return Some(PreVote::new(voted_for, now + heartbeat * better, true));
@@ -142,6 +143,8 @@ impl Machine {
             actions.push(Action::Campaign);
             return Some(PreVote::new(voted_for, now + heartbeat, false));
         }
+
+        // A voter that has refused may still support its leader, so the requests are repeated.
         for voter in voters {
             let (due, _) = round.retries.entry(voter).or_insert((Some(now), Duration::ZERO));
             if due.take_if(|due| *due <= now).is_some() {
@@ -151,10 +154,18 @@ impl Machine {
         None
     }
 
+    /// The latest vote for another member among the responses, if it is later than this member's vote.
+    fn later_vote(&self, round: &PreVote) -> Option<LeaderId> {
+        let votes = round.responders().map(|(_, response)| response.vote.leader_id);
+        let latest = votes.filter(|vote| vote.node_id != self.me).max();
+        latest.filter(|latest| Some(*latest) > self.local.voted_for)
+    }
+
     /// This member, and the voters whose grant counts.
     fn grants(&self, now: Instant, support: Support, round: &PreVote) -> BTreeSet<u64> {
         let is_recent = |(_, at)| now < at + self.timing.election;
         let is_crash = support.reason == LeaderLossReason::Crashed && self.contact.is_some_and(is_recent);
+        // If the connection to a voter was reset too, the cause may be a proxy instead of a crash.
         let was_reset = |id| self.link(id).is_some_and(|it| it.was_reset_since(support.until));
         let granted = round.responders();
         let granted = granted.filter(|(id, it)| it.vote_granted && !(is_crash && was_reset(*id)));

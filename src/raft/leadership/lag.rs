@@ -49,18 +49,15 @@ impl Lags {
         let age = |oldest: Option<&(u64, Instant)>| oldest.map_or(Duration::ZERO, |(_, since)| now - *since);
         self.apply = age(self.unapplied.front());
 
-        let since = |known: Option<(u64, Instant)>, index| {
-            let ongoing = known.filter(|(before, _)| *before == index);
-            ongoing.unwrap_or((index, now))
-        };
         let last = local.last_log_id.map_or(0, |log_id| log_id.index);
         let uncommitted = local.replicated.filter(|index| *index < last);
-        self.uncommitted = uncommitted.map(|index| since(self.uncommitted, index));
+        self.uncommitted = uncommitted.map(|index| waiting_since(self.uncommitted, index, now));
         self.commit = age(self.uncommitted.as_ref());
 
         // The leader responds to a write when it has applied it. If the log is stalled too, the disk is the
         // cause, and not a large transaction.
-        self.stalled = (local.applied < local.committed).then(|| since(self.stalled, local.applied));
+        self.stalled =
+            (local.applied < local.committed).then(|| waiting_since(self.stalled, local.applied, now));
         let stalled = self.stalled.filter(|(_, at)| local.log_lag > (now - *at) / 2);
         self.blocked_since = stalled.map(|(_, at)| at).or(local.log_blocked_since);
 
@@ -73,6 +70,13 @@ impl Lags {
         self.log_peak.update(now, local.log_lag, timing.patience());
         self.apply_peak.update(now, self.apply, timing.patience());
     }
+}
+
+/// Continues the `known` wait while its index has not moved, and otherwise starts a new one.
+fn waiting_since(known: Option<(u64, Instant)>, index: u64, now: Instant) -> (u64, Instant) {
+    known
+        .filter(|(before, _)| *before == index)
+        .unwrap_or((index, now))
 }
 
 /// The peak of recent samples. A slow disk lags little just after each sync, and must not look healthy then.

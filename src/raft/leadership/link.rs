@@ -203,6 +203,7 @@ impl Link {
         if !(is_up && self.is_recent(self.probed_at, now)) {
             self.down_at = now;
         }
+        // A new link gets time to connect before it is reported as down.
         let is_unknown = self.failed_dials < 2 && self.is_recent(Some(self.created_at), now);
         if self.status.map(|(was_up, _)| was_up) == Some(is_up) || (!is_up && is_unknown) {
             return None;

@@ -102,6 +102,7 @@ impl Machine {
         let Some(leader) = leader.filter(|_| !is_injected(InjectedBug::SickLeaderStays)) else {
             return;
         };
+        // Followers track the successor too, so that they can depose a leader that fails to act.
         let best = self.cluster(now).better_placed(leader.node_id);
         let placement = &mut self.placement;
         if placement.leader.replace(leader) != Some(leader) {
@@ -121,6 +122,7 @@ impl Machine {
         if placement.acted_at.replace(now).is_none() {
             placement.moves = Some((placement.backoff(now).0.saturating_add(1), now));
         }
+        // A transfer would wait for the entries that reach no quorum, so the followers elect a new leader.
         if successor.reason != TransferReason::CannotCommit {
             actions.push(Action::Transfer(successor.id, successor.reason));
         }

@@ -83,10 +83,8 @@ impl Machine {
         let link = self.links.get(&leader.node_id);
         let contact = self.contact.filter(|(from, _)| *from == leader).map(|(_, at)| at);
         let fixed = contact.map_or(at_least, |at| at_least.max(at + timing.election));
-        let early = link.and_then(|link| self.silent_early_at(now, link));
-        let silent_at = early.map_or(fixed, |early| early.min(fixed));
-        let resumed_at = self.is_resuming(now).then_some(now).or(self.resumed_at);
-        let silent_at = resumed_at.map_or(silent_at, |at| silent_at.max(at + 2 * timing.heartbeat));
+        let silent_at = self.silent_at(now, link, fixed);
+
         // A report may be a little older than a heartbeat that arrived before it.
         let is_later = |at| contact.is_some_and(|contact| at > contact + 2 * timing.heartbeat);
         let denial = link.and_then(|link| link.peer_report(now));
@@ -94,6 +92,7 @@ impl Machine {
         let early_ends = [
             link.and_then(Link::crashed_at)
                 .map(|at| (at, LeaderLossReason::Crashed)),
+            // A leader has no link to itself, so only its followers depose it.
             link.and(self.placement.deposal(leader, timing)),
             denial.map(|(at, _)| (at, LeaderLossReason::Superseded)),
         ];
@@ -107,6 +106,15 @@ impl Machine {
             reason,
             leader: Some(leader),
         }
+    }
+
+    /// When the leader at the end of `link` counts as silent. The fixed timeout ends at `fixed`.
+    fn silent_at(&self, now: Instant, link: Option<&Link>, fixed: Instant) -> Instant {
+        let early = link.and_then(|link| self.silent_early_at(now, link));
+        let due = early.map_or(fixed, |early| early.min(fixed));
+        // After a pause of this process, the leader's messages may be waiting in a socket.
+        let resumed_at = self.is_resuming(now).then_some(now).or(self.resumed_at);
+        resumed_at.map_or(due, |at| due.max(at + 2 * self.timing.heartbeat))
     }
 
     /// By when a candidate must win, once the vote for it is on disk. It needs further syncs, which probably

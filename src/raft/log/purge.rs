@@ -117,6 +117,7 @@ pub fn retains_for_read_replica(wal: &Wal, index: u64, is_disk_low: bool, budget
 /// Decides how far to purge the log, if purging is worthwhile.
 pub fn decide(wal: &Wal, needs: Constraints, limits: Limits, budget: DiskBudget) -> Option<Purge> {
     let by_count = wal.newest(limits.kept, max_kept_bytes(needs.is_disk_low, budget));
+    // The rule with the lower first index retains more.
     let (kept_from, kept_bytes) = by_count.min(wal.newest_segments(needs.scaled_bytes()));
     let contents = Contents {
         first: wal.state().first,

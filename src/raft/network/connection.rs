@@ -172,6 +172,7 @@ impl NetStreamAppend<Types> for PeerConnection {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
+        // Heartbeats are single requests. Only entries use a stream.
         if self.kind == ChannelKind::Control {
             let connection = &*self;
             let replies = input.then(move |request| connection.heartbeat(request));
@@ -182,11 +183,14 @@ impl NetStreamAppend<Types> for PeerConnection {
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures::stream::empty()) as BoxStream<'s, _>);
             };
+            // The vote of this peer may already have answered a step of the search for the end of its log.
             if let Some(matched) = self.peers.voter_logs.skip(self.target, &first) {
                 return Ok(Box::pin(futures::stream::iter([Ok(Ok(Some(matched)))])) as BoxStream<'s, _>);
             }
             let voted_with = self.peers.voter_logs.last(self.target, first.vote.leader_id);
             let has_upto = first.prev_log_id.map_or(0, |prev| prev.index);
+
+            // Requests are pipelined, without waiting for replies (Raft dissertation, section 10.2.2).
             let input = futures::stream::iter([first]).chain(input);
             let input =
                 delay_commit_updates(input, self.log.appended(), append_coalescing::COMMIT_UPDATE_DELAY);
@@ -198,8 +202,8 @@ impl NetStreamAppend<Types> for PeerConnection {
             let replies = with_timeout(idle, client.append(requests))
                 .await
                 .map_err(|status| self.rpc_failed(status))?;
-            let peers = self.peers.clone();
-            let id = self.target;
+
+            let (peers, id) = (self.peers.clone(), self.target);
             let replies = replies.inspect_ok(move |reply| peers.record_position(id, reply.position));
             let replies = Box::pin(end_when_silent(replies, in_flight, idle));
             let replies = replies.map_ok(move |result| with_hint(result, voted_with));

@@ -52,6 +52,7 @@ impl<'a> Fetcher<'a> {
         }
         let members = urls.iter().map(|url| self.peers.identify(url, REQUEST_TIMEOUT));
         let members = erased::join_all(members).await;
+        // If entries may be lost, the log of a confirmed leader limits how many the snapshot must cover.
         if need.lost_before != Some(0) {
             let responding = urls.iter().zip(&members);
             let responding = responding.filter_map(|(url, member)| Some((url, member.as_ref().ok()?)));

@@ -216,6 +216,8 @@ impl Files {
             return Ok(());
         };
         let need = self.need();
+        // The snapshot may have values that the state has lost. If it is recent enough, the log restores all
+        // later ones, so it replaces the state. Otherwise it only provides copies.
         if let Some(file) = self.snapshot_file()?
             && would_restore_any(&file, state.store.damaged_versions().as_ref())?
         {

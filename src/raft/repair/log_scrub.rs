@@ -92,20 +92,16 @@ impl LogScrubber {
                 return;
             };
             let (total, exclusive) = self.reader.snapshot_bytes();
-            // If Raft has stopped, the member is shutting down and aborts this task.
-            if self
-                .snapshots
-                .last_log_id()
-                .is_none_or(|covered| covered.index < last)
-            {
+            // A trigger fails only if Raft has stopped. The member then shuts down, and aborts this task.
+            let covered = self.snapshots.last_log_id();
+            if covered.is_none_or(|covered| covered.index < last) {
                 if *self.applied.borrow() >= last && self.snapshots.has_space(total, exclusive) {
                     let _ = self.raft.trigger().snapshot().await;
                 }
-            } else if self
-                .housekeeping
-                .log_needed_after(false)
-                .is_none_or(|needed| needed >= last)
-            {
+                continue;
+            }
+            let needed_after = self.housekeeping.log_needed_after(false);
+            if needed_after.is_none_or(|needed| needed >= last) {
                 let _ = self.raft.trigger().purge_log(last).await;
             }
         }

@@ -73,6 +73,7 @@ impl OnlineRepair {
         while self.view.is_running() && self.damage().is_none() {
             let store = self.reader.store();
             let mut source = None;
+            // Earlier repairs may have left placeholders, for which a member that was down has copies.
             if !store.is_repairing() && searched_at.elapsed() >= RETRY_INTERVAL {
                 source = fetch_copies(&self.reader, &self.peers).await;
                 searched_at = Instant::now();
@@ -100,9 +101,11 @@ impl OnlineRepair {
             return Ok(());
         };
         self.journal.record(Event::Damaged { what: what.clone() });
+
         // Clients may be waiting for these versions, and the scan can take minutes.
         source = source.or(fetch_copies(&self.reader, &self.peers).await);
         scan(store).await?;
+        // The scan or a client may have found more damage, so repeat until a round reports none.
         loop {
             source = source.or(self.wait_until_written(store).await?);
             if store.begin_repair().is_none() {
@@ -110,6 +113,8 @@ impl OnlineRepair {
             }
             source = source.or(fetch_copies(&self.reader, &self.peers).await);
         }
+
+        // No peer has provided these versions. If this member's own files have any, the error restarts it.
         let lost = store.placeholders(Revision::default(), usize::MAX);
         let revisions = lost.iter().map(|placeholder| placeholder.meta.revision).collect();
         let repair = self.clone();
@@ -124,6 +129,7 @@ impl OnlineRepair {
                 "found no copy of a damaged version: start all members, or else overwrite the key and compact"
             );
         }
+
         self.replace_snapshot().await?;
         if lost.is_empty() {
             let source = source.unwrap_or(RepairSource::OwnState);

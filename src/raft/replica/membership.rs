@@ -86,11 +86,14 @@ impl Replica {
             })
             .await
             .map_err(|fatal| refused(fatal.to_string()))?;
+        // Two concurrent changes could leave two majorities that do not overlap, so the previous one must be
+        // committed (Raft dissertation, section 4.1).
         if effective.log_id() != committed.log_id() {
             return Err(AttemptError::Retry(
                 "another membership change is in progress".into(),
             ));
         }
+        // A change bypasses the batcher, and the target of a transfer cannot win without the last entry.
         if self.proposals().batcher.is_paused() {
             return Err(AttemptError::Retry("a leadership transfer is in progress".into()));
         }
@@ -99,6 +102,7 @@ impl Replica {
                 "{change:?} conflicts with the current membership {effective}"
             ))
         })?;
+        // Another change may have been appended since the membership was read.
         let based_on = Precondition::LastMembershipLogId {
             last_membership_log_id: *effective.log_id(),
         };

@@ -94,11 +94,14 @@ impl Proposals {
             .leader_id()
             .is_some_and(|leader| leader.node_id == self.me);
         let mut sizes = stored_bytes.into_iter().zip(memory_bytes);
+        // 0.4.0 does not repeat a refused command as a large one, so its commands get the whole limit.
         let allowance = if marks_large {
             Allowance::Small
         } else {
             Allowance::Large
         };
+
+        // All commands are queued before any is awaited, so that they can share an append.
         let batcher = &self.batcher;
         for (position, command) in (0..).zip(commands) {
             let (stored, memory) = sizes.next().filter(|_| is_leader).unwrap_or_default();
@@ -116,6 +119,8 @@ impl Proposals {
                 Err(shortage) => Err(ProposeError::NoSpace(shortage)),
             });
         }
+
+        // Each charge is held until its command has an outcome, as no measurement includes it before then.
         let mut results = Vec::with_capacity(proposed.len());
         let mut committed = None;
         for proposed in proposed {

@@ -64,8 +64,10 @@ impl SnapshotInstaller {
         let leader = wire_vote(head.vote)?;
         let last = head.last.map(from_wire_log_id);
         self.rollback.check_leader(&leader, last.into_iter())?;
-        // If the lock covered the transfer, a partitioned leader could keep it from the next leader.
+        // Wait for an install in progress, but release the lock: if it covered the transfer, a partitioned
+        // leader could keep it from the next leader.
         drop(self.installing.lock().await);
+        // A leader resends its snapshot if it misses the response, so this member may have it already.
         if self.snapshots.last_log_id() >= last
             && self.log.vote()? == Some(leader)
             && !is_injected(InjectedBug::SnapshotReceivedTwice)
@@ -110,10 +112,9 @@ impl SnapshotInstaller {
             ));
         }
         let Snapshot { meta, snapshot } = received;
-        if meta
-            .last_log_id
-            .is_none_or(|last| last.index <= *self.applied.borrow())
-        {
+        // This bypasses openraft, which would ignore a snapshot that has no new entries.
+        let last = meta.last_log_id;
+        if last.is_none_or(|last| last.index <= *self.applied.borrow()) {
             return Ok(leader);
         }
         let snapshots = self.snapshots.clone();

@@ -116,6 +116,8 @@ impl Replica {
         let membership = metrics.membership_config.membership();
         let voters = membership.get_joint_config();
         let has_vote = |stored: &StoredMembership| stored.voter_ids().any(|id| id == me);
+        // A majority of a voter set has the entries up to its median match index. A joint membership needs a
+        // majority of both sets (Raft paper, section 6).
         let replicated = metrics.replication.as_ref().and_then(|matched| {
             let index = |id| matched.get(id).copied().flatten().map_or(0, |it| it.index);
             let medians = voters.iter().filter_map(|set| {

@@ -510,6 +510,7 @@ impl FrameReader {
             return Err(self.corrupt_here("a frame is too long"));
         }
         let payload = self.read(length as usize)?;
+        // The chain continues from the stored checksum, so frames after a damaged one can be verified.
         let seed = std::mem::replace(&mut self.chain, crc);
         self.count += 1;
         let frame = if crc32c::crc32c_append(seed, &payload) != crc {

@@ -89,7 +89,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a cluster that member 0 leads until [`Cluster::elect`], and returns a write that all have applied.
+    /// Starts a cluster without automatic elections, and returns a write that all members have applied.
     pub async fn warm(election: Duration) -> (Cluster, LogId) {
         let cluster = Cluster::start(election, false).await;
         let last = cluster.must_put(0, "warm").await;
