@@ -244,6 +244,11 @@ impl Applier {
 
     /// The whole state between two batches.
     pub fn snapshot(&self) -> SnapshotSource {
+        debug_assert_eq!(
+            *self.context.applied.borrow(),
+            self.applied_meta.applied.map_or(0, |log_id| log_id.index),
+            "a snapshot must have the data and the applied index of the same batch"
+        );
         self.state.snapshot()
     }
 

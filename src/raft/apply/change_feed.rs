@@ -138,6 +138,10 @@ impl ChangeFeed {
             drop(queue);
             return self.publish_gap(new.last);
         }
+        debug_assert!(
+            queue.items.back().is_none_or(|item| item.revision() < new.first),
+            "each revision must be queued at most once, in order"
+        );
         queue.bytes = bytes;
         queue.items.push_back(FeedItem::Changes(changes, view));
         drop(queue);

@@ -392,6 +392,11 @@ impl SnapshotStore {
 
     /// The caller holds `adopt_lock`.
     fn replace_current(&self, file: SnapshotFile, meta: &SnapshotMeta) -> io::Result<Snapshot> {
+        // The log may be purged up to the current snapshot, so an older one would leave a gap.
+        assert!(
+            self.last_log_id() <= meta.last_log_id,
+            "an older snapshot must not replace the current one"
+        );
         let snapshot = Snapshot {
             meta: meta.clone(),
             snapshot: file.rename(self.dir.join(file_name(meta)))?,
