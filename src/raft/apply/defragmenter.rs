@@ -67,7 +67,12 @@ impl Defragmenter {
     /// Requests a defragmentation and waits until it is done.
     pub async fn defragment(&self) -> DefragmentResult {
         let (tx, rx) = oneshot::channel();
-        self.waiting.lock().push(tx);
+        {
+            // Clients that time out and retry would otherwise grow the list without a bound.
+            let mut waiting = self.waiting.lock();
+            waiting.retain(|request| !request.is_closed());
+            waiting.push(tx);
+        }
         self.requested.notify_one();
         rx.await.unwrap_or(Err(DefragmentError::Stopped))
     }
