@@ -248,11 +248,13 @@ const EXIT_CODES: [(Exit, &str); 8] = [
 fn commands(mut root: Command) -> String {
     root.build();
     let mut page = page_header("Commands", "commands", COMMANDS_TEXT);
-    page += &table_header(&["command", "description"]);
-    for command in visible_subcommands(&root) {
-        let name = command.get_name();
-        page += &row(&[&format!("[`{name}`](#{name})"), &prose(&about(command))]);
-    }
+    let link = |command: &Command| format!("[`{0}`](#{0})", command.get_name());
+    page += &format!(
+        "
+{}
+",
+        Vec::from_iter(visible_subcommands(&root).map(link)).join(", ")
+    );
     page += &format!("\n## Exit codes\n{}", table_header(&["code", "meaning"]));
     for (exit, meaning) in EXIT_CODES {
         page += &row(&[&exit.code(Program::Pontoon).to_string(), meaning]);
