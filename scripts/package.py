@@ -297,7 +297,7 @@ def checksums(directory: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0] if __doc__ else None)
-    parser.add_argument("--profile", default="release", help="Cargo profile; dev builds faster [release]")
+    parser.add_argument("--profile", default="dist", help="Cargo profile; dev builds faster [dist]")
     parser.add_argument("--output", type=Path, default=ROOT / "dist", help="output directory, which is emptied first [dist]")
     names = [architecture.rust for architecture in ARCHITECTURES]
     parser.add_argument("--only", choices=names, help="build for only this architecture")
