@@ -27,11 +27,8 @@ const SAFE_PERCENT: u64 = 70;
 const WAIT_PERCENT: u64 = 76;
 /// Above this share, waiting requests are refused. The reserve and the slack fit between here and 90%.
 const EXHAUSTED_PERCENT: u64 = 82;
-/// Above this share, a connection that floods the member is closed. Each one grows a little even if all its requests
-/// are refused, and there can be thousands.
-const CRITICAL_PERCENT: u64 = 85;
 /// What small requests may take beyond the pool.
-const RESERVE_PERCENT: u64 = 6;
+const RESERVE_PERCENT: u64 = EXHAUSTED_PERCENT - WAIT_PERCENT;
 /// What waiting demands may occupy once memory is exhausted.
 const SLACK_PERCENT: u64 = 1;
 const MIN_POOL_PERCENT: u64 = 12;
@@ -74,8 +71,10 @@ impl Budget {
         self.percent(SLACK_PERCENT)
     }
 
+    /// Whether connections that flood the member are closed. Each one grows a little even if all its requests
+    /// are refused, and there can be thousands.
     pub(super) fn is_critical(&self, resident: Option<u64>) -> bool {
-        resident > Some(self.percent(CRITICAL_PERCENT))
+        resident > Some(self.percent(EXHAUSTED_PERCENT))
     }
 
     /// `resident` is `None` if the platform does not report it. `uploads` are part of what is `granted`.

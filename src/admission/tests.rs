@@ -397,10 +397,10 @@ async fn floods_leave_room_for_the_connection_of_a_probe() {
 #[test(start_paused)]
 async fn refusal_closes_a_connection_only_for_a_small_request_at_a_critical_level() {
     for (resident, demand, evictions) in [
-        (86, Demand::of(Ticket::BASE_BYTES), 1),
-        (84, Demand::of(Ticket::BASE_BYTES), 0),
-        (86, Demand::of(MB), 0),
-        (86, Demand::new(Need::Lasting, Ticket::BASE_BYTES), 0),
+        (83, Demand::of(Ticket::BASE_BYTES), 1),
+        (81, Demand::of(Ticket::BASE_BYTES), 0),
+        (83, Demand::of(MB), 0),
+        (83, Demand::new(Need::Lasting, Ticket::BASE_BYTES), 0),
     ] {
         RESIDENT.set(resident * MB);
         let (admission, first, _) = two_clients().await;
