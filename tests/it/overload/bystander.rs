@@ -1,6 +1,6 @@
 //! A well-behaved client. It holds a lock, and sends small requests to every member without any retries.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,6 +23,9 @@ pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 const TTL: i64 = 5;
 /// The longest that a request may take. Unoptimized members on a very busy machine need almost four seconds.
 pub const MAX_LATENCY: Duration = Duration::from_secs(5);
+/// The published goal for the p99 of a release build. The less optimized members of these tests must meet it
+/// for the p90.
+const GOAL: Duration = Duration::from_millis(250);
 const LISTED_KEYS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -30,7 +33,7 @@ pub struct Bystander<'a> {
     site: &'a Site,
     lease: i64,
     lock_key: Bytes,
-    slowest: Cell<(Duration, &'static str)>,
+    latencies: RefCell<Vec<Duration>>,
     is_done: Cell<bool>,
 }
 
@@ -46,7 +49,7 @@ impl<'a> Bystander<'a> {
             site,
             lease,
             lock_key: lock.unwrap().into_inner().key,
-            slowest: Cell::default(),
+            latencies: RefCell::default(),
             is_done: Cell::default(),
         }
     }
@@ -64,7 +67,11 @@ impl<'a> Bystander<'a> {
             never = self.renew() => never,
             never = self.observe_space() => never,
         };
-        println!("the bystander's slowest request: {:?}", self.slowest.get());
+        let mut latencies = self.latencies.take();
+        latencies.sort();
+        let p90 = latencies[latencies.len() * 9 / 10];
+        println!("the bystander's p90: {p90:?}, maximum: {:?}", latencies.last());
+        assert!(p90 <= GOAL, "the bystander's requests were slow");
         Leases::new(self.site.url(0)).revoke(self.lease).await.unwrap();
         result
     }
@@ -144,7 +151,7 @@ impl<'a> Bystander<'a> {
     ) -> Option<T> {
         let began = Instant::now();
         let response = timeout(MAX_LATENCY, request).await;
-        self.slowest.set(self.slowest.get().max((began.elapsed(), what)));
+        self.latencies.borrow_mut().push(began.elapsed());
         match response.unwrap_or_else(|_| panic!("the bystander's {what} took more than {MAX_LATENCY:?}")) {
             Ok(response) => Some(response),
             Err(status) if status.message() == NO_SPACE => {

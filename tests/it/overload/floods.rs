@@ -20,7 +20,7 @@ use crate::support::watcher::watch;
 const MB: usize = 1_000_000;
 
 /// Asserts that all calls have ended, that enough succeeded, and that the others were refused as overload.
-/// The minimum is what three unoptimized members write on a busy machine before the waiting calls time out.
+/// The minimum is half of what three members write on two cores before the waiting calls time out.
 fn assert_served_or_refused(outcomes: &Outcomes, total: usize, min_served: usize) {
     let count = |outcome| outcomes.get(outcome).copied().unwrap_or(0);
     assert_eq!(
@@ -79,7 +79,7 @@ async fn burst_of_large_puts_stays_within_memory() {
         limit: 2 * PATIENCE,
         ..Flood::of(900, Call::put("data/0", MB))
     };
-    assert_served_or_refused(&withstand(0, flood).await, 900, 45);
+    assert_served_or_refused(&withstand(0, flood).await, 900, 90);
 }
 
 #[test(multi_thread)]
@@ -91,7 +91,7 @@ async fn bulk_load_on_one_connection_starves_no_other_client() {
         limit: 2 * PATIENCE,
         ..Flood::of(200, Call::put("data/0", MB))
     };
-    assert_served_or_refused(&withstand(0, flood).await, 600, 60);
+    assert_served_or_refused(&withstand(0, flood).await, 600, 300);
 }
 
 #[test(multi_thread)]
