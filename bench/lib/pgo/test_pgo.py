@@ -78,7 +78,7 @@ class Building(unittest.TestCase):
         flags = options["env"]["CARGO_ENCODED_RUSTFLAGS"].split("\x1f")
         self.assertEqual(flags, ["-Ctarget-cpu=native", "-Cprofile-use=a place", "-Cmore"])
         self.assertIn("--target some-host", " ".join(map(str, command)))
-        self.assertEqual(built, Path("there/some-host/release/pontoon"))
+        self.assertEqual(built, Path("there/some-host/dist/pontoon"))
 
     def test_a_command_that_fails_ends_it(self):
         with self.assertRaisesRegex(clusters.Failed, "exit 3"):
