@@ -26,6 +26,9 @@ use crate::storage::Result;
 
 /// Typical size of a segment in bytes.
 const SEGMENT_BYTES: usize = 4 << 10;
+/// A large version counts as one version for each of this many bytes. Otherwise a segment of large values could
+/// be longer than a piece of a streamed response, which caches only the segments that it contains.
+const VERSION_BYTES: u32 = 256;
 
 /// Key-value pairs encoded as the `kvs` field of a `RangeResponse`.
 #[derive(Debug)]
@@ -67,8 +70,10 @@ impl View {
     /// The positions of the segments whose start and end are both within `handles`.
     fn segments(&self, handles: &[PairHandle]) -> impl Iterator<Item = Range<usize>> {
         let threshold = u64::MAX / self.store.sizes().segment_versions;
-        let mut starts =
-            (0..handles.len()).filter(move |at| handles[*at].revision.fibonacci_hash() < threshold);
+        let mut starts = (0..handles.len()).filter(move |at| {
+            let weight = (handles[*at].len / VERSION_BYTES).max(1);
+            handles[*at].revision.fibonacci_hash() < threshold.saturating_mul(weight.into())
+        });
         let first = starts.next().unwrap_or(0);
         starts.scan(first, |start, end| Some(std::mem::replace(start, end)..end))
     }
@@ -113,6 +118,7 @@ impl View {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::sync::atomic::Ordering::Relaxed;
 
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
@@ -191,6 +197,29 @@ mod tests {
             assert!(complete - cached <= 2, "{cached} of {complete}");
             encoded(&view, &all);
         }
+    }
+
+    #[test]
+    fn repeated_read_of_large_values_in_pieces_needs_no_engine() {
+        let store = Store::in_memory(Options {
+            recent_bytes: 0,
+            ..Options::default()
+        });
+        (0..400).for_each(|number| put(&store, number * 7 % 400, 3500));
+        store.persister().save().unwrap();
+        let view = store.view();
+        let all = find(&view, 0..400, view.revision());
+        let misses_of_read = || {
+            let before = store.misses.load(Relaxed);
+            for piece in all.chunks(70) {
+                view.encode(piece, all.len(), &mut BytesMut::new()).unwrap();
+            }
+            store.misses.load(Relaxed) - before
+        };
+        assert_eq!(misses_of_read(), 400);
+        // This read caches the pairs at the edges of the pieces.
+        misses_of_read();
+        assert_eq!(misses_of_read(), 0);
     }
 
     #[test]
