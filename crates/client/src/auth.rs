@@ -184,7 +184,8 @@ impl Client {
             request.set_timeout(deadline.remaining());
             match AuthClient::new(channel.clone()).authenticate(request).await {
                 Err(status)
-                    if Error::parse(status.message()) == Some(Error::LoginProofUsed)
+                    if self.options().identity.is_some()
+                        && Error::parse(status.message()) == Some(Error::LoginProofUsed)
                         && deadline.remaining() > 2 * RETRY_INTERVAL =>
                 {
                     tokio::time::sleep(RETRY_INTERVAL).await;

@@ -8,6 +8,7 @@ use ring::signature::{Ed25519KeyPair, KeyPair};
 use ssh_key::public::KeyData;
 use ssh_key::{Algorithm, HashAlg, LineEnding, PublicKey, Signature, SshSig};
 
+use crate::client::calls;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::process::{kill_and_reap, wait_for};
 use crate::support::programs::require;
@@ -130,8 +131,11 @@ async fn login_proof_is_single_use_and_fails_after_key_revocation() {
     assert!(error.contains("within the last minute"), "{error}");
     let put = format!("put a1 one {}", signed_login(0));
     assert_eq!(shell.pontoon(&put), "OK");
-    let error = shell.error(&put);
+    let before = calls(&cluster, 0, "Authenticate").await;
+    let error = shell.error(&format!("{put} --endpoints {}", cluster.members[0].client_url));
     assert!(error.contains("was signed before the last one"), "{error}");
+    // The client cannot sign this proof again, so a retry would only delay the error.
+    assert_eq!(calls(&cluster, 0, "Authenticate").await, before + 1);
 
     let fingerprint = public.fingerprint(HashAlg::Sha256);
     let listed = shell.pontoon("user list-keys alice --user root:r");

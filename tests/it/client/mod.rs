@@ -32,7 +32,7 @@ fn client_with(cluster: &Cluster, options: Options) -> Client {
 }
 
 /// The number of calls of a gRPC method that a member has received.
-async fn calls(cluster: &Cluster, member: usize, method: &str) -> u64 {
+pub async fn calls(cluster: &Cluster, member: usize, method: &str) -> u64 {
     let metrics = crate::support::http::get(&cluster.members[member].client_url, "/metrics")
         .await
         .text();
