@@ -22,7 +22,7 @@
 //! | [`RollbackGuard`] | stops this member if it or the voters were restored from an older copy |
 //! | [`DuplicateGuard`] | keeps a copy of a running member out of the cluster |
 //! | [`Housekeeping`] | takes snapshots, purges the log and defragments |
-//! | [`Scrubber`], [`OnlineRepair`] | find damage on disk, and [`repair`] it |
+//! | [`Scrubber`], [`OnlineRepair`] | find damage on disk, and [repair](super::repair) it |
 //! | [`SnapshotInstaller`] | receives and installs a snapshot from the leader |
 //! | [`Transfers`] | transfers leadership |
 

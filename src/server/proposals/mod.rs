@@ -9,7 +9,7 @@
 //! | [`Proposer::commit_in_window`] | this member's write [`window`] | waits for its client's turn |
 //! | [`Proposer::commit_with_retries`] | the request timeout | fails |
 //! | [`Proposer::try_commit`], or the leader | the leader's [space](crate::raft::proposals::space) | is retried, or fails |
-//! | [`Replica::propose`] queues it for the log | the log's [backlog](crate::raft::log::backlog) | waits |
+//! | [`Replica::proposals`] queues it for the log | the log's [backlog](crate::raft::log::backlog) | waits |
 //!
 //! Three limits apply once the command is in the leader's log. A follower refuses entries that its
 //! [disk](crate::raft::disk_space) has no space for. Apply waits while too many changes are
