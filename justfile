@@ -226,7 +226,7 @@ crates:
     scripts/install-crates.sh
 
 [private]
-overload-server:
+optimized-server:
     scripts/test-programs.sh optimized
 
 [private]

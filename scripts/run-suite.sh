@@ -45,16 +45,17 @@ unit) run --lib --skip simulation::runner:: --skip simulation::script:: ;;
     ;;
 *)
     grep -qxF -e "$*" <(suites) || fail "there is no suite \"$*\": choose one of $(suites | xargs)"
-    # On two slow cores, unoptimized members need longer than the time limits to work off a flood.
-    if [[ $1 = overload && -z ${PONTOON_OVERLOAD_BINARY-} ]]; then
+    # Unoptimized members would take most of the CPU time, and could not work off a flood within the time limits.
+    if [[ -z ${PONTOON_MEMBER_BINARY-} ]]; then
         scripts/test-programs.sh optimized
-        export PONTOON_OVERLOAD_BINARY=$PWD/target/programs/pontoon-optimized
+        export PONTOON_MEMBER_BINARY=$PWD/target/programs/pontoon-optimized
     fi
     select_tests --test=it "^$1::"
     # Each of these tests needs the whole machine. It would starve the others, or spend its time limit waiting for them.
     exclusive='^(overload::|storage::memory::cgroup::|operations::page::page_shows_a_failover)'
     exclusive+='|^compat::drop_in::commands::many_command_lines|^compat::(alerts|endpoints)::'
     exclusive+='|^cli::verdicts::|^client::failover::every_call_survives'
+    exclusive+='|^faults::failover::adaptive_timeout::'
     mapfile -t serial < <(printf '%s\n' "${tests[@]}" | grep -E "$exclusive")
     mapfile -t parallel < <(printf '%s\n' "${tests[@]}" | grep -Ev "$exclusive")
     status=0

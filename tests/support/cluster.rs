@@ -545,7 +545,7 @@ impl Member {
             peer_url: format!("http://127.0.0.1:{}", proxy.port()),
             listen_peer_url: format!("http://127.0.0.1:{listen_port}"),
             name,
-            binary: BINARY.into(),
+            binary: std::env::var_os("PONTOON_MEMBER_BINARY").map_or(BINARY.into(), Into::into),
             env: Vec::new(),
             dir,
             bootstrap_flags: Vec::new(),

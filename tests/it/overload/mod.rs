@@ -1,7 +1,5 @@
 //! Careless clients can neither kill a member nor starve another client, and the limits that ensure this never
 //! hurt an ordinary client.
-//!
-//! `PONTOON_OVERLOAD_BINARY` selects another binary for the members, such as an optimized one.
 
 mod accounting;
 mod bystander;

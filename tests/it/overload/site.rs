@@ -33,12 +33,9 @@ pub async fn prepare(size: usize, flags: &[&str]) -> Cluster {
     cluster
 }
 
-/// Selects a member's binary, and bypasses its proxy, which runs in this process and would delay heartbeats.
+/// Bypasses a member's proxy, which runs in this process and would delay heartbeats.
 pub fn prepare_member(member: &mut Member) {
     member.peer_url = member.listen_peer_url.clone();
-    if let Some(binary) = std::env::var_os("PONTOON_OVERLOAD_BINARY") {
-        member.binary = binary.into();
-    }
 }
 
 /// Starts a cluster without cgroups and volumes, which needs no root.

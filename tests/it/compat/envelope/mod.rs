@@ -14,7 +14,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::drop_in::differences;
-use crate::support::cluster::{BINARY, Cluster};
+use crate::support::cluster::Cluster;
 use crate::support::etcd::Etcd;
 use crate::support::programs::etcd_3_5;
 use crate::support::{from_env, stressed};
@@ -78,9 +78,7 @@ async fn exchange(seed: u64, url: &str) -> (Choices, Vec<Result<(), String>>) {
 #[test(multi_thread)]
 #[ignore = "gate"]
 async fn every_envelope_that_etcd_serves_is_served() {
-    let mut cluster = Cluster::prepare(1, &[]).await;
-    cluster.members[0].binary = std::env::var_os("PONTOON_ENVELOPE_BINARY").map_or(BINARY.into(), Into::into);
-    cluster.restart(0).await;
+    let cluster = Cluster::start(1).await;
     let etcd = Etcd::start(&etcd_3_5().join("etcd")).await;
     etcd.client().put(KEY, VALUE).await.unwrap();
     cluster.client(0).put(KEY, VALUE).await.unwrap();
