@@ -167,7 +167,11 @@ impl<'a> Voters<'a> {
         if self.reports.has_alarm("CORRUPT") {
             return fail("the CORRUPT alarm blocks all reads", "see the alarms check");
         }
-        match reported.or(causes.first()) {
+        // The leader's finding includes its problem, whereas the followers have only symptoms of that.
+        let of_leader = self
+            .leader
+            .and_then(|(id, _)| causes.iter().find(|cause| cause.member == Some(id)));
+        match reported.or(of_leader).or(causes.first()) {
             Some(cause) => fail(&cause.found, &cause.next),
             None => fail(
                 "there is no leader",

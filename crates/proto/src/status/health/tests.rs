@@ -177,6 +177,19 @@ fn only_the_current_leader_is_blamed_for_not_committing() {
 }
 
 #[test]
+fn leader_that_cannot_commit_is_blamed_in_any_order_of_members() {
+    let problem = json!({"member": "1", "problem": "cannot-commit", "says": "the cause"});
+    let mut members =
+        [1, 2, 3].map(|id| voter(id, json!({"unavailable": "a symptom", "problems": [problem]})));
+    members[2].status = None;
+    for _ in 0..3 {
+        members.rotate_left(1);
+        let found = problems(&members);
+        assert!(found.len() == 1 && found[0].ends_with("the cause"), "{found:?}");
+    }
+}
+
+#[test]
 fn deposed_leader_does_not_count_for_the_quorum() {
     assert_eq!(
         problems(&cluster(json!({"leader": "3", "term": 3}))),
