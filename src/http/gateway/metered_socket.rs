@@ -1,5 +1,8 @@
 //! The socket under a WebSocket. It charges the buffers for received messages, which keep the size of the
 //! largest one, and reports the progress of writes.
+//!
+//! The copies that convert a message are made only once it is complete, so until then their memory is promised.
+//! Otherwise the pool would grant it again, and many uploads that end together would exceed the limit.
 
 use std::io;
 use std::pin::Pin;
@@ -42,11 +45,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<'_, S> {
         let count = (buf.filled().len() - before) as u64;
         let growth = (self.received.fetch_add(count, Relaxed) + count).saturating_sub(self.covered);
         self.covered += growth;
-        if !self.ticket.try_add(Demand::of(growth * CONVERSION_COPIES)) {
+        if growth == 0 {
+            return Poll::Ready(Ok(()));
+        }
+        let demand = Demand::of(growth * CONVERSION_COPIES).arriving(true);
+        if !self.ticket.try_add(demand) {
             return Poll::Ready(Err(io::Error::other(
                 self.ticket.account().refuse(Resource::Memory),
             )));
         }
+        self.ticket.settle_except(self.covered * (CONVERSION_COPIES - 1));
         Poll::Ready(Ok(()))
     }
 }

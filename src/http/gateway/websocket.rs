@@ -29,8 +29,8 @@ use tonic::body::Body;
 
 use super::json_pieces::parse_request;
 use super::metered_socket::MeteredSocket;
-use super::{Gateway, Route, account, error_response, stream_error};
-use crate::admission::{Account, Ticket};
+use super::{Gateway, Route, error_response, stream_error};
+use crate::admission::Ticket;
 use crate::grpc::request_body::RequestBody;
 use crate::http::response::text_response;
 
@@ -117,9 +117,10 @@ where
 {
     let (mut responses, mut messages) = socket.split();
     let (requests, received) = mpsc::channel(MAX_WAITING);
+    let ticket: Ticket = head.extensions.get().cloned().unwrap_or_default();
     let refusal = tokio::select! {
         // The client closed the socket or sent an invalid request.
-        refusal = receive(gateway, route, account(head), &mut messages, requests) => refusal,
+        refusal = receive(gateway, route, &ticket, &mut messages, requests) => refusal,
         sent = send(gateway, route, head, received, &mut responses) => return sent,
     };
     if let Err(status) = refusal {
@@ -133,7 +134,7 @@ where
 async fn receive(
     gateway: &Gateway,
     route: &Route,
-    account: Account,
+    ticket: &Ticket,
     messages: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
     requests: mpsc::Sender<DynamicMessage>,
 ) -> Result<(), Status> {
@@ -142,7 +143,8 @@ async fn receive(
             continue;
         }
         let text = message.into_data();
-        let request = parse_request(&gateway.long_work, &account, &route.request_type, text).await?;
+        let request = parse_request(&gateway.long_work, ticket.account(), &route.request_type, text).await?;
+        ticket.settle_except(0);
         if requests.send(request).await.is_err() {
             // A unary call has received its request, so further messages are not read.
             std::future::pending::<()>().await;

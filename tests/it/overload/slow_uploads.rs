@@ -69,7 +69,10 @@ async fn plain_uploads_without_a_length_stay_within_memory() {
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn websocket_uploads_stay_within_memory() {
-    withstand_puts(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put()).await;
+    let outcomes = withstand_puts(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put()).await;
+    // They end together, and each then needs four times its text. A slow member spreads that over time.
+    let fitting = (MEMORY_MIB << 20) as usize / (4 * json_put().len());
+    assert!((5..=fitting).contains(&outcomes["ok"]), "{outcomes:?}");
 }
 
 #[test(multi_thread)]
