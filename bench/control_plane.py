@@ -89,8 +89,7 @@ class Run:
 
     def restart_api_server(self) -> None:
         self.earlier_errors = self.store_errors()
-        self.plane.api_server.kill()
-        self.plane.api_server.wait()
+        self.plane.kill_api_server()
         self.plane.start_api_server()
         # The controllers list everything again, after a backoff.
         time.sleep(45)
@@ -173,6 +172,7 @@ def measure(command: list[str], directory: Path, nodes: int, schedule: Schedule)
         enter_new_namespace(stack)
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
         plane = ControlPlane(Store(stack, command, directory), directory)
+        plane.start_controllers()
         schedule.begin()
         run = Run(plane, nodes)
         for name, phase in run.phases():

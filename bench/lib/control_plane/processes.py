@@ -1,4 +1,4 @@
-"""The processes of `control_plane.py`: three members, an API server, a controller manager and a scheduler."""
+"""The processes of a control plane: three members, an API server, a controller manager and a scheduler."""
 
 from __future__ import annotations
 
@@ -168,11 +168,13 @@ class ControlPlane:
         self.api = Https(API_SERVER, directory, token)
         self.write_credentials(token)
         self.start_api_server()
+
+    def start_controllers(self) -> None:
         manager_flags = [
             "--node-monitor-grace-period=5m",
             "--use-service-account-credentials",
-            f"--root-ca-file={directory}/ca.crt",
-            f"--flex-volume-plugin-dir={directory}/plugins",
+            f"--root-ca-file={self.directory}/ca.crt",
+            f"--flex-volume-plugin-dir={self.directory}/plugins",
             f"--service-account-private-key-file={self.signing_key}",
         ]
         in_background(self.run_controller, "kube-controller-manager", *manager_flags)
@@ -209,6 +211,10 @@ class ControlPlane:
         ]
         self.api_server = Cluster.started(command, self.directory / "kube-apiserver.log")
         self.api.get("/readyz")
+
+    def kill_api_server(self) -> None:
+        self.api_server.kill()
+        self.api_server.wait()
 
     def run_controller(self, program: str, *flags: str) -> None:
         """A controller exits when it cannot renew its Lease."""
