@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::world::World;
+use super::member::Member;
+use super::world::{RECOVERY_LIMIT, World};
 
 const STALL: Duration = Duration::from_millis(400);
 const BETWEEN_STALLS: Duration = Duration::from_millis(900);
@@ -14,6 +15,7 @@ const LEASE_TTL: Duration = Duration::from_secs(2);
 impl World {
     /// Stalls all followers, then all members, and then the leader repeatedly.
     pub(super) fn check_elections_during_stalls(&mut self) -> Result<(), String> {
+        self.wait_until_problems_resolve()?;
         let earlier_leaders = self.leaders.len();
         self.stall(|is_leader| !is_leader)?;
         self.stall(|_| true)?;
@@ -32,6 +34,22 @@ impl World {
         }
         if self.clients.has_abandoned_lease(&self.ledger) {
             return Err("an abandoned lease still exists after the stalls".to_string());
+        }
+        Ok(())
+    }
+
+    /// A disk counts as slow for about a second after it has recovered, and that can still replace the leader.
+    fn wait_until_problems_resolve(&mut self) -> Result<(), String> {
+        let limit = self.now + RECOVERY_LIMIT;
+        let has_problems = |member: &Member| {
+            let replica = member.replica();
+            replica.is_some_and(|replica| !replica.health().state().problems.is_empty())
+        };
+        while self.members.iter().any(has_problems) {
+            if self.now > limit {
+                return Err("a problem is still reported long after the last fault".to_string());
+            }
+            self.run_for(BETWEEN_STALLS)?;
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ use crate::lifecycle::Removed;
 use crate::lifecycle::Restart;
 
 /// How long the cluster may take to serve again once the faults are over.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// The interval between checks of the members' applied state and journals.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval between checks that read all of a member's files.
