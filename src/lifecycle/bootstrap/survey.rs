@@ -73,8 +73,7 @@ async fn query(
             return Ok((url.clone(), config.peer_info.reply(replica)));
         }
         match identify(replica.peers(), &config.peer_info, url).await {
-            // DNS may return an address that now belongs to another pod.
-            Ok(reply) if config.pod.is_some() && reply.name != address.name => {
+            Ok(reply) if reply.name != address.name && may_be_stale(config, is_own, &reply) => {
                 problem = format!("{url}: this is {}", reply.name);
             }
             Ok(reply) => return Ok((url.clone(), reply)),
@@ -85,6 +84,14 @@ async fn query(
         }
     }
     Err(problem)
+}
+
+/// Whether DNS may have returned an address that now belongs to another pod or container. The sender of `reply`
+/// may even be this member. If both have the same `--initial-cluster`, that setting is not the cause.
+fn may_be_stale(config: &BootstrapConfig, is_own_url: bool, reply: &peer::IdentifyReply) -> bool {
+    let is_initial_member =
+        reply.cluster_id == 0 && reply.initial_cluster == config.peer_info.initial_cluster;
+    config.pod.is_some() || (is_initial_member && !is_own_url && !config.is_discovered)
 }
 
 /// A member of a cluster may have moved to another member's address. For any other member, the name must

@@ -167,7 +167,13 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
     let (b, b_url, _) = member_without_cluster(dir.path(), "b", 8).await;
     // `d` has moved to the address that the flags give for `c`.
     let (d, d_url, mut join_requests) = member_without_cluster(dir.path(), "d", 9).await;
-    let config = at(&[("a", &a_url), ("b", &b_url), ("c", &d_url)]);
+    let mut config = at(&[("a", &a_url), ("b", &b_url), ("c", &d_url)]);
+    let places = survey_of(&a, &config).await.unwrap().places;
+    assert_eq!(
+        places[2].report.as_ref().err(),
+        Some(&format!("{d_url}: this is d"))
+    );
+    config.peer_info.initial_cluster = "a,b,c".to_string();
     let wrong = survey_of(&a, &config).await.err().unwrap();
     assert!(wrong.to_string().contains("the member there is \"d\""), "{wrong}");
 
