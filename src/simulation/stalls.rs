@@ -38,7 +38,7 @@ impl World {
         Ok(())
     }
 
-    /// A disk counts as slow for about a second after it has recovered, and that can still replace the leader.
+    /// A disk counts as slow for about a second after it has recovered, which can still replace the leader.
     fn wait_until_problems_resolve(&mut self) -> Result<(), String> {
         let limit = self.now + RECOVERY_LIMIT;
         let has_problems = |member: &Member| {

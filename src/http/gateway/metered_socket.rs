@@ -1,8 +1,8 @@
 //! The socket under a WebSocket. It charges the buffers for received messages, which keep the size of the
 //! largest one, and reports the progress of writes.
 //!
-//! The copies that convert a message are made only once it is complete, so until then their memory is promised.
-//! Otherwise the pool would grant it again, and many uploads that end together would exceed the limit.
+//! The copies that convert a message are made only once it is complete, so until then their memory is
+//! promised. Otherwise the pool would grant it again, and uploads that end together would exceed the limit.
 
 use std::io;
 use std::pin::Pin;

@@ -86,8 +86,8 @@ async fn query(
     Err(problem)
 }
 
-/// Whether DNS may have returned an address that now belongs to another pod or container. The sender of `reply`
-/// may even be this member. If both have the same `--initial-cluster`, that setting is not the cause.
+/// Whether DNS may have returned an address that now belongs to another pod or container. The sender of
+/// `reply` may even be this member. If both have the same `--initial-cluster`, that setting is not the cause.
 fn may_be_stale(config: &BootstrapConfig, is_own_url: bool, reply: &peer::IdentifyReply) -> bool {
     let is_initial_member =
         reply.cluster_id == 0 && reply.initial_cluster == config.peer_info.initial_cluster;
