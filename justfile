@@ -174,7 +174,8 @@ replay seed bug="" omit="":
 
 # Run one of the simulator's written plans and print its trace, optionally with an injected bug
 plan name bug="":
-    PONTOON_PLAN={{ name }} PONTOON_INJECTED_BUG='{{ bug }}' cargo test --lib written_plans_pass -- --ignored --nocapture
+    PONTOON_PLAN={{ name }} PONTOON_INJECTED_BUG='{{ bug }}' \
+        cargo test --lib simulation::script::written_plans_pass -- --exact --ignored --nocapture
 
 # Fuzz the parsers of unauthenticated input with libFuzzer, each for some time (needs cargo-fuzz)
 fuzz-guided seconds="600" targets="authority dns scanner x509":
