@@ -95,19 +95,25 @@ impl Client {
         loop {
             let token = &self.token_header(deadline).await?;
             let attempt = move |connection: Arc<Connection>| async move {
-                let rejection = match send(connection.clone(), token.clone(), deadline).await {
-                    Err(status) if retry == Retry::Queued && self.forget_stale_token(token, &status) => {
-                        status
-                    }
-                    result => return result,
-                };
-                // Ending the call would cancel its attempt on the previous member, which holds the position
-                // in the queue.
-                match Box::pin(self.token_header(self.deadline(Scope::Call))).await {
-                    Ok(token) => send(connection, token, deadline).await,
-                    Err(error) if error.is_retryable() => Err(Status::unavailable(error.to_string())),
-                    Err(_) => Err(rejection),
+                let mut token = token.clone();
+                for _ in 0..MAX_NEW_TOKENS {
+                    let rejection = match send(connection.clone(), token.clone(), deadline).await {
+                        Err(status) if retry == Retry::Queued && self.forget_stale_token(&token, &status) => {
+                            status
+                        }
+                        result => return result,
+                    };
+                    // Ending the call would cancel its attempt on the previous member, which holds the
+                    // position in the queue.
+                    token = match Box::pin(self.token_header(self.deadline(Scope::Call))).await {
+                        Ok(token) => token,
+                        Err(error) if error.is_retryable() => {
+                            return Err(Status::unavailable(error.to_string()));
+                        }
+                        Err(_) => return Err(rejection),
+                    };
                 }
+                send(connection, token, deadline).await
             };
             let started = Instant::now();
             let result = self.router.dispatch(name, retry, deadline, attempt).await;
