@@ -57,6 +57,22 @@ pub enum ChannelKind {
     Status,
 }
 
+/// Identifies a shared connection.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ChannelKey {
+    url: String,
+    /// The addressee, or `None` for whichever member is at the URL. The outdated URL of one member may be the
+    /// current URL of another. A misdirected request closes its connection, so they must not share one.
+    member: Option<u64>,
+    kind: ChannelKind,
+}
+
+impl ChannelKey {
+    fn may_be_for(&self, id: u64) -> bool {
+        self.member.is_none_or(|member| member == id)
+    }
+}
+
 /// The addresses of the other members and the connections to them.
 pub struct Peers {
     identity: Arc<Identity>,
@@ -81,7 +97,7 @@ pub struct Peers {
     in_transit: Mutex<Vec<Weak<(u64, u64)>>>,
     /// Drives the connections.
     runtime: Handle,
-    channels: Mutex<BTreeMap<(String, ChannelKind), PeerChannel>>,
+    channels: Mutex<BTreeMap<ChannelKey, PeerChannel>>,
     /// The latest known URLs of each member. They take precedence over those in the membership.
     addresses: RwLock<BTreeMap<u64, Address>>,
 }
@@ -150,10 +166,12 @@ impl Peers {
         &self.health
     }
 
-    /// Sets the current peers, and drops the counters and positions of all others.
+    /// Sets the current peers, and drops the counters, positions and connections of all others.
     pub fn retain_members(&self, ids: &BTreeSet<u64>) {
         self.metrics.peer_traffic.set_peers(ids);
         self.positions.retain(ids);
+        let mut channels = self.channels.lock();
+        channels.retain(|key, _| key.member.is_none_or(|id| ids.contains(&id)));
     }
 
     /// Records the durable log position that member `id` reported.
@@ -229,10 +247,10 @@ impl Peers {
             urls = urls.join(","),
             "the peer URLs of a member changed"
         );
-        // Close the connections to its old URLs, unless a member uses them.
-        let is_used = |url: &String| addresses.values().any(|address| address.urls.contains(url));
+        // Close the connections to its old URLs, except for those to other members.
+        let is_unused = |key: &ChannelKey| old.urls.contains(&key.url) && !urls.contains(&key.url);
         let mut channels = self.channels.lock();
-        channels.retain(|(url, _), _| !old.urls.contains(url) || is_used(url));
+        channels.retain(|key, _| !(key.may_be_for(member_id) && is_unused(key)));
     }
 
     /// The URLs that were last set for member `id`.
@@ -255,20 +273,17 @@ impl Peers {
         node: &Node,
         kind: ChannelKind,
     ) -> Result<PeerClient<MeteredClient>, Status> {
-        Ok(self.metered_client(id, self.channel_at(&self.url(id, node), kind)?))
+        Ok(self.metered_client(id, self.channel_to(id, &self.url(id, node), kind)?))
     }
 
     /// A client with its own connection, for one snapshot transfer.
-    ///
-    /// A wiped member and its replacement have the same URL. A snapshot for the former is misdirected, which
-    /// closes its connection, so it must not share one with the transfer to the latter.
     pub(super) fn snapshot_client(
         &self,
         id: u64,
         node: &Node,
         ping_timeout: Duration,
     ) -> Result<PeerClient<MeteredClient>, Status> {
-        let channel = self.channel_at(&self.url(id, node), ChannelKind::Snapshot)?;
+        let channel = self.channel_to(id, &self.url(id, node), ChannelKind::Snapshot)?;
         Ok(self.metered_client(id, channel.duplicate_with_ping_timeout(ping_timeout)))
     }
 
@@ -290,11 +305,12 @@ impl Peers {
             .map(drop)
     }
 
-    /// Closes the connections to `url`, except that for snapshots, which would have to start over.
-    pub fn close_connections(&self, url: &str) {
+    /// Closes the connections to member `id` at `url`, except that for snapshots, which would have to start
+    /// over.
+    pub fn close_connections(&self, id: u64, url: &str) {
         let channels = self.channels.lock();
-        for ((to, kind), channel) in channels.iter() {
-            if to == url && *kind != ChannelKind::Snapshot {
+        for (key, channel) in channels.iter() {
+            if key.url == url && key.may_be_for(id) && key.kind != ChannelKind::Snapshot {
                 channel.close();
             }
         }
@@ -340,15 +356,28 @@ impl Peers {
             .max_encoding_message_size(MAX_MESSAGE)
     }
 
-    /// A channel to `url`.
+    /// A channel to `url`, whichever member is there.
     pub fn channel_at(&self, url: &str, kind: ChannelKind) -> Result<PeerChannel, Status> {
+        self.channel(url, None, kind)
+    }
+
+    /// A channel to member `id` at `url`.
+    pub fn channel_to(&self, id: u64, url: &str, kind: ChannelKind) -> Result<PeerChannel, Status> {
+        self.channel(url, Some(id), kind)
+    }
+
+    fn channel(&self, url: &str, member: Option<u64>, kind: ChannelKind) -> Result<PeerChannel, Status> {
         let mut channels = self.channels.lock();
-        let key = (url.to_string(), kind);
+        let key = ChannelKey {
+            url: url.to_string(),
+            member,
+            kind,
+        };
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
         // Channels to one URL share its resolved addresses.
-        let sibling = channels.iter().find(|((to, _), _)| to == url);
+        let sibling = channels.iter().find(|(key, _)| key.url == url);
         let channel = match sibling {
             Some((_, sibling)) => sibling.duplicate(),
             None => {
@@ -420,6 +449,42 @@ mod tests {
     }
 
     #[test]
+    async fn misdirected_request_spares_the_requests_to_the_member_at_that_url() {
+        let peers = peers();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let node = Node {
+            peer_urls: vec![format!("http://{}", listener.local_addr().unwrap())].into(),
+            ..Node::default()
+        };
+        let refusal = identity(3).check(Some(peers.target(2))).unwrap_err();
+        let (may_vote, gate) = watch::channel(false);
+        let respond = service_fn(move |request: http::Request<_>| {
+            let (mut gate, mut status) = (gate.clone(), refusal.clone());
+            async move {
+                if request.uri().path().ends_with("/Vote") {
+                    gate.wait_for(|may_vote| *may_vote).await.unwrap();
+                    status = Status::unknown("the vote");
+                }
+                Ok::<_, Status>(status.into_http::<Body>())
+            }
+        });
+        tokio::spawn(async move {
+            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), respond.clone()));
+            }
+        });
+        let [mut absent, mut present] =
+            [2, 3].map(|id| peers.client(id, &node, ChannelKind::Control).unwrap());
+        let (vote, _) = tokio::join!(present.vote(peer::VoteRequest::default()), async {
+            let request = peer::ConfirmVoteRequest::default();
+            absent.confirm_vote(request).await.unwrap_err();
+            may_vote.send_replace(true)
+        });
+        assert_eq!(vote.unwrap_err().message(), "the vote");
+    }
+
+    #[test]
     async fn latest_urls_are_used_in_rotation() {
         let peers = peers();
         let node = Node {
@@ -441,7 +506,7 @@ mod tests {
         assert!(peers.client_at("http://d:1", ChannelKind::Control).is_ok());
         peers.set_addresses(2, &["http://c:1".to_string()]);
         assert_eq!(peers.url(2, &node), "http://c:1");
-        let open: Vec<_> = peers.channels.lock().keys().map(|(url, _)| url.clone()).collect();
+        let open: Vec<_> = peers.channels.lock().keys().map(|key| key.url.clone()).collect();
         assert_eq!(open, ["http://d:1"], "only the old connection is closed");
         peers.set_addresses(2, &[]);
         assert_eq!(peers.url(2, &node), "http://c:1");

@@ -41,14 +41,14 @@ pub(super) async fn run(replica: Replica, peer: u64) {
             error = stream_probes(&replica, peer, &node, &replied) => error,
             () = wait_until_stalled(&replica, peer, &url, replies.clone()) => {
                 tracing::info!(member = %node.name, "replaced stalled connections");
-                replica.peers().close_connections(&url);
+                replica.peers().close_connections(peer, &url);
                 Status::unavailable("the connection stalled")
             }
             never = keep_connected(&replica, peer, &node, replies) => match never {},
         };
         if error.code() == Code::FailedPrecondition {
             // An outdated address may have led to another member.
-            replica.peers().close_connections(&url);
+            replica.peers().close_connections(peer, &url);
         }
         let failed = LinkEvent::ProbesFailed {
             why: root_cause(&error),
@@ -114,7 +114,7 @@ async fn wait_until_stalled(replica: &Replica, peer: u64, url: &str, mut replies
         let limit = limit / 2 + 4 * round_trip.unwrap_or_default();
         loop {
             let deadline = Instant::now() + limit;
-            if let Ok(channel) = peers.channel_at(url, ChannelKind::Control)
+            if let Ok(channel) = peers.channel_to(peer, url, ChannelKind::Control)
                 && let Ok(Ok(())) = timeout(limit, peers.ping(peer, channel.duplicate(), 0)).await
             {
                 // A peer that was paused responds on both connections.
@@ -146,7 +146,7 @@ async fn keep_connected(
     loop {
         let may_lead = |id| replica.view().voter_sets().iter().any(|set| set.contains(&id));
         let open = async |kind, is_needed: bool| {
-            let channel = peers.channel_at(&peers.url(peer, node), kind).ok()?;
+            let channel = peers.channel_to(peer, &peers.url(peer, node), kind).ok()?;
             // A large packet that is always dropped blocks the writes after it, but not the probes.
             let is_in_use =
                 kind == ChannelKind::Forward && replica.leader().is_some_and(|(id, _)| id == peer);
