@@ -112,10 +112,12 @@ pub(super) async fn join(
         tracing::debug!(%url, "requesting to join");
         let reply = with_timeout(JOIN_TIMEOUT, client.join(request.clone()))
             .await
+            .inspect_err(|_| peers.redial(&url))
             .map_err(|status| format!("{url}: {}", root_cause(&status)))?;
         if reply.refused.is_empty() {
             return Ok(reply);
         }
+        peers.redial(&url);
         if reply.leader_url.is_empty() || reply.leader_url == url {
             return Err(reply.refused);
         }

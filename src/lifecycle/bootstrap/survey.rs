@@ -72,15 +72,20 @@ async fn query(
         if is_own && config.pod.is_some() {
             return Ok((url.clone(), config.peer_info.reply(replica)));
         }
-        match identify(replica.peers(), &config.peer_info, url).await {
-            Ok(reply) if reply.name != address.name && may_be_stale(config, is_own, &reply) => {
-                problem = format!("{url}: this is {}", reply.name);
+        let reply = identify(replica.peers(), &config.peer_info, url).await;
+        if !config.is_discovered && reply.as_ref().is_ok_and(|reply| reply.name != address.name) {
+            replica.peers().redial(url);
+        }
+        problem = match reply {
+            Ok(reply) if reply.name != address.name && may_be_stale(config, &reply) => {
+                format!("{url}: this is {}", reply.name)
             }
             Ok(reply) => return Ok((url.clone(), reply)),
-            // A member always discovers itself. Its URL may be reachable only from other hosts, or only once
-            // it is serving.
-            Err(_) if is_own => return Ok((url.clone(), config.peer_info.reply(replica))),
-            Err(status) => problem = format!("{url}: {}", root_cause(&status)),
+            Err(status) => format!("{url}: {}", root_cause(&status)),
+        };
+        // A member always discovers itself. Its URL may work only from other hosts, or only once it serves.
+        if is_own {
+            return Ok((url.clone(), config.peer_info.reply(replica)));
         }
     }
     Err(problem)
@@ -88,10 +93,10 @@ async fn query(
 
 /// Whether DNS may have returned an address that now belongs to another pod or container. The sender of
 /// `reply` may even be this member. If both have the same `--initial-cluster`, that setting is not the cause.
-fn may_be_stale(config: &BootstrapConfig, is_own_url: bool, reply: &peer::IdentifyReply) -> bool {
+fn may_be_stale(config: &BootstrapConfig, reply: &peer::IdentifyReply) -> bool {
     let is_initial_member =
         reply.cluster_id == 0 && reply.initial_cluster == config.peer_info.initial_cluster;
-    config.pod.is_some() || (is_initial_member && !is_own_url && !config.is_discovered)
+    config.pod.is_some() || (is_initial_member && !config.is_discovered)
 }
 
 /// A member of a cluster may have moved to another member's address. For any other member, the name must

@@ -18,7 +18,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use super::new_cluster::bootstrap_cluster;
 use super::steps::{describe_wait, rejoin};
 use super::*;
-use crate::lifecycle::decision::{Data, Decision, Survey, decide};
+use crate::lifecycle::decision::{Data, Decision, Survey, Wait, decide};
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::open::Options;
@@ -158,6 +158,19 @@ async fn paused_bootstrap_cannot_claim_members_of_another_cluster() {
     // If that bootstrapping member is lost before its cluster starts, `b` reports how to recover.
     let message = describe_wait(&b, &config).await;
     assert!(message.contains("If that cluster is gone, restart"), "{message}");
+}
+
+#[test(multi_thread)]
+async fn empty_members_with_swapped_addresses_wait() {
+    let dir = tempfile::tempdir().unwrap();
+    let (a, a_url, _) = member_without_cluster(dir.path(), "a", ME).await;
+    let (_b, b_url, _) = member_without_cluster(dir.path(), "b", 8).await;
+    let mut config = at(&[("a", &b_url), ("b", &a_url)]);
+    config.peer_urls = vec![b_url];
+    let survey = survey_of(&a, &config).await.unwrap();
+    let silent = vec![("b".to_string(), format!("{a_url}: this is a"))];
+    let decision = decide(&config.member(Data::Empty), &survey);
+    assert_eq!(decision, Decision::Wait(Wait::InitialMembers(silent)));
 }
 
 #[test(multi_thread)]

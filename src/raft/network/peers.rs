@@ -316,6 +316,14 @@ impl Peers {
         }
     }
 
+    /// Makes the next control request to whichever member is at `url` resolve that URL again. Such a request
+    /// names no member, so its connection is not closed as misdirected if an outdated address led to another.
+    pub fn redial(&self, url: &str) {
+        if let Ok(channel) = self.channel_at(url, ChannelKind::Control) {
+            channel.close();
+        }
+    }
+
     /// Switches to the member's next URL, because the current one is unreachable.
     pub(super) fn rotate_url(&self, id: u64) {
         let mut addresses = self.addresses.write();
