@@ -7,6 +7,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
@@ -15,9 +16,12 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Versio
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
+use pontoon_proto::message::body_too_large;
 use pontoon_transport::upgrade::AfterUpgrade;
 use prost_reflect::DynamicMessage;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -31,6 +35,7 @@ use super::json_pieces::parse_request;
 use super::metered_socket::MeteredSocket;
 use super::{Gateway, Route, error_response, stream_error};
 use crate::admission::Ticket;
+use crate::api::status;
 use crate::grpc::request_body::RequestBody;
 use crate::http::response::text_response;
 
@@ -39,6 +44,8 @@ const MAX_WAITING: usize = 1;
 const READ_BUFFER_BYTES: usize = 4 << 10;
 /// A longer message is sent in fragments, because the write buffer keeps the size of the largest frame.
 const FRAGMENT_BYTES: usize = 64 << 10;
+/// How long the rest of a refused message is discarded.
+const LINGER: Duration = Duration::from_secs(5);
 
 /// Whether the request is a WebSocket upgrade.
 pub fn is_upgrade<B>(request: &Request<B>) -> bool {
@@ -70,19 +77,7 @@ pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<Request
     head.extensions.remove::<AfterUpgrade>();
     after.set(async move {
         if let (Ok(upgraded), Some(route)) = (upgraded.await, gateway.route(&path)) {
-            let limit = Some(gateway.json_limit());
-            let config = WebSocketConfig::default()
-                .read_buffer_size(READ_BUFFER_BYTES)
-                .max_message_size(limit)
-                .max_frame_size(limit);
-            let ticket: Ticket = head.extensions.get().cloned().unwrap_or_default();
-            let received = AtomicU64::new(0);
-            let io = MeteredSocket::new(TokioIo::new(upgraded), &ticket, &received);
-            let socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
-            let socket = socket.inspect(|_| received.store(0, Ordering::Relaxed));
-            if let Err(error) = serve(&gateway, route, &head, socket).await {
-                tracing::debug!(%error, "WebSocket closed with an error");
-            }
+            run(&gateway, route, head, TokioIo::new(upgraded)).await;
         }
     });
     let mut response = Response::new(Body::empty());
@@ -109,6 +104,31 @@ fn with_token(mut headers: HeaderMap) -> HeaderMap {
         headers.insert(header::AUTHORIZATION, token);
     }
     headers
+}
+
+async fn run(gateway: &Gateway, route: &Route, head: Parts, mut io: impl AsyncRead + AsyncWrite + Unpin) {
+    let limit = Some(gateway.json_limit());
+    let config = WebSocketConfig::default()
+        .read_buffer_size(READ_BUFFER_BYTES)
+        .max_message_size(limit)
+        .max_frame_size(limit);
+    let ticket: Ticket = head.extensions.get().cloned().unwrap_or_default();
+    let received = AtomicU64::new(0);
+    let metered = MeteredSocket::new(&mut io, &ticket, &received, route.is_client_streaming);
+    let socket = WebSocketStream::from_raw_socket(metered, Role::Server, Some(config)).await;
+    let socket = socket.inspect(|message| {
+        if message.is_ok() {
+            received.store(0, Ordering::Relaxed);
+        }
+    });
+    if let Err(error) = serve(gateway, route, &head, socket).await {
+        return tracing::debug!(%error, "WebSocket closed with an error");
+    }
+    drop((head, ticket));
+    // Closing a socket with unread data resets it, so the sender of a refused message would miss the error.
+    if received.load(Ordering::Relaxed) > 0 && io.shutdown().await.is_ok() {
+        let _ = timeout(LINGER, tokio::io::copy(&mut io, &mut tokio::io::sink())).await;
+    }
 }
 
 async fn serve<S>(gateway: &Gateway, route: &Route, head: &Parts, socket: S) -> Result<(), tungstenite::Error>
@@ -138,11 +158,16 @@ async fn receive(
     messages: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
     requests: mpsc::Sender<DynamicMessage>,
 ) -> Result<(), Status> {
-    while let Some(Ok(message)) = messages.next().await {
-        if !(message.is_text() || message.is_binary()) {
-            continue;
-        }
-        let text = message.into_data();
+    while let Some(message) = messages.next().await {
+        let text = match message {
+            Ok(message) if message.is_text() || message.is_binary() => message.into_data(),
+            Ok(_) => continue,
+            Err(tungstenite::Error::Capacity(_)) => return Err(body_too_large(gateway.json_limit())),
+            Err(tungstenite::Error::Io(error)) => {
+                return error.downcast().map_or(Ok(()), |it| Err(status(it)));
+            }
+            Err(_) => break,
+        };
         let request = parse_request(&gateway.long_work, ticket.account(), &route.request_type, text).await?;
         ticket.settle_except(0);
         if requests.send(request).await.is_err() {

@@ -71,6 +71,18 @@ async fn watch_sends_events_until_the_socket_is_closed() {
 }
 
 #[test(multi_thread)]
+async fn oversized_message_gets_an_error() {
+    let cluster = Cluster::start(1).await;
+    let url = &cluster.members[0].client_url;
+    let mut socket = Socket::open(url, "/v3/kv/put", &[]).await.unwrap();
+    socket
+        .send(json!({"key": "Zm9v", "value": "YmFy".repeat(4 << 20)}))
+        .await;
+    let refusal = socket.next().await["error"]["message"].to_string();
+    assert!(refusal.contains("received message larger than max"), "{refusal}");
+}
+
+#[test(multi_thread)]
 #[ignore = "gate"]
 async fn websocket_accepts_a_token_and_rejects_foreign_origins() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4", "--cors", "http://known.example"]).await;

@@ -231,13 +231,15 @@ impl Flood {
         if self.behavior == Behavior::Stall {
             return pending().await;
         }
-        while socket
-            .next()
-            .await
-            .transpose()?
-            .is_some_and(|message| !message.is_close())
-        {}
-        Ok("ok".to_string())
+        let mut outcome = "closed without a response".to_string();
+        while let Some(Message::Text(text)) = socket.next().await.transpose()? {
+            let refusal = text.strip_prefix(r#"{"error":"#).and_then(|_| {
+                let response: serde_json::Value = serde_json::from_str(&text).ok()?;
+                Some(response["error"]["message"].as_str()?.to_string())
+            });
+            outcome = refusal.unwrap_or_else(|| "ok".to_string());
+        }
+        Ok(outcome)
     }
 }
 

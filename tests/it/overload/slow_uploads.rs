@@ -28,6 +28,16 @@ async fn withstand(flood: Flood) -> Outcomes {
     outcomes
 }
 
+async fn await_waiting_requests(site: &Site) {
+    wait_for(PATIENCE, "the uploads to fill the pool", || async {
+        let waiting = site
+            .cluster
+            .metric(0, "pontoon_admission_waiting{pool=\"memory\"}");
+        (waiting.await > 0).then_some(())
+    })
+    .await;
+}
+
 fn http_call(protocol: Protocol, method: Method, path: &str, body: String) -> Call {
     Call {
         protocol,
@@ -70,9 +80,40 @@ async fn plain_uploads_without_a_length_stay_within_memory() {
 #[ignore = "needs root"]
 async fn websocket_uploads_stay_within_memory() {
     let outcomes = withstand_puts(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put()).await;
-    // They end together, and each then needs four times its text. A slow member spreads that over time.
-    let fitting = (MEMORY_MIB << 20) as usize / (4 * json_put().len());
-    assert!((5..=fitting).contains(&outcomes["ok"]), "{outcomes:?}");
+    assert!(outcomes.get("ok") >= Some(&5), "{outcomes:?}");
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn websocket_uploads_wait_for_memory() {
+    // Each needs four times its text, so together they need twice the member's memory.
+    let call = http_call(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put());
+    let outcomes = withstand(Flood::of(32, call)).await;
+    assert_eq!(outcomes.get("ok"), Some(&32), "{outcomes:?}");
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn stalled_websocket_uploads_do_not_block_other_uploads() {
+    let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
+    let call = http_call(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put());
+    // Many clients, so that none is closed for its share of the memory.
+    let stall = |client| {
+        let flood = Flood {
+            client,
+            behavior: Behavior::HalfSend,
+            limit: Duration::from_secs(30),
+            ..Flood::of(1, call.clone())
+        };
+        flood.run(site.url(0))
+    };
+    let upload = async {
+        await_waiting_requests(&site).await;
+        let put = || Flood::of(1, call.clone()).run(site.url(0));
+        let succeeded = || async { put().await.remove("ok") };
+        wait_for(Duration::from_secs(25), "an upload to succeed", succeeded).await
+    };
+    site.withstand(join(join_all((10..22).map(stall)), upload)).await;
 }
 
 #[test(multi_thread)]
@@ -120,13 +161,7 @@ async fn slow_uploads_block_neither_new_watches_nor_large_reads() {
     };
     let began = Instant::now();
     let watch_and_read = async {
-        wait_for(PATIENCE, "the uploads to fill the pool", || async {
-            let waiting = site
-                .cluster
-                .metric(0, "pontoon_admission_waiting{pool=\"memory\"}");
-            (waiting.await > 0).then_some(())
-        })
-        .await;
+        await_waiting_requests(&site).await;
         while began.elapsed() < LASTING {
             let round = async {
                 let mut events = WatchStream::open(site.url(0)).await.unwrap();
