@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::event::{Id, Problem, ProblemKind, Role};
+use crate::error::Error;
 
 /// A member's status. Field names are the JSON keys.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -86,6 +87,13 @@ pub struct MemberStatus {
     /// Machine resources and settings.
     #[serde(flatten)]
     pub resources: Resources,
+}
+
+impl MemberStatus {
+    /// Whether the process responds, but is not in the cluster yet, for example because its data is lost.
+    pub fn is_joining(&self) -> bool {
+        (self.unavailable.as_ref()).is_some_and(|reason| reason.starts_with(Error::NotInCluster.text()))
+    }
 }
 
 /// The latest report of an archiver. Times are milliseconds since the Unix epoch, or 0.

@@ -88,7 +88,7 @@ fn urls(cluster: &ClusterView) -> Option<Finding> {
     let running = cluster
         .members
         .iter()
-        .filter(|member| member.running().is_some() && !is_partitioned(member));
+        .filter(|member| member.running().is_some_and(|it| !it.is_joining()) && !is_partitioned(member));
     let failures = running.filter_map(|member| Some((member.label(), url_failures(cluster, member)?)));
     let failures = per_member(failures);
     (!failures.is_empty()).then(|| {
@@ -262,9 +262,12 @@ fn files(cluster: &ClusterView) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_client::ClientError;
+    use pontoon_proto::error::Error;
     use pontoon_proto::pb::etcdserverpb::ResponseHeader;
     use pontoon_proto::status::event::Id;
     use serde_json::json;
+    use tonic::Status;
 
     use super::*;
     use crate::terminal::error::CommandError;
@@ -364,6 +367,22 @@ mod tests {
                 "fail serving: b cannot serve: timed out; 3 of 3 {NO_SPARE}"
             )]
         );
+    }
+
+    #[test]
+    fn empty_members_are_the_cause_of_a_lost_quorum() {
+        let error = |text: &str| Probe::new("c", Err(ClientError::from(Status::unavailable(text)).into()));
+        let reason = format!("{}: the reason", Error::NotInCluster.text());
+        for third in [&reason, "refused"] {
+            let found = problems(|probes| {
+                status(&mut probes[0]).leader = 0;
+                probes[1] = error(&reason);
+                probes[1].url = "b".into();
+                probes[2] = error(third);
+            });
+            let cause = format!("none can serve; b cannot serve: {reason}");
+            assert!(found.len() == 1 && found[0].ends_with(&cause), "{found:?}");
+        }
     }
 
     #[test]

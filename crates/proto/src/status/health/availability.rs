@@ -164,6 +164,14 @@ impl<'a> Voters<'a> {
             );
             return fail(&format!("{unseen} {state}"), &next);
         }
+        let (joining, joined): (Vec<_>, Vec<_>) = self.running.iter().partition(|(_, it)| it.is_joining());
+        if joined.len() < self.majority()
+            && let Some(cause) = joining.iter().find_map(|&&(member, _)| cannot_serve(member))
+        {
+            let next = "start a majority of the voters with their data. If their disks are permanently lost, \
+                        see pontoon recover --help";
+            return fail(&cause, next);
+        }
         if self.reports.has_alarm("CORRUPT") {
             return fail("the CORRUPT alarm blocks all reads", "see the alarms check");
         }
