@@ -9,8 +9,9 @@ const STALL: Duration = Duration::from_millis(400);
 const BETWEEN_STALLS: Duration = Duration::from_millis(900);
 const LEADER_STALLS: usize = 5;
 const MAX_LEADER_CHANGES: usize = 2;
-/// Expires before the last stall ends, unless the later stalls replace the leader too.
 const LEASE_TTL: Duration = Duration::from_secs(2);
+/// A new leader restarts the TTL, so the lease may outlast the last change of leader by this many stalls.
+const LEASE_STALLS: usize = 3;
 
 impl World {
     /// Stalls all followers, then all members, and then the leader repeatedly.
@@ -23,17 +24,21 @@ impl World {
             return Err("the leader changed because its followers were stalled".to_string());
         }
         self.abandon_lease(LEASE_TTL)?;
-        for _ in 0..LEADER_STALLS {
+        let (mut stalls, mut last_change) = (0, 0);
+        while stalls < LEADER_STALLS || self.clients.has_abandoned_lease(&self.ledger) {
+            if stalls >= LEADER_STALLS.max(last_change + LEASE_STALLS) {
+                return Err("an abandoned lease still exists after the stalls".to_string());
+            }
+            let leaders = self.leaders.len();
             self.stall(|is_leader| is_leader)?;
-        }
-        let changes = self.leaders.len() - earlier_leaders;
-        if changes > MAX_LEADER_CHANGES {
-            return Err(format!(
-                "the leader changed {changes} times in {LEADER_STALLS} stalls"
-            ));
-        }
-        if self.clients.has_abandoned_lease(&self.ledger) {
-            return Err("an abandoned lease still exists after the stalls".to_string());
+            stalls += 1;
+            if self.leaders.len() > leaders {
+                last_change = stalls;
+            }
+            let changes = self.leaders.len() - earlier_leaders;
+            if changes > MAX_LEADER_CHANGES {
+                return Err(format!("the leader changed {changes} times in {stalls} stalls"));
+            }
         }
         Ok(())
     }
