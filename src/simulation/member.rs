@@ -201,6 +201,10 @@ impl Member {
                 () = tokio::time::sleep(time) => None,
             }
         })?;
+        // A real process would have died at the disk operation that failed here, before it could exit.
+        if self.disk.has_ended() {
+            return None;
+        }
         self.kill();
         Some(ended)
     }
