@@ -126,4 +126,5 @@ pub mod internals {
     pub use crate::count::run as count;
     pub use crate::raft::entry::new_log_id;
     pub use crate::raft::{CommandBytes, Entry};
+    pub use crate::server::auth::jwt::install_provider as install_jwt_provider;
 }

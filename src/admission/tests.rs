@@ -11,7 +11,7 @@ use futures::FutureExt;
 use pontoon_proto::error::Error;
 use pontoon_test::script::{self, Args};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::fair_queue::{Demand, FairQueue, Grant, Limits, Owner, Place};
 use super::*;

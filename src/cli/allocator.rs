@@ -1,49 +1,38 @@
-//! Makes a member's allocator return freed memory quickly, and disables transparent huge pages.
+//! Makes a member's allocator return freed memory quickly, and keeps transparent huge pages disabled for it.
 //!
 //! mimalloc keeps freed pages for a second, and a flood of large responses frees hundreds of megabytes in that
 //! time. Admission control counts that memory as free, but the kernel does not.
 //!
 //! If the kernel's setting for huge pages is `always`, a member uses 50 to 120 MiB more than it plans for.
-//! The `no_thp` feature only stops mimalloc from requesting them, whereas its option disables them for the
-//! process.
-//!
-//! mimalloc reads its environment before `main`, and has no safe interface for its options. The member
-//! therefore executes itself again with the variables set.
+//! mimalloc's `no_thp` feature disables them for the process before `main`.
 
-use std::ffi::OsStr;
-use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::Command;
+use std::ffi::c_long;
 
-/// A shorter purge delay saves little more memory, and causes more page faults.
-const OPTIONS: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "100"), ("MIMALLOC_ALLOW_THP", "0")];
+use mimalloc::sys::mi_option_purge_delay;
 
-/// Returns if all options are set already, or if the executable has no path. The process keeps its ID and its
-/// name.
-pub fn exec_with_options() -> io::Result<()> {
-    let unset = Vec::from_iter(
-        OPTIONS
-            .into_iter()
-            .filter(|(name, _)| std::env::var_os(name).is_none()),
-    );
-    // Unlike `current_exe`, this path does not resolve a link such as `etcd`. The dot prevents a `PATH` search.
-    let program = Path::new(".").join(OsStr::from_bytes(rustix::param::linux_execfn().to_bytes()));
-    if unset.is_empty() || !program.is_file() {
-        return Ok(());
+/// A shorter delay saves little more memory, and causes more page faults.
+const PURGE_DELAY_MS: c_long = 100;
+
+/// Shortens the purge delay, unless mimalloc's own variable sets it.
+pub fn configure_for_member() {
+    if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
+        mimalloc::option_set(mi_option_purge_delay, PURGE_DELAY_MS);
     }
-    let mut args = std::env::args_os();
-    let error = Command::new(&program)
-        .arg0(args.next().unwrap_or_default())
-        .args(args)
-        .envs(unset)
-        .exec();
-    Err(io::Error::other(format!(
-        "cannot execute {}: {error}; set {} to skip this step",
-        program.display(),
-        OPTIONS
-            .map(|(name, value)| format!("{name}={value}"))
-            .join(" and ")
-    )))
+}
+
+/// Allows huge pages again, because the programs that commands such as `lock` run inherit the setting.
+pub fn configure_for_client() {
+    // Huge pages affect only speed, so a command also runs where the kernel refuses this.
+    let _ = rustix::thread::disable_transparent_huge_pages(false);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_runs_with_a_short_purge_delay() {
+        configure_for_member();
+        assert_eq!(mimalloc::option_get(mi_option_purge_delay), PURGE_DELAY_MS);
+    }
 }

@@ -84,10 +84,9 @@ pub fn run() -> ExitCode {
         Err(error) => return report_usage(&error).into(),
     };
     #[cfg(target_os = "linux")]
-    if matches!(invocation, Invocation::Serve(_))
-        && let Err(error) = allocator::exec_with_options()
-    {
-        return cannot_start(error);
+    match invocation {
+        Invocation::Serve(_) => allocator::configure_for_member(),
+        _ => allocator::configure_for_client(),
     }
     abort_on_panic();
     runtime::run(dispatch(invocation)).unwrap_or_else(cannot_start)

@@ -85,7 +85,7 @@ impl Values {
             _ => LogOutput::File(name.into()),
         };
         let outputs: Vec<LogOutput> = self.list("log-outputs").into_iter().map(output).collect();
-        let rotation = Some(self.rotation()?).filter(|_| self.boolean("enable-log-rotation"));
+        let rotation = self.boolean("enable-log-rotation").then_some(self.rotation()?);
         let has_file = outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
         if rotation.is_some() && !has_file {
             bail!(

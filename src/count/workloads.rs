@@ -14,7 +14,7 @@ use pontoon_proto::pb::etcdserverpb::{
     WatchResponse, request_op,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tonic::Streaming;

@@ -69,7 +69,7 @@ impl FreeSpace {
         let charge = |room: u64| room.checked_sub(cost);
         let charged = self
             .bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, charge);
         charged.is_ok().then(|| self.reserve(cost))
     }
 

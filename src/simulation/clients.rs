@@ -10,7 +10,7 @@ use pontoon_proto::pb::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutR
 use pontoon_proto::pb::mvccpb::Event;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -315,7 +315,7 @@ async fn run_lease_client(
     begin: Instant,
     leases: Arc<Mutex<Vec<RenewedLease>>>,
 ) {
-    for count in 0.. {
+    for count in 0..u64::MAX {
         let ttl = rng.random_range(2..=MAX_TTL);
         let end = begin.elapsed() + Duration::from_millis(rng.random_range(0..8_000));
         let key = format!("lease/{number}/{count}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pontoon_proto::pb::etcdserverpb::{DefragmentRequest, MoveLeaderRequest};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::member::Member;
@@ -110,7 +110,7 @@ impl World {
             }
             Fault::DamagedVersions => {
                 let pairs = self.ledger.events().filter_map(|(_, event)| event.kv.clone());
-                let pairs = pairs.choose_multiple(&mut self.rng, self.members.len());
+                let pairs = pairs.sample(&mut self.rng, self.members.len());
                 for (member, pair) in pairs.iter().enumerate() {
                     if self.members[member].damage_version(pair, &mut self.rng) > 0 {
                         self.may_be_damaged[member] = true;

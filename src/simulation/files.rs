@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_store::storage::fs::Fs;
 use prost::Message;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

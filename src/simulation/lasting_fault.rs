@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::network::SMALL_MTU;
 use super::plan::{Fault, LastingFault};

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_store::storage::fs::{Fs, SimFs};
 use pontoon_store::storage::{Batch, Engine, MemoryEngine, OpenTree, Pair, Result, Tree, keys};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 /// Batches that a kill may lose.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pontoon_store::threads;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 const MAX_KEY_BYTES: usize = 128;
 
 /// A copy, because a reference would keep the whole request in memory.
-type Excerpt = SmallVec<[u8; 32]>;
+type Excerpt = SmallVec<u8, 32>;
 
 #[derive(Debug, Default)]
 pub struct RequestSummary {
@@ -20,7 +20,7 @@ pub struct RequestSummary {
 impl RequestSummary {
     /// Records the request's first key range.
     pub fn set_range(&self, key: &[u8], range_end: &[u8]) {
-        let excerpt = |key: &[u8]| Excerpt::from_slice(&key[..key.len().min(MAX_KEY_BYTES + 1)]);
+        let excerpt = |key: &[u8]| Excerpt::from(&key[..key.len().min(MAX_KEY_BYTES + 1)]);
         self.range.get_or_init(|| [excerpt(key), excerpt(range_end)]);
     }
 

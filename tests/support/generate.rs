@@ -11,7 +11,7 @@ use pontoon::pb::etcdserverpb::{
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::rpc::Request;
 

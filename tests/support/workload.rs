@@ -9,7 +9,7 @@ use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon::pb::etcdserverpb::{Compare, DeleteRangeRequest, RangeRequest, TxnRequest};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 
 use super::history::Recorder;

@@ -164,7 +164,7 @@ fn hash_records(records: impl Iterator<Item = io::Result<Bytes>>) -> io::Result<
         hash.update((record.len() as u64).to_le_bytes());
         hash.update(record);
     }
-    Ok(format!("{:x}", hash.finalize()))
+    Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// The level at which a restored cluster starts.

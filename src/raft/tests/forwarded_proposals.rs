@@ -14,7 +14,7 @@ use pontoon_proto::pb::pontoon::command::{Command, Header};
 use pontoon_proto::pb::pontoon::peer::ForwardStreamId;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::oneshot;
 
 use super::cluster::{Cluster, until, versions};

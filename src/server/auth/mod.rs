@@ -364,7 +364,7 @@ fn now() -> i64 {
 }
 
 fn random_secret() -> String {
-    use rand::Rng;
+    use rand::RngExt;
     const LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let mut rng = rand::rng();
     let letter = |_| char::from(LETTERS[rng.random_range(0..LETTERS.len())]);

@@ -19,7 +19,7 @@ pub(super) const MAX_HEADER_LEN: usize = 2 + 4 * MAX_VARINT_FIELD_LEN;
 
 /// Encoded events, each a complete protobuf field. The common case of one
 /// event needs no allocation.
-pub type Events = SmallVec<[Bytes; 1]>;
+pub type Events = SmallVec<Bytes, 1>;
 
 /// The encoded header field of a stream's responses.
 #[derive(Clone)]

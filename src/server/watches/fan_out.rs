@@ -72,7 +72,7 @@ pub struct EventBatch {
 }
 
 /// A watcher's batches. There is usually only one.
-pub type EventBatches = SmallVec<[EventBatch; 1]>;
+pub type EventBatches = SmallVec<EventBatch, 1>;
 
 /// The batches of all watchers that have any, ordered by watcher number.
 #[derive(Debug, Default)]

@@ -90,7 +90,7 @@ impl Inner {
 }
 
 /// Messages that are taken together. The common case of one message needs no allocation.
-pub type Messages = SmallVec<[Message; 1]>;
+pub type Messages = SmallVec<Message, 1>;
 
 /// Queued messages. One event may match a million watchers on a stream and be taken in thousands of batches,
 /// so taking a message must not move the rest.

@@ -16,7 +16,7 @@ use pontoon_archive::read::verify::Kind;
 use pontoon_archive::read::{Reader, Request, Target, Users};
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_store::storage::keys;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::bucket::Bucket;

@@ -16,7 +16,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{ResponseHeader, SnapshotResponse};
 use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse, Parent, StreamStart};
 use pontoon_store::state::{ChangeCursor, ReadError};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;

@@ -37,7 +37,7 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_store::threads::simulated;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;

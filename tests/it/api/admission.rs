@@ -294,16 +294,6 @@ async fn watch_ends_when_its_client_disconnects_in_the_middle_of_the_body() {
     await_used(&cluster, |used| used < MIB).await;
 }
 
-#[test(multi_thread)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
-async fn member_runs_with_a_short_purge_delay() {
-    let cluster = Cluster::start(1).await;
-    let process = cluster.members[0].process_id().unwrap();
-    let environment = std::fs::read(format!("/proc/{process}/environ")).unwrap();
-    let mut variables = environment.split(|byte| *byte == 0);
-    assert!(variables.any(|variable| variable == b"MIMALLOC_PURGE_DELAY=100"));
-}
-
 /// Opens an HTTP/2 connection, and sends these frames together with its preface.
 async fn send_frames(cluster: &Cluster, frames: &[u8]) -> TcpStream {
     send_frames_to(

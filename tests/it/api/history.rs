@@ -8,7 +8,7 @@ use pontoon::pb::pontoon::client::revision_at_response::Outcome;
 use pontoon::pb::pontoon::client::stamp::Cause;
 use pontoon::pb::pontoon::client::{Change, ListHistoryRequest, RevisionAtRequest};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::transport::Channel;
 
 use crate::storage::backup::succeeds;

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use pontoon::pb::etcdserverpb::{RangeRequest, ResponseHeader};
 use pontoon::pb::mvccpb::KeyValue;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::{Code, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
@@ -48,8 +48,8 @@ where
     F: Future<Output = Result<T, Status>>,
 {
     wait_for(PATIENCE, what, || async {
-        for member in 0..cluster.members.len() {
-            if cluster.members[member].is_running()
+        for (member, process) in cluster.members.iter().enumerate() {
+            if process.is_running()
                 && let Ok(Ok(done)) = tokio::time::timeout(CALL, act(member)).await
             {
                 return Some(done);

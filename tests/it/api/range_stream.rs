@@ -4,7 +4,7 @@ use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
@@ -48,11 +49,6 @@ impl Keys {
 
     /// Generates the keys with openssl, as etcd's documentation describes.
     fn generate_with_openssl(dir: &Path) -> Keys {
-        let openssl = |args: &str| {
-            let mut command = Command::new(require("openssl"));
-            let output = command.args(args.split(' ')).current_dir(dir).output().unwrap();
-            assert!(output.status.success(), "openssl {args}: {output:?}");
-        };
         for command in [
             "genrsa -out rsa.pem 2048",
             "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out ec.pem",
@@ -62,10 +58,10 @@ impl Keys {
             "ecparam -genkey -noout -name secp384r1 -out ec384-old.pem",
             "genpkey -algorithm ED25519 -out ed.pem",
         ] {
-            openssl(command);
+            openssl(dir, command);
         }
         for key in ["rsa", "ec", "ec384", "ec-old", "ec384-old", "ed"] {
-            openssl(&format!("pkey -in {key}.pem -pubout -out {key}.pub"));
+            openssl(dir, &format!("pkey -in {key}.pem -pubout -out {key}.pub"));
         }
         std::fs::write(dir.join("secret.pem"), "a secret").unwrap();
         Keys(dir.to_path_buf())
@@ -84,6 +80,13 @@ impl Keys {
             format!("jwt,pub-key={dir}/{key}.pub,priv-key={dir}/{key}.pem,sign-method={method},ttl=1h")
         }
     }
+}
+
+fn openssl(dir: &Path, args: &str) -> Vec<u8> {
+    let mut command = Command::new(require("openssl"));
+    let output = command.args(args.split(' ')).current_dir(dir).output().unwrap();
+    assert!(output.status.success(), "openssl {args}: {output:?}");
+    output.stdout
 }
 
 /// The auth revision after [`enable_auth`]: it starts at 1, and each of the three changes adds one.
@@ -146,7 +149,12 @@ fn forge(algorithm: Algorithm, key: &EncodingKey, revision: u64, ttl: i64) -> St
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let exp = now.as_secs() as i64 + ttl;
     let claims = json!({"username": "root", "revision": revision, "exp": exp});
-    jsonwebtoken::encode(&Header::new(algorithm), &claims, key).unwrap()
+    sign(algorithm, &claims, key)
+}
+
+fn sign(algorithm: Algorithm, claims: &serde_json::Value, key: &EncodingKey) -> String {
+    pontoon::internals::install_jwt_provider();
+    jsonwebtoken::encode(&Header::new(algorithm), claims, key).unwrap()
 }
 
 #[test(multi_thread)]
@@ -166,8 +174,8 @@ async fn token_is_valid_on_every_member_until_expiry_or_auth_change() {
     let good = forge(Algorithm::RS256, &ours, REVISION, 60);
     put(&cluster, 1, &good).await.unwrap();
     let with_audience = json!({"username": "root", "revision": REVISION, "aud": "pontoon"});
-    let with_audience = jsonwebtoken::encode(&Header::new(Algorithm::RS256), &with_audience, &ours);
-    put(&cluster, 1, &with_audience.unwrap())
+    let with_audience = sign(Algorithm::RS256, &with_audience, &ours);
+    put(&cluster, 1, &with_audience)
         .await
         .expect("a token with an audience and no expiry is valid");
     check_forged_tokens(&cluster, &keys, &token).await;
@@ -279,8 +287,8 @@ async fn check_time_claims(url: &str, is_etcd: bool) {
         }
         let mut claims = json!({"username": "root", "revision": REVISION});
         claims[name] = value;
-        let key = EncodingKey::from_secret(b"a secret");
-        let token = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &key).unwrap();
+        let key = EncodingKey::from_secret(b"a secret").unwrap();
+        let token = sign(Algorithm::HS256, &claims, &key);
         let response = client
             .clone()
             .user_list(with(&token, AuthUserListRequest {}))
@@ -293,7 +301,7 @@ async fn check_time_claims(url: &str, is_etcd: bool) {
 /// modified after signing.
 async fn check_forged_tokens(cluster: &Cluster, keys: &Keys, token: &str) {
     let other = EncodingKey::from_ed_pem(&keys.read("ed.pem")).unwrap();
-    let public = EncodingKey::from_secret(&keys.read("rsa.pub"));
+    let public = EncodingKey::from_secret(&keys.read("rsa.pub")).unwrap();
     let (head, rest) = token.split_once('.').unwrap();
     let (claims, signature) = rest.split_once('.').unwrap();
     let alice = log_in(cluster, 0, "alice").await.unwrap();
@@ -326,6 +334,37 @@ async fn every_signing_method_accepts_openssl_keys() {
     let dir = tempfile::tempdir().unwrap();
     let sec1 = [("ES256", "ec-old"), ("ES384", "ec384-old")];
     check_signing_methods(&Keys::generate_with_openssl(dir.path()), &sec1).await;
+}
+
+/// A member would accept its own tokens even with the wrong hash or padding.
+#[test(multi_thread)]
+#[ignore = "needs openssl"]
+async fn tokens_signed_by_openssl_are_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = Keys::generate_with_openssl(dir.path());
+    let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    enable_auth(&cluster).await;
+    let encode = |part: serde_json::Value| BASE64_URL_SAFE_NO_PAD.encode(part.to_string());
+    let claims = encode(json!({"username": "root", "revision": REVISION}));
+    std::fs::write(dir.path().join("hmac.pem"), "secret").unwrap();
+    let pss = "-sign rsa.pem -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest";
+    for (family, key, options) in [
+        ("HS", "hmac", "-hmac secret"),
+        ("RS", "rsa", "-sign rsa.pem"),
+        ("PS", "rsa", pss),
+    ] {
+        for bits in [256, 384, 512] {
+            let method = format!("{family}{bits}");
+            let message = format!("{}.{claims}", encode(json!({"alg": method})));
+            std::fs::write(dir.path().join("message"), &message).unwrap();
+            let signature = openssl(dir.path(), &format!("dgst -sha{bits} -binary {options} message"));
+            let token = format!("{message}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature));
+            cluster.set_flags(&["--auth-token", &keys.flag(&method, key)]);
+            cluster.kill(0);
+            cluster.restart(0).await;
+            put(&cluster, 0, &token).await.expect(&method);
+        }
+    }
 }
 
 /// Checks the `extra` pairs of signing method and key, and then the standard ones.

@@ -14,7 +14,7 @@ use pontoon::pb::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, Procl
 use pontoon::pb::v3lockpb::lock_client::LockClient;
 use pontoon::pb::v3lockpb::{LockRequest, UnlockRequest};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 

@@ -79,8 +79,8 @@ async fn failover_events_include_every_vote() {
     let dead = id(&cluster, leader).await;
     let survivor = id(&cluster, through).await;
     let before = events(&cluster, through);
-    for member in 0..3 {
-        let name = &cluster.members[member].name;
+    for member in &cluster.members[..3] {
+        let name = &member.name;
         let of_member = |kind: &str| {
             let matches = |event: &&Value| event["name"] == **name && event["kind"] == kind;
             before.iter().filter(matches).count()

@@ -269,7 +269,7 @@ async fn times_resolve_to_a_revision_in_the_local_time_zone() {
     let time = cli.time_of("k").await;
     cli.ok("put k new");
     // In this zone it is about noon, so the date does not change during the test.
-    let hours = 12 - time.to_zoned(TimeZone::UTC).hour();
+    let hours = 12 - time.to_zoned_datetime(TimeZone::UTC).hour();
     let local = offset(hours).to_datetime(time);
     let get_at = |time: &str| {
         let mut command = cli.command("get k --print-value-only --at");

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use pontoon::pb::etcdserverpb::{PutRequest, RangeRequest};
 use pontoon::pb::mvccpb::KeyValue;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
 use super::history::{Cli, Printed, assert_has, put_all};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use pontoon::client::pb::etcdserverpb::WatchCreateRequest;
 use pontoon::client::{Client, Error, EventType, Options, StreamExt};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

@@ -11,7 +11,7 @@ use futures::future::{join_all, try_join_all};
 use pontoon::client::{Cache, Client, Condition, Error, MutexGuard, Op, Options, StreamExt, Txn, Watch};
 use pontoon::pb::etcdserverpb::{MemberAddRequest, MemberRemoveRequest};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::proxy_to;
@@ -219,7 +219,7 @@ async fn bounded<T>(call: impl Future<Output = Result<T, Error>>) -> Option<T> {
 }
 
 async fn write(client: Client, progress: Arc<Progress>) {
-    for number in 0.. {
+    for number in 0..usize::MAX {
         let txn = Txn::new()
             .then(Op::put("c/key", ""))
             .then(Op::put(format!("w/{}", number % WATCHES), ""));

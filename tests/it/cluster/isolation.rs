@@ -529,10 +529,8 @@ async fn connection_attempts_to_a_dead_member_are_rate_limited() {
 /// Returns how often the members' consensus timers fired more than 64 ms late.
 async fn late_timers(cluster: &Cluster) -> u64 {
     let mut late = 0;
-    for member in 0..cluster.members.len() {
-        let page = http::get(&cluster.members[member].client_url, "/metrics")
-            .await
-            .text();
+    for member in &cluster.members {
+        let page = http::get(&member.client_url, "/metrics").await.text();
         let bucket = |bound: &str| -> u64 {
             let name = format!("pontoon_consensus_delay_seconds_bucket{{le=\"{bound}\"}} ");
             let count = page.lines().find_map(|line| line.strip_prefix(&name));

@@ -26,7 +26,7 @@ use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::{AuthRoleGetRequest, AuthUserGetRequest, RangeRequest};
 use pontoon::pb::pontoon::client::ListKeysRequest;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::api::history::{all_changes, summaries};
 use crate::faults::crash::{assert_members_equal, await_progress, check_history};

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64};
 use pontoon::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest, WatchResponse};
 use pontoon::pb::mvccpb::Event;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::Code;
 
 use crate::support::cluster::Cluster;

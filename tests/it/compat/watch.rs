@@ -16,7 +16,7 @@ use std::time::Duration;
 use pontoon::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use pontoon::pb::mvccpb::Event;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::cluster::Cluster;
 use crate::support::etcd::Etcd;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::RangeRequest;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::history::{Past, Recorder, Tally, longest_gap};

@@ -12,7 +12,7 @@ use pontoon::client::{Client, Options};
 use pontoon::pb::etcdserverpb::WatchCreateRequest;
 use pontoon::pb::mvccpb::{Event, KeyValue};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;

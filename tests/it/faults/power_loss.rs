@@ -17,7 +17,7 @@ use pontoon::pb::etcdserverpb::{
     CompactionRequest, Compare, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pontoon::pb::etcdserverpb::WatchCreateRequest;
 use pontoon::pb::mvccpb::KeyValue;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::faults::crash::{FAULTS, await_progress, inject_fault};
 use crate::support::cluster::{Cluster, PATIENCE};

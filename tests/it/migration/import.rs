@@ -13,7 +13,7 @@ use pontoon::pb::etcdserverpb::{
 };
 use pontoon::pb::mvccpb::KeyValue;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::etcd::Etcd;

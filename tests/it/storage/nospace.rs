@@ -11,7 +11,7 @@ use pontoon::pb::etcdserverpb::{
     AuthRoleAddRequest, AuthRoleDeleteRequest, CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Code, Status};

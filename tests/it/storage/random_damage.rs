@@ -11,7 +11,7 @@ use pontoon::pb::etcdserverpb::HashKvRequest;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::repair::start_with_purged_logs;
 use crate::support::cluster::{Cluster, PATIENCE};

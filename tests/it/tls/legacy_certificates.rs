@@ -172,6 +172,7 @@ async fn client_certificate_is_verified_on_every_connection() {
         let mut roots = RootCertStore::empty();
         roots.add(certificate(&files.ca)).unwrap();
         let key = PrivateKeyDer::from_pem_file(&files.key).unwrap();
+        #[expect(deprecated, reason = "ring is the only provider in the build")]
         let config = ClientConfig::builder_with_protocol_versions(&[version])
             .with_root_certificates(roots)
             .with_client_auth_cert(vec![certificate(&files.cert)], key);

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use self::ledger::Ledger;
@@ -168,9 +168,9 @@ impl Round<'_> {
             let (authors, labels) = self.ledger.writers(&prefix, first..=last);
             let count = if is_whole { rng.random_range(1..=2) } else { 1 };
             let (authors, labels) = if rng.random() {
-                (authors.into_iter().choose_multiple(rng, count), Vec::new())
+                (authors.into_iter().sample(rng, count), Vec::new())
             } else {
-                (Vec::new(), labels.into_iter().choose_multiple(rng, count))
+                (Vec::new(), labels.into_iter().sample(rng, count))
             };
             // The page shows a single revision without regard to its writer.
             if first < last && !(authors.is_empty() && labels.is_empty()) {

@@ -12,7 +12,7 @@ use pontoon_store::mvcc::{Options, Retained, Store, Version, snapshot_records};
 use pontoon_store::storage::{MemoryEngine, keys, open_small_engine};
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use sha2::{Digest, Sha256};
 
 use super::*;

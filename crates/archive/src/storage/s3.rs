@@ -59,6 +59,10 @@ impl Bucket {
             ..RetryConfig::default()
         };
         // reqwest uses the process-wide provider. An error means that it is already installed.
+        #[expect(
+            deprecated,
+            reason = "ring has no post-quantum key exchange, but the alternative needs AWS-LC"
+        )]
         let _ = rustls::crypto::ring::default_provider().install_default();
         // Not every compatible server implements bulk deletes.
         let builder = builder.with_retry(retry).with_disable_bulk_delete(true);

@@ -71,7 +71,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
 
 /// Reads a transaction. If `interactive`, prompts for each of its parts.
 fn read(input: &mut impl BufRead, interactive: bool) -> Result<TxnRequest, CommandError> {
-    let prompt = |text| Some(text).filter(|_| interactive);
+    let prompt = |text| interactive.then_some(text);
     Ok(TxnRequest {
         compare: read_part(input, prompt("compares:"), parse_compare)?,
         success: read_part(input, prompt("success requests (get, put, del):"), parse_op)?,

@@ -51,7 +51,7 @@ impl Time {
             }
             now.checked_sub(ago).map_err(|_| "the duration is too long")?
         } else if text.ends_with(']') {
-            let zoned: jiff::Zoned = text.parse().map_err(|error: jiff::Error| error.to_string())?;
+            let zoned: jiff::ZonedDateTime = text.parse().map_err(|error: jiff::Error| error.to_string())?;
             zoned.timestamp()
         } else {
             let (text, offset) = split_offset(text).ok_or(EXPECTED)?;

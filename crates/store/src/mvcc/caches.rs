@@ -8,6 +8,8 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use parking_lot::RwLockWriteGuard;
+
 use super::Store;
 use super::persist::VERSIONS_PER_LOCK;
 use super::versions::cache::{sweep, trim};
@@ -133,6 +135,7 @@ impl Store {
                     None => return,
                 }
             }
+            RwLockWriteGuard::unlock_fair(inner);
         }
     }
 

@@ -346,7 +346,7 @@ mod tests {
     use std::sync::Arc;
 
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::mvcc::{Options, Persister, Store, Versions};

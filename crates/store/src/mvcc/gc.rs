@@ -16,7 +16,7 @@
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::Ordering;
 
-use parking_lot::RwLockReadGuard;
+use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 
 use super::footprint::CompactedTombstones;
 use super::gc_survey::Survey;
@@ -274,12 +274,12 @@ impl Persister {
             inner.index.remove(&key);
         }
         self.store.publish_footprint(&inner);
+        RwLockWriteGuard::unlock_fair(inner);
         if let Some(last) = last {
             pass.after = Bound::Excluded(last);
             return GcTask::Index(pass);
         }
 
-        drop(inner);
         self.set_compacted_tombstones(compacted, pass.retained);
         let mut removed = pass.removed;
         self.reclaimed.fetch_add(removed.len() as u64, Ordering::Relaxed);

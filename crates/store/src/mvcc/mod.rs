@@ -369,6 +369,8 @@ impl Store {
         self.inner.read()
     }
 
+    /// Work in steps must release the lock with `unlock_fair`. Otherwise it takes the lock again before a waiting
+    /// thread has woken up, and starves that thread until the last step.
     fn lock(&self) -> RwLockWriteGuard<'_, Inner> {
         self.inner.write()
     }

@@ -12,6 +12,7 @@ use std::hint::black_box;
 use std::ops::Deref;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::MutexGuard;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use smallvec::SmallVec;
 
@@ -36,9 +37,9 @@ const CACHE_LINE: usize = 64;
 const PREFETCHED_LINES: usize = 16;
 
 /// The encoded pairs that were read from the engine, at the positions of their handles.
-type Loaded = SmallVec<[Option<Bytes>; 1]>;
+type Loaded = SmallVec<Option<Bytes>, 1>;
 /// The results of looking up versions in memory.
-type LookedUp<'a> = SmallVec<[Option<&'a Version>; PREFETCHED]>;
+type LookedUp<'a> = SmallVec<Option<&'a Version>, PREFETCHED>;
 
 /// Whether key-value pairs read from the engine are added to the cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -125,6 +126,10 @@ impl Store {
                 visited += 1;
             }
         }
+        // A long list would otherwise take the lock again before a waiting read has woken up.
+        if let Some(cache) = cache.filter(|_| visited > PREFETCHED) {
+            MutexGuard::unlock_fair(cache);
+        }
         visited
     }
 
@@ -139,7 +144,7 @@ impl Store {
     fn read_stored(&self, handles: &[PairHandle], missing: &[usize], caching: Caching) -> Result<Loaded> {
         self.record_misses(missing.len());
         let stored = self.stored();
-        let mut loaded = Loaded::from_elem(None, handles.len());
+        let mut loaded: Loaded = smallvec::from_elem(None, handles.len());
         stored.read_direct(handles, missing, 0, &mut |at, verified| {
             loaded[at] = Some(verified.buffer.slice_ref(verified.encoded));
         });

@@ -110,7 +110,7 @@ fn later(one: Option<Bytes>, other: Option<Bytes>) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -126,13 +126,13 @@ fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
 }
 
 /// The compare results of a transaction and of each nested transaction that runs, in execution order.
-type Path = SmallVec<[bool; 8]>;
+type Path = SmallVec<bool, 8>;
 /// The results of a [`Path`] whose transactions have yet to be visited.
 type Steps<'a> = std::slice::Iter<'a, bool>;
 
 fn path(source: &impl Versions, request: &TxnRequest, counts: &mut OpCounts) -> storage::Result<Path> {
     let succeeded = compares_succeed(source, request, counts)?;
-    let mut path = Path::from_slice(&[succeeded]);
+    let mut path = Path::from([succeeded]);
     for op in branch(request, succeeded) {
         if let Some(Request::RequestTxn(nested)) = &op.request {
             path.extend(self::path(source, nested, counts)?);
@@ -192,7 +192,7 @@ fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result
     let keys_left = source.keys_left();
     let mut count = 0;
     let mut is_match = true;
-    let mut values = SmallVec::<[PairHandle; 1]>::new();
+    let mut values = SmallVec::<PairHandle, 1>::new();
     source.try_find(&keys, source.revision(), &mut |key, meta| {
         count += 1;
         if is_value {
@@ -275,7 +275,7 @@ fn expected_value(compare: &Compare) -> Bytes {
 }
 
 /// Collects the operations that will run, in order.
-fn collect_ops<'a>(request: &'a TxnRequest, path: &mut Steps<'_>, ops: &mut SmallVec<[&'a Request; 4]>) {
+fn collect_ops<'a>(request: &'a TxnRequest, path: &mut Steps<'_>, ops: &mut SmallVec<&'a Request, 4>) {
     let succeeded = path.next().copied().unwrap_or_default();
     for request in branch(request, succeeded)
         .iter()

@@ -295,7 +295,7 @@ pub fn open_small_engine(dir: &Path) -> Result<Arc<dyn Engine>> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -23,8 +23,16 @@ pub fn provider() -> CryptoProvider {
     CryptoProvider {
         signature_verification_algorithms: *ALGORITHMS,
         key_provider: &Keys,
-        ..ring::default_provider()
+        ..ring_provider()
     }
+}
+
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but the alternative needs AWS-LC"
+)]
+fn ring_provider() -> CryptoProvider {
+    ring::default_provider()
 }
 
 /// All supported signature verification algorithms.
@@ -39,7 +47,7 @@ pub static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
         &Verification(Curve::P384, Hash::Sha512),
         &Verification(Curve::P256, Hash::Sha512),
     ];
-    let ring = ring::default_provider().signature_verification_algorithms;
+    let ring = ring_provider().signature_verification_algorithms;
     let mut mapping = ring.mapping.to_vec();
     for (scheme, algorithms) in &mut mapping {
         let added = match scheme {
@@ -128,7 +136,7 @@ impl KeyProvider for Keys {
     ) -> Result<Arc<dyn rustls::sign::SigningKey>, rustls::Error> {
         match P521Key::read(&key) {
             Some(key) => Ok(Arc::new(key)),
-            None => ring::default_provider().key_provider.load_private_key(key),
+            None => ring_provider().key_provider.load_private_key(key),
         }
     }
 }
@@ -161,7 +169,7 @@ impl rustls::sign::SigningKey for P521Key {
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
-        let point = VerifyingKey::from(&self.0).to_encoded_point(false);
+        let point = VerifyingKey::from(&self.0).to_sec1_point(false);
         Some(public_key_to_spki(&alg_id::ECDSA_P521, point.as_bytes()))
     }
 

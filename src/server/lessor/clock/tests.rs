@@ -211,7 +211,7 @@ fn maximum_ttl_does_not_overflow() {
 #[test]
 fn no_lease_expires_early_across_leader_changes() {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     for seed in 0..50 {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut now = Instant::now();

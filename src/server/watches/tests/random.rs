@@ -14,7 +14,7 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_store::state::State;
 use pontoon_store::storage::MemoryEngine;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Client, World, bytes, put, revision, short, small, watch};
 use crate::raft::apply::change_feed::FeedItem;

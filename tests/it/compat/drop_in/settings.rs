@@ -9,7 +9,7 @@ use futures::StreamExt;
 use pontoon::client::{ClientTls, Options, TlsFiles};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Programs, await_start, client_of, differences, start};
 use crate::support::cluster::machine;
@@ -115,7 +115,7 @@ fn settings(rng: &mut StdRng) -> (String, Settings) {
         _ => set("initial-cluster", &format!("{name}={peer}")),
     }
     let count = rng.random_range(0..3);
-    for (name, values) in OTHERS.choose_multiple(rng, count) {
+    for (name, values) in OTHERS.sample(rng, count) {
         set(name, pick(rng, values));
     }
     (client, settings)

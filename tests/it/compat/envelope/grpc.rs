@@ -7,7 +7,7 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use pontoon::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use prost::Message;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

@@ -1,7 +1,7 @@
 //! One request over HTTP/1: a probe, or a range request through the JSON gateway.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::{Choices, KEY, VALUE};

@@ -20,7 +20,7 @@ use pontoon::pb::etcdserverpb::{
     AlarmRequest, DeleteRangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};

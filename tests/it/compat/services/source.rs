@@ -1,7 +1,7 @@
 //! Generates random calls over a few keys, leases and addresses, so that the calls interact.
 
 use pontoon::pb::etcdserverpb::WatchCreateRequest;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

@@ -13,7 +13,7 @@ use pontoon::pb::etcdserverpb::*;
 use pontoon::pb::mvccpb::KeyValue;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::site::{Site, retry};
 use crate::support::etcd::Etcd;

@@ -178,6 +178,7 @@ fn user_name(number: usize) -> String {
     format!("user{number}")
 }
 
+#[expect(deprecated, reason = "ring is the only provider in the build")]
 fn trusting(ca: &Path) -> TlsConnector {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();

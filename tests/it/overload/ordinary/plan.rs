@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::overload::connection::SlowLink;
 use crate::overload::dataset::{Dataset, MAX_VALUE_BYTES};

@@ -410,14 +410,13 @@ async fn delete_and_revocation_take_at_most_200_bytes_per_key() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
-async fn member_disables_huge_pages_even_with_its_own_purge_delay() {
-    let mut cluster = Cluster::prepare(1, &[]).await;
-    for env in [vec![], vec![("MIMALLOC_PURGE_DELAY", "10".to_string())]] {
-        cluster.env = env;
-        cluster.restart(0).await;
-        let id = cluster.members[0].process_id().unwrap();
-        let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
-        assert!(status.contains("THP_enabled:\t0"), "{status}");
-        cluster.kill(0);
-    }
+async fn huge_pages_are_disabled_for_a_member_but_not_for_a_locked_command() {
+    let cluster = Cluster::start(1).await;
+    let id = cluster.members[0].process_id().unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
+    let status = cluster
+        .pontoon(0, &["lock", "a", "cat", "/proc/self/status"])
+        .await;
+    assert!(status.contains("THP_enabled:\t1"), "{status}");
 }

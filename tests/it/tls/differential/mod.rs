@@ -20,7 +20,7 @@ use pontoon::pb::etcdserverpb::*;
 use pontoon::tls::{ClientTls, Files};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::Code;
 
 use self::variations::{PAIRS, REVOKED_SERIAL, VARIATIONS, Variation};

@@ -1,6 +1,6 @@
 //! Changes one element of a DER structure, and corrects the lengths of the elements around it.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

@@ -209,7 +209,7 @@ async fn run_command(
         () = guard.lost() => {}
     }
     if tokio::time::timeout(GRACE_PERIOD, job.terminate()).await.is_err() {
-        exit_code(job.kill().await)?;
+        let _ = exit_code(job.kill().await)?;
     }
     // Printing blocks on a full pipe or a paused terminal, so it must not come before the job is stopped.
     output::error_line(message::locked_command_terminated());

@@ -124,7 +124,7 @@ mod tests {
     use std::ops::Bound;
 
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::mvcc::revision::Revision;

@@ -275,7 +275,7 @@ fn is_beyond(key: &[u8], end: &Bound<&[u8]>) -> bool {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::key_versions::VersionMeta;
     use super::split_key::Key;

@@ -3,7 +3,7 @@ use std::os::unix::fs::FileExt;
 
 use pontoon_proto::pb::mvccpb::KeyValue;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;

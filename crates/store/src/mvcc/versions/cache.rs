@@ -199,6 +199,7 @@ pub fn sweep<T>(cache: &Mutex<ClockCache<T>>, slots: usize) {
         let count = remaining.min(SLOTS_PER_LOCK);
         // The cache may have been reset meanwhile.
         (0..count.min(cache.slots.len())).for_each(|_| cache.advance_hand(None));
+        MutexGuard::unlock_fair(cache);
         remaining -= count;
     }
 }
@@ -222,7 +223,7 @@ pub fn compact_copy(pair: &KeyValue) -> KeyValue {
 mod tests {
     use bytes::Bytes;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

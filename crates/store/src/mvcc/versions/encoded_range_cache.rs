@@ -121,7 +121,7 @@ mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::mvcc::{Options, Store, Versions};

@@ -93,7 +93,7 @@ impl Locations {
             let chunk = last.filter(|(bound, _)| bound.group == key.group);
             (key.low_bits, chunk.map_or(&[][..], |(_, chunk)| chunk))
         };
-        let mut searches: SmallVec<[_; CONCURRENT_LOOKUPS]> = revisions.map(Key::of).map(begin).collect();
+        let mut searches: SmallVec<_, CONCURRENT_LOOKUPS> = revisions.map(Key::of).map(begin).collect();
         for _ in 0..CHUNK_ENTRIES.ilog2() {
             for (low_bits, rest) in &mut searches {
                 let (left, right) = rest.split_at(rest.len() / 2);
@@ -184,7 +184,7 @@ impl Locations {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -28,7 +28,7 @@ impl WriteLock<'_> {
     /// Runs `work` while other threads can use the store. `has_changes` is whether the command has changed a key.
     pub fn unlocked<T>(&mut self, has_changes: bool, work: impl FnOnce() -> T) -> T {
         self.has_unfinished_command |= has_changes;
-        self.inner = None;
+        RwLockWriteGuard::unlock_fair(self.inner.take().expect(HELD));
         let result = work();
         self.inner = Some(self.store.lock());
         result

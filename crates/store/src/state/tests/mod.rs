@@ -29,7 +29,7 @@ use pontoon_proto::pb::pontoon::command::{
 };
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{
     ApplyOutcome, EntryPosition, FIRST_LEVEL, Lease, Options, Persister, ReadError, ReadSize, Reader,

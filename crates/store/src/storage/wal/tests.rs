@@ -10,7 +10,7 @@ use std::sync::mpsc::channel;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::index::Index;
 use super::{DurableCallback, LogState, Wal, WalError, WalOptions, recovery};

@@ -5,13 +5,16 @@
 //! each token carries the auth revision at which it was issued, and becomes invalid once users or roles
 //! change.
 
+mod signatures;
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use pkcs8::der::Encode;
-use pkcs8::{AlgorithmIdentifierRef, ObjectIdentifier, PrivateKeyInfo};
+use pkcs8::der::asn1::OctetStringRef;
+use pkcs8::{AlgorithmIdentifierRef, ObjectIdentifier, PrivateKeyInfoRef};
 use pontoon_proto::error::Error;
 use ring::rand::SystemRandom;
 use ring::signature::{
@@ -21,6 +24,8 @@ use ring::signature::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, PrivateSec1KeyDer};
 use serde_json::{Map, Value, json};
+
+pub use self::signatures::install_provider;
 
 /// As in etcd.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
@@ -54,6 +59,7 @@ struct Options {
 impl Jwt {
     /// Parses what follows `jwt,` in `--auth-token`, and reads the keys.
     pub fn new(options: &str) -> anyhow::Result<Self> {
+        install_provider();
         let options = parse(options)?;
         let algorithm: Algorithm = options
             .method
@@ -64,8 +70,8 @@ impl Jwt {
         let public = read_key(&options.public)?;
         let (sign, verify) = if is_symmetric(algorithm) {
             let secret = private.context("priv-key is required: it holds the shared secret")?;
-            let sign = EncodingKey::from_secret(&secret);
-            (Some(sign), DecodingKey::from_secret(&secret))
+            let sign = EncodingKey::from_secret(&secret).context("priv-key is empty")?;
+            (Some(sign), DecodingKey::from_secret(&secret)?)
         } else {
             let sign = private
                 .as_ref()
@@ -211,7 +217,8 @@ fn sec1_to_pkcs8(curve: ObjectIdentifier, sec1: &[u8]) -> Vec<u8> {
         parameters: Some((&curve).into()),
     };
     // Only an oversized key fails to encode. The empty result is then rejected as an invalid key.
-    PrivateKeyInfo::new(algorithm, sec1).to_der().unwrap_or_default()
+    let encoded = OctetStringRef::new(sec1).and_then(|key| PrivateKeyInfoRef::new(algorithm, key).to_der());
+    encoded.unwrap_or_default()
 }
 
 /// Derives the public key from a private key.
@@ -293,6 +300,7 @@ mod tests {
             "sign-method=XX1",
             "sign-method=HS256",
             "sign-method=RS256,priv-key=/nowhere",
+            "sign-method=HS256,priv-key=/dev/null",
             "what",
         ] {
             assert!(Jwt::new(wrong).is_err(), "{wrong}");
