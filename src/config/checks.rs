@@ -304,7 +304,7 @@ impl Values {
     fn retention(&self) -> anyhow::Result<Option<Retention>> {
         let text = self.get("auto-compaction-retention");
         let label = || self.label("auto-compaction-retention");
-        let period = kind::duration(text, Duration::from_secs(3600), "hours");
+        let period = kind::duration(text, Duration::from_hours(1), "hours");
         if period.as_ref().is_ok_and(Duration::is_zero) {
             return Ok(None);
         }

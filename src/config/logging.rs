@@ -201,7 +201,7 @@ mod tests {
         let rotation = rotated(r#"{"maxsize": 2, "maxage": 1, "maxbackups": 3, "compress": true}"#).unwrap();
         let expected = Rotation {
             bytes: 2 << 20,
-            keep_for: Some(Duration::from_secs(86400)),
+            keep_for: Some(Duration::from_hours(24)),
             keep: Some(3),
             compress: true,
         };

@@ -139,7 +139,7 @@ fn settings_that_depend_on_each_other_are_checked() {
 
 #[test]
 fn compaction_retention_is_parsed_like_etcd() {
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     for (mode, text, expected) in [
         ("periodic", "0", None),
         ("periodic", "1", Some(Retention::Period(hour))),

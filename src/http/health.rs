@@ -25,7 +25,7 @@ use crate::server::Server;
 
 /// How long a starting member counts as alive after its last progress. It may have to wait for slower members
 /// next, so this matches the chart's startup probe.
-const MAX_STARTUP_STALL: Duration = Duration::from_secs(3600);
+const MAX_STARTUP_STALL: Duration = Duration::from_hours(1);
 
 /// One check of `/livez` or `/readyz`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -45,7 +45,7 @@ const VARIABLE: &str = "_PONTOON_RESTART";
 /// After this many consecutive restarts a member stops: its disk is failing faster than it can be repaired.
 const MAX_RESTARTS: u32 = 3;
 /// A run that lasts this long resets the restart count.
-const HEALTHY_UPTIME: Duration = Duration::from_secs(3600);
+const HEALTHY_UPTIME: Duration = Duration::from_hours(1);
 
 /// The error that ends a run when the member must restart to repair corruption.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]

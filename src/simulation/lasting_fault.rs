@@ -159,7 +159,7 @@ impl World {
                 drop(self.spawn(self.clients.put_value(target, "large", &[0; 2 * SMALL_MTU])));
             }
             LastingFault::SlowDisk => self.members[target].disk_delay = election,
-            LastingFault::HungDisk => self.members[target].disk_delay = Duration::from_secs(3600),
+            LastingFault::HungDisk => self.members[target].disk_delay = Duration::from_hours(1),
             LastingFault::AllDisksSlow => {
                 others.for_each(|other| self.members[other].disk_delay = election * 2 / 5);
                 self.kill(target);

@@ -241,6 +241,8 @@ pub(super) fn is_token_error(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
 
@@ -266,6 +268,6 @@ mod tests {
         };
         let client = Client::with(&[endpoint], options).unwrap().fail_fast();
         let error = client.token_to_lend().await.unwrap_err();
-        assert!(matches!(error, ClientError::Unreachable { .. }), "{error:?}");
+        assert_matches!(error, ClientError::Unreachable { .. });
     }
 }

@@ -226,6 +226,8 @@ impl Client {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -237,14 +239,15 @@ mod tests {
     #[test]
     fn invalid_addresses_are_rejected() {
         for invalid in ["foo://bar", "", "a b"] {
-            assert!(
-                matches!(invalid.parse::<Client>(), Err(ClientError::Address(_))),
+            assert_matches!(
+                invalid.parse::<Client>(),
+                Err(ClientError::Address(_)),
                 "{invalid}"
             );
         }
-        assert!(matches!(
+        assert_matches!(
             Client::with(&[], Options::default()),
             Err(ClientError::Address(_))
-        ));
+        );
     }
 }

@@ -17,7 +17,7 @@ use super::{ClientError, Identity};
 const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// Longer timeouts would overflow the clock, or gRPC's header.
-const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
+const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 /// HTTP/2's maximum. An unread stream holds 2 MiB of it, so a thousand of them do not block the connection.
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX.unsigned_abs();
 

@@ -142,7 +142,7 @@ mod tests {
     #[should_panic = "a day later"]
     fn paused_clock_does_not_count_toward_the_limit() {
         async fn sleep_for_a_day() {
-            tokio::time::sleep(Duration::from_secs(86_400)).await;
+            tokio::time::sleep(Duration::from_hours(24)).await;
             panic!("a day later");
         }
         run_async(runtime::start_paused, || Box::pin(sleep_for_a_day()));

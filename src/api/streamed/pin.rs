@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::api::stall_timeout::MAX_STALL;
 
 /// How long a response may continue after its revision was compacted.
-const MAX_COMPACTED: Duration = Duration::from_secs(3600);
+const MAX_COMPACTED: Duration = Duration::from_hours(1);
 
 pub struct Pin {
     reader: Reader,

@@ -22,7 +22,7 @@ pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// The maximum size of an HTTP/1 request head, in bytes.
 const MAX_HTTP1_HEAD_BYTES: usize = 64 << 10;
 /// How long an HTTP/1 connection may be idle between requests.
-const HTTP1_KEEP_ALIVE: Duration = Duration::from_secs(24 * 3600);
+const HTTP1_KEEP_ALIVE: Duration = Duration::from_hours(24);
 /// Requests that are canceled before they are accepted, as after a pause of the member. This is more than a
 /// connection reads in one turn.
 const MAX_CANCELED_UNACCEPTED: usize = 8192;

@@ -227,6 +227,8 @@ impl ChangeFeed {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use bytes::Bytes;
     use pontoon_proto::pb::etcdserverpb::PutRequest;
     use pontoon_proto::pb::pontoon::command::Command;
@@ -328,10 +330,7 @@ mod tests {
         world.put(1);
         world.put(1);
         world.feed.set_has_watchers(false);
-        assert!(matches!(
-            world.feed.queue().items.make_contiguous(),
-            [FeedItem::Gap(3)]
-        ));
+        assert_matches!(world.feed.queue().items.make_contiguous(), [FeedItem::Gap(3)]);
         world.feed.set_has_watchers(true);
         assert_eq!(world.next(), Some(Item::Gap(3)));
     }

@@ -25,7 +25,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of keys that one slice of garbage collection visits.
 const GC_SLICE: usize = 16_000;
 /// The longest that a garbage collection is deferred, so that deleted secrets do not stay in the store.
-const MAX_GC_DELAY: Duration = Duration::from_secs(24 * 3600);
+const MAX_GC_DELAY: Duration = Duration::from_hours(24);
 
 /// Owns the thread.
 pub struct PersistThread {

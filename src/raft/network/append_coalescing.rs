@@ -93,7 +93,7 @@ mod tests {
     use crate::raft::Entry;
     use crate::raft::entry::new_log_id;
 
-    const LONG: Duration = Duration::from_secs(3600);
+    const LONG: Duration = Duration::from_hours(1);
 
     /// A leader's log, from which openraft builds the next request.
     struct Leader {

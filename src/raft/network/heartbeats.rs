@@ -82,6 +82,8 @@ impl Heartbeats {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures::FutureExt;
     use tokio::sync::oneshot;
 
@@ -119,7 +121,7 @@ mod tests {
         for result in pending {
             result.send(Ok(Ok(None))).unwrap();
             let never = std::future::pending();
-            assert!(matches!(heartbeats.exchange(None, never).await, Ok(Ok(None))));
+            assert_matches!(heartbeats.exchange(None, never).await, Ok(Ok(None)));
         }
     }
 
@@ -133,10 +135,10 @@ mod tests {
         old_tx.send(conflict(old)).unwrap();
         let (new_tx, second) = heartbeat();
         let result = heartbeats.exchange(Some(new), second).await;
-        assert!(matches!(result, Ok(Ok(last)) if last == Some(new)));
+        assert_matches!(result, Ok(Ok(last)) if last == Some(new));
         new_tx.send(conflict(new)).unwrap();
         let never = std::future::pending();
         let result = heartbeats.exchange(Some(new), never).await;
-        assert!(matches!(result, Ok(Err(AppendError::Conflict { log_id, .. })) if log_id == new));
+        assert_matches!(result, Ok(Err(AppendError::Conflict { log_id, .. })) if log_id == new);
     }
 }

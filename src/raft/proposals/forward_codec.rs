@@ -92,6 +92,8 @@ fn remote(response: Result<reply::Response, Error>) -> CommandResult {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pontoon_proto::pb::etcdserverpb::DeleteRangeResponse;
     use pontoon_proto::pb::mvccpb::KeyValue;
 
@@ -113,14 +115,8 @@ mod tests {
 
     #[test]
     fn large_or_incomplete_replies_are_encoded_as_unknown() {
-        assert!(matches!(
-            round_trip("key", 1000),
-            Ok(CommandResult { response: Ok(_), .. })
-        ));
-        assert!(matches!(
-            round_trip("key", 1 << 20),
-            Err(ProposeError::Unknown(_))
-        ));
-        assert!(matches!(round_trip("", 0), Err(ProposeError::Unknown(_))));
+        assert_matches!(round_trip("key", 1000), Ok(CommandResult { response: Ok(_), .. }));
+        assert_matches!(round_trip("key", 1 << 20), Err(ProposeError::Unknown(_)));
+        assert_matches!(round_trip("", 0), Err(ProposeError::Unknown(_)));
     }
 }

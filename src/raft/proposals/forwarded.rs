@@ -286,6 +286,8 @@ fn not_proposed() -> ProposeError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use pontoon_proto::pb::pontoon::command::Done;
     use pontoon_proto::pb::pontoon::command::reply::Response;
 
@@ -347,7 +349,7 @@ mod tests {
         proposals.applied(first_of(leader_id(4, 1)), []);
         assert!(acknowledged.try_recv().is_err() && proposals.has_pending());
         proposals.applied(first_of(leader_id(4, 1)), [(7, reply())]);
-        assert!(matches!(acknowledged.try_recv(), Ok(Ok(_))));
+        assert_matches!(acknowledged.try_recv(), Ok(Ok(_)));
     }
 
     #[test]
@@ -357,20 +359,18 @@ mod tests {
         let [mut before, mut behind, mut open] = [7, 8, 9].map(|id| register(&proposals, id, leader));
         proposals.record_responses(leader, [(7, Ok(reply()))]);
         proposals.snapshot_installed(Some(first_of(leader)));
-        assert!(matches!(before.try_recv(), Ok(Ok(_))));
+        assert_matches!(before.try_recv(), Ok(Ok(_)));
         proposals.record_responses(leader, [(8, Ok(reply()))]);
-        assert!(matches!(behind.try_recv(), Ok(Ok(_))));
+        assert_matches!(behind.try_recv(), Ok(Ok(_)));
         let mut last = register(&proposals, 10, leader);
         proposals.record_responses(leader, [(10, Ok(reply()))]);
         proposals.close();
-        assert!(
-            matches!(last.try_recv(), Ok(Ok(_))),
+        assert_matches!(
+            last.try_recv(),
+            Ok(Ok(_)),
             "an acknowledged command succeeds even on close"
         );
-        assert!(matches!(
-            open.try_recv(),
-            Err(oneshot::error::TryRecvError::Closed)
-        ));
+        assert_matches!(open.try_recv(), Err(oneshot::error::TryRecvError::Closed));
     }
 
     #[test]
@@ -382,7 +382,7 @@ mod tests {
         // Within a term the larger node id is the later leader, as in openraft.
         proposals.applied(first_of(leader_id(3, 2)), [(9, reply())]);
         assert!(is_not_proposed(lost));
-        assert!(matches!(acknowledged.try_recv(), Ok(Ok(_))));
+        assert_matches!(acknowledged.try_recv(), Ok(Ok(_)));
         assert!(kept.try_recv().is_err());
         let (outcome_tx, outcome) = oneshot::channel();
         assert!(!proposals.register(10, leader_id(3, 1), outcome_tx) && is_not_proposed(outcome));
@@ -451,7 +451,7 @@ mod tests {
         proposals.snapshot_installed(Some(LogId::new(leader, 40)));
         proposals.record_fence(leader, &[8], LogId::new(leader, 40));
         for mut outcome in [before, after] {
-            assert!(matches!(outcome.try_recv(), Ok(Err(ProposeError::Unknown(_)))));
+            assert_matches!(outcome.try_recv(), Ok(Err(ProposeError::Unknown(_))));
         }
     }
 

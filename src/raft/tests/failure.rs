@@ -1,6 +1,7 @@
 //! A Raft core that stops unexpectedly must stop the member. Otherwise the member would keep running without
 //! serving requests.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -85,8 +86,9 @@ async fn unappliable_command_stops_the_member() {
         .proposals()
         .propose(Bytes::from_static(b"no command"))
         .await;
-    assert!(
-        matches!(response, Err(ProposeError::Unknown(_))),
+    assert_matches!(
+        response,
+        Err(ProposeError::Unknown(_)),
         "the outcome must be unknown: {response:?}"
     );
     let failure = tokio::time::timeout(TIMEOUT, replica.failure().wait()).await;

@@ -2,6 +2,7 @@
 //! is, and as not proposed only if it never will be applied, regardless of leader changes. A command that is
 //! retried until it succeeds is therefore applied exactly once.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -91,7 +92,7 @@ async fn entry_held_only_by_deposed_leader_is_not_applied() {
     }
     let outcome = forward_without_response(&cluster, 2, leader, 7, "kept").await;
     cluster.elect(1).await;
-    assert!(matches!(outcome.await, Ok(Err(ProposeError::NotProposed(_)))));
+    assert_matches!(outcome.await, Ok(Err(ProposeError::NotProposed(_))));
     cluster.network.restore();
     let last = cluster.put_elsewhere(0, "last").await;
     cluster.all_applied(last.index).await;
@@ -113,7 +114,7 @@ async fn entry_committed_by_next_leader_is_applied() {
     until("member 1 to get the entry", || last() > before).await;
     assert!(!cluster.holds(1, "forwarded"), "the entry is not committed");
     cluster.elect(1).await;
-    assert!(matches!(outcome.await, Ok(Ok(_))));
+    assert_matches!(outcome.await, Ok(Ok(_)));
     assert!(
         cluster.holds(2, "forwarded"),
         "the result can be read when it is reported"
@@ -133,7 +134,7 @@ async fn command_arriving_in_a_later_term_is_rejected() {
     })
     .await;
     let late = await_outcome(enqueue(&cluster, leader, put_command(7, "late")).await).await;
-    assert!(matches!(late, Err(ProposeError::NotProposed(_))));
+    assert_matches!(late, Err(ProposeError::NotProposed(_)));
     let last = cluster.must_put(0, "last").await;
     cluster.all_applied(last.index).await;
     assert!((0..3).all(|id| !cluster.holds(id, "late")));
@@ -144,7 +145,7 @@ async fn command_arriving_in_a_later_term_is_rejected() {
             .forwarded_proposals
             .register(8, leader, outcome_tx)
     );
-    assert!(matches!(outcome.await, Ok(Err(ProposeError::NotProposed(_)))));
+    assert_matches!(outcome.await, Ok(Err(ProposeError::NotProposed(_))));
 }
 
 #[test(multi_thread)]
@@ -166,7 +167,7 @@ async fn fence_follows_queued_commands_and_refuses_later_ones() {
 
     // Like a batch that was waiting for room in the log.
     let late = await_outcome(propose(1, "late").await).await;
-    assert!(matches!(late, Err(ProposeError::NotProposed(_))));
+    assert_matches!(late, Err(ProposeError::NotProposed(_)));
     await_outcome(propose(2, "next").await).await.unwrap();
     assert!(cluster.holds(0, "next") && !cluster.holds(0, "late"));
 }

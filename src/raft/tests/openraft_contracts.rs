@@ -2,6 +2,7 @@
 //! makes one kind safe, so that an upgrade cannot change it unnoticed.
 //! [`append_coalescing`](super::append_coalescing) does the same for `advance_commit_index`.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -229,10 +230,7 @@ async fn deposed_leader_ends_its_waiting_writes_before_it_installs_a_snapshot() 
     cluster.elect(1).await;
     let last = write_and_purge(&cluster, 1).await;
     cluster.network.restore();
-    assert!(matches!(
-        await_outcome(write).await,
-        Err(ProposeError::Unknown(_))
-    ));
+    assert_matches!(await_outcome(write).await, Err(ProposeError::Unknown(_)));
     drop(blocked);
     cluster.all_applied(last.index).await;
 }

@@ -30,7 +30,7 @@ use crate::config::Retention;
 use crate::server::Server;
 
 /// The maximum interval between compactions, even if the retention period is longer.
-const MAX_COMPACTION_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_COMPACTION_INTERVAL: Duration = Duration::from_hours(1);
 /// The number of revision samples per period.
 const SAMPLES_PER_PERIOD: u32 = 10;
 

@@ -1,5 +1,6 @@
 //! Responses that are larger than the member's memory for requests.
 
+use std::assert_matches;
 use std::os::unix::fs::FileExt;
 
 use base64::Engine;
@@ -223,7 +224,7 @@ async fn sorts_of_one_transaction_share_their_memory() {
         .txn(txn([vec![put(5)], vec![newest; 70]].concat()))
         .await;
     for op in &response.unwrap().get_ref().responses[1..] {
-        assert!(matches!(&op.response, Some(Response::ResponseRange(range)) if range.kvs[0].key == "k00005"));
+        assert_matches!(&op.response, Some(Response::ResponseRange(range)) if range.kvs[0].key == "k00005");
     }
 }
 

@@ -1,5 +1,6 @@
 //! The high-level API. The same checks run against Pontoon and etcd.
 
+use std::assert_matches;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -61,14 +62,14 @@ async fn keys_and_transactions(client: &Client) {
     assert_eq!(repeated.kvs(0)[0].value, "2");
     assert_eq!(client.get_prefix("").await.unwrap().len(), 2);
     let everything = client.delete_prefix("").await;
-    assert!(matches!(everything, Err(Error::Rejected(ApiError::EmptyKey))));
+    assert_matches!(everything, Err(Error::Rejected(ApiError::EmptyKey)));
     let everything = client.commit(Txn::new().then(Op::delete_prefix(""))).await;
-    assert!(matches!(everything, Err(Error::Rejected(ApiError::EmptyKey))));
+    assert_matches!(everything, Err(Error::Rejected(ApiError::EmptyKey)));
     assert!(client.delete("k/a").await.unwrap());
     assert_eq!(client.delete_prefix("k/").await.unwrap(), 1);
     assert_eq!(client.get("k/b").await.unwrap(), None);
     let invalid = client.set("", "1").await;
-    assert!(matches!(invalid, Err(Error::Rejected(ApiError::EmptyKey))));
+    assert_matches!(invalid, Err(Error::Rejected(ApiError::EmptyKey)));
 }
 
 async fn watch_returns_events_and_ends_when_compacted(client: &Client) {
@@ -85,7 +86,7 @@ async fn watch_returns_events_and_ends_when_compacted(client: &Client) {
         ..WatchCreateRequest::default()
     };
     let items: Vec<_> = client.watch(request).await.unwrap().into_stream().collect().await;
-    assert!(matches!(items[..], [Err(Error::Rejected(ApiError::Compacted))]));
+    assert_matches!(items[..], [Err(Error::Rejected(ApiError::Compacted))]);
 }
 
 async fn response_may_exceed_4_mib(client: &Client) {
@@ -113,7 +114,7 @@ async fn mutex_excludes_and_fences(client: &Client) {
     assert!(!waiter.is_finished());
 
     client.delete(first.key()).await.unwrap();
-    assert!(matches!(first.set("owner", "stale").await, Err(Error::LockLost)));
+    assert_matches!(first.set("owner", "stale").await, Err(Error::LockLost));
     assert_eq!(client.get("owner").await.unwrap().unwrap().value, "first");
     let second = waiter.await.unwrap().unwrap();
     assert!(second.fencing_token() > first.fencing_token());
@@ -192,7 +193,7 @@ async fn authenticated_client_leaves_a_silent_endpoint(url: &str) {
     assert_eq!(watch.next().await.unwrap().unwrap().kv.value, "1");
 
     let anonymous = url.parse::<Client>().unwrap().watch_key("a").await;
-    assert!(matches!(anonymous, Err(Error::Rejected(_))), "{anonymous:?}");
+    assert_matches!(anonymous, Err(Error::Rejected(_)));
 }
 
 #[test]
@@ -235,18 +236,15 @@ async fn watches_and_waiters_log_in_again_while_their_password_is_valid() {
         set_password("secret").await.unwrap();
     }
     let ended = expect("the end of the watch", anonymous.next()).await.unwrap();
-    assert!(matches!(ended, Err(Error::Rejected(ApiError::UserEmpty))));
+    assert_matches!(ended, Err(Error::Rejected(ApiError::UserEmpty)));
     holder.unlock().await.unwrap();
     let _guard = expect("the lock", waiter).await.unwrap().unwrap();
 
     set_password("changed").await.unwrap();
     let ended = expect("the end of the watch", watch.next()).await.unwrap();
-    assert!(matches!(ended, Err(Error::Rejected(ApiError::AuthFailed))));
+    assert_matches!(ended, Err(Error::Rejected(ApiError::AuthFailed)));
     while expect("the end of the cache", cache.changed()).await.is_ok() {}
-    assert!(matches!(
-        cache.get("a"),
-        Err(Error::Rejected(ApiError::AuthFailed))
-    ));
+    assert_matches!(cache.get("a"), Err(Error::Rejected(ApiError::AuthFailed)));
 }
 
 #[test]

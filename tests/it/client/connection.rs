@@ -1,5 +1,6 @@
 //! Deadlines, logins, certificates, runtimes and changing endpoints.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,10 +34,10 @@ async fn write_waits_for_a_member_that_starts() {
         ..Options::default()
     };
     let client = client_with(&cluster, options);
-    assert!(matches!(
+    assert_matches!(
         client.clone().fail_fast().set("a", "").await,
         Err(Error::Unavailable(_))
-    ));
+    );
     let (written, ()) = join(client.set("a", ""), cluster.restart(0)).await;
     assert_eq!(written.unwrap(), 2);
 }
@@ -128,10 +129,10 @@ async fn no_call_to_paused_members_outlives_its_timeout() {
             client.watch_key("a"),
             mutex.try_lock()
         );
-        assert!(matches!(all, (Err(_), Err(_), Err(_), Err(_))));
+        assert_matches!(all, (Err(_), Err(_), Err(_), Err(_)));
     };
     let (.., fresh) = tokio::join!(fails(&connected), fails(&logging_in), cache.fresh(Duration::ZERO));
-    assert!(matches!(fresh, Err(Error::Unavailable(_))));
+    assert_matches!(fresh, Err(Error::Unavailable(_)));
     assert!(started.elapsed() < timeout * 5 / 4, "{:?}", started.elapsed());
 }
 

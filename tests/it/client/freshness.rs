@@ -1,5 +1,6 @@
 //! A cache reports its age, and a reader can limit it.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use pontoon::client::{Client, Error, Options};
@@ -43,10 +44,7 @@ async fn check_freshness(url: &str) {
     proxy.set(Link::Hold);
     direct.delete("c/key").await.unwrap();
     let deleted = Instant::now();
-    assert!(matches!(
-        cache.fresh(Duration::ZERO).await,
-        Err(Error::Unavailable(_))
-    ));
+    assert_matches!(cache.fresh(Duration::ZERO).await, Err(Error::Unavailable(_)));
     assert!(cache.current_at() < deleted && cache.get("c/key").unwrap().is_some());
     assert!(cache.fresh(PATIENCE).await.is_ok());
 

@@ -1,5 +1,7 @@
 //! Namespaces and queries.
 
+use std::assert_matches;
+
 use pontoon::client::pb::v3lockpb::{LockRequest, UnlockRequest};
 use pontoon::client::{ApiError, Condition, Error, KeyValue, Op, Options, Query, StreamExt, Txn};
 
@@ -34,10 +36,10 @@ async fn namespace_confines_keys_watches_caches_and_locks() {
         "k"
     );
     assert!(app.cache("").await.unwrap().get("l").unwrap().is_some());
-    assert!(matches!(
+    assert_matches!(
         app.delete_prefix("").await,
         Err(Error::Rejected(ApiError::EmptyKey))
-    ));
+    );
 
     let guard = app.mutex("m").lock().await.unwrap();
     guard.set("guarded", "").await.unwrap();

@@ -1,5 +1,6 @@
 //! Watches, caches and locks detect a cluster whose history was replaced by an older one.
 
+use std::assert_matches;
 use std::process::Command;
 
 use pontoon::client::pb::etcdserverpb::WatchCreateRequest;
@@ -81,7 +82,7 @@ async fn check_rollback(rollback: Rollback, later_writes: usize) {
     proxy.set(Link::Up);
 
     let guarded = writing.set("guarded", "").await;
-    assert!(matches!(guarded, Err(Error::LockLost)), "{guarded:?}");
+    assert_matches!(guarded, Err(Error::LockLost));
     assert_eq!(direct.get("guarded").await.unwrap(), None);
     if rollback == Rollback::Backup {
         expect("the end of the idle guard", idle.lost()).await;
@@ -90,9 +91,9 @@ async fn check_rollback(rollback: Rollback, later_writes: usize) {
     let restored = direct.get_prefix("c/").await.unwrap();
     assert!(snapshot.unwrap().iter().eq(&restored));
     let ended = expect("the end of the watch", watch.next()).await.unwrap();
-    assert!(matches!(ended, Err(Error::Rejected(ApiError::Compacted))));
+    assert_matches!(ended, Err(Error::Rejected(ApiError::Compacted)));
     let waited = expect("the waiter to miss its key", waiter).await.unwrap();
-    assert!(matches!(waited, Err(Error::LockLost)), "{waited:?}");
+    assert_matches!(waited, Err(Error::LockLost));
     await_revision(&mut cache, direct.set("c/next", "").await.unwrap()).await;
     assert!(cache.get("c/next").unwrap().is_some());
 }

@@ -1,5 +1,6 @@
 //! A member that is only slow must not fail calls, and a lost response must not repeat a write.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use pontoon::client::{Client, Error, Options};
@@ -99,7 +100,7 @@ async fn delayed_requests_of_a_former_holder_have_no_effect() {
         await_queue(&direct, "m", 0).await;
         proxy.set(Link::Up);
     });
-    assert!(matches!(written, Err(Error::LockLost)), "{written:?}");
+    assert_matches!(written, Err(Error::LockLost));
     assert_eq!(direct.get("stale").await.unwrap(), None);
     // The waiter's lease has expired too, so it joins the queue again.
     waiter.await.unwrap().unwrap().unlock().await.unwrap();

@@ -1,5 +1,7 @@
 //! A member applies a long backlog of committed entries in bounded memory.
 
+use std::assert_matches;
+
 use bytes::{BufMut, Bytes};
 use pontoon::pb::pontoon::command::Command;
 use pontoon::pb::pontoon::command::command::Op;
@@ -74,10 +76,7 @@ async fn append_uncommitted_entries(cluster: &Cluster, member: usize) {
             .unwrap()
             .into_inner();
         let result = replies.message().await.unwrap().unwrap().result;
-        assert!(
-            matches!(result, Some(append_reply::Result::Appended(_))),
-            "{result:?}"
-        );
+        assert_matches!(result, Some(append_reply::Result::Appended(_)));
         prev = log_id;
     }
 }

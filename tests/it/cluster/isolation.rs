@@ -1,6 +1,7 @@
 //! Expensive requests and distant or dead members don't cause the leader to lose leadership or block other
 //! clients.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -223,7 +224,7 @@ async fn small_values_do_not_keep_large_log_entries_in_memory() {
             ..TxnRequest::default()
         };
         let response = client.call(Request::Txn(txn)).await;
-        assert!(matches!(response, Ok(Response::Txn(txn)) if txn.succeeded));
+        assert_matches!(response, Ok(Response::Txn(txn)) if txn.succeeded);
     }
     let resident = memory_mib(&cluster, 0, "RssAnon");
     assert!(resident < MEGABYTES / 2, "{resident} MiB are resident");

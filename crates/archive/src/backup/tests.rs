@@ -1,5 +1,6 @@
 //! Tests that a restored backup equals the store it was taken from.
 
+use std::assert_matches;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -229,24 +230,21 @@ fn corruption_and_missing_checksum_give_different_errors() {
     for at in (0..whole.len()).step_by(whole.len() / 50) {
         let mut flipped = whole.clone();
         flipped[at] ^= 4;
-        assert!(
-            matches!(open_error(&flipped), Some(OpenError::Checksum)),
-            "byte {at}"
-        );
+        assert_matches!(open_error(&flipped), Some(OpenError::Checksum), "byte {at}");
     }
-    assert!(matches!(
+    assert_matches!(
         open_error(&whole[..whole.len() - CHECKSUM]),
         Some(OpenError::NoChecksum)
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         open_error(&whole[..whole.len() / 2]),
         Some(OpenError::NoChecksum | OpenError::Checksum)
-    ));
-    assert!(matches!(open_error(b""), Some(OpenError::NoChecksum)));
+    );
+    assert_matches!(open_error(b""), Some(OpenError::NoChecksum));
     std::fs::write(&path, &whole[..whole.len() - CHECKSUM]).unwrap();
     assert!(Backup::open(&path, true).is_ok());
     std::fs::write(&path, b"no backup").unwrap();
-    assert!(matches!(Backup::open(&path, true), Err(OpenError::Io(_))));
+    assert_matches!(Backup::open(&path, true).err(), Some(OpenError::Io(_)));
 }
 
 #[test]

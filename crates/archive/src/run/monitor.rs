@@ -31,7 +31,7 @@ const CHECKS_PER_MANIFEST_READ: usize = 20;
 const LATE_REQUEST: Duration = Duration::from_secs(35);
 const MAX_BASE_MS: i64 = 3_600_000;
 const MAX_BASE_DELAY: Duration = Duration::from_secs(60);
-const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(3600);
+const MAX_EXPIRY_DELAY: Duration = Duration::from_hours(1);
 
 struct Monitor {
     session: Arc<Session>,

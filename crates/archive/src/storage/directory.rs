@@ -17,7 +17,7 @@ use super::{ListedFile, Storage};
 /// The directory for files that are being written.
 const TEMPORARY: &str = ".tmp";
 /// A temporary file of this age was left behind by a crash.
-const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+const ABANDONED_AFTER: Duration = Duration::from_hours(1);
 
 pub struct Directory {
     root: PathBuf,

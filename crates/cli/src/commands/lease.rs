@@ -16,7 +16,7 @@ use crate::terminal::output;
 use crate::terminal::program::Program;
 
 /// Keeps the deadline within the range of the clock.
-const MAX_FIRST_RENEWAL: Duration = Duration::from_secs(86_400);
+const MAX_FIRST_RENEWAL: Duration = Duration::from_hours(24);
 
 /// Manage leases: grant, revoke, timetolive, list, keep-alive
 #[derive(clap::Subcommand)]

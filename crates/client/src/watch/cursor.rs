@@ -104,6 +104,8 @@ fn check_canceled(response: &WatchResponse) -> Result<(), WatchError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::KeyValue;
     use crate::pb::etcdserverpb::ResponseHeader;
@@ -182,7 +184,7 @@ mod tests {
             };
             Cursor::at(5).accept(response, true)
         };
-        assert!(matches!(cancel(7), Err(WatchError::Compacted(_))));
-        assert!(matches!(cancel(0), Err(WatchError::Canceled(_))));
+        assert_matches!(cancel(7), Err(WatchError::Compacted(_)));
+        assert_matches!(cancel(0), Err(WatchError::Canceled(_)));
     }
 }

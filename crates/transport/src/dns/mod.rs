@@ -219,6 +219,8 @@ pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use simple_dns::RCODE;
     use simple_dns::ResourceRecord;
     use simple_dns::rdata::RData;
@@ -325,19 +327,21 @@ mod tests {
         );
         let long = "x".repeat(64) + ".com";
         let error = resolver.lookup_srv(&long).await.unwrap_err();
-        assert!(matches!(error, DnsError::Name(_)), "{error}");
+        assert_matches!(error, DnsError::Name(_));
     }
 
     #[test]
     fn responses_to_other_queries_are_ignored() {
         let sent = build_query(7, "_etcd-server._tcp.example.com").unwrap();
-        assert!(
-            matches!(parse_response(&sent, 7), Ok(None)),
+        assert_matches!(
+            parse_response(&sent, 7),
+            Ok(None),
             "accepted a query as a response"
         );
         let good = response_to(&sent, RECORDS, false);
-        assert!(
-            matches!(parse_response(&good, 8), Ok(None)),
+        assert_matches!(
+            parse_response(&good, 8),
+            Ok(None),
             "accepted a response with another ID"
         );
         let Ok(Some(DnsAnswer::Records(records))) = parse_response(&good, 7) else {
@@ -355,9 +359,7 @@ mod tests {
             );
         }
         let unavailable = response_to(&sent, &[(0, 0, 0, "")], false);
-        assert!(
-            matches!(parse_response(&unavailable, 7), Ok(Some(DnsAnswer::Records(records))) if records.is_empty())
-        );
+        assert_matches!(parse_response(&unavailable, 7), Ok(Some(DnsAnswer::Records(records))) if records.is_empty());
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub struct SrvTarget {
 }
 
 /// The content of a response.
+#[derive(Debug)]
 pub(super) enum DnsAnswer {
     Records(Vec<SrvTarget>),
     /// The records did not fit into a datagram.

@@ -30,7 +30,7 @@ const MIN_FRAGMENTED: Fraction = Fraction(1, 10);
 /// A defragmentation is repeated early only if the tree has shrunk to this share, so that a full store is not
 /// rewritten in a loop.
 const SHRUNK: Fraction = Fraction(3, 4);
-const DEFRAG_INTERVAL: Duration = Duration::from_secs(3600);
+const DEFRAG_INTERVAL: Duration = Duration::from_hours(1);
 /// How long the data must fit before the alarm is cleared. The delay doubles whenever a cleared alarm returns
 /// within the maximum.
 const MIN_CLEAR_DELAY: Duration = Duration::from_secs(10);

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     const NO_TIME: Duration = Duration::ZERO;
-    const AN_HOUR: Duration = Duration::from_secs(3600);
+    const AN_HOUR: Duration = Duration::from_hours(1);
 
     fn length(warmup: Duration, end: End) -> Length {
         Length { warmup, end }

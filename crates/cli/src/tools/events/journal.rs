@@ -120,6 +120,8 @@ impl JournalEvent {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn records(of_a1: Value) -> Records {
@@ -137,7 +139,7 @@ mod tests {
         assert_eq!(fields, ["a1", "b2", "new"].map(Some));
         let saved = JournalEvent::parse(event.json).unwrap();
         assert_eq!(saved.member, Id(0xa1));
-        assert!(matches!(saved.record.event, Event::Problem(problem) if problem.member == Id(0xb2)));
+        assert_matches!(saved.record.event, Event::Problem(problem) if problem.member == Id(0xb2));
     }
 
     #[test]

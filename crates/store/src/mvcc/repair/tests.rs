@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -323,13 +324,13 @@ fn unopened_store_without_copies_opens_only_if_its_keys_are_intact() {
     let digest = member.store.digest();
     let finish = |member: &Member| UnopenedStore::survey(member.engine.clone())?.finish();
     member.damage("value 7.", 3);
-    assert!(matches!(open(&member.engine), Err(Error::DamagedBlock(_))));
+    assert_matches!(open(&member.engine).err(), Some(Error::DamagedBlock(_)));
     member.store = open(&finish(&member).unwrap()).unwrap();
     assert_eq!(member.unreadable(), [7]);
     assert_eq!(member.store.digest(), digest);
 
     member.damage("k12", 1);
-    assert!(matches!(finish(&member), Err(Error::Corrupt(_))));
+    assert_matches!(finish(&member).err(), Some(Error::Corrupt(_)));
 }
 
 #[test]

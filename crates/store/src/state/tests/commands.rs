@@ -1,5 +1,7 @@
 //! Tests of effects that the scripts cannot show: freed space, skipped responses and feature levels.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -93,5 +95,5 @@ fn feature_level_never_decreases_and_unknown_command_is_fatal() {
     let unknown = Command::decode(&[0xba, 0x3e, 0x00][..]).unwrap();
     let position = EntryPosition { term: 1, index: 9 };
     let error = member.state.apply(position, &unknown).unwrap_err();
-    assert!(matches!(error, crate::storage::Error::Newer(_)), "{error}");
+    assert_matches!(error, crate::storage::Error::Newer(_));
 }

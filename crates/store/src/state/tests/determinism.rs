@@ -1,6 +1,8 @@
 //! Members must return identical responses even if they persist, collect garbage, restart and install
 //! snapshots at different times.
 
+use std::assert_matches;
+
 use super::*;
 use crate::mvcc::unversioned_record;
 use crate::storage::{self, keys};
@@ -332,6 +334,6 @@ fn undecodable_member_or_auth_record_fails_restore() {
         let records = blank.records().map(|record| record.unwrap());
         let records = records.chain([unversioned_record(&key, b"\xff")]).map(Ok);
         let restored = State::restore(Arc::new(MemoryEngine::default()), options(), records);
-        assert!(matches!(restored, Err(storage::Error::Corrupt(_))), "{key:?}");
+        assert_matches!(restored.err(), Some(storage::Error::Corrupt(_)), "{key:?}");
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of read size classes, and of the data that reads pin.
 
+use std::assert_matches;
+
 use prost::Message;
 
 use super::*;
@@ -133,7 +135,7 @@ fn streamed_range_pins_no_view_between_chunks() {
     applied(&mut member, vec![compact(5)]);
     assert!(next_kvs().is_ok(), "the stream's revision is still readable");
     applied(&mut member, vec![compact(6)]);
-    assert!(matches!(next_kvs(), Err(ReadError::Refused(Error::Compacted))));
+    assert_matches!(next_kvs(), Err(ReadError::Refused(Error::Compacted)));
 }
 
 /// Returns a member with `count` values of `size` bytes, and a range request for all of them.

@@ -244,6 +244,7 @@ fn decode<T: Message + Default>(message: &[u8]) -> Result<T, Status> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::time::Duration;
 
     use h2::Reason;
@@ -429,7 +430,7 @@ mod tests {
             let message: Option<LeaseGrantResponse> = stream.next().await.unwrap();
             assert_eq!(message.map(|message| message.id), Some(LEASE));
         }
-        assert!(matches!(stream.next::<LeaseGrantResponse>().await, Ok(None)));
+        assert_matches!(stream.next::<LeaseGrantResponse>().await, Ok(None));
         let mut stream = client.open_stream(Method::KeepAlive, &REQUEST).await.unwrap();
         assert!(stream.next::<LeaseGrantResponse>().await.is_ok());
         assert!(stream.next::<LeaseGrantResponse>().await.is_err());

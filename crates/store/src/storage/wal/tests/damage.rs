@@ -1,5 +1,6 @@
 //! Scrubbing and salvage.
 
+use std::assert_matches;
 use std::ops::Range;
 
 use super::*;
@@ -157,7 +158,7 @@ fn missing_last_segment_is_detected_after_a_crash() {
     let (mut disk, _) = filled_log(false);
     let last = segment_paths(&disk).pop().unwrap();
     disk.names.remove(&last);
-    assert!(matches!(recover(disk.clone()), Err(WalError::Corrupt(_))));
+    assert_matches!(recover(disk.clone()).err(), Some(WalError::Corrupt(_)));
     let salvage = salvage(&SimFs::with(disk));
     assert!(salvage.is_vote_known && !salvage.is_end_known);
 }
@@ -180,8 +181,9 @@ fn killed_log(earlier_bytes: usize, entry: &[u8]) -> (Disk, Range<usize>) {
 }
 
 fn assert_end_is_lost(disk: Disk, damage: &str) {
-    assert!(
-        matches!(recover(disk.clone()), Err(WalError::Corrupt(_))),
+    assert_matches!(
+        recover(disk.clone()).err(),
+        Some(WalError::Corrupt(_)),
         "{damage}"
     );
     let salvage = salvage(&SimFs::with(disk));
@@ -229,8 +231,9 @@ fn scrubber_finds_a_flipped_bit_in_any_durable_byte() {
         let length = if number == end.segment { end.offset } else { 2048 };
         for byte in 0..length as usize {
             fs.flip_bit_at(path, byte, 3);
-            assert!(
-                matches!(wal.verify_segment(number), Err(WalError::Corrupt(_))),
+            assert_matches!(
+                wal.verify_segment(number),
+                Err(WalError::Corrupt(_)),
                 "byte {byte} of segment {number}"
             );
             fs.flip_bit_at(path, byte, 3);
@@ -248,8 +251,8 @@ fn retiring_replaces_a_deleted_segment_and_vote_file() {
     for name in fs.list(&dir()).unwrap() {
         fs.remove(&dir().join(name)).unwrap();
     }
-    assert!(matches!(wal.verify_segment(1), Err(WalError::Corrupt(_))));
-    assert!(matches!(wal.verify_vote_file(), Err(WalError::Corrupt(_))));
+    assert_matches!(wal.verify_segment(1), Err(WalError::Corrupt(_)));
+    assert_matches!(wal.verify_vote_file(), Err(WalError::Corrupt(_)));
     wal.retire_segment(1);
     append(&wal, 3).unwrap();
     assert_eq!(wal.last_index_up_to(1), Some(2));
@@ -267,6 +270,6 @@ fn scrubber_does_not_report_a_failed_read_as_corruption() {
     let fs = SimFs::default();
     let wal = uncached_log(&fs, 3);
     fs.set_unreadable(true);
-    assert!(matches!(wal.verify_segment(1), Err(WalError::Io(_))));
-    assert!(matches!(wal.verify_vote_file(), Err(WalError::Io(_))));
+    assert_matches!(wal.verify_segment(1), Err(WalError::Io(_)));
+    assert_matches!(wal.verify_vote_file(), Err(WalError::Io(_)));
 }
