@@ -154,8 +154,10 @@ fn receive_with_tonic<'a, T: Message + Default + 'static>(
             None => None,
         };
         let message = T::decode(encoded).map_err(|error| Status::internal(error.to_string()))?;
-        messages.trailers().await?;
-        Ok(message)
+        match messages.message().await? {
+            None => Ok(message),
+            Some(_) => Err(Status::internal("More than one request message.")),
+        }
     })
 }
 
