@@ -15,9 +15,6 @@ use rustls::sign::{Signer, public_key_to_spki};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 use sha2::{Digest, Sha256, Sha384, Sha512};
 
-/// The size of a P-521 field element, in bytes.
-const P521_BYTES: usize = 66;
-
 /// A provider with `ring`'s algorithms and the ones in this module.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
@@ -94,10 +91,7 @@ impl Verification {
             Curve::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?
                 .verify_prehash(&hash, &p384::ecdsa::Signature::from_der(signature)?),
             Curve::P521 => {
-                // Pad the hash: the crate rejects one that is shorter than half of the field.
-                let mut number = [0; P521_BYTES];
-                number[P521_BYTES - hash.len()..].copy_from_slice(&hash);
-                VerifyingKey::from_sec1_bytes(key)?.verify_prehash(&number, &Signature::from_der(signature)?)
+                VerifyingKey::from_sec1_bytes(key)?.verify_prehash(&hash, &Signature::from_der(signature)?)
             }
         }
     }
@@ -187,5 +181,29 @@ impl Signer for P521Key {
 
     fn scheme(&self) -> SignatureScheme {
         SignatureScheme::ECDSA_NISTP521_SHA512
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn p521_signatures_are_verified_with_every_hash() {
+        let key = SigningKey::from_slice(&[1; 66]).unwrap();
+        let point = VerifyingKey::from(&key).to_sec1_point(false);
+        for (hash, digest) in [
+            (Hash::Sha256, Sha256::digest("text").to_vec()),
+            (Hash::Sha384, Sha384::digest("text").to_vec()),
+            (Hash::Sha512, Sha512::digest("text").to_vec()),
+        ] {
+            let signature: DerSignature = key.sign_prehash(&digest).unwrap();
+            let algorithm = Verification(Curve::P521, hash);
+            let verify = |text| algorithm.verify(point.as_bytes(), text, signature.as_bytes());
+            assert!(
+                verify(b"text").is_ok() && verify(b"other").is_err(),
+                "{algorithm:?}"
+            );
+        }
     }
 }
