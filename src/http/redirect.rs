@@ -16,7 +16,8 @@ pub(super) fn response(uri: &Uri) -> Option<Response<Body>> {
     if let Some(query) = uri.query() {
         location = format!("{location}?{query}");
     }
-    let value = HeaderValue::try_from(&location).ok()?;
+    // The query may contain UTF-8, which the conversion from a string rejects.
+    let value = HeaderValue::from_bytes(location.as_bytes()).ok()?;
     let mut response = text_response(StatusCode::MOVED_PERMANENTLY, format!("Moved to {location}\n"));
     response.headers_mut().insert(header::LOCATION, value);
     Some(response)
