@@ -361,8 +361,9 @@ async fn tokens_signed_by_openssl_are_accepted() {
             let token = format!("{message}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature));
             cluster.set_flags(&["--auth-token", &keys.flag(&method, key)]);
             cluster.kill(0);
-            cluster.restart(0).await;
-            put(&cluster, 0, &token).await.expect(&method);
+            cluster.spawn(0);
+            let what = format!("a put with a token of {method}");
+            wait_for(PATIENCE, &what, || async { put(&cluster, 0, &token).await.ok() }).await;
         }
     }
 }
