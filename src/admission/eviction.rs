@@ -4,7 +4,8 @@
 //! cases, beginning with the largest ones of the client that holds the most:
 //!
 //! * *Stalled* connections hold a quarter of all memory, and any other connection starves. A connection is stalled
-//!   if it has waited for its client for four seconds, and has moved less than 64 KiB in that time.
+//!   if it has waited for its client for four seconds, and has moved less than 64 KiB in that time. Uploads that
+//!   starve behind a stalled finisher count as stalled too, because they cannot free their memory before it does.
 //! * One client holds more than half of all memory, and a client starves that would hold less than half as much.
 
 use std::cmp::Reverse;
@@ -36,6 +37,8 @@ pub(super) struct Sample {
     pub held: u64,
     /// Whether it is waiting for its client to send or to read.
     pub is_transferring: bool,
+    /// Whether it has an upload that waits for [a step](super::Ticket::add_step), or is the finisher.
+    pub is_stepping: bool,
     /// The bytes that it has transferred since it was opened.
     pub moved: u64,
 }
@@ -56,10 +59,18 @@ impl Stalls {
         let mut largest_first = Vec::from_iter(samples);
         largest_first.sort_by_key(|sample| Reverse((clients[&sample.owner.client], sample.held)));
 
-        let stalled = largest_first.iter().filter(|sample| {
+        let is_stalled = |sample: &Sample| {
             let stall = self.0.get(&sample.owner.connection);
             stall.is_some_and(|(_, samples)| *samples >= STALL_SAMPLES)
-                && starving.iter().any(|(waiter, _)| *waiter != sample.owner)
+        };
+        let is_finisher_stalled = samples
+            .iter()
+            .any(|sample| sample.is_stepping && is_stalled(sample));
+        let stalled = largest_first.iter().filter(|sample| {
+            let mut waiters = starving.iter().map(|(waiter, _)| *waiter);
+            let is_blocked =
+                is_finisher_stalled && sample.is_stepping && waiters.clone().any(|it| it == sample.owner);
+            (is_stalled(sample) || is_blocked) && waiters.any(|it| it != sample.owner)
         });
         let stalled_bytes: u64 = stalled.clone().map(|sample| sample.held).sum();
         if stalled_bytes > MAX_STALLED.of(total) {
@@ -123,6 +134,7 @@ mod tests {
                 owner: owner(id),
                 held,
                 is_transferring: true,
+                is_stepping: false,
                 moved: number * if is_stalled { 1000 } else { MIN_PROGRESS_BYTES },
             });
             stalls.victims(&Vec::from_iter(samples), &starving, shortage)
@@ -150,6 +162,26 @@ mod tests {
         connections.extend([(2000, 9, false), (2010, 1, true)]);
         let victims = victims(&connections, &[2000], u64::MAX);
         assert!(victims.len() == 50 && victims.iter().all(|id| *id < 2000));
+    }
+
+    #[test]
+    fn uploads_are_closed_only_if_they_starve_behind_a_stalled_finisher() {
+        // Connection 0 is the finisher, and the last one waits for something other than a step.
+        let starving = Vec::from_iter((1..=9).map(|id| (owner(id), 1)));
+        for (progress, expected) in [(0, &[0, 1, 2, 3][..]), (MIN_PROGRESS_BYTES, &[])] {
+            let mut stalls = Stalls::default();
+            let round = |number| {
+                let samples = (0..=9).map(|id| Sample {
+                    owner: owner(id),
+                    held: if id == 0 || id == 9 { 20 } else { 10 },
+                    is_transferring: id == 0,
+                    is_stepping: id != 9,
+                    moved: number * progress,
+                });
+                stalls.victims(&Vec::from_iter(samples), &starving, 100)
+            };
+            assert_eq!((0..=STALL_SAMPLES).map(round).last().unwrap(), expected);
+        }
     }
 
     #[test]

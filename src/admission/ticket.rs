@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use pontoon_proto::error::Error;
 use tokio::sync::{Notify, OwnedMutexGuard};
 
-use super::account::{Account, Permit, Transfer};
+use super::account::{Account, Permit, Stepping, Transfer};
 use super::budget::Uploads;
 use super::fair_queue::{Demand, Need, SMALL_COST, UNLIMITED};
 use super::resource::Resource;
@@ -30,7 +30,7 @@ struct Inner {
     request: Mutex<Permit>,
     /// What `request` counts toward the pool's uploads.
     upload: Mutex<Uploads>,
-    finisher: Mutex<Option<OwnedMutexGuard<()>>>,
+    finisher: Mutex<Option<(OwnedMutexGuard<()>, Stepping)>>,
     response: Mutex<Option<Permit>>,
     /// The memory that covers pieces of the response in advance.
     prepaid: AtomicU64,
@@ -92,11 +92,12 @@ impl Ticket {
     /// exceed the pool. The memory that it frees lets others finish, and so on.
     pub async fn add_step(&self, demand: Demand) -> Result<(), Error> {
         let pool = self.account().pool(Resource::Memory);
+        let _waiting = Stepping::new(self.account());
         let may_exceed = self.0.request.lock().amount() + demand.cost <= pool.max_excess();
         let exceed = async {
             if self.0.finisher.lock().is_none() {
                 let finisher = pool.become_finisher().await;
-                *self.0.finisher.lock() = Some(finisher);
+                *self.0.finisher.lock() = Some((finisher, Stepping::new(self.account())));
             }
             self.0.request.lock().add(pool.force(demand));
         };

@@ -61,6 +61,8 @@ struct Inner {
     /// The number of [`Transfer`]s, and the bytes that they have moved so far.
     transfers: AtomicU64,
     moved: AtomicU64,
+    /// The number of [`Stepping`] uploads.
+    stepping: AtomicU32,
     /// The duration of the latest read, in microseconds.
     read_time: AtomicU64,
     /// The calls of [`Account::record_burst`] in the current poll.
@@ -89,6 +91,7 @@ impl Account {
             parked: AtomicU64::default(),
             unread: AtomicU64::default(),
             transfers: AtomicU64::default(),
+            stepping: AtomicU32::default(),
             moved: AtomicU64::default(),
             read_time: AtomicU64::default(),
             bursts: AtomicU32::default(),
@@ -351,6 +354,7 @@ impl Account {
             owner: self.owner(),
             held: self.held_memory(),
             is_transferring: self.0.transfers.load(Relaxed) > 0,
+            is_stepping: self.0.stepping.load(Relaxed) > 0,
             moved: self.0.moved.load(Relaxed),
         }
     }
@@ -471,6 +475,23 @@ impl Transfer {
 impl Drop for Transfer {
     fn drop(&mut self) {
         self.0.0.transfers.fetch_sub(1, Relaxed);
+    }
+}
+
+/// An upload that waits for [a step](super::Ticket::add_step), or is the finisher.
+#[derive(Debug)]
+pub(super) struct Stepping(Account);
+
+impl Stepping {
+    pub fn new(account: &Account) -> Stepping {
+        account.0.stepping.fetch_add(1, Relaxed);
+        Stepping(account.clone())
+    }
+}
+
+impl Drop for Stepping {
+    fn drop(&mut self) {
+        self.0.0.stepping.fetch_sub(1, Relaxed);
     }
 }
 
