@@ -61,7 +61,7 @@ fn toml_node(text: &str, value: &DeValue<'_>) -> Node {
 pub fn yaml_entries(text: &str) -> Result<Vec<Entry>, String> {
     let documents = match MarkedYaml::load_from_str(text) {
         Ok(documents) => documents,
-        // The parser rejects a tab after a colon, which YAML allows.
+        // Earlier releases accept any tab after a colon, but the parser rejects one before a block collection.
         Err(_) if text.contains(":\t") => return yaml_entries(&text.replace(":\t", ": ")),
         Err(error) => return Err(format!("line {}: {}", error.marker().line(), error.info())),
     };
