@@ -6,7 +6,6 @@
 set -euo pipefail
 mkdir -p "${1:?usage: $0 DIRECTORY}/debug"
 source=$(dirname "$0")/../target/debug
-[ -d "$source/.fingerprint" ] || exit 0
+[ -d "$source/build" ] || exit 0
 # Cargo's own lock keeps other builds out during the copy.
-flock "$source/.cargo-lock" tar -C "$source" --exclude '*pontoon*' --exclude 'it-*' -c .fingerprint build deps |
-    tar -C "$1/debug" -x
+flock "$source/.cargo-build-lock" tar -C "$source" --exclude 'pontoon*' -c build | tar -C "$1/debug" -x

@@ -53,9 +53,8 @@ if [ -n "$missing_rust" ]; then
     cargo fetch --locked --quiet
     # At the same place as here, as cargo knows what is built by the path of its source.
     cp -a "$cargo_home/registry" "$rust/$cargo_home/"
-    if [ -d target/debug/.fingerprint ]; then
-        tar -C target/debug --exclude 'pontoon*' --exclude 'libpontoon*' --exclude 'it-*' -c .fingerprint build deps |
-            tar -C "$rust/src/target/debug" -x
+    if [ -d target/debug/build ]; then
+        tar -C target/debug --exclude 'pontoon*' -c build | tar -C "$rust/src/target/debug" -x
     fi
     tar -C "$rust" -c . | docker import \
         --change "LABEL $label=$inputs" \
