@@ -1,6 +1,6 @@
 //! Makes a member's allocator return freed memory quickly, and keeps transparent huge pages disabled for it.
 //!
-//! mimalloc keeps freed pages for a second, and a flood of large responses frees hundreds of megabytes in that
+//! mimalloc keeps freed pages for four seconds, and a flood of large responses frees hundreds of megabytes in that
 //! time. Admission control counts that memory as free, but the kernel does not.
 //!
 //! If the kernel's setting for huge pages is `always`, a member uses 50 to 120 MiB more than it plans for.
@@ -8,15 +8,21 @@
 
 use std::ffi::c_long;
 
-use mimalloc::sys::mi_option_purge_delay;
+use mimalloc::sys::{mi_option_arena_purge_mult, mi_option_purge_delay, mi_option_t};
 
-/// A shorter delay saves little more memory, and causes more page faults.
-const PURGE_DELAY_MS: c_long = 100;
+/// Pages are kept for the product of both, in milliseconds. A shorter delay saves little more memory, and causes
+/// more page faults.
+const OPTIONS: [(&str, mi_option_t, c_long); 2] = [
+    ("MIMALLOC_PURGE_DELAY", mi_option_purge_delay, 100),
+    ("MIMALLOC_ARENA_PURGE_MULT", mi_option_arena_purge_mult, 1),
+];
 
-/// Shortens the purge delay, unless mimalloc's own variable sets it.
+/// Shortens the purge delay, unless mimalloc's own variables set it.
 pub fn configure_for_member() {
-    if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
-        mimalloc::option_set(mi_option_purge_delay, PURGE_DELAY_MS);
+    for (variable, option, value) in OPTIONS {
+        if std::env::var_os(variable).is_none() {
+            mimalloc::option_set(option, value);
+        }
     }
 }
 
@@ -33,6 +39,7 @@ mod tests {
     #[test]
     fn member_runs_with_a_short_purge_delay() {
         configure_for_member();
-        assert_eq!(mimalloc::option_get(mi_option_purge_delay), PURGE_DELAY_MS);
+        let [delay, factor] = [mi_option_purge_delay, mi_option_arena_purge_mult].map(mimalloc::option_get);
+        assert_eq!(delay * factor, 100);
     }
 }
