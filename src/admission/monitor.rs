@@ -23,6 +23,9 @@ pub trait MemorySource {
     /// The memory that the process uses, if the platform reports it.
     fn resident() -> Option<u64>;
 
+    /// Returns freed memory to the operating system.
+    fn release_freed(&self);
+
     fn set_cache_percent(&self, percent: usize);
 }
 
@@ -53,6 +56,7 @@ impl Admission {
                 }
             }
             if is_short {
+                memory.release_freed();
                 tokio::time::sleep(SHORTAGE_INTERVAL).await;
             } else {
                 tick::wait(INTERVAL).await;

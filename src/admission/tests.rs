@@ -281,6 +281,8 @@ impl MemorySource for TestMemory {
         Some(RESIDENT.get())
     }
 
+    fn release_freed(&self) {}
+
     fn set_cache_percent(&self, percent: usize) {
         CACHE_PERCENT.set(percent);
     }

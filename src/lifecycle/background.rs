@@ -108,6 +108,12 @@ impl MemorySource for Server {
         memory::resident()
     }
 
+    /// On its own, mimalloc does this only after thousands of further allocations. Those never come if all
+    /// requests wait for that memory.
+    fn release_freed(&self) {
+        mimalloc::collect(false);
+    }
+
     fn set_cache_percent(&self, percent: usize) {
         self.reader().store().set_cache_percent(percent);
     }
