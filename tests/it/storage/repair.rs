@@ -134,7 +134,13 @@ async fn damage_after_the_snapshot_is_repaired_from_the_log() {
     let mut cluster = Cluster::start(1).await;
     cluster.client(0).put("precious", &value()).await.unwrap();
     assert!(cluster.terminate(0).await.success());
+    let small_files = value_files(&cluster, 0, "state");
     cluster.restart(0).await;
+    // The member copies the value in the background. Damage to the old copy would be deleted with its file.
+    wait_for(PATIENCE, "the small files to be merged", || async {
+        small_files.iter().all(|file| !file.exists()).then_some(())
+    })
+    .await;
     damage_value(&cluster, 0);
     cluster
         .await_logged(0, "repaired damaged data from its own snapshot and log")
