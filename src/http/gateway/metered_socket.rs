@@ -1,18 +1,23 @@
 //! The socket under a WebSocket. It charges the buffers for received messages, which keep the size of the
 //! largest one, and reports the progress of writes.
 //!
+//! tungstenite allocates a frame's whole buffer when it reads the header, so it receives the header only once
+//! that memory is granted.
+//!
 //! The copies that convert a message are made only once it is complete, so until then their memory is
 //! promised. Otherwise the pool would grant it again, and uploads that end together would exceed the limit.
 
-use std::io;
+use std::io::{self, Cursor};
 use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use pontoon_proto::error::Error;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 
 use crate::admission::{Demand, Ticket, Transfer};
 use crate::http::local_call::CONVERSION_COPIES;
@@ -25,39 +30,53 @@ pub(super) struct MeteredSocket<'a, S> {
     ticket: &'a Ticket,
     /// The bytes since the last complete message. The receiver of messages resets it.
     received: &'a AtomicU64,
+    frames: FrameScanner,
+    max_frame_bytes: u64,
     covered: u64,
     /// A stream of requests keeps its buffers, so it must not exceed the pool in order to finish a message.
     is_stream: bool,
-    /// Waits for the memory of the next read. Until then, the data stays in the kernel.
+    /// Waits for the memory that `held` needs. Until then, further data stays in the kernel.
     wait: Option<BoxFuture<'a, Result<(), Error>>>,
+    /// The latest read, if it had to wait.
+    held: Bytes,
     /// Set while the client delays the rest of a large message.
     transfer: Option<Transfer>,
 }
 
 impl<'a, S> MeteredSocket<'a, S> {
-    pub fn new(socket: S, ticket: &'a Ticket, received: &'a AtomicU64, is_stream: bool) -> Self {
+    pub fn new(
+        socket: S,
+        ticket: &'a Ticket,
+        received: &'a AtomicU64,
+        is_stream: bool,
+        limit: usize,
+    ) -> Self {
         MeteredSocket {
             socket,
             ticket,
             received,
+            frames: FrameScanner::default(),
+            max_frame_bytes: limit as u64,
             covered: Ticket::SMALL_BYTES,
             is_stream,
             wait: None,
+            held: Bytes::new(),
             transfer: None,
         }
     }
 
     /// Acquires the memory for a message of `size` bytes, or begins to wait for it.
     fn cover(&mut self, size: u64) {
+        let is_step = !self.is_stream && self.covered > Ticket::SMALL_BYTES;
         let growth = (size - self.covered).max((self.covered / 4).min(MAX_STEP_BYTES));
         self.covered += growth;
         let demand = Demand::of(growth * CONVERSION_COPIES).arriving(true);
         if self.ticket.try_add(demand) {
             self.settle();
-        } else if self.is_stream {
-            self.wait = Some(Box::pin(self.ticket.add(demand)));
-        } else {
+        } else if is_step {
             self.wait = Some(Box::pin(self.ticket.add_step(demand)));
+        } else {
+            self.wait = Some(Box::pin(self.ticket.add(demand)));
         }
     }
 
@@ -73,13 +92,30 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<'_, S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let received = self.received.load(Relaxed);
-        let is_large = received > Ticket::SMALL_BYTES;
-        let size = received + buf.remaining() as u64;
         self.transfer = None;
-        // The memory comes before the data, so a complete message is never refused.
-        if is_large && size > self.covered && self.wait.is_none() {
-            self.cover(size);
+        if self.held.is_empty() {
+            let was_large = self.received.load(Relaxed) > Ticket::SMALL_BYTES;
+            let transfer = self.ticket.account().start_transfer();
+            let before = buf.filled().len();
+            let polled = Pin::new(&mut self.socket).poll_read(cx, buf)?;
+            let data = &buf.filled()[before..];
+            self.frames.scan(data);
+            let is_large = was_large || self.frames.left > Ticket::SMALL_BYTES;
+            if polled.is_pending() {
+                self.transfer = is_large.then_some(transfer);
+                return Poll::Pending;
+            }
+            transfer.advance(data.len());
+            let received = self.received.fetch_add(data.len() as u64, Relaxed) + data.len() as u64;
+            let size = received + self.frames.left.min(self.max_frame_bytes);
+            if is_large && !data.is_empty() && size > self.covered {
+                self.cover(size);
+            }
+            if self.wait.is_none() {
+                return Poll::Ready(Ok(()));
+            }
+            self.held = Bytes::copy_from_slice(data);
+            buf.set_filled(before);
         }
         if let Some(wait) = &mut self.wait {
             let granted = ready!(wait.as_mut().poll(cx));
@@ -87,15 +123,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<'_, S> {
             granted.map_err(io::Error::other)?;
             self.settle();
         }
-        let transfer = self.ticket.account().start_transfer();
-        let before = buf.filled().len();
-        if Pin::new(&mut self.socket).poll_read(cx, buf)?.is_pending() {
-            self.transfer = is_large.then_some(transfer);
-            return Poll::Pending;
-        }
-        let count = buf.filled().len() - before;
-        transfer.advance(count);
-        self.received.fetch_add(count as u64, Relaxed);
+        let count = self.held.len().min(buf.remaining());
+        buf.put_slice(&self.held.split_to(count));
         Poll::Ready(Ok(()))
     }
 }
@@ -113,5 +142,58 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredSocket<'_, S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+/// Finds the frame boundaries in the received bytes.
+#[derive(Default)]
+struct FrameScanner {
+    /// The start of an incomplete header.
+    header: Vec<u8>,
+    /// The payload of the current frame that has not arrived yet.
+    left: u64,
+}
+
+impl FrameScanner {
+    fn scan(&mut self, mut data: &[u8]) {
+        loop {
+            let payload = self.left.min(data.len() as u64);
+            self.left -= payload;
+            let Some((byte, rest)) = data[payload as usize..].split_first() else {
+                return;
+            };
+            data = rest;
+            self.header.push(*byte);
+            match FrameHeader::parse(&mut Cursor::new(&self.header)) {
+                Ok(None) => continue,
+                Ok(Some((_, length))) => self.left = length,
+                // tungstenite closes the socket when it reads this header.
+                Err(_) => {}
+            }
+            self.header.clear();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frame_length_is_found_however_the_bytes_are_split() {
+        let ping = [&[0x89, 0x82, 0, 0, 0, 0][..], &[0x81, 0xff]].concat();
+        let data = [
+            &ping[..],
+            &[0x81, 0xff],
+            &100_000_u64.to_be_bytes(),
+            &[0; 4],
+            b"abc",
+        ]
+        .concat();
+        for size in 1..=data.len() {
+            let mut frames = FrameScanner::default();
+            data.chunks(size).for_each(|chunk| frames.scan(chunk));
+            assert_eq!(frames.left, 99_997, "chunks of {size} bytes");
+        }
     }
 }

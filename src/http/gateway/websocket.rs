@@ -107,14 +107,14 @@ fn with_token(mut headers: HeaderMap) -> HeaderMap {
 }
 
 async fn run(gateway: &Gateway, route: &Route, head: Parts, mut io: impl AsyncRead + AsyncWrite + Unpin) {
-    let limit = Some(gateway.json_limit());
+    let limit = gateway.json_limit();
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BUFFER_BYTES)
-        .max_message_size(limit)
-        .max_frame_size(limit);
+        .max_message_size(Some(limit))
+        .max_frame_size(Some(limit));
     let ticket: Ticket = head.extensions.get().cloned().unwrap_or_default();
     let received = AtomicU64::new(0);
-    let metered = MeteredSocket::new(&mut io, &ticket, &received, route.is_client_streaming);
+    let metered = MeteredSocket::new(&mut io, &ticket, &received, route.is_client_streaming, limit);
     let socket = WebSocketStream::from_raw_socket(metered, Role::Server, Some(config)).await;
     let socket = socket.inspect(|message| {
         if message.is_ok() {

@@ -94,6 +94,25 @@ async fn websocket_uploads_wait_for_memory() {
 
 #[test(multi_thread)]
 #[ignore = "needs root"]
+async fn websocket_frames_are_charged_before_their_payload_arrives() {
+    let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
+    let call = http_call(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put());
+    // Each socket sends only a kilobyte, but its header makes the member allocate the whole frame.
+    let pace = Pace {
+        piece_bytes: 100,
+        interval: Duration::from_secs(1),
+    };
+    let flood = Flood {
+        behavior: Behavior::SlowSend(pace),
+        ..Flood::of(32, call)
+    };
+    site.withstand(join(flood.run(site.url(0)), await_waiting_requests(&site)))
+        .await;
+    site.await_permits_returned().await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
 async fn stalled_websocket_uploads_do_not_block_other_uploads() {
     let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
     let call = http_call(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put());
