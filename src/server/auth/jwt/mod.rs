@@ -107,7 +107,7 @@ impl Jwt {
 
     /// Issues a token for a user at an auth revision. Fails if this member has only the public key.
     pub fn issue(&self, user: &str, revision: u64) -> Result<String, Error> {
-        let exp = (unix_time() + self.ttl).as_secs();
+        let exp = unix_time().saturating_add(self.ttl).as_secs();
         let claims = json!({"username": user, "revision": revision, "exp": exp});
         let sign = self.sign.as_ref().ok_or(Error::AuthFailed)?;
         jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign).map_err(|_| Error::AuthFailed)
@@ -280,6 +280,12 @@ mod tests {
         let expired = shared("a secret", "ttl=0s");
         let token = expired.issue("alice", 7).unwrap();
         assert_eq!(expired.verify(&token), Err(Error::InvalidAuthToken));
+    }
+
+    #[test]
+    fn longest_ttl_does_not_overflow() {
+        let jwt = shared("a secret", &format!("ttl={}s", u64::MAX));
+        assert!(jwt.verify(&jwt.issue("alice", 7).unwrap()).is_ok());
     }
 
     #[test]
