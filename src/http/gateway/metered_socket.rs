@@ -9,8 +9,6 @@
 
 use std::io::{self, Cursor};
 use std::pin::Pin;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -18,6 +16,7 @@ use futures::future::BoxFuture;
 use pontoon_proto::error::Error;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::OpCode;
 
 use crate::admission::{Demand, Ticket, Transfer};
 use crate::http::local_call::CONVERSION_COPIES;
@@ -28,10 +27,8 @@ const MAX_STEP_BYTES: u64 = 64 << 10;
 pub(super) struct MeteredSocket<'a, S> {
     socket: S,
     ticket: &'a Ticket,
-    /// The bytes since the last complete message. The receiver of messages resets it.
-    received: &'a AtomicU64,
     frames: FrameScanner,
-    max_frame_bytes: u64,
+    max_message_bytes: u64,
     covered: u64,
     /// A stream of requests keeps its buffers, so it must not exceed the pool in order to finish a message.
     is_stream: bool,
@@ -44,25 +41,23 @@ pub(super) struct MeteredSocket<'a, S> {
 }
 
 impl<'a, S> MeteredSocket<'a, S> {
-    pub fn new(
-        socket: S,
-        ticket: &'a Ticket,
-        received: &'a AtomicU64,
-        is_stream: bool,
-        limit: usize,
-    ) -> Self {
+    pub fn new(socket: S, ticket: &'a Ticket, is_stream: bool, max_message_bytes: usize) -> Self {
         MeteredSocket {
             socket,
             ticket,
-            received,
             frames: FrameScanner::default(),
-            max_frame_bytes: limit as u64,
+            max_message_bytes: max_message_bytes as u64,
             covered: Ticket::SMALL_BYTES,
             is_stream,
             wait: None,
             held: Bytes::new(),
             transfer: None,
         }
+    }
+
+    /// Whether the client has not sent all of its latest message.
+    pub fn is_mid_message(&self) -> bool {
+        self.frames.left > 0 || self.frames.fragments > 0
     }
 
     /// Acquires the memory for a message of `size` bytes, or begins to wait for it.
@@ -81,8 +76,9 @@ impl<'a, S> MeteredSocket<'a, S> {
     }
 
     fn settle(&self) {
-        let promised = self.covered * CONVERSION_COPIES - self.received.load(Relaxed);
-        self.ticket.settle_except(promised);
+        let received = self.covered.min(self.frames.size - self.frames.left);
+        self.ticket
+            .settle_except(self.covered * CONVERSION_COPIES - received);
     }
 }
 
@@ -94,21 +90,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<'_, S> {
     ) -> Poll<io::Result<()>> {
         self.transfer = None;
         if self.held.is_empty() {
-            let was_large = self.received.load(Relaxed) > Ticket::SMALL_BYTES;
             let transfer = self.ticket.account().start_transfer();
             let before = buf.filled().len();
-            let polled = Pin::new(&mut self.socket).poll_read(cx, buf)?;
-            let data = &buf.filled()[before..];
-            self.frames.scan(data);
-            let is_large = was_large || self.frames.left > Ticket::SMALL_BYTES;
-            if polled.is_pending() {
+            if Pin::new(&mut self.socket).poll_read(cx, buf)?.is_pending() {
+                let is_large = self.is_mid_message() && self.frames.size > Ticket::SMALL_BYTES;
                 self.transfer = is_large.then_some(transfer);
                 return Poll::Pending;
             }
+            let data = &buf.filled()[before..];
             transfer.advance(data.len());
-            let received = self.received.fetch_add(data.len() as u64, Relaxed) + data.len() as u64;
-            let size = received + self.frames.left.min(self.max_frame_bytes);
-            if is_large && !data.is_empty() && size > self.covered {
+            self.frames.scan(data);
+            let size = self.frames.size.min(self.max_message_bytes);
+            if size > self.covered {
                 self.cover(size);
             }
             if self.wait.is_none() {
@@ -145,13 +138,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredSocket<'_, S> {
     }
 }
 
-/// Finds the frame boundaries in the received bytes.
+/// Finds the size of the latest message from the frame headers in the received bytes.
 #[derive(Default)]
 struct FrameScanner {
     /// The start of an incomplete header.
     header: Vec<u8>,
     /// The payload of the current frame that has not arrived yet.
     left: u64,
+    /// The payload of the frames of a message that is not finished. Pings may arrive between them.
+    fragments: u64,
+    /// The payload of the current frame and of the earlier fragments.
+    size: u64,
 }
 
 impl FrameScanner {
@@ -166,11 +163,19 @@ impl FrameScanner {
             self.header.push(*byte);
             match FrameHeader::parse(&mut Cursor::new(&self.header)) {
                 Ok(None) => continue,
-                Ok(Some((_, length))) => self.left = length,
+                Ok(Some((header, length))) => self.start_frame(&header, length),
                 // tungstenite closes the socket when it reads this header.
                 Err(_) => {}
             }
             self.header.clear();
+        }
+    }
+
+    fn start_frame(&mut self, header: &FrameHeader, length: u64) {
+        self.left = length;
+        self.size = self.fragments.saturating_add(length);
+        if let OpCode::Data(_) = header.opcode {
+            self.fragments = if header.is_final { 0 } else { self.size };
         }
     }
 }
@@ -180,20 +185,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frame_length_is_found_however_the_bytes_are_split() {
-        let ping = [&[0x89, 0x82, 0, 0, 0, 0][..], &[0x81, 0xff]].concat();
-        let data = [
-            &ping[..],
-            &[0x81, 0xff],
-            &100_000_u64.to_be_bytes(),
-            &[0; 4],
-            b"abc",
-        ]
-        .concat();
+    fn size_includes_every_fragment_of_only_the_latest_message() {
+        let frame = |first, len: u8| [&[first, 0x80 | len, 0, 0, 0, 0][..], &vec![0xff; len.into()]].concat();
+        let (whole, first, next, ping) = (frame(0x81, 5), frame(0x01, 10), frame(0x00, 20), frame(0x89, 2));
+        let last_header = [&[0x80, 0xff][..], &100_000_u64.to_be_bytes(), &[0; 4], b"abc"].concat();
+        let data = [whole, ping.clone(), first, ping, next, last_header].concat();
         for size in 1..=data.len() {
             let mut frames = FrameScanner::default();
             data.chunks(size).for_each(|chunk| frames.scan(chunk));
-            assert_eq!(frames.left, 99_997, "chunks of {size} bytes");
+            assert_eq!((frames.size, frames.left), (100_030, 99_997), "chunks of {size}");
         }
     }
 }

@@ -6,7 +6,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -113,20 +112,16 @@ async fn run(gateway: &Gateway, route: &Route, head: Parts, mut io: impl AsyncRe
         .max_message_size(Some(limit))
         .max_frame_size(Some(limit));
     let ticket: Ticket = head.extensions.get().cloned().unwrap_or_default();
-    let received = AtomicU64::new(0);
-    let metered = MeteredSocket::new(&mut io, &ticket, &received, route.is_client_streaming, limit);
-    let socket = WebSocketStream::from_raw_socket(metered, Role::Server, Some(config)).await;
-    let socket = socket.inspect(|message| {
-        if message.is_ok() {
-            received.store(0, Ordering::Relaxed);
-        }
-    });
+    let mut metered = MeteredSocket::new(&mut io, &ticket, route.is_client_streaming, limit);
+    let socket = WebSocketStream::from_raw_socket(&mut metered, Role::Server, Some(config)).await;
     if let Err(error) = serve(gateway, route, &head, socket).await {
         return tracing::debug!(%error, "WebSocket closed with an error");
     }
+    let is_mid_message = metered.is_mid_message();
+    drop(metered);
     drop((head, ticket));
     // Closing a socket with unread data resets it, so the sender of a refused message would miss the error.
-    if received.load(Ordering::Relaxed) > 0 && io.shutdown().await.is_ok() {
+    if is_mid_message && io.shutdown().await.is_ok() {
         let _ = timeout(LINGER, tokio::io::copy(&mut io, &mut tokio::io::sink())).await;
     }
 }

@@ -4,6 +4,8 @@ use futures::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_tungstenite::{WebSocketStream, client_async};
 
@@ -80,6 +82,35 @@ async fn oversized_message_gets_an_error() {
         .await;
     let refusal = socket.next().await["error"]["message"].to_string();
     assert!(refusal.contains("received message larger than max"), "{refusal}");
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn fragments_are_charged_despite_pings_between_them() {
+    const FRAGMENT_BYTES: usize = 4000;
+    const FRAGMENTS: usize = 250;
+    let cluster = Cluster::start(1).await;
+    let url = &cluster.members[0].client_url;
+    let mut socket = Socket::open(url, "/v3/kv/put", &[]).await.unwrap();
+    for number in 0..FRAGMENTS {
+        let kind = if number == 0 { Data::Text } else { Data::Continue };
+        let fragment = Frame::message(vec![b' '; FRAGMENT_BYTES], OpCode::Data(kind), false);
+        socket.0.send(Message::Frame(fragment)).await.unwrap();
+        socket.0.send(Message::Ping("".into())).await.unwrap();
+        assert!(socket.0.next().await.unwrap().unwrap().is_pong());
+    }
+    let used = cluster
+        .metric(0, r#"pontoon_admission_used{pool="memory"}"#)
+        .await;
+    assert!(used as usize > FRAGMENTS * FRAGMENT_BYTES, "{used}");
+
+    let last = Frame::message(
+        r#"{"key":"Zm9v","value":"YmFy"}"#,
+        OpCode::Data(Data::Continue),
+        true,
+    );
+    socket.0.send(Message::Frame(last)).await.unwrap();
+    assert_eq!(socket.next().await["header"]["revision"], "2");
 }
 
 #[test(multi_thread)]
