@@ -27,7 +27,7 @@ use crate::api::status;
 const MAX_COMPRESSION_RATIO: u64 = 1032;
 /// A message is received, and then encoded again. Even if the first copy is freed at once, the allocator may not reuse
 /// it for the second.
-const COPIES: u64 = 2;
+pub const GRPC_COPIES: u64 = 2;
 /// hyper reads at most this much of an HTTP/1 body in advance. The rest stays in the kernel.
 const HTTP1_READ_AHEAD: u64 = 16 << 10;
 /// Up to this size, an upload without a length holds little memory while it waits.
@@ -41,6 +41,8 @@ pub struct Messages {
     pub is_grpc: bool,
     /// The service rejects larger ones.
     pub max_bytes: u64,
+    /// How many times its size a message needs.
+    pub copies: u64,
 }
 
 pub struct RequestBody {
@@ -166,7 +168,7 @@ impl RequestBody {
     fn grow_to(&mut self, size: u64, other_bytes: u64) -> Demand {
         let growth = size.min(self.messages.max_bytes).saturating_sub(self.covered);
         self.covered += growth;
-        Demand::new(self.need, other_bytes + growth * COPIES).arriving(self.is_incomplete())
+        Demand::new(self.need, other_bytes + growth * self.messages.copies).arriving(self.is_incomplete())
     }
 
     /// Whether more of the current message may follow.
@@ -192,7 +194,7 @@ impl RequestBody {
             0 => self.scanner.left,
             received => self.covered.saturating_sub(received),
         };
-        let later_copies = self.covered * (COPIES - 1);
+        let later_copies = self.covered * (self.messages.copies - 1);
         self.ticket.settle_except(if self.is_promised {
             missing + later_copies
         } else {

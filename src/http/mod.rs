@@ -91,6 +91,7 @@ impl Http {
         let messages = Messages {
             is_grpc: false,
             max_bytes: gateway::json_limit(api::message_limit(&self.server)) as u64,
+            copies: local_call::CONVERSION_COPIES,
         };
         let request = RequestBody::wrap(request, ticket, messages);
         Box::pin(async move { Ok(self.respond(request).await.map(CountedBody::uncounted)) })

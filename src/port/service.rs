@@ -9,7 +9,7 @@ use tower::Service as _;
 use crate::admission::Ticket;
 use crate::api;
 use crate::config::HttpOptions;
-use crate::grpc::request_body::{Messages, RequestBody};
+use crate::grpc::request_body::{GRPC_COPIES, Messages, RequestBody};
 use crate::grpc::{Grpc, ResponseFuture};
 use crate::http::Http;
 use crate::server::Server;
@@ -50,6 +50,7 @@ impl PortService {
         let messages = Messages {
             is_grpc: true,
             max_bytes: api::message_limit(&self.server) as u64,
+            copies: GRPC_COPIES,
         };
         grpc.clone().call(RequestBody::wrap(request, ticket, messages))
     }
