@@ -218,9 +218,21 @@ impl Housekeeping {
                 && (!membership.is_read_replica(*id)
                     || purge::retains_for_read_replica(wal, *index, is_disk_low, self.budget))
         };
-        let matched = membership.matched.iter().map(|(id, index)| (*id, *index));
+        // A voter with a low disk retains almost nothing else. If it became the leader, a lagging member
+        // would need a snapshot, for which that member's disk is probably too full.
+        let uses_reports = is_disk_low
+            && membership
+                .voters
+                .contains(&self.raft.metrics().borrow_watched().id);
+        let health = self.peers.health();
+        let position = |id: &u64| match membership.matched.get(id) {
+            Some(matched) => Some((*id, *matched)),
+            None if uses_reports => Some((*id, health.link(*id, Link::peer_committed)??)),
+            None => None,
+        };
+        let known = membership.nodes.keys().filter_map(position);
         // A member that is down may never return, so nothing is retained for it.
-        let responding = matched.filter(|(id, _)| self.peers.health().link(*id, Link::is_down) != Some(true));
+        let responding = known.filter(|(id, _)| health.link(*id, Link::is_down) != Some(true));
         let positions = responding.chain(self.peers.snapshots_in_transit());
         positions.filter(is_retained_for).map(|(_, index)| index).min()
     }

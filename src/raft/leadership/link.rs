@@ -226,6 +226,11 @@ impl Link {
         matches!(self.status, Some((false, _)))
     }
 
+    /// The commit index in the peer's last report. Its log has all entries up to that one.
+    pub fn peer_committed(&self) -> Option<u64> {
+        self.report.as_ref().map(|(_, report)| report.committed)
+    }
+
     /// Whether requests can be forwarded to the peer. Refused probes count only after a link timeout.
     pub(super) fn can_forward(&self, now: Instant) -> bool {
         self.is_recent(self.responded_at, now) && self.can_forward

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::join_all;
+use pontoon::internals::free_bytes;
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::request_op::Request;
@@ -324,6 +325,39 @@ async fn alarm_for_one_low_disk_clears_when_the_other_members_are_back() {
     cluster.await_logged(2, "raised its NOSPACE alarm").await;
     cluster.restart(1).await;
     await_writes(&cluster).await;
+}
+
+/// The follower may become the leader, and a member with a full disk cannot receive a snapshot.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn follower_with_a_low_disk_retains_the_entries_of_a_lagging_member() {
+    const LOW: usize = 3;
+    const FULL: usize = 4;
+    let mut cluster = Cluster::start(5).await;
+    let free = free_bytes(&cluster.members[LOW].data_dir()).unwrap();
+    let reserve = format!("--disk-reserve-bytes={}", free / 4 * 5);
+    restart_with(&mut cluster, LOW, &[&reserve, "--snapshot-count=20"]).await;
+    restart_with(&mut cluster, FULL, &["--disk-reserve-bytes=9000000000000000"]).await;
+    cluster.await_logged(FULL, "the disk is nearly full").await;
+    let mut client = kv(&cluster);
+    for number in 0..56 {
+        put(&mut client, &[number], 1 << 20).await.unwrap();
+    }
+    // The purge that a snapshot allows precedes the next snapshot.
+    for _ in 0..2 {
+        let last = cluster.figure(0, "last").await.unwrap();
+        wait_for(PATIENCE, "another snapshot", || async {
+            cluster.client(0).put("small", "v").await.ok()?;
+            (cluster.figure(LOW, "snapshot").await? > last).then_some(())
+        })
+        .await;
+    }
+    let needed = cluster.figure(FULL, "last").await.unwrap() + 1;
+    assert!(
+        needed + 40 < cluster.figure(LOW, "last").await.unwrap(),
+        "no member lags"
+    );
+    assert!(cluster.figure(LOW, "first").await.unwrap() <= needed);
 }
 
 /// Roles are stored in sled, which does not shrink its files when they are deleted.
