@@ -93,7 +93,7 @@ impl Housekeeping {
             let needs = Constraints {
                 covered: covered.index,
                 state_bytes: seen.size,
-                needed_after: self.log_needed_after(is_disk_low),
+                needed_after: self.log_needed_after(is_disk_low).await,
                 is_disk_low,
             };
             if let Some(purge) = purge::decide(&self.wal, needs, limits, self.budget) {
@@ -209,7 +209,11 @@ impl Housekeeping {
     }
 
     /// The lowest index after which a member that is catching up needs this member's log.
-    pub(super) fn log_needed_after(&self, is_disk_low: bool) -> Option<u64> {
+    pub(super) async fn log_needed_after(&self, is_disk_low: bool) -> Option<u64> {
+        // A voter with a low disk retains almost nothing else. If it became the leader, a lagging voter
+        // would need a snapshot, for which that voter's disk is probably too full.
+        let uses_reports = is_disk_low && self.can_spare_space().await;
+        let me = self.peers.identity().member_id();
         let wal = &self.wal;
         let membership = self.view.membership_status();
         // Any other member gets a snapshot.
@@ -218,16 +222,12 @@ impl Housekeeping {
                 && (!membership.is_read_replica(*id)
                     || purge::retains_for_read_replica(wal, *index, is_disk_low, self.budget))
         };
-        // A voter with a low disk retains almost nothing else. If it became the leader, a lagging member
-        // would need a snapshot, for which that member's disk is probably too full.
-        let uses_reports = is_disk_low
-            && membership
-                .voters
-                .contains(&self.raft.metrics().borrow_watched().id);
         let health = self.peers.health();
         let position = |id: &u64| match membership.matched.get(id) {
             Some(matched) => Some((*id, *matched)),
-            None if uses_reports => Some((*id, health.link(*id, Link::peer_committed)??)),
+            None if uses_reports && membership.voters.contains(&me) && membership.voters.contains(id) => {
+                Some((*id, health.link(*id, Link::peer_committed)??))
+            }
             None => None,
         };
         let known = membership.nodes.keys().filter_map(position);
@@ -235,5 +235,15 @@ impl Housekeeping {
         let responding = known.filter(|(id, _)| health.link(*id, Link::is_down) != Some(true));
         let positions = responding.chain(self.peers.snapshots_in_transit());
         positions.filter(is_retained_for).map(|(_, index)| index).min()
+    }
+
+    /// Whether a follower can retain entries for another member without falling behind itself.
+    async fn can_spare_space(&self) -> bool {
+        match self.headroom.disk_space() {
+            DiskSpace::Enough | DiskSpace::Low => true,
+            // If a burst has filled the other disks too, this member is about to accept data again.
+            DiskSpace::Critical => !self.headroom.others_have_disk_space().await,
+            DiskSpace::Full => false,
+        }
     }
 }

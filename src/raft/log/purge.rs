@@ -7,7 +7,8 @@
 //!   longer to restart and to send, so an eighth of its size is retained if that is more, up to 2 GiB.
 //! * **Entries that a member is about to need:** those after the last entry of a responsive member, and after
 //!   a snapshot that is in transit. Otherwise, under steady writes, each snapshot would be outdated on
-//!   arrival and the member would never catch up. A follower retains them only while its disk is low.
+//!   arrival and the member would never catch up. A follower retains them only for a voter, while its own
+//!   disk is low but still accepts data.
 //!
 //! A member may receive more slowly than clients write, so the second rule is capped at
 //! [`DiskBudget::max_log_bytes`], and such members are [sent a snapshot

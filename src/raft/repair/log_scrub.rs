@@ -100,7 +100,7 @@ impl LogScrubber {
                 }
                 continue;
             }
-            let needed_after = self.housekeeping.log_needed_after(false);
+            let needed_after = self.housekeeping.log_needed_after(false).await;
             if needed_after.is_none_or(|needed| needed >= last) {
                 let _ = self.raft.trigger().purge_log(last).await;
             }

@@ -1,6 +1,7 @@
 //! Small quotas and volumes work, and space is reclaimed after they fill up.
 
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -192,6 +193,39 @@ async fn defragmentation_frees_its_space_before_it_returns() {
     }
 }
 
+/// Writes a file that leaves this many MiB free on a volume.
+fn fill_volume(disk: &SmallDisk, free_mib: u64) -> PathBuf {
+    let filler = disk.path().join("filler");
+    let excess = free_bytes(disk.path()).unwrap() - (free_mib << 20);
+    std::fs::write(&filler, vec![0; excess as usize]).unwrap();
+    filler
+}
+
+/// The entries that the full member lacks would take the low disk to the level at which it refuses data.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn follower_with_a_low_disk_keeps_up_while_another_is_full() {
+    // The quota keeps the value files small, so that only the log takes space.
+    let (disks, cluster) = start_on_volumes_with(5, "128m", &["--quota-backend-bytes=16MiB"]).await;
+    cluster
+        .pontoon(0, &["move-leader", &cluster.members[0].name])
+        .await;
+    let [low, full] = [3, 4];
+    fill_volume(&disks[low], 15);
+    fill_volume(&disks[full], 4);
+    cluster.await_logged(low, "the disk is nearly full").await;
+    cluster.await_logged(full, "the disk is full").await;
+    // Small steps, because a member that lags far behind the leader gets a snapshot.
+    for _ in 0..10 {
+        overwrite(&cluster, 1).await;
+        let last = cluster.figure(0, "last").await.unwrap();
+        wait_for(PATIENCE, "the follower to catch up", || async {
+            (cluster.status(low).await.raft_applied_index >= last).then_some(())
+        })
+        .await;
+    }
+}
+
 /// Without a quorum, entries reach the follower's log, and are all applied later.
 #[test(multi_thread)]
 #[ignore = "needs root"]
@@ -206,9 +240,7 @@ async fn follower_keeps_space_for_its_unapplied_entries() {
     let leader = cluster.leader().await;
     let [follower, paused @ ..] = [1, 2, 3].map(|offset| (leader + offset) % 4);
     // The space must run out before the leader's write window is full.
-    let filler = disks[follower].path().join("filler");
-    let excess = free_bytes(disks[follower].path()).unwrap() as usize - (7 << 20);
-    std::fs::write(&filler, vec![0; excess]).unwrap();
+    let filler = fill_volume(&disks[follower], 7);
     // A member measures its disk when it starts.
     cluster.terminate(follower).await;
     cluster.restart(follower).await;
