@@ -174,6 +174,10 @@ impl RecordHeader {
 }
 
 fn parse(kind: u8, mut payload: Bytes) -> Option<Record> {
+    // Votes and log ids stay in memory, and a slice would keep the buffer of their whole segment alive.
+    if matches!(kind, VOTE | PURGE | COMMITTED) {
+        payload = Bytes::copy_from_slice(&payload);
+    }
     Some(match kind {
         SYNC => Record::Sync(parse_sync(&payload)?.durable),
         VOTE => Record::Vote(payload),
@@ -365,6 +369,22 @@ mod tests {
             assert_eq!(Record::decode(&bytes, 17), Ok((record, bytes.len(), next)));
             assert!(Record::decode(&bytes, 18).is_err(), "wrong checksum chain");
             assert!(Record::decode(&bytes.slice(..bytes.len() - 1), 17).is_err());
+        }
+    }
+
+    #[test]
+    fn votes_and_log_ids_do_not_keep_their_segment_alive() {
+        let id = || Bytes::from_static(b"id");
+        for record in [
+            Record::Vote(id()),
+            Record::Purge(2, id()),
+            Record::Committed(id()),
+        ] {
+            let mut out = BytesMut::new();
+            record.encode(&mut out, 17, 1, position(3, 100));
+            let segment = out.freeze();
+            let (decoded, ..) = Record::decode(&segment, 17).unwrap();
+            assert!(segment.is_unique(), "{decoded:?}");
         }
     }
 
