@@ -2,12 +2,17 @@
 
 use std::io;
 
+use bytes::Buf;
+
 use super::io_thread::{Job, Request};
-use super::record::{HEADER_LEN, Record, SegmentHeader};
+use super::record::{HEADER_LEN, RECORD_HEADER_LEN, Record, RecordHeader, SegmentHeader};
 use super::segment_files::segment_name;
 use super::vote_file::{VOTE_FILE, VoteCopy};
 use super::{Wal, WalError};
 use crate::storage::fs::{in_file, is_damage};
+
+/// A segment is read in pieces, because a whole one would take a quarter of the smallest member's memory.
+const READ_BYTES: usize = 1 << 20;
 
 impl Wal {
     /// The first segment after `number`, if there is one.
@@ -51,21 +56,40 @@ impl Wal {
         let size = file.length().map_err(unreadable)?;
         // The rest of the active segment may be in the middle of a write.
         let length = if is_full { size.max(end) } else { end };
-        let bytes = file.read_at(0, length as usize).map_err(unreadable)?;
+        let read = |offset: u64, needed: usize| {
+            let count = needed.max(READ_BYTES).min((length - offset) as usize);
+            file.read_at(offset, count).map_err(unreadable)
+        };
+        let mut bytes = read(0, 0)?;
         let header = SegmentHeader::decode(&bytes).ok();
         let header = header.filter(|header| header.number == number && header.size == size);
         let mut chain = header
             .ok_or_else(|| corrupt(0, "a segment's header or length has changed"))?
             .chain;
         let mut offset = HEADER_LEN;
+        bytes.advance(HEADER_LEN as usize);
         while offset < end {
-            let record = Record::decode(&bytes.slice(offset as usize..), chain);
-            let (_, length, next) = record.map_err(|what| corrupt(offset, what))?;
-            offset += length as u64;
+            let needed = RecordHeader::decode(&bytes).map_or(RECORD_HEADER_LEN, RecordHeader::record_len);
+            if bytes.len() < needed && offset + (bytes.len() as u64) < length {
+                bytes = read(offset, needed)?;
+                continue;
+            }
+            let (_, count, next) = Record::decode(&bytes, chain).map_err(|what| corrupt(offset, what))?;
+            bytes.advance(count);
+            offset += count as u64;
             chain = next;
         }
-        if bytes[end as usize..].iter().any(|byte| *byte != 0) {
-            return Err(corrupt(end, "there are bytes beyond the segment's end"));
+        if offset > end {
+            return Err(corrupt(end, "a record continues beyond the segment's end"));
+        }
+        while offset < length {
+            if bytes.is_empty() {
+                bytes = read(offset, 0)?;
+            }
+            if bytes.iter().any(|byte| *byte != 0) {
+                return Err(corrupt(end, "there are bytes beyond the segment's end"));
+            }
+            offset += std::mem::take(&mut bytes).len() as u64;
         }
         Ok(length)
     }

@@ -243,6 +243,34 @@ fn scrubber_finds_a_flipped_bit_in_any_durable_byte() {
 }
 
 #[test]
+fn scrubber_verifies_a_segment_that_takes_several_reads() {
+    const MIB: usize = 1 << 20;
+    let options = WalOptions {
+        segment_bytes: 6 * MIB as u64,
+        ..options()
+    };
+    // The first read ends at each position around the header of the second entry.
+    for first in (MIB - 250..MIB).step_by(5) {
+        let fs = SimFs::default();
+        let wal = Wal::open(Arc::new(fs.clone()), &dir(), options.clone()).unwrap();
+        // The last entry does not fit, so the segment ends with over a MiB of zeros.
+        for (index, length) in (0..).zip([first, 3 * MIB / 2, 10, 4 * MIB]) {
+            wal.append(vec![(index, vec![7; length].into())], Box::new(|_| {}));
+            wait_durable(&wal);
+        }
+        assert_eq!(wal.verify_segment(1).unwrap(), options.segment_bytes, "{first}");
+        if first == MIB - 250 {
+            let path = &segment_paths(&fs.disk())[0];
+            for byte in (1..=12).map(|half| half * MIB / 2 - 1) {
+                fs.flip_bit_at(path, byte, 3);
+                assert_matches!(wal.verify_segment(1), Err(WalError::Corrupt(_)), "byte {byte}");
+                fs.flip_bit_at(path, byte, 3);
+            }
+        }
+    }
+}
+
+#[test]
 fn retiring_replaces_a_deleted_segment_and_vote_file() {
     let fs = SimFs::default();
     let wal = uncached_log(&fs, 3);
