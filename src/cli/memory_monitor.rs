@@ -1,5 +1,5 @@
-//! Follows the memory limit of the process's cgroup, and logs an error shortly before the process reaches its
-//! limit.
+//! Follows the memory limit of the process's cgroup. Near that limit, it returns freed memory to the kernel, and
+//! finally logs an error.
 //!
 //! The kernel kills a process without leaving anything in its log. A member can still get there: its limit was
 //! lowered, or its store or its log was written without limits. It is not stopped, because the data may just fit.
@@ -11,6 +11,9 @@ use bytesize::ByteSize;
 
 use crate::server::resources::memory::{self, MemoryLimit};
 
+/// Above this share of the limit, freed memory is returned at once. mimalloc would keep it until thousands of further
+/// allocations, so a few dozen large entries could fill a small member while it replays its log.
+const RELEASE_PERCENT: u64 = 70;
 /// The error is logged above this share of the limit, and again after the use has fallen below the second.
 const WARN_PERCENT: u64 = 90;
 const RELIEVED_PERCENT: u64 = 75;
@@ -35,7 +38,7 @@ fn watch(current: &MemoryLimit, is_fixed: bool) {
         }
         let limit = current.plan().limit();
         // The read also fails while the process has no free file descriptor.
-        let Some(used) = memory::resident() else {
+        let Some(used) = resident_after_release(limit) else {
             std::thread::sleep(REFRESH_INTERVAL);
             continue;
         };
@@ -54,4 +57,13 @@ fn watch(current: &MemoryLimit, is_fixed: bool) {
             (headroom / MAX_BYTES_PER_MS).clamp(5, 1000),
         ));
     }
+}
+
+fn resident_after_release(limit: u64) -> Option<u64> {
+    let used = memory::resident()?;
+    if used <= limit / 100 * RELEASE_PERCENT {
+        return Some(used);
+    }
+    mimalloc::collect(true);
+    memory::resident()
 }
