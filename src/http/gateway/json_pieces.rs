@@ -18,7 +18,9 @@ use crate::http::local_call::{Converter, Field, Responses, SHORT_BYTES};
 use crate::server::runtimes::LongWork;
 
 /// The memory of a parsed JSON value, whose text can be as short as `{}`.
-const PARSED_VALUE_BYTES: u64 = 256;
+const PARSED_VALUE_BYTES: usize = 128;
+/// The further memory of an object that has a field: a map, and a node of the message's B-tree.
+const PARSED_OBJECT_BYTES: usize = 768;
 
 /// The responses of a call as JSON.
 pub struct JsonResponses {
@@ -85,8 +87,10 @@ pub async fn parse_request(
     if text.len() <= SHORT_BYTES {
         return from_json(of, &text);
     }
-    let values = text.iter().filter(|byte| matches!(byte, b',' | b':')).count() as u64;
-    let needed = (values * PARSED_VALUE_BYTES).saturating_sub(text.len() as u64);
+    let count = |wanted: u8| text.iter().filter(|byte| **byte == wanted).count();
+    let fields = count(b':');
+    let parsed = (fields + count(b',')) * PARSED_VALUE_BYTES + fields.min(count(b'{')) * PARSED_OBJECT_BYTES;
+    let needed = parsed.saturating_sub(text.len()) as u64;
     if needed > account.max_memory() {
         return Err(api::status(Error::RequestTooLarge));
     }

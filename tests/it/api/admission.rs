@@ -423,11 +423,19 @@ async fn metrics_port_bounds_unread_scrapes_and_keeps_no_idle_connections() {
 #[ignore = "gate"]
 async fn json_with_too_many_values_is_refused_before_it_is_parsed() {
     let cluster = small_member(0).await;
-    let txn = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(500_000));
-    let refused = http::post(&cluster.members[0].client_url, "/v3/kv/txn", &txn).await;
-    assert!(
-        refused.text().contains("request is too large"),
-        "{}",
-        refused.text()
-    );
+    // Each list would take at least 50 MiB.
+    for (op, count) in [
+        ("{},", 500_000),
+        (r#"{"request_put":{"key":"aw==","value":"dg=="}},"#, 30_000),
+        (r#"{"request_txn":{}},"#, 60_000),
+        (r#"{"request_txn":{"success":[{}]}},"#, 32_000),
+    ] {
+        let txn = format!(r#"{{"success":[{}{{}}]}}"#, op.repeat(count));
+        let refused = http::post(&cluster.members[0].client_url, "/v3/kv/txn", &txn).await;
+        assert!(
+            refused.text().contains("request is too large"),
+            "{op} {}",
+            refused.text()
+        );
+    }
 }
