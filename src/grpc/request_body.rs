@@ -184,7 +184,8 @@ impl RequestBody {
             && matches!(&self.body, Source::Direct(body) if !body.is_end_stream())
     }
 
-    /// The data that has arrived must not count both as promised and as resident.
+    /// The data that has arrived must not count both as promised and as resident. The copies of an upload stay
+    /// promised until its handler has made them, because it may wait for a thread first.
     fn settle(&mut self) {
         if !self.is_promised {
             return;
@@ -197,6 +198,8 @@ impl RequestBody {
         let later_copies = self.covered * (self.messages.copies - 1);
         self.ticket.settle_except(if self.is_promised {
             missing + later_copies
+        } else if self.is_upload {
+            later_copies
         } else {
             0
         });

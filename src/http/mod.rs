@@ -48,6 +48,9 @@ use crate::grpc::request_body::{Messages, RequestBody};
 use crate::grpc::{CountedBody, Grpc, ResponseFuture};
 use crate::server::Server;
 
+/// The text of an upload, its parsed JSON and the decoded message exist at the same time.
+const UPLOAD_COPIES: u64 = 3;
+
 /// The HTTP endpoints of a client port or of a metrics port.
 pub struct Http {
     server: Server,
@@ -91,7 +94,7 @@ impl Http {
         let messages = Messages {
             is_grpc: false,
             max_bytes: gateway::json_limit(api::message_limit(&self.server)) as u64,
-            copies: local_call::CONVERSION_COPIES,
+            copies: UPLOAD_COPIES,
         };
         let request = RequestBody::wrap(request, ticket, messages);
         Box::pin(async move { Ok(self.respond(request).await.map(CountedBody::uncounted)) })

@@ -117,6 +117,7 @@ impl Gateway {
         } else {
             let body = read_body(body, limit).await?;
             let request = parse_request(&self.long_work, &account, of, body).await?;
+            settle_upload(head);
             Box::pin(stream::iter([request]))
         };
         self.invoke(route, head, requests).await
@@ -237,6 +238,13 @@ pub fn grpc_request<T>(head: &Parts, message: T) -> tonic::Request<T> {
         request.extensions_mut().insert(ticket.clone());
     }
     request
+}
+
+/// Records that the copies of a request's body are allocated, or are about to be.
+pub fn settle_upload(head: &Parts) {
+    if let Some(ticket) = head.extensions.get::<Ticket>() {
+        ticket.settle_except(0);
+    }
 }
 
 fn account(head: &Parts) -> Account {

@@ -59,6 +59,7 @@ use tonic::{Code, Status};
 use self::lines::{cancel_status, watch_lines};
 use self::list::merge_field;
 use self::request::KvRequest;
+use super::gateway::settle_upload;
 use super::local_call::{self, Converter, Responses};
 use super::query::{Query, percent_decode};
 use super::response::{read_body, status_code, streamed_body, text_response};
@@ -189,6 +190,7 @@ impl KvEndpoint {
         let condition = request.condition()?;
         let value = read_body(body, self.limit).await?;
         let lease = self.lease(request).await?;
+        settle_upload(&request.head);
         let put = PutRequest {
             key: request.key.clone(),
             value,

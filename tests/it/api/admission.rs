@@ -139,17 +139,6 @@ async fn send_on_many(cluster: &Cluster, request: &str) -> Vec<Http> {
 }
 
 #[test(multi_thread)]
-#[ignore = "gate"]
-async fn json_upload_is_charged_for_its_conversion() {
-    let cluster = small_member(0).await;
-    let mut upload = Http::connect(&cluster.members[0].client_url).await;
-    let head = format!("POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: {MIB}\r\n\r\n");
-    upload.send(head).await;
-    // The text, the parsed base64, the decoded value and its encoding as a gRPC message.
-    await_used(&cluster, |used| used > 2 * MIB + 2 * (MIB / 4 * 3)).await;
-}
-
-#[test(multi_thread)]
 #[ignore = "timing"]
 async fn uploads_without_a_length_wait_for_memory_and_succeed() {
     let cluster = small_member(0).await;

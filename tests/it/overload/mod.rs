@@ -18,6 +18,7 @@ mod passwords;
 mod pipelined;
 mod site;
 mod slow_uploads;
+mod smallest;
 pub mod sort;
 mod streaming;
 mod watches;

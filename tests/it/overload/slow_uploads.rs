@@ -15,7 +15,7 @@ use crate::support::process::wait_for;
 use crate::support::watcher::{WatchStream, watch};
 
 const MEMORY_MIB: u64 = 128;
-const VALUE_BYTES: usize = 1_500_000;
+pub const VALUE_BYTES: usize = 1_500_000;
 
 async fn withstand(flood: Flood) -> Outcomes {
     let flood = Flood {
@@ -56,7 +56,7 @@ async fn withstand_puts(protocol: Protocol, method: Method, path: &str, body: St
     .await
 }
 
-fn json_put() -> String {
+pub fn json_put() -> String {
     format!(r#"{{"key":"a2V5","value":"{}"}}"#, "dnZ2".repeat(VALUE_BYTES / 3))
 }
 
