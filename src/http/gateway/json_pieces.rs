@@ -19,7 +19,7 @@ use crate::server::runtimes::LongWork;
 
 /// The memory of a parsed JSON value, whose text can be as short as `{}`.
 const PARSED_VALUE_BYTES: usize = 128;
-/// The further memory of an object that has a field: a map, and a node of the message's B-tree.
+/// The further memory of an object, with its first field: a map, and a node of the message's B-tree.
 const PARSED_OBJECT_BYTES: usize = 768;
 
 /// The responses of a call as JSON.
@@ -88,8 +88,9 @@ pub async fn parse_request(
         return from_json(of, &text);
     }
     let count = |wanted: u8| text.iter().filter(|byte| **byte == wanted).count();
-    let fields = count(b':');
-    let parsed = (fields + count(b',')) * PARSED_VALUE_BYTES + fields.min(count(b'{')) * PARSED_OBJECT_BYTES;
+    // An empty object has no colon.
+    let objects = count(b'{').min(count(b':'));
+    let parsed = count(b',') * PARSED_VALUE_BYTES + objects * PARSED_OBJECT_BYTES;
     let needed = parsed.saturating_sub(text.len()) as u64;
     if needed > account.max_memory() {
         return Err(api::status(Error::RequestTooLarge));

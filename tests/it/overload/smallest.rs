@@ -1,6 +1,7 @@
-//! The largest puts on a member with the smallest memory limit, where a few copies of them matter.
+//! The largest requests on a member with the smallest memory limit, where a few copies of them matter.
 
 use futures::future::join_all;
+use serde_json::json;
 
 use super::site::unconfined;
 use super::slow_uploads::{VALUE_BYTES, json_put};
@@ -13,7 +14,11 @@ const MAX_PERCENT: u64 = 82;
 
 /// There is no cgroup, because the kernel's record of the peak is exact only without one.
 async fn start() -> Cluster {
-    unconfined(1, &[&format!("--memory-limit={LIMIT_BYTES}")]).await
+    unconfined(
+        1,
+        &[&format!("--memory-limit={LIMIT_BYTES}"), "--max-txn-ops=100000"],
+    )
+    .await
 }
 
 fn assert_within_limit(cluster: &Cluster) {
@@ -36,6 +41,17 @@ async fn bursts_of_json_puts_with_a_length_stay_within_memory() {
             "{statuses:?}"
         );
     }
+    assert_within_limit(&cluster);
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn json_transaction_that_fits_is_accepted() {
+    let cluster = start().await;
+    let put = |number: usize| json!({"request_put": {"key": format!("{number:08}"), "value": "dg=="}});
+    let txn = json!({"success": Vec::from_iter((0..20_000).map(put))});
+    let answer = http::post(&cluster.members[0].client_url, "/v3/kv/txn", &txn.to_string()).await;
+    assert_eq!(answer.status, 200, "{}", answer.text());
     assert_within_limit(&cluster);
 }
 
