@@ -105,7 +105,7 @@ impl<'a> Bystander<'a> {
         let key = format!("good/key/{member}");
         let mut events = WatchStream::open(url).await.unwrap();
         assert!(!events.create(watch(&key, "", 0)).await.canceled);
-        while !self.is_done.get() {
+        loop {
             if self
                 .expect("put", kv.put(put_request(key.as_bytes(), b"value")))
                 .await
@@ -140,6 +140,9 @@ impl<'a> Bystander<'a> {
             let probe = self.expect("probe", probe).await.unwrap();
             assert_eq!(probe.status, 200, "{}", probe.text());
             sleep(PAUSE).await;
+            if self.is_done.get() {
+                return;
+            }
         }
     }
 
