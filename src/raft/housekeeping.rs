@@ -83,11 +83,9 @@ impl Housekeeping {
                 stale: self.snapshots.stale_bytes(),
                 is_urgent: is_disk_low && self.would_snapshot_free_space(),
             };
-            if policy.is_due(&seen) {
+            // A new snapshot needs a new entry, which an idle cluster does not write and a full disk refuses.
+            if policy.is_due(&seen) && !self.rewrite_snapshot().await {
                 self.raft.trigger().snapshot().await?;
-            } else if seen.is_urgent {
-                // A full disk refuses the entry that a new snapshot would need.
-                self.rewrite_snapshot().await;
             }
             let Some(covered) = seen.snapshot else { continue };
             let needs = Constraints {

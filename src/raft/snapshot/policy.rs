@@ -69,6 +69,8 @@ impl SnapshotPolicy {
     pub fn is_due(&mut self, seen: &Observation) -> bool {
         let limit = self.budget.snapshot_interval().max(seen.size / 4);
         let covered = seen.snapshot.map_or(0, |log_id| log_id.index);
+        // A rewritten snapshot has the same last entry, but has released its stale bytes.
+        self.triggered.stale = self.triggered.stale.min(seen.stale);
         // If the triggered snapshot does not exist yet, it was skipped or is still being written.
         let (counted_from, stale_before) = if self.triggered.snapshot == seen.snapshot {
             (covered.max(self.triggered.applied), self.triggered.stale)
@@ -83,7 +85,7 @@ impl SnapshotPolicy {
         // While garbage is still being collected, a new snapshot would soon retain garbage too.
         let by_garbage = self.stale.1 >= STABLE_POLLS && seen.stale.saturating_sub(stale_before) > limit;
         let by_count = self.count > 0 && seen.applied.saturating_sub(counted_from) >= self.count;
-        let is_due = (by_log || by_garbage || by_count || seen.is_urgent) && seen.applied > covered;
+        let is_due = by_garbage || seen.is_urgent || ((by_log || by_count) && seen.applied > covered);
         if is_due {
             self.triggered = *seen;
         }
@@ -148,6 +150,19 @@ mod tests {
             ..seen(0, 1000, 0)
         };
         assert!(!policy.is_due(&nothing_new));
+    }
+
+    #[test]
+    fn stale_bytes_need_no_new_entry() {
+        let mut policy = SnapshotPolicy::default();
+        let due = [500, 0, 65, 0, 64].map(|stale| {
+            let idle = Observation {
+                applied: 50,
+                ..seen(100, 0, stale)
+            };
+            (0..3 * STABLE_POLLS).filter(|_| policy.is_due(&idle)).count()
+        });
+        assert_eq!(due, [1, 0, 1, 0, 0]);
     }
 
     #[test]

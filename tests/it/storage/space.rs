@@ -8,7 +8,9 @@ use futures::future::join_all;
 use pontoon::internals::free_bytes;
 use pontoon::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon::pb::etcdserverpb::{AlarmMember, AlarmRequest, DeleteRangeRequest, SnapshotRequest};
+use pontoon::pb::etcdserverpb::{
+    AlarmMember, AlarmRequest, CompactionRequest, DeleteRangeRequest, SnapshotRequest,
+};
 use tokio::task::JoinSet;
 use tonic::Code;
 
@@ -93,6 +95,41 @@ async fn small_quota_is_not_used_up_by_garbage() {
 async fn small_volume_accepts_more_writes_than_its_size() {
     let (_disks, cluster) = start_on_volumes(1, "64m").await;
     overwrite(&cluster, 100).await;
+}
+
+/// With this flag, a snapshot covers the compaction before its garbage is collected, and no entry follows.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn idle_member_frees_the_garbage_that_its_snapshot_retains() {
+    const VOLUME_MIB: u64 = 256;
+    let size = format!("{VOLUME_MIB}m");
+    let (disks, cluster) = start_on_volumes_with(1, &size, &["--snapshot-count=1"]).await;
+    let used_mib = || VOLUME_MIB - (free_bytes(disks[0].path()).unwrap() >> 20);
+    let value = "v".repeat(2000);
+    let writers = (0..64).map(|writer| {
+        let mut client = cluster.client(0);
+        let value = &value;
+        async move {
+            for number in 0..500 {
+                client
+                    .put(&format!("key/{writer}/{number}"), value)
+                    .await
+                    .unwrap();
+            }
+        }
+    });
+    join_all(writers).await;
+    assert!(used_mib() > 60);
+    let revision = delete(&cluster, "key/", "key0").await;
+    let compact = CompactionRequest {
+        revision,
+        physical: false,
+    };
+    cluster.client(0).call(Request::Compact(compact)).await.unwrap();
+    wait_for(3 * PATIENCE, "the space to be freed", || async {
+        (used_mib() < 45).then_some(())
+    })
+    .await;
 }
 
 #[test]
