@@ -42,6 +42,8 @@ pub struct Member {
     feature_level: u32,
     /// Passed to the server at its next start.
     pub restart: Option<Restart>,
+    /// Whether the last process was asked to shut down.
+    pub is_signaled: bool,
     process: Option<Process>,
 }
 
@@ -84,6 +86,7 @@ impl Member {
                 FEATURE_LEVEL
             },
             restart: None,
+            is_signaled: false,
             process: None,
         };
         member.replace_disk();
@@ -125,6 +128,7 @@ impl Member {
             .start_paused(true)
             .build()
             .unwrap();
+        self.is_signaled = false;
         let (stop, stopped) = watch::channel(false);
         let replica = Arc::<OnceLock<Replica>>::default();
         let open_tree = self.trees.opener(self.disk.clone());
@@ -228,6 +232,7 @@ impl Member {
     pub fn stop(&mut self) {
         if let Some(process) = &self.process {
             process.stop.send_replace(true);
+            self.is_signaled = true;
         }
     }
 

@@ -338,6 +338,11 @@ impl World {
                     // The files are intact, so a later start must succeed.
                 } else if self.may_be_damaged[number] && is_repairable(&error) {
                     self.members[number].restart = error.downcast().ok();
+                } else if self.may_be_damaged[number]
+                    && self.members[number].is_signaled
+                    && format!("{error:#}").contains("corrupt")
+                {
+                    // A signal always ends the process, so the next start must repair the damage.
                 } else if self.may_be_damaged[number] && self.may_fail[number] && is_full_disk(&error) {
                     // The repair is repeated at the next start.
                 } else if !self.may_fail[number] || is_unexplained(&error) {
