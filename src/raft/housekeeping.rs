@@ -179,7 +179,7 @@ impl Housekeeping {
         // purge.
         let is_purge_pending =
             wal.entry_bytes() > 3 * self.budget.segment_bytes && wal.state().first < self.snapshot_index();
-        is_purge_pending || self.would_snapshot_free_space()
+        is_purge_pending || wal.has_purged_segments() || self.would_snapshot_free_space()
     }
 
     /// Runs garbage collection at full speed. Returns whether there is garbage and enough space to collect

@@ -8,7 +8,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
@@ -83,6 +83,8 @@ pub(super) struct Index {
     pub(super) cached_bytes: usize,
     pub(super) files: BTreeMap<u64, Arc<dyn File>>,
     pub(super) extents: BTreeMap<u64, Extent>,
+    /// Alive while segments that have left `extents` are being removed.
+    pub(super) removal: Weak<()>,
     pub(super) bytes_written: u64,
     pub(super) durable_end: LogPosition,
     /// Total size of the entries that have a location.
@@ -104,6 +106,7 @@ impl Index {
             cached_bytes: 0,
             files: BTreeMap::new(),
             extents: BTreeMap::new(),
+            removal: Weak::new(),
             bytes_written: 0,
             durable_end: LogPosition::default(),
             entry_bytes: 0,

@@ -393,6 +393,8 @@ impl IoThread {
             index.files.remove(&number);
             removed.push(self.dir.join(segment_name(number)));
         }
+        let removal = Arc::new(());
+        index.removal = Arc::downgrade(&removal);
         drop(index);
         if removed.is_empty() {
             return Ok(());
@@ -404,8 +406,10 @@ impl IoThread {
         );
         let fs = self.fs.clone();
         let dir = self.dir.clone();
-        let remove = move || remove_segments(&*fs, &dir, &removed);
-        self.removal.start("wal-removal", remove)
+        self.removal.start("wal-removal", move || {
+            let _until_done = removal;
+            remove_segments(&*fs, &dir, &removed)
+        })
     }
 
     /// Writes a sync record that covers the last batch, if the segment has room for it.

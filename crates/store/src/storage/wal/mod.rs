@@ -297,6 +297,14 @@ impl Wal {
         self.shared.lock().newest_segments(max_bytes)
     }
 
+    /// Whether purged segments still take disk space. They are removed in the background.
+    pub fn has_purged_segments(&self) -> bool {
+        let index = self.shared.lock();
+        // The newest segment is never removed.
+        let oldest = index.extents.values().next().filter(|_| index.extents.len() > 1);
+        oldest.is_some_and(|extent| extent.last_index < index.first) || index.removal.strong_count() > 0
+    }
+
     /// Bytes of all entries that are on disk.
     pub fn entry_bytes(&self) -> u64 {
         self.shared.lock().entry_bytes()

@@ -623,6 +623,20 @@ fn purge_removes_segments_and_keeps_the_vote() {
 }
 
 #[test]
+fn purged_segments_are_reported_until_they_are_removed() {
+    let fs = SimFs::default();
+    let wal = open(&fs);
+    (0..300).for_each(|index| append(&wal, index).unwrap());
+    assert!(!wal.has_purged_segments());
+    let before = fs.used();
+    wal.purge(290, Bytes::from_static(b"mark"));
+    while wal.has_purged_segments() {
+        std::thread::yield_now();
+    }
+    assert!(fs.used() < before / 2);
+}
+
+#[test]
 fn missing_log_is_not_recreated() {
     let fs = SimFs::default();
     let again = WalOptions {
