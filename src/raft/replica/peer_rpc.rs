@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::Stream;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::peer_channel::is_connect_error;
@@ -29,6 +30,22 @@ impl Replica {
         let replies = client.forward(batches).await.map_err(request_error)?.into_inner();
         let replica = self.clone();
         Ok(ForwardResponses { replica, replies })
+    }
+
+    /// Forwards one command on a stream of its own, and returns the leader's response.
+    pub async fn forward_one(&self, command: Bytes) -> ProposalOutcome {
+        let no_leader = || ProposeError::NotProposed("no leader is known".to_string());
+        let (leader, node) = self.leader_and_term().ok_or_else(no_leader)?;
+        let batch = peer::ForwardRequest {
+            target: Some(self.peers().target(leader.node_id)),
+            term: leader.term,
+            commands: vec![command],
+            marks_large: true,
+            ..peer::ForwardRequest::default()
+        };
+        let mut responses = self.forward(leader, &node, tokio_stream::once(batch)).await?;
+        let empty = || ProposeError::Unknown("the leader's response is empty".to_string());
+        responses.next().await?.pop().ok_or_else(empty)?
     }
 
     /// Forwards a membership change to the leader.

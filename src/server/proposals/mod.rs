@@ -138,6 +138,18 @@ impl Proposer {
     pub async fn propose(&self, op: Op) -> Result<Response, Error> {
         self.submit(OnBehalfOf::Cluster, None, op).await
     }
+
+    /// Like [`Proposer::propose`], for a follower that may be unable to apply the command. Makes one attempt,
+    /// and returns the leader's response.
+    pub async fn propose_without_applying(&self, op: Op) -> Result<Response, Error> {
+        let command = self.encode(op, self.header(OnBehalfOf::Cluster, None))?;
+        match tokio::time::timeout(self.limits.timeout, self.replica.forward_one(command)).await {
+            Ok(Ok(reply)) => reply.response,
+            Ok(Err(ProposeError::NotProposed(_))) => Err(Error::NoLeader),
+            Ok(Err(ProposeError::NoSpace(_))) => Err(Error::NoSpace),
+            Ok(Err(ProposeError::Unknown(_))) | Err(_) => Err(Error::Timeout),
+        }
+    }
 }
 
 impl Server {

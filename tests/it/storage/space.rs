@@ -14,6 +14,7 @@ use pontoon::pb::etcdserverpb::{
 use tokio::task::JoinSet;
 use tonic::Code;
 
+use super::reclaim::await_writes;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Request, channel};
@@ -260,6 +261,38 @@ async fn follower_with_a_low_disk_keeps_up_while_another_is_full() {
             (cluster.status(low).await.raft_applied_index >= last).then_some(())
         })
         .await;
+    }
+}
+
+/// The member's disk fills up either before or after it has applied its own alarm.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn member_with_a_full_disk_clears_its_alarm_when_the_others_are_back() {
+    const FULL: usize = 2;
+    for applies_alarm in [false, true] {
+        let (disks, mut cluster) = start_on_volumes(3, "128m").await;
+        cluster
+            .pontoon(0, &["move-leader", &cluster.members[0].name])
+            .await;
+        fill_volume(&disks[FULL], if applies_alarm { 12 } else { 1 });
+        cluster.await_logged(FULL, "started eager garbage").await;
+        let last = cluster.figure(0, "last").await.unwrap();
+        cluster.terminate(1).await;
+        wait_for(PATIENCE, "the alarm's entry", || async {
+            (cluster.figure(0, "last").await? > last).then_some(())
+        })
+        .await;
+        if applies_alarm {
+            cluster.await_logged(FULL, "raised its NOSPACE alarm").await;
+            std::fs::write(disks[FULL].path().join("more"), vec![0; 11 << 20]).unwrap();
+        }
+        cluster.await_logged(FULL, "the disk is full").await;
+
+        cluster.restart(1).await;
+        delete(&cluster, "entry that the member cannot apply", "").await;
+        assert_eq!(alarms(&cluster).await.len(), 1);
+        await_writes(&cluster, 0).await;
+        cluster.await_logged(FULL, "cleared its NOSPACE alarm").await;
     }
 }
 

@@ -5,9 +5,9 @@
 //! the alarm is proposed, and gets the applied index once the alarm is active. The member follows the log
 //! from there. Any later activation is an operator's, and ends the claim.
 //!
-//! The claim survives a snapshot from the leader, although that may hide such an activation. Otherwise the
-//! alarm of a member that was down would outlast the shortage, and stop all writes until an operator disarms
-//! it.
+//! The claim survives a snapshot from the leader, and holds while a full disk keeps the member behind,
+//! although both may hide such an activation. Otherwise the alarm would outlast the shortage, and stop all
+//! writes until an operator disarms it.
 //!
 //! If the file cannot be written or is lost, the claim ends at the next restart, and the alarm stays until it
 //! is disarmed.
@@ -27,6 +27,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use crate::journal::Event;
+use crate::raft::disk_space::DiskSpace;
 use crate::raft::replica::Replica;
 use crate::raft::{Entry, EntryPayload};
 use crate::server::proposals::Proposer;
@@ -70,18 +71,21 @@ impl OwnAlarm {
 
     pub async fn raise(&mut self) -> Result<(), Error> {
         self.set_claim(Some(Claim::Proposed)).await;
-        self.propose(AlarmAction::Activate, "raised its NOSPACE alarm")
-            .await?;
+        let op = Op::Alarm(request(&self.replica, AlarmAction::Activate));
+        self.proposer.propose(op).await?;
+        self.record("raised its NOSPACE alarm");
         self.is_own().await.map(drop)
     }
 
     /// The caller has just checked [`OwnAlarm::is_own`].
     pub async fn clear(&mut self) -> Result<(), Error> {
-        self.propose(
-            AlarmAction::Deactivate,
-            "cleared its NOSPACE alarm, because its data fits again",
-        )
-        .await?;
+        let op = Op::Alarm(request(&self.replica, AlarmAction::Deactivate));
+        if self.may_refuse_entries() {
+            self.proposer.propose_without_applying(op).await?;
+        } else {
+            self.proposer.propose(op).await?;
+        }
+        self.record("cleared its NOSPACE alarm, because its data fits again");
         self.replica
             .metrics()
             .nospace_cleared
@@ -90,10 +94,14 @@ impl OwnAlarm {
         Ok(())
     }
 
-    /// Whether the alarm is active, and only this member has raised it.
+    /// Whether the alarm is active, and only this member has raised it. A member that cannot catch up for
+    /// lack of disk space relies on its claim alone.
     pub async fn is_own(&mut self) -> Result<bool, Error> {
         let Some(claim) = self.claim else { return Ok(false) };
-        self.barrier.wait_linearizable().await?;
+        match self.barrier.wait_linearizable().await {
+            Err(_) if self.may_refuse_entries() => return Ok(true),
+            caught_up => caught_up?,
+        }
         let applied = *self.replica.applied().borrow();
         let is_own = is_active(&self.replica)
             && match claim {
@@ -112,13 +120,14 @@ impl OwnAlarm {
         Ok(is_own)
     }
 
-    async fn propose(&self, action: AlarmAction, what: &str) -> Result<(), Error> {
-        let request = request(&self.replica, action);
-        self.proposer.propose(Op::Alarm(request)).await?;
+    fn may_refuse_entries(&self) -> bool {
+        !self.replica.is_leader() && self.replica.headroom().disk_space() != DiskSpace::Enough
+    }
+
+    fn record(&self, what: &str) {
         self.replica.journal().record(Event::Space {
             what: what.to_string(),
         });
-        Ok(())
     }
 
     async fn set_claim(&mut self, claim: Option<Claim>) {
