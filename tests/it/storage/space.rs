@@ -1,5 +1,7 @@
 //! Small quotas and volumes work, and space is reclaimed after they fill up.
 
+use std::fs::File;
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -231,11 +233,12 @@ async fn defragmentation_frees_its_space_before_it_returns() {
     }
 }
 
-/// Writes a file that leaves this many MiB free on a volume.
+/// Grows a file until at most this many MiB are free on a volume.
 fn fill_volume(disk: &SmallDisk, free_mib: u64) -> PathBuf {
     let filler = disk.path().join("filler");
-    let excess = free_bytes(disk.path()).unwrap() - (free_mib << 20);
-    std::fs::write(&filler, vec![0; excess as usize]).unwrap();
+    let excess = free_bytes(disk.path()).unwrap().saturating_sub(free_mib << 20);
+    let mut file = File::options().create(true).append(true).open(&filler).unwrap();
+    file.write_all(&vec![0; excess as usize]).unwrap();
     filler
 }
 
@@ -274,6 +277,7 @@ async fn member_with_a_full_disk_clears_its_alarm_when_the_others_are_back() {
         cluster
             .pontoon(0, &["move-leader", &cluster.members[0].name])
             .await;
+        cluster.await_serving(FULL).await;
         fill_volume(&disks[FULL], if applies_alarm { 12 } else { 1 });
         cluster.await_logged(FULL, "started eager garbage").await;
         let last = cluster.figure(0, "last").await.unwrap();
@@ -284,7 +288,7 @@ async fn member_with_a_full_disk_clears_its_alarm_when_the_others_are_back() {
         .await;
         if applies_alarm {
             cluster.await_logged(FULL, "raised its NOSPACE alarm").await;
-            std::fs::write(disks[FULL].path().join("more"), vec![0; 11 << 20]).unwrap();
+            fill_volume(&disks[FULL], 1);
         }
         cluster.await_logged(FULL, "the disk is full").await;
 
@@ -294,6 +298,62 @@ async fn member_with_a_full_disk_clears_its_alarm_when_the_others_are_back() {
         await_writes(&cluster, 0).await;
         cluster.await_logged(FULL, "cleared its NOSPACE alarm").await;
     }
+}
+
+/// The entries that it lacks may replace the stopped member, or raise an operator's alarm.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn member_that_lags_on_a_full_disk_raises_no_alarm() {
+    const FULL: usize = 2;
+    let (disks, mut cluster) = start_on_volumes(3, "128m").await;
+    cluster
+        .pontoon(0, &["move-leader", &cluster.members[0].name])
+        .await;
+    fill_volume(&disks[FULL], 1);
+    cluster.await_logged(FULL, "the disk is full").await;
+    cluster.client(0).put("missed", "v").await.unwrap();
+    let failed_attempts = async |cluster: &Cluster| {
+        cluster
+            .metric(FULL, "etcd_server_read_indexes_failed_total")
+            .await
+    };
+    cluster.terminate(1).await;
+    let before = failed_attempts(&cluster).await;
+    wait_for(2 * PATIENCE, "attempts to catch up", || async {
+        let log = cluster.members[FULL].log();
+        assert!(!log.contains("NOSPACE"), "{log}");
+        (failed_attempts(&cluster).await >= before + 2).then_some(())
+    })
+    .await;
+    cluster.restart(1).await;
+    assert_eq!(alarms(&cluster).await, []);
+}
+
+/// The member cannot apply the deletes that would take it below its quota.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn member_that_lags_on_a_full_disk_clears_its_alarm_for_the_quota() {
+    const FULL: usize = 2;
+    let (disks, mut cluster) = start_on_volumes(3, "128m").await;
+    let value = "v".repeat(1 << 20);
+    for number in 0..10 {
+        cluster
+            .client(0)
+            .put(&format!("key/{number}"), &value)
+            .await
+            .unwrap();
+    }
+    cluster.terminate(FULL).await;
+    cluster.set_flags(&["--quota-backend-bytes=8MiB"]);
+    cluster.restart(FULL).await;
+    cluster.await_logged(FULL, "raised its NOSPACE alarm").await;
+    wait_for(2 * PATIENCE, "writes to resume", || async {
+        // The member frees some space by itself.
+        fill_volume(&disks[FULL], 1);
+        delete(&cluster, "entry that the member cannot apply", "").await;
+        cluster.client(0).put("small", "v").await.ok()
+    })
+    .await;
 }
 
 /// Without a quorum, entries reach the follower's log, and are all applied later.

@@ -24,8 +24,11 @@
 //! while it exceeds its quota it rejects writes that add data.
 //!
 //! Before a limit raises the alarm, space is reclaimed as fast as possible from compacted versions, the
-//! log, and value files that only the snapshot links. The quota raises it only once the member has caught up,
-//! because the cluster may have deleted the data since.
+//! log, and value files that only the snapshot links.
+//!
+//! **Only a member that has caught up raises the alarm,** because the cluster may have deleted data or
+//! changed its members since. That suffices: if no quorum has space, every quorum that commits an entry
+//! includes a member that is short of it.
 //!
 //! This module measures. Between measurements, the leader [charges](crate::raft::proposals::space) each write.
 
@@ -159,11 +162,7 @@ impl QuotaGuard {
     /// Frees space, or else raises the alarm.
     async fn make_room(&self, alarm: &mut OwnAlarm) {
         let replica = &self.inner.replica;
-        // A member that is short of disk space may be unable to catch up.
-        if replica.headroom().disk_space() == DiskSpace::Enough
-            && !own_alarm::is_active(replica)
-            && self.inner.barrier.wait_linearizable().await.is_err()
-        {
+        if !own_alarm::is_active(replica) && self.inner.barrier.wait_linearizable().await.is_err() {
             return;
         }
         let deadline = Instant::now() + MAX_WAIT;

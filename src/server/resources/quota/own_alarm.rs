@@ -26,6 +26,7 @@ use pontoon_store::threads;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::policy::Ownership;
 use crate::journal::Event;
 use crate::raft::disk_space::DiskSpace;
 use crate::raft::replica::Replica;
@@ -74,10 +75,10 @@ impl OwnAlarm {
         let op = Op::Alarm(request(&self.replica, AlarmAction::Activate));
         self.proposer.propose(op).await?;
         self.record("raised its NOSPACE alarm");
-        self.is_own().await.map(drop)
+        self.ownership().await.map(drop)
     }
 
-    /// The caller has just checked [`OwnAlarm::is_own`].
+    /// The caller has just checked [`OwnAlarm::ownership`].
     pub async fn clear(&mut self) -> Result<(), Error> {
         let op = Op::Alarm(request(&self.replica, AlarmAction::Deactivate));
         if self.may_refuse_entries() {
@@ -94,12 +95,15 @@ impl OwnAlarm {
         Ok(())
     }
 
-    /// Whether the alarm is active, and only this member has raised it. A member that cannot catch up for
-    /// lack of disk space relies on its claim alone.
-    pub async fn is_own(&mut self) -> Result<bool, Error> {
-        let Some(claim) = self.claim else { return Ok(false) };
+    /// Checks the claim against the log.
+    pub async fn ownership(&mut self) -> Result<Ownership, Error> {
+        let Some(claim) = self.claim else {
+            return Ok(Ownership::None);
+        };
         match self.barrier.wait_linearizable().await {
-            Err(_) if self.may_refuse_entries() => return Ok(true),
+            Err(_) if self.may_refuse_entries() && self.replica.health().has_leader() => {
+                return Ok(Ownership::Stale);
+            }
             caught_up => caught_up?,
         }
         let applied = *self.replica.applied().borrow();
@@ -117,7 +121,11 @@ impl OwnAlarm {
             };
         let claim = is_own.then_some(Claim::Applied(applied));
         self.set_claim(claim).await;
-        Ok(is_own)
+        Ok(if is_own {
+            Ownership::Confirmed
+        } else {
+            Ownership::None
+        })
     }
 
     fn may_refuse_entries(&self) -> bool {

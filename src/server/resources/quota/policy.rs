@@ -5,6 +5,7 @@
 //! | above 75% of the quota or of the memory for the index, or the disk is low | collect all garbage |
 //! | above 90%, and sled holds the waste | defragment |
 //! | below 90% for ten seconds, and a quorum or this member has its disk reserve | clear its own alarm |
+//! | behind the leader for ten seconds, for lack of disk space | clear its own alarm |
 //!
 //! History is never compacted here: that destroys data, and is the operator's decision.
 
@@ -89,6 +90,17 @@ impl Measurement {
     }
 }
 
+/// Whether this member's alarm is one that it raised itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ownership {
+    /// The alarm is not active, or is an operator's.
+    None,
+    Confirmed,
+    /// The member raised it, but its disk keeps it behind the leader. Its size and its list of members may be
+    /// out of date, so they are no reason to stop the others.
+    Stale,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Policy {
     /// When the last defragmentation started, and the tree's contents at that time.
@@ -128,8 +140,8 @@ impl Policy {
     }
 
     /// Whether to clear the alarm now. Must also be called while there is none.
-    pub fn clears_alarm(&mut self, space: &Measurement, has_own_alarm: bool, now: Instant) -> bool {
-        if !has_own_alarm {
+    pub fn clears_alarm(&mut self, space: &Measurement, ownership: Ownership, now: Instant) -> bool {
+        if ownership == Ownership::None {
             self.end_alarm();
             return false;
         }
@@ -137,7 +149,7 @@ impl Policy {
             Some((at, delay)) if now - at < MAX_CLEAR_DELAY => MAX_CLEAR_DELAY.min(2 * delay),
             _ => MIN_CLEAR_DELAY,
         });
-        if space.is_needed || space.is_nearly_full() {
+        if ownership == Ownership::Confirmed && (space.is_needed || space.is_nearly_full()) {
             self.fits_since = None;
             return false;
         }
@@ -165,10 +177,11 @@ mod tests {
 
     /// The seconds until a new alarm is cleared, if that happens within an hour.
     fn clear_time(policy: &mut Policy, now: &mut Instant, space: impl Fn(u32) -> Measurement) -> Option<u32> {
-        let seconds =
-            (0..3600).find(|second| policy.clears_alarm(&space(*second), true, *now + SECOND * *second))?;
+        let seconds = (0..3600).find(|second| {
+            policy.clears_alarm(&space(*second), Ownership::Confirmed, *now + SECOND * *second)
+        })?;
         *now += SECOND * seconds;
-        assert!(!policy.clears_alarm(&space(seconds), false, *now));
+        assert!(!policy.clears_alarm(&space(seconds), Ownership::None, *now));
         Some(seconds)
     }
 
@@ -198,6 +211,19 @@ mod tests {
     }
 
     #[test]
+    fn stale_alarm_clears_whatever_the_member_measures() {
+        let full = Measurement {
+            is_needed: true,
+            ..space(1000)
+        };
+        let mut policy = Policy::default();
+        let now = Instant::now();
+        let clears =
+            [0, 9, 10].map(|second| policy.clears_alarm(&full, Ownership::Stale, now + SECOND * second));
+        assert_eq!(clears, [false, false, true]);
+    }
+
+    #[test]
     fn delay_doubles_while_the_alarm_keeps_returning() {
         let mut policy = Policy::default();
         let mut now = Instant::now();
@@ -212,8 +238,8 @@ mod tests {
     fn disarming_does_not_double_the_delay() {
         let mut policy = Policy::default();
         let mut now = Instant::now();
-        for has_own_alarm in [true, false] {
-            assert!(!policy.clears_alarm(&space(1000), has_own_alarm, now));
+        for ownership in [Ownership::Confirmed, Ownership::None] {
+            assert!(!policy.clears_alarm(&space(1000), ownership, now));
         }
         assert_eq!(clear_time(&mut policy, &mut now, |_| space(0)), Some(10));
     }

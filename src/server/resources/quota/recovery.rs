@@ -44,7 +44,7 @@ impl Recovery {
     /// `is_needed` means that the disk is low, and the other members cannot commit without this one.
     pub async fn step(&mut self, alarm: &mut OwnAlarm, is_needed: bool) {
         // Without a quorum, nothing is known about the alarm. The next step retries.
-        let is_own = alarm.is_own().await;
+        let ownership = alarm.ownership().await;
         // An unknown size is no evidence that the data fits.
         let Some(space) = self.measure(is_needed) else {
             return;
@@ -63,7 +63,7 @@ impl Recovery {
         }
         self.collect_eagerly(&space);
         self.defragment_if_due(&space);
-        if is_own.is_ok_and(|is_own| self.policy.clears_alarm(&space, is_own, Instant::now())) {
+        if ownership.is_ok_and(|ownership| self.policy.clears_alarm(&space, ownership, Instant::now())) {
             match alarm.clear().await {
                 Ok(()) => self.policy.end_alarm(),
                 Err(error) => tracing::warn!(%error, "cannot clear the NOSPACE alarm yet"),
