@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -35,6 +35,8 @@ pub struct SnapshotStore {
     next_temp: AtomicU64,
     /// See [`SnapshotStore::leave_free`].
     promised: AtomicU64,
+    /// See [`SnapshotStore::lacked_room`].
+    lacked_room: AtomicBool,
     numbers: ValueFileNumbers,
     /// The records of the current snapshot that the scrubber has yet to read. Its open files would keep their
     /// disk space, so it ends when the snapshot is replaced.
@@ -160,6 +162,7 @@ impl SnapshotStore {
             current: Mutex::new(current),
             adopt_lock: Mutex::default(),
             promised: AtomicU64::new(0),
+            lacked_room: AtomicBool::new(false),
             next_temp: AtomicU64::default(),
             unscrubbed: Mutex::default(),
             numbers: ValueFileNumbers::after(last_number.unwrap_or(0)),
@@ -335,14 +338,21 @@ impl SnapshotStore {
         // The new state shares the snapshot's value files, and needs only its tree.
         let state = if self.has_hard_links() { size / 8 } else { size };
         let needed = size.saturating_add(state).saturating_add(self.budget.log_floor());
-        match self.fs.free_bytes(&self.dir) {
+        let checked = match self.fs.free_bytes(&self.dir) {
             Ok(free) if free < needed => Err(io::Error::other(format!(
                 "no room for a snapshot of {size} bytes: it needs {needed} bytes of disk space, and {free} \
                  are free"
             ))),
             // If the free space is unknown, it is not checked.
             _ => Ok(()),
-        }
+        };
+        self.lacked_room.store(checked.is_err(), Ordering::Relaxed);
+        checked
+    }
+
+    /// Whether the last snapshot that a peer sent was rejected for lack of disk space.
+    pub fn lacked_room(&self) -> bool {
+        self.lacked_room.load(Ordering::Relaxed)
     }
 
     /// Makes a snapshot current after it has become this member's state. Its file is copied if it is in

@@ -329,14 +329,15 @@ async fn member_that_lags_on_a_full_disk_raises_no_alarm() {
     assert_eq!(alarms(&cluster).await, []);
 }
 
-/// The member cannot apply the deletes that would take it below its quota.
-#[test(multi_thread)]
-#[ignore = "needs root"]
-async fn member_that_lags_on_a_full_disk_clears_its_alarm_for_the_quota() {
+/// Starts three members with 24 MiB of data. The last one has a small disk, and an alarm for its small quota.
+async fn start_with_alarm_for_the_quota() -> (SmallDisk, Cluster) {
     const FULL: usize = 2;
-    let (disks, mut cluster) = start_on_volumes(3, "128m").await;
+    let mut cluster = Cluster::prepare(3, &["--snapshot-count=20"]).await;
+    let disk = SmallDisk::at(&cluster.members[FULL].data_dir(), "128m");
+    (0..3).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
     let value = "v".repeat(1 << 20);
-    for number in 0..10 {
+    for number in 0..24 {
         cluster
             .client(0)
             .put(&format!("key/{number}"), &value)
@@ -347,9 +348,39 @@ async fn member_that_lags_on_a_full_disk_clears_its_alarm_for_the_quota() {
     cluster.set_flags(&["--quota-backend-bytes=8MiB"]);
     cluster.restart(FULL).await;
     cluster.await_logged(FULL, "raised its NOSPACE alarm").await;
+    (disk, cluster)
+}
+
+/// The member has more than its reserve.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn member_without_room_for_a_snapshot_clears_its_alarm() {
+    const FULL: usize = 2;
+    let (disk, mut cluster) = start_with_alarm_for_the_quota().await;
+    cluster.terminate(FULL).await;
+    let leader = cluster.leader().await;
+    let missed = cluster.figure(leader, "last").await.unwrap() + 10;
+    while cluster.figure(leader, "first").await.unwrap() < missed {
+        delete(&cluster, &"x".repeat(1 << 20), "").await;
+    }
+    // The snapshot does not fit, even after the member has purged its own log.
+    fill_volume(&disk, 3);
+    cluster.set_flags(&["--quota-backend-bytes=8MiB", "--disk-reserve-bytes=1MiB"]);
+    cluster.spawn(FULL);
+    cluster.await_logged(FULL, "no room for a snapshot").await;
+    await_writes(&cluster, 0).await;
+    let log = cluster.members[FULL].log();
+    assert!(!log.contains("received a snapshot"), "{log}");
+}
+
+/// The member cannot apply the deletes that would take it below its quota.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn member_that_lags_on_a_full_disk_clears_its_alarm_for_the_quota() {
+    let (disk, cluster) = start_with_alarm_for_the_quota().await;
     wait_for(2 * PATIENCE, "writes to resume", || async {
         // The member frees some space by itself.
-        fill_volume(&disks[FULL], 1);
+        fill_volume(&disk, 1);
         delete(&cluster, "entry that the member cannot apply", "").await;
         cluster.client(0).put("small", "v").await.ok()
     })

@@ -81,12 +81,12 @@ impl OwnAlarm {
     /// The caller has just checked [`OwnAlarm::ownership`].
     pub async fn clear(&mut self) -> Result<(), Error> {
         let op = Op::Alarm(request(&self.replica, AlarmAction::Deactivate));
-        if self.may_refuse_entries() {
+        if self.may_lack_room_to_catch_up() {
             self.proposer.propose_without_applying(op).await?;
         } else {
             self.proposer.propose(op).await?;
         }
-        self.record("cleared its NOSPACE alarm, because its data fits again");
+        self.record("cleared its NOSPACE alarm");
         self.replica
             .metrics()
             .nospace_cleared
@@ -101,7 +101,7 @@ impl OwnAlarm {
             return Ok(Ownership::None);
         };
         match self.barrier.wait_linearizable().await {
-            Err(_) if self.may_refuse_entries() && self.replica.health().has_leader() => {
+            Err(_) if self.may_lack_room_to_catch_up() && self.replica.health().has_leader() => {
                 return Ok(Ownership::Stale);
             }
             caught_up => caught_up?,
@@ -128,8 +128,9 @@ impl OwnAlarm {
         })
     }
 
-    fn may_refuse_entries(&self) -> bool {
-        !self.replica.is_leader() && self.replica.headroom().disk_space() != DiskSpace::Enough
+    fn may_lack_room_to_catch_up(&self) -> bool {
+        let is_low = self.replica.headroom().disk_space() != DiskSpace::Enough;
+        !self.replica.is_leader() && (is_low || self.replica.snapshots().lacked_room())
     }
 
     fn record(&self, what: &str) {
