@@ -15,6 +15,7 @@ use pontoon_store::state::Reader;
 use pontoon_store::storage::Sizes;
 use pontoon_store::storage::fs::{DiskOp, Fs, SimFs};
 use pontoon_store::storage::wal::{Wal, WalOptions};
+use tokio::sync::watch;
 
 use super::context;
 use super::sim_network::{NetworkLinks, Peer, SimNetwork, VoteRequests};
@@ -52,6 +53,7 @@ pub struct Member {
     pub read_indexes: ReadIndexBatcher,
     pub log: LogStore,
     wal: Wal,
+    applied_index: watch::Receiver<u64>,
 }
 
 /// Members 0, 1 and 2.
@@ -115,6 +117,7 @@ impl Cluster {
         let mut context = context(Arc::new(snapshots));
         context.log = log.clone();
         let forwarded_proposals = context.forwarded_proposals.clone();
+        let applied_index = context.applied.subscribe();
         let machine = StateMachine::new(state, applied_meta, context);
         let reader = machine.reader();
         let mut config = self.timing.config().unwrap();
@@ -152,6 +155,7 @@ impl Cluster {
             read_indexes,
             log,
             wal,
+            applied_index,
         }
     }
 
@@ -223,16 +227,19 @@ impl Cluster {
         }
     }
 
+    /// The last entry that openraft considers applied. It may still wait for the apply thread.
     pub fn applied(&self, id: u64) -> Option<LogId> {
         let metrics = self.members[id as usize].raft.metrics();
         metrics.borrow_watched().last_applied
     }
 
-    /// Waits until every member has applied `index`.
+    /// Waits until every member has applied `index`, and its reads show the result.
     pub async fn all_applied(&self, index: u64) {
         for id in 0..3 {
             let what = format!("member {id} to apply {index}");
             until(&what, || self.applied(id).is_some_and(|at| at.index >= index)).await;
+            let applied_index = &self.members[id as usize].applied_index;
+            until(&what, || *applied_index.borrow() >= index).await;
         }
     }
 
