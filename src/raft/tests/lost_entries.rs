@@ -145,15 +145,17 @@ async fn members_converge_and_keep_acknowledged_writes_after_random_faults() {
 /// A disk error stops its member. The others continue, and after a restart the member catches up.
 #[test(multi_thread)]
 async fn disk_error_stops_only_the_leader() {
-    let mut cluster = Cluster::start(ELECTION, true).await;
-    cluster.must_put(0, "before").await;
+    let (mut cluster, _) = Cluster::warm(ELECTION).await;
     cluster.members[0].disk.fail_sync_after(0);
     // Acknowledged or unknown, as its followers may have the entry.
     let _ = cluster.put(0, "during").await;
     until("the member to stop", || !cluster.is_leader(0)).await;
+    for member in &cluster.members[1..] {
+        member.raft.runtime_config().elect(true);
+    }
     cluster.put_elsewhere(0, "after").await;
     cluster.lose_power(0, |_| false).await;
     let last = cluster.put_somewhere("last").await;
     cluster.all_applied(last.index).await;
-    assert!((0..3).all(|id| cluster.holds(id, "before") && cluster.holds(id, "after")));
+    assert!((0..3).all(|id| cluster.holds(id, "warm") && cluster.holds(id, "after")));
 }
