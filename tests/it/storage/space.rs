@@ -357,13 +357,18 @@ async fn start_with_alarm_for_the_quota() -> (SmallDisk, Cluster) {
 async fn member_without_room_for_a_snapshot_clears_its_alarm() {
     const FULL: usize = 2;
     let (disk, mut cluster) = start_with_alarm_for_the_quota().await;
+    // Otherwise it could make room for the snapshot later, by purging the puts from its log.
+    wait_for(PATIENCE, "the member to purge its log", || async {
+        delete(&cluster, "entry that leads to a snapshot", "").await;
+        (free_bytes(disk.path()).unwrap() > 88 << 20).then_some(())
+    })
+    .await;
     cluster.terminate(FULL).await;
     let leader = cluster.leader().await;
     let missed = cluster.figure(leader, "last").await.unwrap() + 10;
     while cluster.figure(leader, "first").await.unwrap() < missed {
         delete(&cluster, &"x".repeat(1 << 20), "").await;
     }
-    // The snapshot does not fit, even after the member has purged its own log.
     fill_volume(&disk, 3);
     cluster.set_flags(&["--quota-backend-bytes=8MiB", "--disk-reserve-bytes=1MiB"]);
     cluster.spawn(FULL);
