@@ -5,8 +5,8 @@ set shell := ["bash", "-euo", "pipefail", "-c"]
 # `just setup` installs here what Debian does not package.
 export PATH := justfile_directory() / "target/tools/bin" + ":" + env("PATH")
 
-# The last release, 0.5.0, which the rolling upgrade test starts from.
-previous_release := "b1f8514"
+# The last release, 0.6.0, which the rolling upgrade test starts from.
+previous_release := "ab67ac3"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
 # The commands, packages and modules in bench/ that have type annotations. Unit tests are checked only if they are named here.

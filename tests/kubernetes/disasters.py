@@ -12,7 +12,7 @@ from commands import CHART, ROOT, Failure, expect, run, wait_for
 from release import Release, delete_pods, get, kubectl
 
 # The last release, and its binary from `just previous-release`.
-PREVIOUS_COMMIT = "b1f8514"
+PREVIOUS_COMMIT = "ab67ac3"
 PREVIOUS_BINARY = ROOT / "target/programs/pontoon-previous"
 
 

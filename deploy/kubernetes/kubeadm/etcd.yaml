@@ -33,7 +33,7 @@ spec:
     - --snapshot-count=10000
     - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
     - --watch-progress-notify-interval=5s
-    image: pontoon/etcd:0.6.0
+    image: pontoon/etcd:0.7.0
     imagePullPolicy: IfNotPresent
     livenessProbe:
       failureThreshold: 8

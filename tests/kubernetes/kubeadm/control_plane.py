@@ -12,7 +12,7 @@ from kubeadm.client import Client, get
 from kubeadm.guide import VERSION, Section, pontoon
 from kubeadm.machines import FIRST, LOGS, MACHINES, Machine, on_each
 
-PREVIOUS_VERSION = "0.5.0"
+PREVIOUS_VERSION = "0.6.0"
 NODES = "Add or remove a node"
 
 

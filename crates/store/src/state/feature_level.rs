@@ -19,6 +19,7 @@
 //! | 5 | an auth revision for each user ([`USER_REVISION_LEVEL`]); dates for recovery ([`RECOVERY_LEVEL`]) |
 //! | 6 | a limit on the effect of a command ([`EFFECT_LEVEL`]) |
 //! | 7 | labels in stamps ([`LABEL_LEVEL`]) |
+//! | 8 | members authenticate each other ([`PEER_AUTH_LEVEL`]) |
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
@@ -28,7 +29,7 @@ use crate::mvcc::{SnapshotSource, Store, Write};
 use crate::storage::{self, keys};
 
 /// The level of this build.
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 /// The level of a cluster that has never set one.
 pub const FIRST_LEVEL: u32 = 1;
 
@@ -46,6 +47,8 @@ pub const RECOVERY_LEVEL: u32 = 5;
 pub const EFFECT_LEVEL: u32 = 6;
 /// The first level at which a stamp has the label of its command.
 pub const LABEL_LEVEL: u32 = 7;
+/// The first level at which members authenticate each other once clients need credentials.
+pub const PEER_AUTH_LEVEL: u32 = 8;
 
 /// The command that raises the cluster's level.
 pub fn raise_command(level: u32) -> Op {
