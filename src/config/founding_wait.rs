@@ -5,12 +5,7 @@
 //!
 //! The wait only helps if such members can reach its peer URL. A *standalone* member, as test harnesses start
 //! it, has no peer URL that another machine could use, and does not wait.
-//!
-//! The only initial member may also advertise a loopback address, as in clusters on one machine. Its former
-//! peers then reach it without delays from DNS or the network, so it waits for just over one
-//! [redial interval](crate::raft::Timing::max_redial_interval).
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use http::Uri;
@@ -26,8 +21,6 @@ impl Values {
             self.duration("founding-wait")
         } else if self.is_only_member() && self.lacks_peer_address() {
             Duration::ZERO
-        } else if self.is_only_member() && self.every_url("initial-advertise-peer-urls", is_loopback) {
-            self.duration("election-timeout").max(Duration::from_secs(1)) * 3 / 10
         } else {
             // Enough for the other members to elect a leader.
             MIN_WAIT.max(2 * self.duration("election-timeout"))
@@ -60,47 +53,9 @@ impl Values {
     }
 }
 
-fn is_loopback(url: &Uri) -> bool {
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-}
-
 #[cfg(test)]
 mod tests {
     use crate::config::tests::{gather, words};
-    use crate::raft::Timing;
-
-    #[test]
-    fn only_member_on_loopback_waits_for_one_redial() {
-        for (flags, millis) in [
-            ("--initial-advertise-peer-urls=http://127.0.0.2:12380", 300),
-            (
-                "--initial-advertise-peer-urls=http://localhost:12380,http://[::1]:12380",
-                300,
-            ),
-            (
-                "--initial-advertise-peer-urls=http://127.0.0.1:12380 --election-timeout=5s",
-                1500,
-            ),
-            (
-                "--initial-advertise-peer-urls=http://127.0.0.1:12380,http://node1:2380",
-                2000,
-            ),
-            (
-                "--initial-advertise-peer-urls=http://127.0.0.1:12380 --join=http://127.0.0.1:2380",
-                2000,
-            ),
-        ] {
-            let values = gather(&words(flags), &[]).unwrap();
-            assert_eq!(values.founding_wait().as_millis(), millis, "{flags}");
-            let timing = Timing {
-                heartbeat: values.duration("heartbeat-interval"),
-                election: values.duration("election-timeout"),
-                is_adaptive: false,
-            };
-            assert!(values.founding_wait() > timing.max_redial_interval(), "{flags}");
-        }
-    }
 
     #[test]
     fn only_standalone_members_skip_the_wait() {
@@ -111,6 +66,7 @@ mod tests {
             ("--initial-advertise-peer-urls=http://0.0.0.0:2380", 0),
             ("--initial-advertise-peer-urls=http://[::]:2380", 0),
             ("--initial-advertise-peer-urls=http://node1:2380", 2),
+            ("--initial-advertise-peer-urls=http://127.0.0.1:12380", 2),
             // This member advertises its host name.
             ("--listen-peer-urls=http://0.0.0.0:2380", 2),
             ("--listen-peer-urls=http://127.0.0.1:0,http://127.0.0.1:12380", 2),
