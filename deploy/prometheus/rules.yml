@@ -272,6 +272,17 @@ groups:
             revision. Start any member that is down. If none has a copy, overwrite or delete the keys, and compact.
           runbook: docs/operating/troubleshooting.md#corrupt-or-diverged-data
 
+      - alert: PontoonOtherCluster
+        expr: max by (job, instance) (pontoon_other_cluster{job=~"pontoon.*"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found a second cluster"
+          description: >-
+            Clients may get different data from different endpoints. Run `pontoon doctor` to see both clusters.
+            Choose the one to keep, and stop the members of the other.
+          runbook: docs/operating/troubleshooting.md#corrupt-or-diverged-data
+
       - alert: PontoonDiverged
         expr: max by (job, instance) (pontoon_diverged{job=~"pontoon.*"}) > 0
         labels: {severity: critical}

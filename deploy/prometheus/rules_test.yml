@@ -31,6 +31,7 @@ tests:
       - {series: 'pontoon_alarm{job="pontoon", instance="n1", type="NOSPACE"}', values: '0x120'}
       - {series: 'pontoon_alarm{job="pontoon", instance="n1", type="CORRUPT"}', values: '0x120'}
       - {series: 'pontoon_diverged{job="pontoon", instance="n1"}', values: '0x120'}
+      - {series: 'pontoon_other_cluster{job="pontoon", instance="n1"}', values: '0x120'}
       - {series: 'pontoon_damaged_versions{job="pontoon", instance="n1"}', values: '0x120'}
       - {series: 'pontoon_digest_checked_index{job="pontoon", instance="n1"}', values: '0+9000x120'}
       - {series: 'pontoon_certificate_expiry_timestamp_seconds{job="pontoon", instance="n1", port="client"}', values: '1300000x120'}
@@ -253,6 +254,7 @@ tests:
       - {series: 'pontoon_alarm{job="pontoon", instance="n2", type="NOSPACE"}', values: '1x120'}
       - {series: 'pontoon_alarm{job="pontoon", instance="n1", type="CORRUPT"}', values: '0x120'}
       - {series: 'pontoon_diverged{job="pontoon", instance="n1"}', values: '1x120'}
+      - {series: 'pontoon_other_cluster{job="pontoon", instance="n1"}', values: '1x120'}
       - {series: 'pontoon_damaged_versions{job="pontoon", instance="n1"}', values: '1x120'}
       - {series: 'pontoon_digest_checked_index{job="pontoon", instance="n1"}', values: '7x120'}
       - {series: 'pontoon_certificate_expiry_timestamp_seconds{job="pontoon", instance="n1", port="client"}', values: '1300000x120'}
@@ -285,6 +287,7 @@ tests:
           - {labels: '{alertname="PontoonCertificateExpires", severity="warning"}', value: 1}
           - {labels: '{alertname="PontoonWritesRefused", severity="critical"}', value: 1}
           - {labels: '{alertname="PontoonCorrupt", severity="critical"}', value: 1}
+          - {labels: '{alertname="PontoonOtherCluster", severity="critical"}', value: 1}
           - {labels: '{alertname="PontoonDiverged", severity="critical"}', value: 1}
           - {labels: '{alertname="PontoonDamagedVersions", severity="critical"}', value: 1}
           - {labels: '{alertname="PontoonDigestUnchecked", severity="warning"}', value: 1}

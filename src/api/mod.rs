@@ -14,6 +14,7 @@
 //! | `services` | combines all services into one |
 //! | `streamed`, `watch_pieces` | send a large message in pieces |
 //! | `learner_filter`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
+//! | `yield_filter` | rejects all requests while this member yields to another cluster |
 //! | `headers`, `message_size_error`, `stall_timeout`, `terminable_body` | helpers for requests and responses |
 
 mod auth;
@@ -39,6 +40,7 @@ mod streamed;
 mod terminable_body;
 mod watch;
 mod watch_pieces;
+mod yield_filter;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -73,6 +75,7 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
+pub use yield_filter::YieldFilter;
 
 use crate::server::credentials::{Caller, Credentials};
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};

@@ -40,7 +40,7 @@ impl Values {
         let advertise_client_urls = self.urls_or("advertise-client-urls", &listen_client_urls);
         listen_client_urls.extend(self.list("listen-client-http-urls"));
         let listen_peer_urls = self.list("listen-peer-urls");
-        let initial_advertise_peer_urls = self.urls_or("initial-advertise-peer-urls", &listen_peer_urls);
+        let initial_advertise_peer_urls = self.advertised_peer_urls(&name);
         let config = Config {
             data_dir: self.data_dir.clone(),
             wal_dir: self.optional("wal-dir"),
@@ -116,6 +116,7 @@ impl Values {
             listen_client_urls,
             listen_peer_urls,
             initial_advertise_peer_urls,
+            are_peer_urls_guessed: self.are_peer_urls_guessed(),
         };
         if config.read_replica && config.join.is_empty() && config.stateful_sets.is_none() {
             bail!(
@@ -329,6 +330,21 @@ impl Values {
             0 => Some(DEFAULT_QUOTA),
             bytes => u64::try_from(bytes).ok(),
         })
+    }
+
+    /// Whether no setting gives a specific address for this member's peer port.
+    fn are_peer_urls_guessed(&self) -> bool {
+        let is_wildcard = |url: &String| url.contains("://0.0.0.0:") || url.contains("://[::]:");
+        !self.is_given("initial-advertise-peer-urls")
+            && (self.is_default("listen-peer-urls") || self.list("listen-peer-urls").iter().any(is_wildcard))
+    }
+
+    /// The peer URLs for a member that has none stored. Its entry in `--initial-cluster` is a better guess than the
+    /// host name, because the other members use that entry too.
+    fn advertised_peer_urls(&self, name: &str) -> Vec<String> {
+        let mut members = parse_initial_cluster(self.get("initial-cluster")).unwrap_or_default();
+        let listed = members.remove(name).filter(|_| self.are_peer_urls_guessed());
+        listed.unwrap_or_else(|| self.urls_or("initial-advertise-peer-urls", &self.list("listen-peer-urls")))
     }
 
     /// The advertised URLs. The default is the listen URLs, with the host name in place of wildcard

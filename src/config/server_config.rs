@@ -123,6 +123,8 @@ pub struct Config {
     pub dial_overrides: BTreeMap<String, String>,
     pub listen_peer_urls: Vec<String>,
     pub initial_advertise_peer_urls: Vec<String>,
+    /// Whether those come from the host name, a default or `--initial-cluster`, instead of a setting for this member.
+    pub are_peer_urls_guessed: bool,
     /// `--initial-cluster`: name and peer URLs of each member; empty with [`Config::discovery`].
     pub initial_cluster: BTreeMap<String, Vec<String>>,
     /// Whether neither `--initial-cluster` nor `--discovery-srv` is set.

@@ -27,7 +27,9 @@ use tower::{Layer, Service};
 
 use self::slow_request::SlowRequest;
 use crate::admission::Ticket;
-use crate::api::{self, LearnerFilter, RequireLeader, RequireLeaderService, Services, optional_header};
+use crate::api::{
+    self, LearnerFilter, RequireLeader, RequireLeaderService, Services, YieldFilter, optional_header,
+};
 use crate::metrics::{MethodCalls, Metrics};
 use crate::server::Server;
 use crate::traces::Timeline;
@@ -45,6 +47,7 @@ pub type ResponseFuture = BoxFuture<'static, Result<CountedResponse, Infallible>
 pub struct Grpc {
     services: RequireLeaderService<Services>,
     learner_filter: LearnerFilter,
+    yield_filter: YieldFilter,
     metrics: Arc<Metrics>,
 }
 
@@ -55,6 +58,7 @@ impl Grpc {
         Ok(Grpc {
             services: require_leader.layer(api::services(server)?),
             learner_filter: LearnerFilter::new(server.replica().clone()),
+            yield_filter: YieldFilter::new(server.replica().identity().clone()),
             metrics: server.metrics().clone(),
         })
     }
@@ -100,18 +104,21 @@ where
             }
         };
         let mut call = self.begin(&request);
-        if let Some(refusal) = self
-            .learner_filter
-            .refusal(request.uri().path(), request.headers())
-        {
+        let path = request.uri().path();
+        let refusal = self.learner_filter.refusal(path, request.headers());
+        if let Some(refusal) = refusal.or_else(|| self.yield_filter.refusal()) {
             return Box::pin(std::future::ready(Ok(Call::wrap_response(call, refusal))));
         }
         let is_unary = call.as_ref().is_some_and(|call| call.calls.kind == "unary");
         let received = call.as_ref().map(Call::received);
-        let unknown = call.is_none().then(|| request.uri().path().to_string());
+        let unknown = call.is_none().then(|| path.to_string());
+        let may_end = !is_unary && self.yield_filter.may_end(path);
         let mut response = self
             .services
             .call(request.map(|body| CountedBody::new(body, None, received)));
+        if may_end {
+            response = self.yield_filter.end_on_yield(response);
+        }
         Box::pin(async move {
             let response = Timeline::record(call.as_mut().map(|call| &mut call.timeline), &mut response);
             let response = match deadline {

@@ -36,7 +36,7 @@ enum Check {
     NonLearner,
     /// Only on a read replica, which cannot report its problems through an alarm.
     ReadReplica,
-    /// Only on a pod of a StatefulSet.
+    /// Only on a pod of a StatefulSet, and on a member that yields to another cluster.
     SingleCluster,
 }
 
@@ -65,7 +65,7 @@ impl Check {
     fn applies_to(self, server: &Server) -> bool {
         match self {
             Check::ReadReplica => server.replica().is_read_replica(),
-            Check::SingleCluster => server.single_cluster().get().is_some(),
+            Check::SingleCluster => server.single_cluster().get().is_some() || refusal(server).is_some(),
             _ => true,
         }
     }
@@ -88,7 +88,7 @@ impl Check {
                 let lag = || is_lagging.then_some("it lags behind the voters");
                 server.quota_guard().shortage().or_else(lag).map(str::to_string)
             }
-            Check::SingleCluster => server.single_cluster().get()?.err(),
+            Check::SingleCluster => refusal(server).or_else(|| server.single_cluster().get()?.err()),
         }
     }
 }
@@ -171,11 +171,11 @@ async fn run(server: &Server, kind: &'static str, checks: &[Check], query: &Quer
 }
 
 async fn health(server: &Server, query: &Query) -> Response<Body> {
-    let alarm = alarm(server, query);
+    let failure = refusal(server).or_else(|| alarm(server, query));
     let leader = server.replica().status().leader;
     let range_error = |problem: String| format!("RANGE ERROR:{problem}");
     let reason = match leader.filter(|_| server.replica().health().has_leader()) {
-        _ if alarm.is_some() => alarm,
+        _ if failure.is_some() => failure,
         _ if query.is_set("serializable") => local_read(server).map(range_error),
         None => Some(message::health_no_leader()),
         Some(_) => linearizable_read(server).await.map(range_error),
@@ -190,6 +190,11 @@ async fn health(server: &Server, query: &Query) -> Response<Body> {
         status,
         json!({"health": is_healthy.to_string(), "reason": reason.unwrap_or_default()}),
     )
+}
+
+/// Why this member refuses clients, if it yields to another cluster.
+fn refusal(server: &Server) -> Option<String> {
+    server.replica().identity().other_clusters().refusal()
 }
 
 /// The first alarm that is not excluded.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{MemberRecord, SetMember};
 use pontoon_store::threads;
@@ -31,7 +32,7 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
     let checker = |check| Checker::new(server.clone(), check, config.on_divergence);
     let mut tasks = vec![
         erased::spawn(checker(Check::Digest).run(DIGEST_INTERVAL)),
-        erased::spawn(publish(server.clone(), own)),
+        erased::spawn(publish(server.clone(), own, bootstrap.peer_info.are_urls_guessed)),
         erased::spawn(server.quota_guard().clone().measure()),
         erased::spawn(server.quota_guard().clone().watch()),
         erased::spawn(server.admission().clone().monitor(server.clone())),
@@ -72,23 +73,52 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
     tasks
 }
 
-/// Publishes this member's name and addresses, unless the cluster has them already.
-pub async fn publish(server: Server, own: SetMember) {
+/// Publishes this member's name and addresses, unless the cluster has them already. Peer URLs that are only guessed
+/// are not published: the other members may be unable to resolve them.
+pub async fn publish(server: Server, own: SetMember, are_urls_guessed: bool) {
     loop {
-        let is_own = |record: &MemberRecord| {
-            record.id == own.id
-                && record.name == own.name
-                && record.told_peer_urls == own.peer_urls
-                && record.client_urls == own.client_urls
-        };
-        if server.barrier().wait_linearizable().await.is_ok() && server.reader().members().iter().any(is_own)
-        {
-            return;
+        match try_publish(&server, own.clone(), are_urls_guessed).await {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(error) => {
+                tracing::debug!(%error, "cannot publish this member's addresses yet");
+                tokio::time::sleep(PUBLISH_RETRY).await;
+            }
         }
-        if let Err(error) = server.propose(Op::SetMember(own.clone())).await {
-            tracing::debug!(%error, "cannot publish this member's addresses yet");
-            tokio::time::sleep(PUBLISH_RETRY).await;
-        }
+    }
+}
+
+/// Returns whether the member's record was up to date, and proposes an update otherwise.
+async fn try_publish(server: &Server, mut own: SetMember, are_urls_guessed: bool) -> Result<bool, Error> {
+    // An outdated record could make this member publish its previous peer URLs again.
+    server.barrier().wait_linearizable().await?;
+    let mut records = server.reader().members().into_iter();
+    let record = records.find(|record| record.id == own.id);
+    let record = record.ok_or(Error::MemberNotFound)?;
+    let guessed = are_urls_guessed.then(|| std::mem::replace(&mut own.peer_urls, last_report(&record)));
+    if record.name != own.name
+        || record.told_peer_urls != own.peer_urls
+        || record.client_urls != own.client_urls
+    {
+        server.propose(Op::SetMember(own)).await?;
+        return Ok(false);
+    }
+    if let Some(guessed) = guessed.filter(|guessed| *guessed != record.peer_urls) {
+        tracing::warn!(
+            stored = record.peer_urls.join(","),
+            default = guessed.join(","),
+            "kept the stored peer URLs: if this member has moved, set --initial-advertise-peer-urls"
+        );
+    }
+    Ok(true)
+}
+
+/// The peer URLs that a member can report without changing its record.
+fn last_report(record: &MemberRecord) -> Vec<String> {
+    if record.told_peer_urls.is_empty() {
+        record.peer_urls.clone()
+    } else {
+        record.told_peer_urls.clone()
     }
 }
 

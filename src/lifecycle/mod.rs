@@ -9,12 +9,14 @@
 //!   startup
 //! * [`wiring`]: opens the replica and the server; [`repair`]: repairs corrupt files meanwhile
 //! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
+//! * [`conflicts`]: keeps checking for a second cluster
 //! * [`kubernetes`]: makes the membership follow the size of a StatefulSet
 //! * [`background`]: the tasks of a serving member; [`service_manager`]: notifications for systemd
 //! * [`triggers`]: detects when to shut down; [`shutdown`]: closes the member, and decides whether it restarts
 
 mod background;
 mod bootstrap;
+mod conflicts;
 pub mod data_dir;
 mod decision;
 pub mod environment;
@@ -41,6 +43,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::bootstrap::{BootstrapConfig, Outcome, TakeoverService, dns_discovery};
+use self::conflicts::ConflictMonitor;
 use self::data_dir::{DataDir, etcd_takeover};
 use self::environment::Environment;
 use self::kubernetes::{Pod, monitor};
@@ -129,6 +132,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         lease_runtime.handle().clone(),
         Arc::new(server.status_reporter().clone()),
     );
+    let conflicts = ConflictMonitor::new(&replica, &bootstrap, &data_dir);
     serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
     // Before this member announces or publishes its addresses.
     if let Some(original) = replica.duplicates().find_original(&bootstrap.peer_urls).await {
@@ -142,9 +146,13 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         peer_info: bootstrap.peer_info.clone(),
         monitor: start_monitor(&server, &bootstrap),
     };
+    let first_steps = FirstSteps {
+        root_password,
+        conflicts,
+    };
 
     let outcome = tokio::select! {
-        outcome = serve(&config, &data_dir, server, &bootstrap, root_password, ports, triggers) => outcome,
+        outcome = serve(&config, &data_dir, server, &bootstrap, first_steps, ports, triggers) => outcome,
         reason = replica.failure().wait() => {
             replica.journal().record(Event::Failed { why: reason.clone() });
             if !is_state_trusted_after_failure(replica.repair().damage().map(|damage| damage.kind)) {
@@ -322,20 +330,34 @@ fn track_removal(replica: Replica, bootstrap: &BootstrapConfig, data_dir: PathBu
     removed
 }
 
+/// The work of a member that has entered its cluster, before it serves clients.
+struct FirstSteps {
+    root_password: Option<RootPassword>,
+    conflicts: Option<ConflictMonitor>,
+}
+
 /// Serves clients once the member belongs to a cluster, until it is stopped and has finished their requests.
 async fn serve(
     config: &Config,
     data_dir: &DataDir,
     server: Server,
     bootstrap: &BootstrapConfig,
-    root_password: Option<RootPassword>,
+    first_steps: FirstSteps,
     ports: Ports,
     mut triggers: ShutdownSignal,
 ) -> anyhow::Result<ShutdownReason> {
+    let FirstSteps {
+        root_password,
+        mut conflicts,
+    } = first_steps;
     let enter_cluster = async {
         let outcome = bootstrap::join_or_bootstrap(server.replica(), bootstrap, data_dir).await?;
         if matches!(outcome, Outcome::Member) {
             prepare_to_serve(config, data_dir, &server, bootstrap, root_password).await?;
+            if let Some(conflicts) = &mut conflicts {
+                conflicts.wait_until_clear().await;
+            }
+            data_dir.forget_former_peers();
         }
         anyhow::Ok(outcome)
     };
@@ -348,6 +370,7 @@ async fn serve(
         reason = triggers.wait() => return Ok(reason),
     }
     let mut background = background::start(config, &server, bootstrap);
+    background.extend(conflicts.map(|conflicts| erased::spawn(conflicts.run())));
     let store_locations = data_dir::archive_locations::load(data_dir.path(), server.archives().clone());
     background.push(erased::spawn(store_locations));
     let store_pools =
@@ -408,7 +431,7 @@ async fn prepare_to_serve(
     if !server.reader().members().iter().any(is_published) {
         // On the first start, publish before serving, so that clients that reach this member find it in the
         // member list.
-        background::publish(server.clone(), own).await;
+        background::publish(server.clone(), own, bootstrap.peer_info.are_urls_guessed).await;
         feature_level::raise_at_first_start(server, &bootstrap.peer_info).await;
     }
     if let Some(password) = root_password {

@@ -290,6 +290,7 @@ pub fn bootstrap_config(
     let peer_info = PeerInfo {
         name: config.name.clone(),
         peer_urls: config.initial_advertise_peer_urls.clone(),
+        are_urls_guessed: config.are_peer_urls_guessed,
         token: config.initial_cluster_token.clone(),
         initial_cluster: config::initial_cluster_text(&members),
         restored: data_dir

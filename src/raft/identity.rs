@@ -20,6 +20,8 @@ use pontoon_proto::pb::pontoon::peer::Target;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::other_clusters::OtherClusters;
+
 /// The start of the error for a request that reached the wrong member. Peers of all releases match on it.
 const MISDIRECTED: &str = "request for member ";
 /// How long a request from another cluster is remembered. Its members retry every few seconds at least.
@@ -63,6 +65,7 @@ pub struct Identity {
     persist: Persist,
     /// The last request from another cluster, and its time.
     foreign_cluster: Mutex<Option<(Contact, Instant)>>,
+    other_clusters: OtherClusters,
 }
 
 impl Identity {
@@ -75,6 +78,7 @@ impl Identity {
             adopt_lock: Mutex::default(),
             persist,
             foreign_cluster: Mutex::default(),
+            other_clusters: OtherClusters::default(),
         }
     }
 
@@ -118,6 +122,10 @@ impl Identity {
         let recent = self.foreign_cluster.lock().clone();
         let recent = recent.filter(|(_, at)| at.elapsed() < FOREIGN_CLUSTER_TTL);
         recent.map(|(contact, _)| contact)
+    }
+
+    pub fn other_clusters(&self) -> &OtherClusters {
+        &self.other_clusters
     }
 
     /// Joins a cluster permanently. The id is durable when this returns. Fails if the member belongs to

@@ -32,6 +32,7 @@
 //! | `settings` | openraft's settings: timeouts, log retention, safety-critical options |
 //! | `runtime` | openraft's async runtime |
 //! | [`identity`] | member id and cluster id |
+//! | [`other_clusters`] | clusters that overlap with this one |
 //! | [`rollback`] | detects a member that was started from an older copy of its data |
 //! | [`fatal_error`] | errors that must stop this member |
 //! | [`force_new_cluster`] | recovers from quorum loss with a single survivor |
@@ -52,6 +53,7 @@ pub mod log;
 pub mod membership;
 pub mod network;
 pub mod open;
+pub mod other_clusters;
 pub mod peer_service;
 pub mod proposals;
 pub mod quorum;

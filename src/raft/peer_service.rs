@@ -38,6 +38,8 @@ pub struct PeerInfo {
     pub name: String,
     /// `--initial-advertise-peer-urls`.
     pub peer_urls: Vec<String>,
+    /// Whether those URLs are only a guess, which never replaces the ones that the cluster has stored.
+    pub are_urls_guessed: bool,
     /// `--initial-cluster-token`.
     pub token: String,
     /// `--initial-cluster`, sorted, as text.
@@ -86,6 +88,7 @@ impl PeerInfo {
             earlier_last_entry: self.earlier_last_entry,
             voter_sets: voter_sets.map(|ids| peer::VoterSet { ids }).collect(),
             peer_urls: Vec::new(),
+            sender: None,
         }
     }
 
@@ -94,8 +97,15 @@ impl PeerInfo {
     pub fn advertised_urls(&self, replica: &Replica) -> Vec<String> {
         let me = replica.identity().member_id();
         let mut records = replica.reader().members().into_iter();
-        let own = records.find(|record| record.id == me && record.told_peer_urls == self.peer_urls);
-        own.map_or_else(|| self.peer_urls.clone(), |own| own.peer_urls)
+        match records.find(|record| record.id == me) {
+            Some(own) if self.are_urls_guessed || own.told_peer_urls == self.peer_urls => own.peer_urls,
+            None if self.are_urls_guessed
+                && let Some(node) = replica.membership_status().nodes.get(&me) =>
+            {
+                node.peer_urls.to_vec()
+            }
+            _ => self.peer_urls.clone(),
+        }
     }
 }
 
@@ -192,6 +202,15 @@ async fn update_addresses(replica: &Replica, request: &peer::IdentifyRequest) ->
         .await
 }
 
+/// The member of this cluster that has one of these peer URLs.
+fn find_listing(replica: &Replica, peer_urls: &[String]) -> Option<peer::Listing> {
+    replica.reader().members().into_iter().find_map(|record| {
+        let peer_url = record.peer_urls.into_iter().find(|url| peer_urls.contains(url))?;
+        let name = record.name;
+        Some(peer::Listing { name, peer_url })
+    })
+}
+
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -208,11 +227,13 @@ impl Peer for PeerService {
                 member_id: request.member_id,
                 name: request.name.clone(),
             });
+            self.identity.other_clusters().record(&request);
         }
         // Members that do not share a cluster id yet recognize each other by the token.
         if !is_ours && request.token != self.info.token {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
         }
+        let sender = (!is_ours).then(|| find_listing(&self.replica, &request.peer_urls));
         let (replica, info) = (self.replica.clone(), self.info.clone());
         let checked = self.run_in_background(async move {
             if !is_ours {
@@ -226,6 +247,7 @@ impl Peer for PeerService {
         Ok(Response::new(peer::IdentifyReply {
             removed,
             peer_urls,
+            sender: sender.flatten(),
             original_url: original_url.unwrap_or_default(),
             ..self.info.reply(&self.replica)
         }))

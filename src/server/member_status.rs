@@ -112,6 +112,7 @@ impl StatusReporter {
             unavailable: health.unavailable.map(String::from),
             leader_priority: replica.leader_priority(),
             mismatch: replica.agreement().mismatch(),
+            other_cluster: replica.identity().other_clusters().description(),
             damaged: DamagedVersions::for_status(reader).describe(),
             repair: journal.first_repair().cloned(),
             nospace_cleared_s: counters

@@ -106,7 +106,8 @@ pub const SETTINGS: &[Setting] = &[
         "initial-advertise-peer-urls",
         Urls,
         "",
-        "Peer URLs to advertise to the other members [default: the listen URLs]",
+        "Peer URLs to advertise to the other members [default: the listen URLs if they are set to specific \
+         addresses; otherwise the stored URLs, those in --initial-cluster, or the listen URLs with the host name]",
     ),
     served(
         "initial-cluster",
@@ -152,8 +153,8 @@ pub const SETTINGS: &[Setting] = &[
         Millis,
         "",
         "How long to wait before bootstrapping a new cluster, in case this member lost its disk and already \
-         belongs to a running cluster; 0: don't wait [default: two election timeouts, at least 2s; 300ms \
-         for the only member on loopback; 0 for a standalone member]",
+         belongs to a running cluster; 0: don't wait [default: two election timeouts, at least 2s; \
+         0 for a standalone member]",
     ),
     served(
         "join",

@@ -120,6 +120,18 @@ fn alarms(page: &mut MetricsText, server: &Server) {
         u8::from(server.replica().agreement().mismatch().is_some() || agreement.was_recently_repaired()),
     );
     page.gauge(
+        "pontoon_other_cluster",
+        "1 if another cluster lists this member's peer URL, or responds at the URL of one of its peers.",
+        u8::from(
+            server
+                .replica()
+                .identity()
+                .other_clusters()
+                .description()
+                .is_some(),
+        ),
+    );
+    page.gauge(
         "pontoon_digest_checked_index",
         "Last log index at which a majority of the voters had the same data as this member.",
         agreement.checked_index(),

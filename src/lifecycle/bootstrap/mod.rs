@@ -22,7 +22,8 @@
 //! contacting the initial ones: a leader within a heartbeat interval, and a member without a leader within an
 //! election timeout. The bootstrapping member therefore *listens* before it starts (`--founding-wait`), and a
 //! member that was contacted by another cluster reports this. This check misses the other members if a
-//! partition lasts for the whole wait, or if they are down.
+//! partition lasts for the whole wait, or if they are down, so
+//! [`conflicts`](super::conflicts) continues it.
 //!
 //! ```text
 //! discover all members → listen → adopt the new cluster id → make the others adopt it → initialize Raft

@@ -167,7 +167,11 @@ pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
     if found.loss().is_some() {
         keep_state(&dir).context("cannot move the applied state aside")?;
     }
-    let member = MemberFile::read(&dir)?;
+    let mut member = MemberFile::read(&dir)?;
+    let others = found.members.iter().filter(|(id, _)| **id != disk.member_id);
+    let others = others.flat_map(|(_, (node, _))| node.peer_urls.to_vec());
+    // A repeated recovery finds no other members in the log.
+    member.former_peers.get_or_insert_default().extend(others);
     let cluster_id = match parse_id(&member.cluster_id)? {
         // An earlier step has already chosen the new ID.
         chosen if member.recovery == Recovery::Begun => chosen,
@@ -175,10 +179,9 @@ pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
     };
     // The operator has chosen this member's data over the majority's.
     diverged::clear(&dir)?;
+    member.set_recovery(cluster_id, Recovery::Begun, &dir)?;
     if dir == data_dir.path() {
-        data_dir.set_recovery(cluster_id, Recovery::Begun)?;
-    } else {
-        MemberFile::read(&dir)?.set_recovery(cluster_id, Recovery::Begun, &dir)?;
+        *data_dir.member() = member;
     }
     Ok(cluster_id)
 }

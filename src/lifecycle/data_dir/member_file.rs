@@ -48,6 +48,9 @@ pub(super) struct MemberFile {
     pub rolled_back: bool,
     #[serde(default)]
     pub recovery: Recovery,
+    /// The peer URLs of the members that a recovery left behind. Set until this member first serves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_peers: Option<Vec<String>>,
     /// A log must exist. Without it the member would forget its votes.
     #[serde(default)]
     pub has_log: bool,
@@ -98,6 +101,7 @@ impl MemberFile {
             removed: false,
             rolled_back: false,
             recovery: Recovery::None,
+            former_peers: None,
             has_log: false,
             restored,
             takeover: None,

@@ -301,6 +301,22 @@ impl DataDir {
         self.member().set_recovery(cluster_id, recovery, &self.path)
     }
 
+    /// The peer URLs of the members that a recovery left behind, unless this member has served since.
+    pub fn former_peers(&self) -> Option<Vec<String>> {
+        self.member().former_peers.clone()
+    }
+
+    /// Records that this member serves. A full disk must not prevent that, and only repeats the check for the old
+    /// cluster at the next start.
+    pub fn forget_former_peers(&self) {
+        let mut member = self.member();
+        if member.former_peers.take().is_some()
+            && let Err(error) = member.write(&self.path)
+        {
+            tracing::warn!(%error, "cannot record that the recovered member has served");
+        }
+    }
+
     /// Records that the volume belongs to the StatefulSet with this token. Returns false, and changes
     /// nothing, if it has the data of another one.
     pub fn claim_for_release(&self, token: &str) -> anyhow::Result<bool> {

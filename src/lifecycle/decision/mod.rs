@@ -8,7 +8,8 @@
 //!    only when this member has caught up with a history that contains it ([`may_delete`]).
 //! 2. **A cluster is bootstrapped once.** A new cluster id is created only after every volume that may hold
 //!    data has responded, and none belongs to another cluster. Any evidence of an earlier cluster, and any
-//!    configured archive, rules out an empty one. Pods that find two clusters are unready.
+//!    configured archive, rules out an empty one. Pods that find two clusters are unready, and other members
+//!    follow [`conflict`].
 //! 3. **A copy never harms the original.** A volume of another release does not run until the operator adopts
 //!    it. `raft::replica::duplicates` refuses a new address for a member that responds at its old one.
 //! 4. **Only voters can stop a member, and only for a real loss.** `raft::rollback` decides that, and the
@@ -22,6 +23,7 @@
 //! Two starts have no choice to make, and do not come here: an empty member with `--join` or
 //! `--initial-cluster-state existing` can only join, and one with etcd's data follows etcd's member list.
 
+pub mod conflict;
 mod inputs;
 #[cfg(test)]
 mod model;

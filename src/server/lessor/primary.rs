@@ -295,7 +295,8 @@ impl PrimaryLessor {
     async fn keep_time(&self) {
         loop {
             let state = self.replica.health().state();
-            let is_serving = self.replica.is_leader() && !state.is_leader_unfit;
+            let refuses_clients = self.replica.identity().other_clusters().refusal().is_some();
+            let is_serving = self.replica.is_leader() && !state.is_leader_unfit && !refuses_clients;
             if let Some(served_at) = state.contact_at.filter(|_| is_serving)
                 && let Some((_, time)) = &mut *self.shared.lock()
             {

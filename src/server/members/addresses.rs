@@ -141,6 +141,7 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
         member_id: me,
         peer_urls,
         run: replica.identity().run(),
+        ..peer::IdentifyRequest::default()
     };
     let (request, records) = (&request, &records);
     let direct = urls.iter().map(|url| stream::iter([url.clone()]).boxed());

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
 use crate::support::http::{self, Http};
-use crate::support::process::{free_port, tail, wait_for};
+use crate::support::process::{free_port, spawn_logged, tail, wait_for};
 use crate::support::tls::{Addresses, Authority, Running, flags_of, is_let_in, let_in};
 
 fn port_of(url: &str) -> u16 {
@@ -174,4 +174,29 @@ async fn silent_ipv6_address_does_not_hide_the_ipv4_address() {
     }
     start_prepared(&mut cluster).await;
     cluster.client(0).put("key", "value").await.unwrap();
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn only_a_specific_address_replaces_the_stored_peer_url() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.terminate(0).await;
+    let member = &cluster.members[0];
+    let wildcard = member.listen_peer_url.replace("127.0.0.1", "0.0.0.0");
+    for (listen, expected, outcome) in [
+        (&wildcard, &member.peer_url, "kept the stored peer URLs"),
+        (&member.listen_peer_url, &member.listen_peer_url, "ready to serve"),
+    ] {
+        let mut command = std::process::Command::new(&member.binary);
+        command.args(["serve", "--name", &member.name, "--listen-peer-urls", listen]);
+        command.args(["--listen-client-urls", &member.client_url, "--data-dir"]);
+        let log = cluster.dir().join(outcome);
+        let running = Running(spawn_logged(command.arg(member.data_dir()), &log), log);
+        await_logged(&running, outcome).await;
+        wait_for(PATIENCE, expected, || async {
+            let list = cluster.member_list(0).await.ok()?;
+            (list.members[0].peer_ur_ls == [expected.as_str()]).then_some(())
+        })
+        .await;
+    }
 }

@@ -10,5 +10,6 @@ mod learner;
 mod membership;
 mod read_replica;
 mod recovery;
+mod second_cluster;
 mod stateful_set;
 pub mod upgrade;

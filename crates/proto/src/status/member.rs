@@ -69,6 +69,9 @@ pub struct MemberStatus {
     /// An unresolved difference between this member's data and that of others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mismatch: Option<String>,
+    /// Another cluster that overlaps with this one, and the next step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub other_cluster: Option<String>,
     /// The versions that are damaged and have not been restored from a copy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damaged: Option<String>,

@@ -218,6 +218,15 @@ impl Reader {
         cluster::is_removed(&self.current.load(), id)
     }
 
+    /// Whether the cluster has ever removed a member.
+    pub fn has_removed_members(&self) -> bool {
+        !self
+            .current
+            .load()
+            .records(crate::storage::keys::removed_members())
+            .is_empty()
+    }
+
     /// The size on disk, plus the bytes that are applied but not persisted yet.
     pub fn size(&self) -> u64 {
         // In this order, data that is written in between counts twice instead of not at all.

@@ -1,4 +1,5 @@
-//! Checks [`decide`](super::decide) against every sequence of up to six operator actions on a Helm release.
+//! Checks [`decide`](super::decide) against every sequence of up to six operator actions on a Helm release. [`machines`]
+//! does the same for members that are not pods.
 //!
 //! [`world`] is the release: three voter pods and one read replica, their volumes, and an abstraction of
 //! Raft. [`operator`] has the actions, and follows the advice of waiting pods. Between any two actions, the
@@ -26,6 +27,7 @@
 //!   prevents.
 //! * The operator deletes a claim only if its volume is lost, or on a pod's advice.
 
+mod machines;
 mod operator;
 mod world;
 

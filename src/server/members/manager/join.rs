@@ -17,6 +17,9 @@ use crate::server::members::checks::{JoinDecision, MemberTable, name_in_use};
 impl MembershipManager {
     /// Admits a process with an empty directory. Returns the id that it joins under.
     pub(super) async fn join(&self, request: peer::JoinRequest, deadline: Instant) -> Result<u64, String> {
+        if let Some(refusal) = self.replica.identity().other_clusters().refusal() {
+            return Err(format!("that member admits no others: {refusal}"));
+        }
         self.confirm_leadership().await.map_err(Refusal::into_text)?;
         let status = self.replica.membership_status();
         let members = self.member_table(&status);

@@ -1,4 +1,4 @@
-//! Alarms, and damaged or diverged data.
+//! Alarms, a second cluster, and damaged or diverged data.
 
 use super::{Check, ClusterHealth, Finding, Reports};
 
@@ -10,6 +10,17 @@ pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
         findings.push(Finding::ok(Check::Alarms, "none"));
     }
     findings.extend(alarms);
+    // Every voter reports the same cluster, so one of them is enough.
+    let mut running = reports.running();
+    if let Some((member, other)) = running.find_map(|(it, status)| Some((it, status.other_cluster.as_ref()?)))
+    {
+        let (found, next) = other.split_once(". ").unwrap_or((other, ""));
+        findings.push(Finding::fail(
+            Check::Clusters,
+            format!("{}: {found}", member.label()),
+            next,
+        ));
+    }
     if let Some(found) = reports.each(|status| status.mismatch.clone()) {
         let next = "start all voters, so that a majority can decide; see pontoon explain corrupt";
         findings.push(Finding::fail(Check::Data, found, next));

@@ -23,6 +23,7 @@ pub enum Check {
     Replicas,
     Health,
     Alarms,
+    Clusters,
     Data,
     Damage,
     Repair,

@@ -1,0 +1,337 @@
+//! Gathers the evidence of a second cluster, and applies [`resolve`] to it, for as long as a member runs.
+//!
+//! The evidence travels in both directions, because either side may lack the other's address:
+//!
+//! * A voter *announces* its cluster at the URL of each member that it cannot reach. If that member lost its disk
+//!   and bootstrapped again, this is the only trace of its former peers.
+//! * A member that may have to yield *queries* the peers in its settings, and those that it had before a recovery.
+//!
+//! A cluster whose members are all connected sends neither.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use pontoon_proto::pb::pontoon::peer::{IdentifyReply, IdentifyRequest, Listing};
+use tokio::time::{Instant, sleep};
+
+use super::bootstrap::{BootstrapConfig, StartupReporter};
+use super::data_dir::DataDir;
+use super::decision::conflict::{Outsider, Overlap, Resolution, Standing, resolve};
+use crate::raft::network::{ChannelKind, with_timeout};
+use crate::raft::other_clusters::{Conflict, EVIDENCE_TTL};
+use crate::raft::replica::Replica;
+use crate::server::members::addresses::fetch_peer_urls;
+use crate::tasks::log_limit::LogLimit;
+use crate::tasks::tick;
+
+/// The time between requests to one URL.
+const INTERVAL: Duration = Duration::from_millis(250);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a lone member waits for an announcement at each start, unless `--founding-wait` is shorter. Without it,
+/// a restart would let a member that has to yield serve its store for a moment.
+const RESTART_WAIT: Duration = INTERVAL.saturating_mul(2);
+/// The time between warnings about the same conflict.
+const WARNING_SECONDS: u64 = 30;
+
+/// Why this member sends a request to a URL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Target {
+    /// A member of this cluster, with this name, that is not connected.
+    Member(String),
+    /// A URL in `--initial-cluster` or `--join`.
+    Configured,
+    /// A member of the cluster that this one was recovered from.
+    Former,
+}
+
+/// A URL, and the outcome of a request to it: `None` without a response.
+type Response = (String, Option<Option<Outsider>>);
+
+/// Checks one member for conflicts with other clusters.
+pub(super) struct ConflictMonitor {
+    replica: Replica,
+    config: BootstrapConfig,
+    /// `Some` from a recovery until the member first serves.
+    former_peers: Option<Vec<String>>,
+    started_at: Instant,
+    /// At most one for each URL, so that a silent URL delays no other.
+    requests: FuturesUnordered<BoxFuture<'static, Response>>,
+    pending_urls: BTreeSet<String>,
+    /// The members of other clusters that have responded, by URL.
+    found: BTreeMap<String, (Outsider, Instant)>,
+    warnings: LogLimit<WARNING_SECONDS>,
+    is_yielding: bool,
+}
+
+impl ConflictMonitor {
+    /// Returns `None` for a pod, which has its own [monitor](super::kubernetes::monitor). Call this before the peer
+    /// port opens: a member that has to yield must not admit another one first.
+    pub fn new(replica: &Replica, config: &BootstrapConfig, data_dir: &DataDir) -> Option<ConflictMonitor> {
+        if config.pod.is_some() {
+            return None;
+        }
+        let monitor = ConflictMonitor {
+            replica: replica.clone(),
+            config: config.clone(),
+            former_peers: data_dir.former_peers(),
+            started_at: Instant::now(),
+            requests: FuturesUnordered::new(),
+            pending_urls: BTreeSet::new(),
+            found: BTreeMap::new(),
+            warnings: LogLimit::default(),
+            is_yielding: false,
+        };
+        if monitor.standing().may_yield() {
+            replica
+                .identity()
+                .other_clusters()
+                .publish(Conflict::Unchecked, true);
+        }
+        Some(monitor)
+    }
+
+    /// Waits until this member may begin to serve.
+    pub async fn wait_until_clear(&mut self) {
+        let mut reporter = StartupReporter::new(&self.config.status);
+        let wait = match self.former_peers {
+            Some(_) => self.config.founding_wait,
+            None => self.config.founding_wait.min(RESTART_WAIT),
+        };
+        while self.standing().may_yield() {
+            self.send_requests();
+            while let Some(response) = self.requests.next().await {
+                self.record(response);
+            }
+            let remaining = wait.saturating_sub(self.started_at.elapsed());
+            match self.conclude() {
+                Conflict::Yield(problem) => {
+                    reporter.report(&problem);
+                    self.publish(Conflict::Yield(problem));
+                    sleep(INTERVAL).await;
+                }
+                _ if remaining.is_zero() => break,
+                _ => sleep(remaining.min(INTERVAL)).await,
+            }
+        }
+        self.former_peers = None;
+        self.publish(self.conclude());
+    }
+
+    /// Repeats the check while the member serves. Runs until it is aborted.
+    pub async fn run(mut self) {
+        let mut due = Instant::now();
+        loop {
+            tokio::select! {
+                Some(response) = self.requests.next() => self.record(response),
+                () = tokio::time::sleep_until(due) => {
+                    self.publish(self.conclude());
+                    self.send_requests();
+                    due = tick::next(INTERVAL);
+                }
+            }
+        }
+    }
+
+    fn standing(&self) -> Standing {
+        let me = self.replica.identity().member_id();
+        let reader = self.replica.reader();
+        // In this order, because a member's record becomes a removal. The log may be ahead of both.
+        let is_alone = self.replica.membership_status().nodes.keys().eq([&me])
+            && reader.members().iter().all(|record| record.id == me)
+            && !reader.has_removed_members();
+        Standing {
+            is_alone,
+            is_newly_recovered: self.former_peers.is_some(),
+        }
+    }
+
+    fn targets(&self) -> BTreeMap<String, Target> {
+        let mut targets = BTreeMap::new();
+        let standing = self.standing();
+        if standing.may_yield() {
+            let former = self.former_peers.iter().flatten();
+            targets.extend(former.map(|url| (url.clone(), Target::Former)));
+            let configured = self.config.known_peer_urls().into_iter();
+            targets.extend(configured.map(|url| (url, Target::Configured)));
+        }
+        let health = self.replica.health();
+        for id in self.replica.membership_status().nodes.into_keys() {
+            if health.link(id, |link| link.run.is_none()) != Some(true) {
+                continue;
+            }
+            let mut records = self.replica.reader().members().into_iter();
+            if let Some(record) = records.find(|record| record.id == id) {
+                let urls = record.peer_urls.into_iter();
+                targets.extend(urls.map(|url| (url, Target::Member(record.name.clone()))));
+            }
+        }
+        targets
+    }
+
+    fn send_requests(&mut self) {
+        for (url, target) in self.targets() {
+            if self.pending_urls.insert(url.clone()) {
+                let request = self.request(&url, &target);
+                let is_client_url_possible = self.config.join.contains(&url);
+                let replica = self.replica.clone();
+                let response = async move {
+                    let reply = identify(&replica, &url, &request, is_client_url_possible).await;
+                    let found = reply.map(|reply| to_outsider(&replica, &request, &url, &target, reply));
+                    (url, found)
+                };
+                self.requests.push(response.boxed());
+            }
+        }
+    }
+
+    fn request(&self, url: &str, target: &Target) -> IdentifyRequest {
+        let (identity, me) = (self.replica.identity(), &self.config.peer_info);
+        // A query names no cluster, so that it does not count as contact at an empty member.
+        let query = IdentifyRequest {
+            token: me.token.clone(),
+            name: me.name.clone(),
+            peer_urls: me.advertised_urls(&self.replica),
+            ..IdentifyRequest::default()
+        };
+        let Target::Member(name) = target else {
+            return query;
+        };
+        IdentifyRequest {
+            cluster_id: identity.cluster_id(),
+            member_id: identity.member_id(),
+            run: identity.run(),
+            has_quorum: self.replica.health().has_leader(),
+            expected: Some(Listing {
+                name: name.clone(),
+                peer_url: url.to_string(),
+            }),
+            ..query
+        }
+    }
+
+    fn record(&mut self, (url, outcome): Response) {
+        self.pending_urls.remove(&url);
+        match outcome {
+            Some(Some(outsider)) => drop(self.found.insert(url, (outsider, Instant::now()))),
+            Some(None) => drop(self.found.remove(&url)),
+            // Silence is no evidence, so the last response counts until it expires.
+            None => {}
+        }
+        self.found.retain(|_, (_, at)| at.elapsed() < EVIDENCE_TTL);
+    }
+
+    fn outsiders(&self) -> Vec<Outsider> {
+        let me = &self.config.peer_info;
+        let mut outsiders = Vec::new();
+        for announcement in self.replica.identity().other_clusters().announcements() {
+            // A stale DNS record can lead an announcement to a member that it is not about.
+            let is_own_url = me
+                .advertised_urls(&self.replica)
+                .contains(&announcement.expected.peer_url);
+            // This member may have joined the sender's cluster since.
+            if is_own_url && announcement.cluster_id != self.replica.identity().cluster_id() {
+                outsiders.push(Outsider {
+                    cluster: announcement.cluster_id,
+                    name: announcement.name,
+                    url: announcement.url,
+                    has_quorum: announcement.has_quorum,
+                    overlap: listed_as(&announcement.expected, &me.name),
+                });
+            }
+        }
+        let recent = self.found.values().filter(|(_, at)| at.elapsed() < EVIDENCE_TTL);
+        outsiders.extend(recent.map(|(outsider, _)| outsider.clone()));
+        outsiders
+    }
+
+    fn conclude(&self) -> Conflict {
+        let (standing, outsiders) = (self.standing(), self.outsiders());
+        match resolve(standing, &outsiders) {
+            Resolution::Serve => Conflict::None,
+            Resolution::Alert(other) => Conflict::Alert(other.describe_alert()),
+            Resolution::Yield(other) => Conflict::Yield(other.describe_yield(standing)),
+        }
+    }
+
+    fn publish(&mut self, conflict: Conflict) {
+        let was_yielding = std::mem::replace(&mut self.is_yielding, matches!(conflict, Conflict::Yield(_)));
+        if was_yielding != self.is_yielding {
+            self.warnings = LogLimit::default();
+        }
+        match &conflict {
+            Conflict::Yield(problem) if self.warnings.allow() => {
+                tracing::error!(%problem, "refusing clients because of another cluster");
+            }
+            Conflict::Alert(problem) if self.warnings.allow() => {
+                tracing::warn!(%problem, "found another cluster");
+            }
+            _ => {}
+        }
+        if was_yielding && !self.is_yielding {
+            tracing::info!(
+                "stopped refusing clients: the other cluster lost its quorum, or is not reachable"
+            );
+        }
+        let may_yield = self.standing().may_yield();
+        self.replica
+            .identity()
+            .other_clusters()
+            .publish(conflict, may_yield);
+    }
+}
+
+/// Sends `request` to the member at `url`.
+async fn identify(
+    replica: &Replica,
+    url: &str,
+    request: &IdentifyRequest,
+    is_client_url_possible: bool,
+) -> Option<IdentifyReply> {
+    let peers = replica.peers();
+    let send = async |url: &str| {
+        let mut client = peers.client_at(url, ChannelKind::Control).ok()?;
+        let reply = with_timeout(RESPONSE_TIMEOUT, client.identify(request.clone())).await;
+        reply.ok()
+    };
+    match send(url).await {
+        None if is_client_url_possible => send(fetch_peer_urls(peers, url).await.first()?).await,
+        reply => reply,
+    }
+}
+
+/// Classifies the sender of `reply`. Returns `None` unless it belongs to a cluster that overlaps with this one.
+fn to_outsider(
+    replica: &Replica,
+    request: &IdentifyRequest,
+    url: &str,
+    target: &Target,
+    reply: IdentifyReply,
+) -> Option<Outsider> {
+    if reply.cluster_id == 0 || reply.cluster_id == replica.identity().cluster_id() {
+        return None;
+    }
+    let listed = reply.sender.map(|listing| listed_as(&listing, &request.name));
+    let overlap = match target {
+        Target::Member(_) => Overlap::AtMemberUrl,
+        Target::Configured => listed.unwrap_or(Overlap::ConfiguredPeer),
+        Target::Former => listed?,
+    };
+    Some(Outsider {
+        cluster: reply.cluster_id,
+        name: reply.name,
+        url: url.to_string(),
+        has_quorum: !reply.lacks_quorum,
+        overlap,
+    })
+}
+
+fn listed_as(listing: &Listing, own_name: &str) -> Overlap {
+    if listing.name == own_name {
+        Overlap::ListsThisMember
+    } else {
+        Overlap::ListsThisUrl
+    }
+}
