@@ -122,6 +122,7 @@ async fn member_without_cluster(
             replica: replica.clone(),
             archives: Arc::default(),
             resources: Arc::new(Default::default),
+            client_sockets: Arc::default(),
         }),
     );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
