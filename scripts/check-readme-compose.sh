@@ -63,7 +63,8 @@ readme 5 'oops +hello +delete .*Reverted 1 key .*hello still here'
 
 is_healthy() {
     local report
-    report=$(in_container "$1" doctor) && ! grep -E '^(warn|fail) +[a-z-]+' <<<"$report" | grep -v ' files ' &&
+    # The members have no authentication, and cannot see that their ports are published only on loopback.
+    report=$(in_container "$1" doctor) && ! grep -E '^(warn|fail) +[a-z-]+' <<<"$report" | grep -vE ' (files|access) ' &&
         [ "$(in_container "$1" endpoint health --cluster | grep -c 'node[123]:2379 is healthy')" = 3 ]
 }
 for node in node1 node2 node3; do

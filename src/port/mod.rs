@@ -13,6 +13,7 @@
 //!    [`crate::http`].
 //! 4. [`response_body`] holds its memory until the response is sent.
 
+mod exposure;
 pub mod listen;
 mod response_body;
 mod service;
@@ -32,6 +33,7 @@ use crate::admission::{Admission, Resource};
 use crate::config::Config;
 use crate::server::Server;
 use crate::server::StartupStatus;
+use crate::server::member_status::exposure::ClientSocket;
 use crate::server::resources::fd_limit;
 use crate::tasks::erased;
 
@@ -49,6 +51,7 @@ pub struct Ports {
     metrics: Port,
     /// The client addresses, for logging.
     addresses: String,
+    client_sockets: Vec<ClientSocket>,
 }
 
 /// The sockets of one service.
@@ -111,6 +114,7 @@ impl Ports {
         admission: &Arc<Admission>,
     ) -> Ports {
         let addresses: Vec<String> = clients.iter().map(|socket| socket.listener.address()).collect();
+        let client_sockets = exposure::describe(&clients, &config.client_tls);
         let for_clients = StartupResponder::for_clients(config.http.clone(), status.clone());
         let for_metrics = StartupResponder::for_metrics(config.http.clone(), status.clone());
         let serving = for_clients.clone();
@@ -139,12 +143,14 @@ impl Ports {
                 std::future::ready(()),
             ),
             addresses: addresses.join(","),
+            client_sockets,
         }
     }
 
     /// Starts routing requests to `server`.
     pub fn serve(&self, server: &Server, config: &Config) -> anyhow::Result<()> {
         let service = PortService::for_clients(server, config.http.clone())?;
+        exposure::report(server, &self.client_sockets);
         // The health checks come first, so that they never fail on a member that has served a client.
         let for_metrics = PortService::for_metrics(server, config.http.clone());
         self.metrics.responder.switch_to(for_metrics);

@@ -81,6 +81,7 @@ impl Components {
             replica: replica.clone(),
             archives: Arc::default(),
             resources: inputs.resources,
+            client_sockets: Arc::default(),
         };
         let server = Server {
             lessor: Lessor::new(replica.clone(), primary_lessor.clone(), &lease_runtime, timeout),

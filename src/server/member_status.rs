@@ -3,7 +3,9 @@
 //! It is computed only on request. It contains no values, and keys only while authentication is disabled, so
 //! it is safe to expose to anyone who may read the metrics.
 
-use std::sync::Arc;
+pub mod exposure;
+
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,9 +13,11 @@ use pontoon_proto::message::Topic;
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::peer;
+use pontoon_proto::status::exposure::Exposure;
 use prost::Message;
 use tokio::time::Instant;
 
+use self::exposure::ClientSocket;
 use super::archives::Archives;
 use super::maintenance::damaged_versions::DamagedVersions;
 use crate::journal::Id;
@@ -40,11 +44,18 @@ pub struct StatusReporter {
     pub replica: Replica,
     pub archives: Arc<Archives>,
     pub resources: ResourceReport,
+    /// Set when the member begins to serve clients.
+    pub client_sockets: Arc<OnceLock<Vec<ClientSocket>>>,
 }
 
 impl StatusReporter {
     pub fn resources(&self) -> Resources {
         (self.resources)()
+    }
+
+    pub fn exposure(&self) -> Option<Exposure> {
+        let is_auth_enabled = self.replica.reader().is_auth_enabled();
+        Some(exposure::assess(self.client_sockets.get()?, is_auth_enabled))
     }
 
     pub fn status(&self) -> MemberStatus {
@@ -122,6 +133,7 @@ impl StatusReporter {
             old_restore: reader.restore_warning(journal.now() as i64),
             archives: self.archives.all(),
             footprint: reader.footprint(),
+            exposure: self.exposure(),
             resources: self.resources(),
         }
     }

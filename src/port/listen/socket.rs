@@ -105,6 +105,14 @@ impl Listener {
         })
     }
 
+    /// The address of a TCP port.
+    pub fn tcp_address(&self) -> Option<SocketAddr> {
+        match self {
+            Listener::Tcp(listener) => listener.local_addr().ok(),
+            Listener::Unix(..) => None,
+        }
+    }
+
     /// The address, for display.
     pub fn address(&self) -> String {
         match self {

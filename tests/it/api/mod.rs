@@ -4,6 +4,7 @@ mod admission;
 mod authority;
 mod bad_input;
 mod concurrency;
+mod exposure;
 mod gateway;
 mod grpc;
 pub mod history;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::event::{Id, Problem, ProblemKind, Role};
+use super::exposure::Exposure;
 use crate::error::Error;
 
 /// A member's status. Field names are the JSON keys.
@@ -87,12 +88,25 @@ pub struct MemberStatus {
     /// The archives whose archivers have reported to this member.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub archives: Vec<ArchiveStatus>,
+    /// How its client port is open to other machines. Not reported while it starts, or by 0.6.0 and earlier.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exposure: Option<Exposure>,
     /// Machine resources and settings.
     #[serde(flatten)]
     pub resources: Resources,
 }
 
 impl MemberStatus {
+    /// Removes the keys, which a status has while authentication is disabled.
+    pub fn hide_keys(&mut self) {
+        for entry in &mut self.tail {
+            entry.key = None;
+        }
+        if let Some(damaged) = &mut self.damaged {
+            *damaged = "some versions are damaged".to_string();
+        }
+    }
+
     /// Whether the process responds, but is not in the cluster yet, for example because its data is lost.
     pub fn is_joining(&self) -> bool {
         (self.unavailable.as_ref()).is_some_and(|reason| reason.starts_with(Error::NotInCluster.text()))

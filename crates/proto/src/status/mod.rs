@@ -8,6 +8,7 @@
 pub mod alarm;
 pub mod cluster;
 pub mod event;
+pub mod exposure;
 pub mod failover;
 pub mod health;
 pub mod member;

@@ -5,6 +5,7 @@
 
 mod checks;
 mod cluster_view;
+mod exposure;
 mod largest_prefix;
 mod machine;
 pub(super) mod probe;
@@ -73,6 +74,8 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         findings.extend(checks::run_all(&cluster));
         findings.extend(largest_prefix::check(&context.client, &cluster).await);
     }
+    // The reports need no login.
+    findings.extend(exposure::check(&cluster.members));
     let findings = Findings(findings);
     context.print(findings.lines().into_bytes(), &findings)?;
     Ok(failure_if(findings.worst() == Verdict::Fail))

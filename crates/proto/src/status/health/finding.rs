@@ -37,6 +37,7 @@ pub enum Check {
     Files,
     Disk,
     Login,
+    Access,
     Start,
     Urls,
     Election,
