@@ -124,6 +124,7 @@ pub mod internals {
 
     #[cfg(feature = "count")]
     pub use crate::count::run as count;
+    pub use crate::http::all_paths as http_paths;
     pub use crate::raft::entry::new_log_id;
     pub use crate::raft::{CommandBytes, Entry};
     pub use crate::server::auth::jwt::install_provider as install_jwt_provider;

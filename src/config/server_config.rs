@@ -41,7 +41,7 @@ pub enum OnDivergence {
 pub struct HttpOptions {
     /// `--enable-grpc-gateway`.
     pub gateway: bool,
-    /// `--cors`: the origins allowed to read responses; `*` allows all.
+    /// `--cors`: the origins that may send requests, besides the members' pages; `*` allows all.
     pub cors: Vec<String>,
     /// `--enable-web-page`.
     pub page: bool,
@@ -49,7 +49,8 @@ pub struct HttpOptions {
     pub control: Option<String>,
     /// Whether the cluster token is that of `docker-compose.yml`, for which the page has scenarios.
     pub is_compose: bool,
-    /// `--host-whitelist`: the host names that clients may use for this member; `*` allows all.
+    /// `--host-whitelist`: the host names that clients may use for this member; `*` allows all. Empty by
+    /// default, which only guards against DNS rebinding.
     pub hosts: Vec<String>,
     /// `--feature-gates`: each of etcd's gates, and whether it is on; for the metrics.
     pub feature_gates: Vec<(&'static str, bool)>,

@@ -13,17 +13,21 @@
 //! ```
 //!
 //! These endpoints need neither a leader nor authentication. They expose no values, and expose keys only
-//! while authentication is disabled, so they are as public as the metrics. The number of clients is limited,
-//! and a slow client gets fewer updates.
+//! while authentication is disabled and the [host is known](super::access), so they are as public as the
+//! metrics. The number of clients is limited, and a slow client gets fewer updates.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::stream;
 use http::{Response, StatusCode, header};
+use pontoon_proto::status::cluster::ClusterSnapshot;
+use pontoon_proto::status::health::assess;
+use pontoon_proto::status::member::MemberStatus;
 use serde_json::json;
 use tonic::body::Body;
 
+use super::access::Grant;
 use super::query::Query;
 use super::response::{JSON, json_response, new_response, set_header, streamed_body, text_response};
 use crate::config::HttpOptions;
@@ -35,13 +39,17 @@ const TOO_MANY_SUBSCRIBERS: &str =
 /// The number of records per member that a new client receives, unless it requests all of them.
 const INITIAL_RECORDS: usize = 400;
 
-/// Whether this module serves `path`.
-pub fn is_path(path: &str) -> bool {
-    matches!(path, "/ui/state" | "/ui/journal" | "/ui/events" | "/ui/charts")
-}
+/// The paths that this module serves.
+pub const PATHS: [&str; 4] = ["/ui/state", "/ui/journal", "/ui/events", "/ui/charts"];
 
 /// Responds to a request for one of these paths.
-pub async fn respond(server: &Server, options: &HttpOptions, path: &str, query: &Query) -> Response<Body> {
+pub(super) async fn respond(
+    server: &Server,
+    options: &HttpOptions,
+    path: &str,
+    query: &Query,
+    grant: Grant,
+) -> Response<Body> {
     let Some(mut subscription) = server.cluster_monitor().subscribe() else {
         return text_response(StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_SUBSCRIBERS);
     };
@@ -56,7 +64,7 @@ pub async fn respond(server: &Server, options: &HttpOptions, path: &str, query: 
     }
     server.cluster_monitor().poll_all().await;
     match path {
-        "/ui/state" => json_response(StatusCode::OK, json!(server.cluster_monitor().snapshot())),
+        "/ui/state" => json_response(StatusCode::OK, json!(snapshot(server, grant))),
         "/ui/journal" => json_text(journal_json(&subscription.new_events(), usize::MAX)),
         _ => {
             let recent = if query.is_set("all") {
@@ -68,12 +76,34 @@ pub async fn respond(server: &Server, options: &HttpOptions, path: &str, query: 
                 server: server.clone(),
                 control: options.control.clone(),
                 is_compose: options.is_compose,
+                grant,
                 subscription,
                 recent,
                 is_started: false,
             })
         }
     }
+}
+
+/// Without keys, the state is still of use to `pontoon top` and `doctor`, which must work under any host.
+fn snapshot(server: &Server, grant: Grant) -> ClusterSnapshot {
+    let mut snapshot = server.cluster_monitor().snapshot();
+    if grant == Grant::NoAnonymousKeys {
+        hide_keys(&mut snapshot);
+    }
+    snapshot
+}
+
+fn hide_keys(snapshot: &mut ClusterSnapshot) {
+    for status in snapshot
+        .members
+        .iter_mut()
+        .filter_map(|member| member.status.as_mut())
+    {
+        status.edit(MemberStatus::hide_keys);
+    }
+    // The findings quote the statuses.
+    snapshot.health = assess(&snapshot.members);
 }
 
 fn json_text(text: String) -> Response<Body> {
@@ -105,6 +135,7 @@ struct EventStream {
     /// The control API of `pontoon cluster`, if it started this member.
     control: Option<String>,
     is_compose: bool,
+    grant: Grant,
     subscription: Subscription,
     /// The number of records per member to send initially.
     recent: usize,
@@ -123,10 +154,7 @@ impl EventStream {
         } else {
             text += &sse_message("hello", &self.hello().to_string());
         }
-        text += &sse_message(
-            "members",
-            &json!(self.server.cluster_monitor().snapshot()).to_string(),
-        );
+        text += &sse_message("members", &json!(snapshot(&self.server, self.grant)).to_string());
         let records_by_member = self.subscription.new_events();
         if !records_by_member.is_empty() {
             let max = if self.is_started { usize::MAX } else { self.recent };
@@ -175,6 +203,21 @@ mod tests {
             |max| serde_json::from_str::<serde_json::Value>(&journal_json(&records_by_member, max)).unwrap();
         assert_eq!(parsed(9), json!({"a1": [{"seq": 1}, {"seq": 2}], "b2": []}));
         assert_eq!(parsed(1), json!({"a1": [{"seq": 2}], "b2": []}));
+    }
+
+    #[test]
+    fn keys_are_hidden_in_statuses_and_findings() {
+        let status = json!({"damaged": "secret", "tail": [{"i": 1, "t": 1, "what": "put", "key": "secret"}]});
+        let state = json!({"members": [{"age_ms": 0, "figures": status}]});
+        let mut snapshot: ClusterSnapshot = serde_json::from_value(state).unwrap();
+        snapshot.health = assess(&snapshot.members);
+        assert_eq!(json!(snapshot).to_string().matches("secret").count(), 3);
+        hide_keys(&mut snapshot);
+        let shown = json!(snapshot).to_string();
+        assert!(
+            !shown.contains("secret") && shown.contains(r#""damage""#),
+            "{shown}"
+        );
     }
 
     #[test]

@@ -49,6 +49,7 @@ const READY: &[Check] = &[
     Check::ReadReplica,
     Check::SingleCluster,
 ];
+const SETS: [(&str, &[Check]); 2] = [("livez", LIVE), ("readyz", READY)];
 
 impl Check {
     fn name(self) -> &'static str {
@@ -97,18 +98,19 @@ impl Check {
 fn checks(path: &str) -> Option<(&'static str, &'static [Check], &str)> {
     let path = path.get(1..)?;
     let (root, rest) = path.split_once('/').unwrap_or((path, ""));
-    let (kind, set) = match root {
-        "livez" => ("livez", LIVE),
-        "readyz" => ("readyz", READY),
-        _ => return None,
-    };
+    let (kind, set) = SETS.into_iter().find(|(kind, _)| *kind == root)?;
     let is_known = rest.is_empty() || set.iter().any(|check| check.name() == rest);
     is_known.then_some((kind, set, rest))
 }
 
-/// Whether `path` is a health check endpoint.
-pub fn is_path(path: &str) -> bool {
-    path == "/health" || checks(path).is_some()
+/// The paths of all health checks.
+pub fn paths() -> Vec<String> {
+    let mut paths = vec!["/health".to_string()];
+    for (kind, set) in SETS {
+        paths.extend([format!("/{kind}"), format!("/{kind}/")]);
+        paths.extend(set.iter().map(|check| format!("/{kind}/{}", check.name())));
+    }
+    paths
 }
 
 /// The response for any path while the member starts; `what` describes what it is waiting for.
@@ -249,7 +251,7 @@ mod tests {
             "/livez/serializable_read",
             "/readyz/non_learner",
         ] {
-            assert!(is_path(path), "{path}");
+            assert!(paths().iter().any(|served| served == path), "{path}");
         }
         for path in [
             "/",
@@ -259,7 +261,7 @@ mod tests {
             "/livezz",
             "",
         ] {
-            assert!(!is_path(path), "{path}");
+            assert!(paths().iter().all(|served| served != path), "{path}");
         }
     }
 }

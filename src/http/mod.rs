@@ -12,8 +12,7 @@
 //! The gateway and `/kv/` call the gRPC services in process, so the same permissions and limits apply. Health
 //! checks, metrics and the cluster view read the member's state directly.
 //!
-//! Before a request to the client port is routed, its `Host` is checked against `--host-whitelist`. Every
-//! response has CORS headers, as a member's web page also sends requests to the other members ([`access`]).
+//! Before a request is [routed](routes), [`access`] refuses it if a website may have sent it through a browser.
 
 mod access;
 mod cluster_view;
@@ -27,20 +26,23 @@ mod page;
 mod query;
 mod redirect;
 mod response;
+mod routes;
 
 use std::sync::Arc;
 
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use pontoon_store::state::ReadSize;
 use tonic::body::Body;
 
 pub use self::access::without_host_whitelist;
-use self::access::{HOST_REFUSED, ORIGIN_REFUSED, add_cors_headers, host_of, is_host_allowed};
+use self::access::{Access, Grant, Refusal};
 use self::gateway::Gateway;
 use self::kv::KvEndpoint;
 use self::query::Query;
 use self::response::{add_date_header, method_not_allowed, set_header, text_response};
+use self::routes::Endpoint;
+pub use self::routes::all_paths;
 use crate::admission::Ticket;
 use crate::api;
 use crate::config::HttpOptions;
@@ -101,21 +103,23 @@ impl Http {
     }
 
     async fn respond(&self, request: Request<RequestBody>) -> Response<Body> {
-        let origin = request.headers().get(header::ORIGIN).cloned();
+        let access = Access {
+            options: &self.options,
+            members: &|| self.server.reader().members(),
+        };
+        let access_headers = access.response_headers(&request);
         // A metrics port allows few connections, so idle ones would block the probes.
         let is_last = self.kv.is_none() && request.version() < http::Version::HTTP_2;
-        let mut response = match is_host_allowed(&self.options, &request) {
-            false => text_response(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED),
-            true if request.method() == Method::OPTIONS => Response::new(Body::empty()),
-            true if self.is_cross_origin_write(&request) => {
-                text_response(StatusCode::FORBIDDEN, ORIGIN_REFUSED)
+        let mut response = match access.check(&request) {
+            // The page's files have no data, and the page then shows why its other requests are refused.
+            Err(Refusal::UnknownHost) if self.is_page_file(&request) => {
+                self.route(request, Grant::NoAnonymousKeys).await
             }
-            true => self.route(request).await,
+            Err(refusal) => refusal.response(),
+            Ok(_) if request.method() == Method::OPTIONS => Response::new(Body::empty()),
+            Ok(grant) => self.route(request, grant).await,
         };
-        let is_ours = origin
-            .as_ref()
-            .is_some_and(|origin| self.is_member_origin(origin));
-        add_cors_headers(&self.options, origin, is_ours, response.headers_mut());
+        response.headers_mut().extend(access_headers);
         add_date_header(response.headers_mut());
         if is_last {
             set_header(response.headers_mut(), header::CONNECTION, "close");
@@ -123,76 +127,75 @@ impl Http {
         response
     }
 
-    /// Whether this is a cross-origin write. Browsers send such requests, and only hide the response from the
-    /// page.
-    fn is_cross_origin_write<B>(&self, request: &Request<B>) -> bool {
-        let Some(origin) = request
-            .headers()
-            .get(header::ORIGIN)
-            // A WebSocket can carry any write, and browsers open WebSockets to any host.
-            .filter(|_| !is_read_only(request) || gateway::websocket::is_upgrade(request))
-        else {
-            return false;
-        };
-        let is_listed = |allowed: &String| allowed == "*" || origin == allowed.as_str();
-        let host = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-        let is_same = host.is_some_and(|(_, host)| !host.is_empty() && host == host_of(request));
-        !is_same && !self.options.cors.iter().any(is_listed) && !self.is_member_origin(origin)
+    fn is_page_file<B>(&self, request: &Request<B>) -> bool {
+        is_read_only(request) && matches!(Endpoint::of(request.uri().path()), Some((Endpoint::Page, _)))
     }
 
-    /// Whether `origin` is the origin of a member's web page.
-    fn is_member_origin(&self, origin: &HeaderValue) -> bool {
-        let named = |own: &String| origin == own.as_str();
-        self.kv.is_some() && self.options.page && page::member_origins(&self.server).iter().any(named)
-    }
-
-    async fn route(&self, mut request: Request<RequestBody>) -> Response<Body> {
+    async fn route(&self, mut request: Request<RequestBody>, grant: Grant) -> Response<Body> {
         let path = request.uri().path().to_string();
+        let route = Endpoint::of(&path);
         if let Err(refused) = request.body_mut().admit().await {
-            return match gateway_path(&path) {
-                Some(_) => gateway::error_response(&refused),
-                None => text_response(StatusCode::TOO_MANY_REQUESTS, format!("{}\n", refused.message())),
+            return match route {
+                Some((Endpoint::Gateway, _)) => gateway::error_response(&refused),
+                _ => text_response(StatusCode::TOO_MANY_REQUESTS, format!("{}\n", refused.message())),
             };
         }
         if let Some(response) = redirect::response(request.uri()) {
             return response;
         }
-        if let Some(response) = self.health_response(&path, &request).await {
-            return response;
-        }
-        if let Some(response) = self.ui_response(&path, &request).await {
-            return response;
-        }
-        if let (Some(gateway), Some(path)) = (&self.gateway, gateway_path(&path)) {
-            let is_other = |id| u64::from_str_radix(id, 16) != Ok(self.server.cluster_id());
-            if Query::of(&request).get("cluster_id").is_some_and(is_other) {
-                let error = serde_json::json!({"error": "this address belongs to another cluster"});
-                return response::json_response(StatusCode::PRECONDITION_FAILED, error);
+        let is_served = |endpoint: Endpoint| match endpoint {
+            Endpoint::Page => self.kv.is_some() && self.options.page,
+            _ => self.kv.is_some() || endpoint.is_for_monitoring(),
+        };
+        let Some((endpoint, rest)) = route.filter(|(endpoint, _)| is_served(*endpoint)) else {
+            return not_found();
+        };
+        let server = &self.server;
+        match endpoint {
+            Endpoint::Gateway => self.gateway(rest, request).await,
+            Endpoint::Kv => self.kv(rest, request, grant).await,
+            _ if !is_read_only(&request) => method_not_allowed(),
+            Endpoint::Health => health::respond(server, &path, &Query::of(&request)).await,
+            Endpoint::Metrics => self.metrics(&request).await,
+            Endpoint::Version => health::version(server.etcd_version()),
+            Endpoint::DebugVars => debug_vars::respond(server),
+            Endpoint::Page => page::respond(server, self.options.control.as_deref(), &path),
+            Endpoint::ClusterView => {
+                cluster_view::respond(server, &self.options, &path, &Query::of(&request), grant).await
             }
-            return if gateway::websocket::is_upgrade(&request) {
-                gateway::websocket::respond(gateway.clone(), path, request)
-            } else {
-                gateway.respond(&path, request).await
-            };
         }
-        if let (Some(kv), Some(key)) = (&self.kv, path.strip_prefix("/kv/")) {
-            return kv.respond(key, request).await;
-        }
-        text_response(StatusCode::NOT_FOUND, "404 page not found\n")
     }
 
-    /// The response for a path of the web page, on the client port only.
-    async fn ui_response(&self, path: &str, request: &Request<RequestBody>) -> Option<Response<Body>> {
-        let is_page = self.options.page && page::is_path(path);
-        if self.kv.is_none() || !(is_page || cluster_view::is_path(path)) {
-            return None;
+    /// The gateway needs no [`Grant`], because it serves only POSTs and WebSockets.
+    async fn gateway(&self, method: &str, request: Request<RequestBody>) -> Response<Body> {
+        let Some(gateway) = &self.gateway else {
+            return not_found();
+        };
+        let is_other = |id| u64::from_str_radix(id, 16) != Ok(self.server.cluster_id());
+        if Query::of(&request).get("cluster_id").is_some_and(is_other) {
+            let error = serde_json::json!({"error": "this address belongs to another cluster"});
+            return response::json_response(StatusCode::PRECONDITION_FAILED, error);
         }
-        let control = self.options.control.as_deref();
-        match is_read_only(request) {
-            false => Some(method_not_allowed()),
-            true if is_page => Some(page::respond(&self.server, control, path)),
-            true => Some(cluster_view::respond(&self.server, &self.options, path, &Query::of(request)).await),
+        let path = [gateway::PREFIX, method].concat();
+        if gateway::websocket::is_upgrade(&request) {
+            gateway::websocket::respond(gateway.clone(), path, request)
+        } else {
+            gateway.respond(&path, request).await
         }
+    }
+
+    async fn kv(&self, key: &str, request: Request<RequestBody>, grant: Grant) -> Response<Body> {
+        let Some(kv) = &self.kv else {
+            return not_found();
+        };
+        // A site can send any token, which nothing verifies while authentication is disabled.
+        let has_credentials = || {
+            request.headers().contains_key(header::AUTHORIZATION) && self.server.reader().is_auth_enabled()
+        };
+        if grant == Grant::NoAnonymousKeys && !has_credentials() {
+            return Refusal::UnknownHost.response();
+        }
+        kv.respond(key, request).await
     }
 
     /// Rendering takes milliseconds, so a flood of scrapes must not run among the small requests.
@@ -210,29 +213,12 @@ impl Http {
             .await;
         page.unwrap_or_else(|error| text_response(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")))
     }
-
-    /// The response for a health, version or metrics path.
-    async fn health_response(&self, path: &str, request: &Request<RequestBody>) -> Option<Response<Body>> {
-        let server = &self.server;
-        let query = Query::of(request);
-        let is_ours = is_monitoring_path(path);
-        if is_ours && !is_read_only(request) {
-            return Some(method_not_allowed());
-        }
-        match path {
-            "/metrics" => Some(self.metrics(request).await),
-            "/version" => Some(health::version(server.etcd_version())),
-            "/debug/vars" => Some(debug_vars::respond(server)),
-            _ if is_ours => Some(health::respond(server, path, &query).await),
-            _ => None,
-        }
-    }
 }
 
 /// The response while the member is starting. `reason` is what it is waiting for.
 pub fn starting_response<B>(options: &HttpOptions, request: &Request<B>, reason: &str) -> Response<Body> {
-    if !is_host_allowed(options, request) {
-        return text_response(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED);
+    if let Err(refusal) = access::check_whitelist(options, request) {
+        return refusal.response();
     }
     redirect::response(request.uri())
         .unwrap_or_else(|| health::starting_response(request.uri().path(), reason, options.etcd_version))
@@ -242,12 +228,14 @@ pub fn starting_response<B>(options: &HttpOptions, request: &Request<B>, reason:
 pub fn is_status_path(path: &str) -> bool {
     let target = redirect::target(path);
     let path = target.as_deref().unwrap_or(path);
-    health::is_path(path) || path == "/version"
+    matches!(
+        Endpoint::of(path),
+        Some((Endpoint::Health | Endpoint::Version, _))
+    )
 }
 
-/// Whether the metrics port also serves the path.
-fn is_monitoring_path(path: &str) -> bool {
-    ["/metrics", "/version", "/debug/vars"].contains(&path) || health::is_path(path)
+fn not_found() -> Response<Body> {
+    text_response(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
 fn accepts_gzip<B>(request: &Request<B>) -> bool {
@@ -268,24 +256,4 @@ fn accepts_gzip<B>(request: &Request<B>) -> bool {
 /// Whether the HTTP method is read-only.
 fn is_read_only<B>(request: &Request<B>) -> bool {
     request.method() == Method::GET || request.method() == Method::HEAD
-}
-
-/// The `/v3/` path of a gateway request. Older clients use `/v3beta/`.
-fn gateway_path(path: &str) -> Option<String> {
-    match path.strip_prefix("/v3beta/") {
-        Some(rest) => Some(format!("/v3/{rest}")),
-        None => path.starts_with("/v3/").then(|| path.to_string()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_gateway_accepts_the_beta_path() {
-        assert_eq!(gateway_path("/v3beta/kv/put").as_deref(), Some("/v3/kv/put"));
-        assert_eq!(gateway_path("/v3/kv/put").as_deref(), Some("/v3/kv/put"));
-        assert_eq!(gateway_path("/v3alpha/kv/put"), None);
-    }
 }

@@ -96,9 +96,9 @@ files! {
     "/ui/icon.svg", "icon.svg", IMAGE;
 }
 
-/// Whether `path` is a file of the page.
-pub fn is_path(path: &str) -> bool {
-    FILES.iter().any(|(own, _, _)| *own == path)
+/// The paths of the page's files.
+pub fn paths() -> impl Iterator<Item = &'static str> {
+    FILES.iter().map(|(path, _, _)| *path)
 }
 
 /// Responds with a file of the page. `control` is the control API of `pontoon cluster`.
@@ -113,7 +113,8 @@ pub fn respond(server: &Server, control: Option<&str>, path: &str) -> Response<B
         headers.insert(header::CONTENT_SECURITY_POLICY, policy);
     }
     set_header(headers, header::X_FRAME_OPTIONS, "DENY");
-    set_header(headers, header::REFERRER_POLICY, "no-referrer");
+    // With a stricter policy, some browsers send `Origin: null`, which members refuse.
+    set_header(headers, header::REFERRER_POLICY, "strict-origin");
     // Revalidated each time, so that an upgrade takes effect.
     set_header(headers, header::CACHE_CONTROL, "no-cache");
     response
@@ -129,7 +130,7 @@ fn content_security_policy(members: &[String], control: Option<&str>) -> String 
 }
 
 /// The origins of all members' pages.
-pub fn member_origins(server: &Server) -> Vec<String> {
+fn member_origins(server: &Server) -> Vec<String> {
     let members = server.reader().members();
     let urls = members.iter().flat_map(|member| &member.client_urls);
     urls.filter_map(|url| origin(url)).collect()
@@ -173,7 +174,7 @@ mod tests {
                     _ => part.starts_with("/ui/").then(|| part.to_string()),
                 });
             for name in names.filter(|name| name.contains('.')) {
-                assert!(is_path(&name), "{path} names {name}");
+                assert!(paths().any(|served| served == name), "{path} names {name}");
             }
         }
     }

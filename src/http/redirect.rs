@@ -8,7 +8,7 @@ use http::{HeaderValue, Response, StatusCode, Uri, header};
 use tonic::body::Body;
 
 use super::response::text_response;
-use super::{gateway_path, is_monitoring_path};
+use super::routes::Endpoint;
 
 /// The response for a path of etcd that is not in its canonical form.
 pub(super) fn response(uri: &Uri) -> Option<Response<Body>> {
@@ -38,5 +38,6 @@ pub(super) fn target(path: &str) -> Option<String> {
     }
     let end = if path.ends_with('/') { "/" } else { "" };
     let clean = format!("/{}{end}", segments.join("/"));
-    (clean != path && (is_monitoring_path(&clean) || gateway_path(&clean).is_some())).then_some(clean)
+    let (endpoint, _) = Endpoint::of(&clean)?;
+    (clean != path && (endpoint.is_for_monitoring() || endpoint == Endpoint::Gateway)).then_some(clean)
 }

@@ -59,6 +59,8 @@ impl Browser {
             // Without a GPU, animations take CPU time from the members and distort the page's figures.
             "--force-prefers-reduced-motion",
             "--disable-background-networking",
+            // Names under `.example` stand for other sites. No name is looked up.
+            "--host-resolver-rules=MAP *.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.*, EXCLUDE localhost",
         ];
         let capabilities = json!({"capabilities": {"alwaysMatch": {
             "browserName": "chrome",

@@ -61,14 +61,17 @@ impl Http {
         let _ = self.stream.shutdown().await;
     }
 
-    /// Sends a request with a body of known length.
+    /// Sends a request with a body of known length. The host is `localhost`, unless `headers` has one.
     pub async fn ask(&mut self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) {
-        let headers: String = headers
-            .iter()
+        let has_host = headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("host"));
+        let default_host = (!has_host).then_some(&("Host", "localhost"));
+        let headers: String = default_host
+            .into_iter()
+            .chain(headers)
             .map(|(name, value)| format!("{name}: {value}\r\n"))
             .collect();
         let head = format!(
-            "{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n{headers}\r\n",
+            "{method} {path} HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n",
             body.len()
         );
         self.send([head.as_bytes(), body].concat()).await;
@@ -140,6 +143,15 @@ impl Http {
             "a chunk must be one line: {chunk:?}"
         );
         Some(serde_json::from_str(&chunk).unwrap())
+    }
+
+    /// Reads until the server closes the connection.
+    pub async fn rest(&mut self) -> Vec<u8> {
+        let mut rest = Vec::new();
+        // A reset also ends it.
+        let read = timeout(TIMEOUT, self.stream.read_to_end(&mut rest)).await;
+        assert!(read.is_ok(), "timed out waiting for the connection to close");
+        rest
     }
 
     /// Returns whether the server closes the connection.

@@ -102,7 +102,7 @@ fn every_key_of_etcds_sample_file_is_accepted() {
     assert_eq!(config.snapshot_count, 10_000);
     assert_eq!(config.heartbeat_interval, Duration::from_millis(100));
     assert!(!config.strict_reconfig_check);
-    assert_eq!(config.http.cors, ["*"]);
+    assert!(config.http.cors.is_empty());
     assert_eq!(values.get("log-level"), "debug");
     assert_eq!(
         values.get("cipher-suites"),

@@ -518,16 +518,15 @@ pub const SETTINGS: &[Setting] = &[
     served(
         "cors",
         List,
-        "*",
-        "Origins allowed to use the HTTP API from a browser (CORS), comma-separated",
+        "",
+        "Origins that may use the HTTP API from a browser (CORS) besides the members' own web pages, comma-separated; * allows every website",
     ),
     served(
         "host-whitelist",
         List,
-        "*",
-        "Host names accepted in the Host header of HTTP requests to the client port, comma-separated",
-    )
-    .zero_is_default(),
+        "",
+        "The only names accepted in the Host header of plaintext HTTP requests to the client port, comma-separated; * accepts all [default: IP addresses, local and advertised names for browsers and anonymous GETs of keys, and any name otherwise]",
+    ),
     served(
         "cert-file",
         Text,

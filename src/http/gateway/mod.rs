@@ -52,6 +52,9 @@ use crate::grpc::Grpc;
 use crate::grpc::request_body::RequestBody;
 use crate::server::runtimes::LongWork;
 
+/// The start of every path in the annotations.
+pub const PREFIX: &str = "/v3/";
+
 /// How long a client may take to send the first object of a request stream.
 const FIRST_OBJECT: Duration = Duration::from_secs(30);
 
@@ -195,7 +198,7 @@ pub fn json_limit(message_limit: usize) -> usize {
 }
 
 /// Every path of every method, from the annotations.
-fn annotated_methods() -> anyhow::Result<BTreeMap<String, MethodDescriptor>> {
+pub(super) fn annotated_methods() -> anyhow::Result<BTreeMap<String, MethodDescriptor>> {
     let annotation = pb::REFLECTION
         .get_extension_by_name("google.api.http")
         .ok_or_else(|| anyhow::anyhow!("the descriptors have no annotations"))?;

@@ -71,6 +71,11 @@ feed.addEventListener("refused", ({ detail }) => {
   setText($("banner"), `${detail} belongs to another cluster: ${advice}`);
 });
 
+feed.addEventListener("forbidden", ({ detail }) => {
+  setText($("banner"), detail);
+  $("banner").hidden = false;
+});
+
 feed.addEventListener("connected", () => {
   if (bannerTimer) announce("Connected to another member");
   clearTimeout(bannerTimer);

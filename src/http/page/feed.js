@@ -158,6 +158,12 @@ export class GatewayClient {
   async call(path, body, signal, base, label) {
     const { token } = this;
     const response = await this.fetch(path, body, signal, base, label);
+    // The member refuses the page's host or origin in plain text, which names the setting.
+    const isText = response.headers.get("content-type")?.startsWith("text/plain");
+    if (isText && [403, 421].includes(response.status)) {
+      this.feed.emit("forbidden", await response.text());
+      throw errorOf("Forbidden", "the member refuses this page's address");
+    }
     const message = await response.json().catch(() => ({}));
     if (response.ok) return message;
     const reason = String(message.message || message.error || response.statusText);

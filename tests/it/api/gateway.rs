@@ -183,7 +183,8 @@ fn strip(value: &mut Value) {
 #[test(multi_thread)]
 #[ignore = "needs etcd"]
 async fn json_responses_match_etcd() {
-    let cluster = Cluster::start(1).await;
+    // This is etcd's default.
+    let cluster = Cluster::start_with(1, &["--cors=*"]).await;
     let etcd = Etcd::start(&Etcd::binary()).await;
     let ours = &cluster.members[0].client_url;
     for (path, body) in SCRIPT {

@@ -3,6 +3,7 @@
 mod admission;
 mod authority;
 mod bad_input;
+mod browsers;
 mod concurrency;
 mod exposure;
 mod gateway;
@@ -11,6 +12,7 @@ pub mod history;
 mod http;
 mod lease;
 mod maintenance;
+mod public_routes;
 mod range_stream;
 mod streamed;
 mod watch;
