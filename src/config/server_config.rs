@@ -139,6 +139,7 @@ pub struct Config {
     pub initial_cluster_existing: bool,
     pub founding_wait: Duration,
     pub join: Vec<String>,
+    pub join_token: String,
     pub strict_reconfig_check: bool,
     pub max_learners: usize,
     pub read_replica: bool,

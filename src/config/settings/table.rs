@@ -163,6 +163,13 @@ pub const SETTINGS: &[Setting] = &[
         "Join a running cluster as a new member: peer or client URLs of any of its members, comma-separated",
     ),
     served(
+        "join-token",
+        Secret,
+        "",
+        "Token from `pontoon member token`. With authentication enabled, a new member needs it unless the \
+         cluster already stores its peer URL",
+    ),
+    served(
         "read-replica",
         Bool,
         "false",
@@ -837,6 +844,7 @@ pub(super) const PONTOONS_OWN: &[&str] = &[
     "enable-web-page",
     "founding-wait",
     "join",
+    "join-token",
     "leader-priority",
     "lease-checkpoint-interval",
     "max-feature-level",

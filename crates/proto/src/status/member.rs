@@ -185,6 +185,9 @@ pub struct Resources {
     pub index_limit: Option<u64>,
     /// The earliest expiry of its certificates, in seconds since the Unix epoch.
     pub certificate_expires: Option<i64>,
+    /// Why its peer port needs no credentials, although its clients do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub open_peer_port: Option<String>,
 }
 
 /// The link to another member.

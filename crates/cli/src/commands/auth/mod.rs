@@ -196,6 +196,7 @@ pub async fn run_auth(context: &Context, command: AuthCommand) -> Result<(), Com
     match command {
         AuthCommand::Enable => {
             enable(&context.client).await?;
+            super::member::warn_of_open_peer_port(&context.client).await;
             output::line("Authentication Enabled")
         }
         AuthCommand::Disable => {

@@ -33,6 +33,7 @@ pub enum Check {
     Nospace,
     Archive,
     Restore,
+    PeerPort,
     // The others need more than the reports, so only `pontoon doctor` runs them.
     Files,
     Disk,
