@@ -12,6 +12,7 @@ use pontoon_proto::pb::pontoon::peer::{AddMember, PromoteMember, RemoveMember, U
 use tonic::{Request, Response, Status};
 
 use super::{Api, header, status};
+use crate::server::members::key_change;
 
 impl Api {
     /// Changes the membership. Returns the id of an added member, and the members after the change.
@@ -93,8 +94,12 @@ impl Service for Api {
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         let id = request.into_inner().id;
         let (_, mut members) = self.change_members(Change::Remove(RemoveMember { id })).await?;
-        // A member that removes itself has not applied the change.
-        members.retain(|member| member.id != id);
+        if id == self.server.member_id() {
+            // A member that removes itself has not applied the change.
+            members.retain(|member| member.id != id);
+        } else {
+            key_change::wait(self.server.replica()).await;
+        }
         let header = self.header_of_cluster();
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }

@@ -26,6 +26,7 @@ mod encoded_stream;
 mod headers;
 mod history;
 mod history_follow;
+mod join_tokens;
 mod kv;
 mod learner_filter;
 mod lease;
@@ -62,6 +63,7 @@ use pontoon_proto::pb::etcdserverpb::maintenance_server::MaintenanceServer;
 use pontoon_proto::pb::pontoon::client::diagnostics_server::DiagnosticsServer;
 use pontoon_proto::pb::pontoon::client::discovery_server::DiscoveryServer;
 use pontoon_proto::pb::pontoon::client::history_server::HistoryServer;
+use pontoon_proto::pb::pontoon::client::join_tokens_server::JoinTokensServer;
 use pontoon_proto::pb::pontoon::client::user_keys_server::UserKeysServer;
 use pontoon_proto::pb::v3electionpb::election_server::ElectionServer;
 use pontoon_proto::pb::v3lockpb::lock_server::LockServer;
@@ -145,6 +147,7 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
         .add_service(limited!(DiagnosticsServer::from_arc(api.clone())))
         .add_service(limited!(UserKeysServer::from_arc(api.clone())))
         .add_service(limited!(HistoryServer::from_arc(api.clone())))
+        .add_service(limited!(JoinTokensServer::from_arc(api.clone())))
         .add_service(DiscoveryServer::from_arc(api.clone()))
         .add_service(health)
         .add_service(reflection::builder().build_v1()?)

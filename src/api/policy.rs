@@ -43,6 +43,7 @@ const fn policy(method: Method) -> Policy {
         | MaintenanceDowngrade
         | DiagnosticsClients
         | HistoryFollow
+        | JoinTokensCreate
         // These hash a password before they reach the log, which is expensive.
         | AuthUserAdd
         | AuthUserChangePassword => Policy::Root,

@@ -53,6 +53,7 @@ impl Values {
             initial_cluster_existing: self.get("initial-cluster-state") == "existing",
             founding_wait: self.founding_wait(),
             join: self.list("join"),
+            join_token: self.get("join-token").to_string(),
             strict_reconfig_check: self.boolean("strict-reconfig-check"),
             max_learners: self.number("max-learners")?,
             read_replica: self.boolean("read-replica"),

@@ -20,7 +20,6 @@ use tokio::time::{Instant, sleep};
 use super::bootstrap::{BootstrapConfig, StartupReporter};
 use super::data_dir::DataDir;
 use super::decision::conflict::{Outsider, Overlap, Resolution, Standing, resolve};
-use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::other_clusters::{Conflict, EVIDENCE_TTL};
 use crate::raft::replica::Replica;
 use crate::server::members::addresses::fetch_peer_urls;
@@ -292,8 +291,9 @@ async fn identify(
 ) -> Option<IdentifyReply> {
     let peers = replica.peers();
     let send = async |url: &str| {
-        let mut client = peers.client_at(url, ChannelKind::Control).ok()?;
-        let reply = with_timeout(RESPONSE_TIMEOUT, client.identify(request.clone())).await;
+        let reply = peers
+            .identify_publicly(url, request.clone(), RESPONSE_TIMEOUT)
+            .await;
         reply.ok()
     };
     match send(url).await {

@@ -8,6 +8,7 @@
 //! * [`decision`]: the rules for what a member does with that directory; [`startup_check`]: applies them at
 //!   startup
 //! * [`wiring`]: opens the replica and the server; [`repair`]: repairs corrupt files meanwhile
+//! * [`peer_port`]: serves the other members; [`cluster_key`]: authenticates them
 //! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
 //! * [`conflicts`]: keeps checking for a second cluster
 //! * [`kubernetes`]: makes the membership follow the size of a StatefulSet
@@ -16,11 +17,13 @@
 
 mod background;
 mod bootstrap;
+mod cluster_key;
 mod conflicts;
 pub mod data_dir;
 mod decision;
 pub mod environment;
 mod kubernetes;
+mod peer_port;
 mod repair;
 mod rolled_back;
 mod service_manager;
@@ -33,16 +36,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use hyper_util::service::TowerToHyperService;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::command::MemberRecord;
-use pontoon_proto::pb::pontoon::peer::peer_server::PeerServer;
-use pontoon_transport::tls::ClientTls;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use tonic::service::Routes;
 
-use self::bootstrap::{BootstrapConfig, Outcome, TakeoverService, dns_discovery};
+use self::bootstrap::{BootstrapConfig, Outcome, dns_discovery};
 use self::conflicts::ConflictMonitor;
 use self::data_dir::{DataDir, etcd_takeover};
 use self::environment::Environment;
@@ -55,13 +56,12 @@ pub use self::triggers::Removed;
 use self::triggers::{ShutdownReason, ShutdownSignal, Signals};
 use crate::config::Config;
 use crate::journal::Event;
+use crate::port::Ports;
 use crate::port::listen::bind::{BoundListener, Socket, bind};
 use crate::port::listen::certificates::Certificates;
-use crate::port::{Ports, listen};
 use crate::raft::leadership::Leader;
-use crate::raft::network::peer_metrics::MeteredService;
 use crate::raft::peer_service::PeerService;
-use crate::raft::repair::{DamageKind, RepairService};
+use crate::raft::repair::DamageKind;
 use crate::raft::replica::Replica;
 use crate::server::auth::jwt::Jwt;
 use crate::server::auth::root_password::RootPassword;
@@ -95,14 +95,14 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         }
     }
 
-    let tls = certificates.to_peers.clone();
     let found = find_cluster(
         &mut config,
         &data_dir,
         environment.feature_level,
         status,
         pod,
-        tls,
+        &certificates,
+        &peers,
     );
     let bootstrap = tokio::select! {
         bootstrap = found => bootstrap?,
@@ -133,7 +133,12 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         Arc::new(server.status_reporter().clone()),
     );
     let conflicts = ConflictMonitor::new(&replica, &bootstrap, &data_dir);
-    serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
+    cluster_key::close_if_key_is_missing(&replica);
+    let consensus = environment.consensus.handle();
+    peer_port::serve(&server, peer_service, &bootstrap, &peers, consensus, &stopping)?;
+    // The port must close when its tasks stop.
+    drop(peers);
+    let key_keeper = erased::spawn(cluster_key::keeper::run(server.clone(), bootstrap.clone()));
     // Before this member announces or publishes its addresses.
     if let Some(original) = replica.duplicates().find_original(&bootstrap.peer_urls).await {
         bail!(message::member_copied(config.data_dir.display(), &original));
@@ -164,6 +169,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     let stop_tasks = || {
         stop.send_replace(true);
         lease_expiry.abort();
+        key_keeper.abort();
     };
     let shutdown = Shutdown {
         config: &config,
@@ -210,7 +216,8 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
         .transpose()?;
     let pod = Pod::new(config)?.map(Arc::new);
     let dir = startup_check::open(config, pod.as_ref())?;
-    let certificates = Certificates::open(config, &config.data_dir)?;
+    let cluster_keys = cluster_key::open(config, &dir.data_dir)?;
+    let certificates = Certificates::open(config, &config.data_dir, cluster_keys)?;
     let status = StartupStatus::default();
     let encrypt = |sockets| BoundListener::encrypt(sockets, certificates.clients.as_ref());
     let ports = Ports::open(
@@ -226,7 +233,7 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
         root_password,
         pod,
         ports,
-        peers: BoundListener::encrypt(peers, certificates.peers.as_ref())?,
+        peers: certificates.secure_peer_port(peers)?,
         certificates,
         status,
         signals: match &environment.stop {
@@ -244,7 +251,8 @@ async fn find_cluster(
     feature_level: u32,
     status: StartupStatus,
     pod: Option<Arc<Pod>>,
-    tls: Option<Arc<ClientTls>>,
+    certificates: &Certificates,
+    peer_sockets: &[Socket],
 ) -> anyhow::Result<BootstrapConfig> {
     etcd_takeover::override_settings(config, data_dir)?;
     if let Some(discovery) = &config.discovery {
@@ -252,46 +260,19 @@ async fn find_cluster(
         config.initial_cluster = dns_discovery::members(discovery, is_member, &status).await;
     }
     wiring::take_restored_cluster(config, data_dir)?;
-    let peers = wiring::bootstrap_peers(config, data_dir, tls)?;
+    let peers = wiring::bootstrap_peers(config, data_dir, certificates)?;
     if data_dir.cluster_id()? == 0 && data_dir.restore_origin().is_none() {
         // An archive that an earlier run extracted may be out of date.
         data_dir.discard_pending_restore()?;
     }
     let bootstrap = wiring::bootstrap_config(config, data_dir, feature_level, status, pod)?;
-    bootstrap::join_existing(data_dir, &bootstrap, &peers).await?;
+    if data_dir.cluster_id()? == 0 && bootstrap.only_joins() {
+        let reason = "it is joining a cluster";
+        let _serving =
+            peer_port::serve_while_starting(Routes::default(), peers.identity(), peer_sockets, reason)?;
+        bootstrap::join_existing(data_dir, &bootstrap, &peers).await?;
+    }
     Ok(bootstrap)
-}
-
-/// Serves peer requests, which must work before this member can serve clients. The tasks exit after
-/// `stopping`.
-fn serve_peers(
-    replica: &Replica,
-    service: PeerServer<PeerService>,
-    bootstrap: &BootstrapConfig,
-    sockets: Vec<Socket>,
-    stopping: &watch::Receiver<bool>,
-    environment: &Environment,
-) -> anyhow::Result<()> {
-    let routes = tonic::service::Routes::new(service)
-        .add_service(TakeoverService::server(replica.identity().clone(), bootstrap))
-        .add_service(RepairService::server(
-            replica.identity().clone(),
-            replica.repair().clone(),
-        ))
-        .prepare()
-        .into_axum_router();
-    let service = MeteredService::new(listen::grpc_only::GrpcOnly(routes), replica.metrics().clone());
-    let _on_its_runtime = environment.consensus.handle().enter();
-    let sockets = sockets.iter().map(Socket::try_clone);
-    listen::serve(
-        sockets.collect::<std::io::Result<_>>()?,
-        fd_limit::max_connections(),
-        listen::PEER_CONNECTIONS,
-        Arc::default(),
-        TowerToHyperService::new(service),
-        stopping,
-    );
-    Ok(())
 }
 
 /// Starts a pod's [`monitor`]. The pod is unready until its first survey.
@@ -433,6 +414,7 @@ async fn prepare_to_serve(
         // member list.
         background::publish(server.clone(), own, bootstrap.peer_info.are_urls_guessed).await;
         feature_level::raise_at_first_start(server, &bootstrap.peer_info).await;
+        cluster_key::wait_until_closed(server.replica()).await;
     }
     if let Some(password) = root_password {
         password.enable_authentication(server).await;

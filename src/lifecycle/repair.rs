@@ -19,21 +19,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use hyper_util::service::TowerToHyperService;
 use pontoon_proto::message;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::Status;
 use tonic::service::Routes;
 
 use super::bootstrap::{BootstrapConfig, StartupReporter};
 use super::data_dir::{DataDir, diverged};
+use super::{cluster_key, peer_port};
 use crate::config::OnDivergence;
 use crate::journal::Event;
-use crate::port::listen;
 use crate::port::listen::bind::Socket;
-use crate::port::listen::grpc_only::GrpcOnly;
+use crate::raft::network::Peers;
 use crate::raft::open::{OpenError, Options};
 use crate::raft::repair::{
     Agreement, Divergence, RepairError, RepairService, RepairSource, Repaired, StartupRepair,
@@ -46,6 +44,8 @@ const VARIABLE: &str = "_PONTOON_RESTART";
 const MAX_RESTARTS: u32 = 3;
 /// A run that lasts this long resets the restart count.
 const HEALTHY_UPTIME: Duration = Duration::from_hours(1);
+/// The interval at which a member under repair checks for a newer cluster key.
+const KEY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The error that ends a run when the member must restart to repair corruption.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
@@ -222,26 +222,14 @@ impl Opener<'_> {
 
     /// Serves the intact parts of the damaged files to other members, until the result is dropped.
     fn serve_copies(&self, options: &Options, repair: StartupRepair) -> anyhow::Result<watch::Sender<bool>> {
-        // `Unimplemented` would be mistaken for an older release.
-        let unavailable =
-            || async { Status::unavailable("it is repairing damaged data").into_http::<tonic::body::Body>() };
         let routes = Routes::new(RepairService::server(options.identity.clone(), repair));
-        let service = TowerToHyperService::new(GrpcOnly(routes.into_axum_router().fallback(unavailable)));
-        let sockets = self
-            .peer_sockets
-            .iter()
-            .map(Socket::try_clone)
-            .collect::<Result<_, _>>()?;
-        let (stop, stopping) = watch::channel(false);
-        listen::serve(
-            sockets,
-            usize::MAX,
-            listen::PEER_CONNECTIONS,
-            Arc::default(),
-            service,
-            &stopping,
-        );
-        Ok(stop)
+        let reason = "it is repairing damaged data";
+        Ok(peer_port::serve_while_starting(
+            routes,
+            &options.identity,
+            self.peer_sockets,
+            reason,
+        )?)
     }
 
     async fn repair(
@@ -262,15 +250,22 @@ impl Opener<'_> {
         let _serving = self.serve_copies(options, repair.clone())?;
         // If this attempt fails or is interrupted, the next one may need the intact parts of the state.
         let on_state_read = || self.data_dir.keep_state_trusted();
-        let repaired = repair
-            .run(
-                options,
-                divergence,
-                peer_urls,
-                &bootstrap.peer_urls,
-                on_state_read,
-            )
-            .await;
+        // The key may have changed while this member was down, and may change again.
+        let (identity, tls) = (options.identity.clone(), options.peer_tls.clone());
+        let peers = Peers::new(identity, options.timing, tls, Arc::default(), Arc::default())
+            .with_dial_overrides(options.dial_overrides.clone());
+        let key_urls = peer_urls.clone();
+        let follow_key = async {
+            loop {
+                cluster_key::catch_up(&peers, &key_urls).await;
+                tokio::time::sleep(KEY_CHECK_INTERVAL).await;
+            }
+        };
+        let repaired = tokio::select! {
+            biased;
+            repaired = repair.run(options, divergence, peer_urls, &bootstrap.peer_urls, on_state_read) => repaired,
+            never = follow_key => never,
+        };
         repaired.map_err(|error| match error {
             RepairError::NoHealthyCopy(_) => {
                 anyhow!("{what}; {error}. Nothing was deleted. Start all members together, so that they can repair each other. {REPLACE}")

@@ -8,7 +8,6 @@ use pontoon_proto::pb::pontoon::peer::LogId;
 use pontoon_store::storage::fs::volume_bytes;
 use pontoon_store::storage::wal::WalOptions;
 use pontoon_store::storage::{DiskBudget, EngineDirs};
-use pontoon_transport::tls::ClientTls;
 
 use super::bootstrap::BootstrapConfig;
 use super::data_dir::{DataDir, RestoreOrigin, aside, force_new_cluster, voter_pools};
@@ -119,7 +118,8 @@ fn replica_options(
         data_dir.member_id()?,
         data_dir.cluster_id()?,
         Box::new(data_dir.persist_cluster_id()),
-    );
+    )
+    .with_cluster_keys(certificates.cluster_keys.clone());
     let traces = Traces::new(config, environment.tracer.clone());
     let metrics = Arc::new(Metrics::new(config.metrics_extensive).with_traces(traces));
     let tokens = tokens.clone();
@@ -177,7 +177,9 @@ fn resource_report(
 ) -> ResourceReport {
     let space = quota_config(config, data_dir, environment);
     let presented = certificates.presented();
+    let cluster_keys = certificates.cluster_keys.clone();
     Arc::new(move || Resources {
+        open_peer_port: cluster_keys.as_ref().and_then(|keys| keys.open_port()),
         quota: space.quota.unwrap_or(0),
         free_disk: space.free_bytes().ok(),
         memory: memory::resident(),
@@ -191,13 +193,13 @@ fn resource_report(
 pub fn bootstrap_peers(
     config: &Config,
     data_dir: &DataDir,
-    tls: Option<Arc<ClientTls>>,
+    certificates: &Certificates,
 ) -> anyhow::Result<Peers> {
     let identity = Identity::new(data_dir.member_id()?, 0, Box::new(|_| Ok(())));
     Ok(Peers::new(
-        Arc::new(identity),
+        Arc::new(identity.with_cluster_keys(certificates.cluster_keys.clone())),
         timing(config),
-        tls,
+        certificates.to_peers.clone(),
         Arc::default(),
         Arc::default(),
     ))
@@ -324,6 +326,7 @@ pub fn bootstrap_config(
         existing_only,
         founding_wait: config.founding_wait,
         join: config.join.clone(),
+        join_token: config.join_token.clone(),
         is_read_replica: config.read_replica,
         restored,
         archive: config.restore_from.clone(),

@@ -11,6 +11,7 @@
 //! disk was lost (`lifecycle/bootstrap`).
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use pontoon_proto::pb::pontoon::peer::Target;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::network::cluster_keys::ClusterKeys;
 use super::other_clusters::OtherClusters;
 
 /// The start of the error for a request that reached the wrong member. Peers of all releases match on it.
@@ -63,6 +65,7 @@ pub struct Identity {
     cluster_id: AtomicU64,
     adopt_lock: Mutex<()>,
     persist: Persist,
+    cluster_keys: Option<Arc<ClusterKeys>>,
     /// The last request from another cluster, and its time.
     foreign_cluster: Mutex<Option<(Contact, Instant)>>,
     other_clusters: OtherClusters,
@@ -77,9 +80,20 @@ impl Identity {
             cluster_id: AtomicU64::new(cluster_id),
             adopt_lock: Mutex::default(),
             persist,
+            cluster_keys: None,
             foreign_cluster: Mutex::default(),
             other_clusters: OtherClusters::default(),
         }
+    }
+
+    /// Sets the keys by which this member proves that it belongs to its cluster.
+    pub fn with_cluster_keys(self, cluster_keys: Option<Arc<ClusterKeys>>) -> Self {
+        Identity { cluster_keys, ..self }
+    }
+
+    /// `None` if only the operator's peer CA authenticates members.
+    pub fn cluster_keys(&self) -> Option<&Arc<ClusterKeys>> {
+        self.cluster_keys.as_ref()
     }
 
     pub fn member_id(&self) -> u64 {

@@ -13,6 +13,7 @@ use futures::{Stream, StreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_server::{Peer, PeerServer};
+use pontoon_transport::tls::keyring::Outsider;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
@@ -26,10 +27,12 @@ use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::replica::votes::VoteKind;
 use crate::raft::replica::{InboundProbes, Replica};
 use crate::raft::snapshot::SnapshotStore;
-use crate::raft::{Entry, Types};
+use crate::raft::{Entry, Role, Types};
 
 /// Requests of one stream that are processed concurrently.
 const MAX_CONCURRENT: usize = 64;
+/// The default of `--initial-cluster-token`.
+const DEFAULT_TOKEN: &str = "etcd-cluster";
 
 /// The data that a member returns from `Identify`.
 #[derive(Debug, Clone, Default)]
@@ -72,7 +75,7 @@ impl PeerInfo {
             member_id: identity.member_id(),
             name: self.name.clone(),
             cluster_id: identity.cluster_id(),
-            token: self.token.clone(),
+            key: identity.cluster_keys().map(|keys| keys.status()),
             initial_cluster: self.initial_cluster.clone(),
             restored: self.restored.clone(),
             sought_by: contact.cluster_id,
@@ -89,6 +92,20 @@ impl PeerInfo {
             voter_sets: voter_sets.map(|ids| peer::VoterSet { ids }).collect(),
             peer_urls: Vec::new(),
             sender: None,
+        }
+    }
+
+    /// The `Identify` request by which this member announces its cluster and its URLs.
+    pub fn announcement(&self, replica: &Replica) -> peer::IdentifyRequest {
+        let identity = replica.identity();
+        peer::IdentifyRequest {
+            token: self.token.clone(),
+            name: self.name.clone(),
+            cluster_id: identity.cluster_id(),
+            member_id: identity.member_id(),
+            peer_urls: self.advertised_urls(replica),
+            run: identity.run(),
+            ..Default::default()
         }
     }
 
@@ -171,6 +188,12 @@ impl PeerService {
             .max_encoding_message_size(MAX_MESSAGE)
     }
 
+    /// A member that was added later may have been started without the cluster's token.
+    fn knows_token(&self) -> bool {
+        let own = self.replica.view().node(self.identity.member_id());
+        self.info.token != DEFAULT_TOKEN || own.is_some_and(|node| node.role == Role::Initial)
+    }
+
     async fn run_in_background<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
@@ -219,6 +242,7 @@ impl Peer for PeerService {
         &self,
         request: Request<peer::IdentifyRequest>,
     ) -> Result<Response<peer::IdentifyReply>, Status> {
+        let is_outsider = request.extensions().get::<Outsider>().is_some();
         let request = request.into_inner();
         let is_ours = request.cluster_id != 0 && request.cluster_id == self.identity.cluster_id();
         if !is_ours {
@@ -233,13 +257,24 @@ impl Peer for PeerService {
         if !is_ours && request.token != self.info.token {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
         }
+        if let Some(keys) = self
+            .identity
+            .cluster_keys()
+            .filter(|_| is_ours && request.is_changing_key)
+        {
+            keys.request_check();
+        }
         let sender = (!is_ours).then(|| find_listing(&self.replica, &request.peer_urls));
         let (replica, info) = (self.replica.clone(), self.info.clone());
         let checked = self.run_in_background(async move {
             if !is_ours {
                 return Default::default();
             }
-            let original_url = update_addresses(&replica, &request).await;
+            let original_url = if is_outsider {
+                None
+            } else {
+                update_addresses(&replica, &request).await
+            };
             let removed = replica.reader().is_removed(request.member_id);
             (removed, original_url, info.advertised_urls(&replica))
         });
@@ -532,10 +567,12 @@ impl Peer for PeerService {
 
     async fn join(&self, request: Request<peer::JoinRequest>) -> Result<Response<peer::JoinReply>, Status> {
         let request = request.into_inner();
-        // The token distinguishes clusters during bootstrap. A joining member was given an address of this
-        // cluster.
-        if request.opened && request.token != self.info.token {
-            return Err(Status::failed_precondition("other --initial-cluster-token"));
+        // As in etcd, a member that `member add` has announced needs no token.
+        let adds_itself = request.add || request.read_replica;
+        if request.token != self.info.token && (request.opened || adds_itself && self.knows_token()) {
+            return Err(Status::failed_precondition(
+                "other --initial-cluster-token: set the one that the cluster's members have",
+            ));
         }
         let (reply_tx, reply) = oneshot::channel();
         let queued = MembershipRequest::Join(request, reply_tx);

@@ -11,13 +11,15 @@ use pontoon_proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::pb::etcdserverpb::*;
 use pontoon_proto::pb::pontoon::client::diagnostics_client::DiagnosticsClient;
+use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_proto::pb::pontoon::client::history_client::HistoryClient;
+use pontoon_proto::pb::pontoon::client::join_tokens_client::JoinTokensClient;
 use pontoon_proto::pb::pontoon::client::user_keys_client::UserKeysClient;
 use pontoon_proto::pb::pontoon::client::{
     AddKeyRequest, AddKeyResponse, ArchivesRequest, ArchivesResponse, ClientsRequest, ClientsResponse,
-    ListHistoryRequest, ListHistoryResponse, ListKeysRequest, ListKeysResponse, RevisionAtRequest,
-    RevisionAtResponse, RevokeKeyRequest, RevokeKeyResponse, SummarizeRequest, SummarizeResponse,
-    UsageRequest, UsageResponse,
+    CreateJoinTokenRequest, CreateJoinTokenResponse, IdentifyRequest, IdentifyResponse, ListHistoryRequest,
+    ListHistoryResponse, ListKeysRequest, ListKeysResponse, RevisionAtRequest, RevisionAtResponse,
+    RevokeKeyRequest, RevokeKeyResponse, SummarizeRequest, SummarizeResponse, UsageRequest, UsageResponse,
 };
 use pontoon_proto::pb::v3electionpb::election_client::ElectionClient;
 use pontoon_proto::pb::v3electionpb::{
@@ -120,6 +122,10 @@ calls! {
     /// Promotes a learner to a voter.
     member_promote(ClusterClient, member_promote, MemberPromoteRequest) -> MemberPromoteResponse,
         Never;
+    /// Creates a token with which a new member can join. etcd and Pontoon 0.6.0 respond with `UNIMPLEMENTED`.
+    join_token(JoinTokensClient, create, CreateJoinTokenRequest) -> CreateJoinTokenResponse, Idempotent;
+    /// Returns the public facts about a member. etcd responds with `UNIMPLEMENTED`.
+    discover(DiscoveryClient, identify, IdentifyRequest) -> IdentifyResponse, Idempotent;
     /// Lists the members.
     member_list_as(ClusterClient, member_list, MemberListRequest) -> MemberListResponse, Idempotent;
 

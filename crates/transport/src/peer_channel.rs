@@ -34,7 +34,8 @@ use tonic::{ConnectError, Status};
 use tower::Service;
 
 use super::address::Address;
-use super::tls::ClientTls;
+use super::tls::keyring::{Keyring, Proof, Security};
+use super::tls::{ClientStream, ClientTls};
 use super::{ConnectionTask, InlineExecutor, defer_flushes, tls};
 
 /// An idle connection is pinged at this interval.
@@ -67,9 +68,26 @@ struct Encrypted {
 #[derive(Clone)]
 pub struct PeerChannel(Arc<Inner>);
 
-struct Inner {
+/// Where and how a channel connects.
+#[derive(Clone)]
+struct Route {
     address: Address,
     tls: Option<Arc<ClientTls>>,
+    keyring: Option<(Arc<Keyring>, Security)>,
+}
+
+impl Route {
+    async fn dial(&self) -> io::Result<(ClientStream, Proof)> {
+        let tls = self.tls.clone();
+        match &self.keyring {
+            Some((keyring, security)) => keyring.dial(&self.address, tls, *security).await,
+            None => Ok((tls::dial_address(&self.address, tls).await?, Proof::Nothing)),
+        }
+    }
+}
+
+struct Inner {
+    route: Route,
     connect_timeout: Duration,
     ping_timeout: Duration,
     /// The runtime that drives the connection, regardless of where requests are sent from.
@@ -86,8 +104,11 @@ impl PeerChannel {
         runtime: Handle,
     ) -> io::Result<PeerChannel> {
         Ok(PeerChannel(Arc::new(Inner {
-            address: Address::parse(url)?,
-            tls,
+            route: Route {
+                address: Address::parse(url)?,
+                tls,
+                keyring: None,
+            },
             connect_timeout,
             ping_timeout: PING_TIMEOUT,
             runtime,
@@ -102,9 +123,21 @@ impl PeerChannel {
 
     /// Like [`PeerChannel::duplicate`], with another timeout for pings.
     pub fn duplicate_with_ping_timeout(&self, ping_timeout: Duration) -> PeerChannel {
+        self.duplicate_with(self.0.route.clone(), ping_timeout)
+    }
+
+    /// Like [`PeerChannel::duplicate`], but connects with these cluster keys, or else as the URL says.
+    pub fn duplicate_with_keyring(&self, keyring: Option<(Arc<Keyring>, Security)>) -> PeerChannel {
+        let route = Route {
+            keyring,
+            ..self.0.route.clone()
+        };
+        self.duplicate_with(route, self.0.ping_timeout)
+    }
+
+    fn duplicate_with(&self, route: Route, ping_timeout: Duration) -> PeerChannel {
         PeerChannel(Arc::new(Inner {
-            address: self.0.address.clone(),
-            tls: self.0.tls.clone(),
+            route,
             connect_timeout: self.0.connect_timeout,
             ping_timeout,
             runtime: self.0.runtime.clone(),
@@ -128,7 +161,7 @@ impl PeerChannel {
 
     /// The scheme and authority that requests on this channel must have.
     pub fn origin(&self) -> Uri {
-        self.0.address.origin()
+        self.0.route.address.origin()
     }
 
     /// Returns the current connection or connection attempt, or starts a new attempt.
@@ -138,8 +171,7 @@ impl PeerChannel {
             return attempt.clone();
         }
         let attempt = self.0.runtime.spawn(connect(
-            self.0.address.clone(),
-            self.0.tls.clone(),
+            self.0.route.clone(),
             self.0.connect_timeout,
             self.0.ping_timeout,
         ));
@@ -204,14 +236,24 @@ fn connect_error(error: Arc<io::Error>) -> Status {
 
 /// Connects, and spawns the task that drives the connection.
 async fn connect(
-    address: Address,
-    tls: Option<Arc<ClientTls>>,
+    route: Route,
     limit: Duration,
     ping_timeout: Duration,
 ) -> Result<Connection, Arc<io::Error>> {
-    let result = timeout(limit, dial(address.clone(), tls.clone(), ping_timeout)).await;
-    let (requests, connection) = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-    let encrypted = tls.filter(|_| address.is_encrypted).map(|tls| {
+    let opened = timeout(limit, async {
+        let (stream, proof) = route.dial().await?;
+        io::Result::Ok((start_http2(stream, ping_timeout).await?, proof))
+    });
+    let ((requests, connection), proof) = opened
+        .await
+        .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let Route {
+        address,
+        tls,
+        keyring,
+    } = route;
+    let uses_configured_tls = address.is_encrypted && !matches!(proof, Proof::Key(_));
+    let encrypted = tls.filter(|_| uses_configured_tls).map(|tls| {
         Arc::new(Encrypted {
             address: address.clone(),
             tls,
@@ -219,8 +261,18 @@ async fn connect(
         })
     });
     let task = tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            tracing::debug!(peer = %address, %error, "a peer connection failed");
+        let revoked = async {
+            match keyring {
+                Some((keyring, Security::Member)) => keyring.revoked(proof).await,
+                _ => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = revoked => {}
+            outcome = connection => if let Err(error) = outcome {
+                tracing::debug!(peer = %address, %error, "a peer connection failed");
+            },
         }
     });
     let task = task.abort_handle();
@@ -231,12 +283,10 @@ async fn connect(
     })
 }
 
-async fn dial(
-    address: Address,
-    tls: Option<Arc<ClientTls>>,
+async fn start_http2(
+    stream: ClientStream,
     ping_timeout: Duration,
 ) -> io::Result<(RequestSender, impl Future<Output = hyper::Result<()>>)> {
-    let stream = tls::dial_address(&address, tls).await?;
     let executor = InlineExecutor::default();
     let (stream, flush_handle) = defer_flushes(stream);
     let (requests, connection) = http2::Builder::new(executor.clone())

@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Api, credentials, status};
 use crate::server::credentials::Credentials;
+use crate::server::members::key_change;
 
 impl Api {
     /// Applies a request that is written to the log unchanged.
@@ -90,6 +91,7 @@ impl Service for Api {
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
         let header = self.change_auth(request, Change::Enable).await?;
+        key_change::wait(self.server.replica()).await;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 

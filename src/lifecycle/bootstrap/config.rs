@@ -5,13 +5,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::peer::KeyRequest;
+
 use super::address::Address;
 use crate::config::ArchiveSource;
 use crate::lifecycle::data_dir::takeover_record::Takeover;
 use crate::lifecycle::decision::{Data, Member};
 use crate::lifecycle::kubernetes::Pod;
+use crate::raft::network::Peers;
 use crate::raft::peer_service::PeerInfo;
 use crate::server::StartupStatus;
+use crate::server::members::addresses::fetch_peer_urls;
+use crate::tasks::erased;
 
 /// How long a response from another member may take.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,6 +38,8 @@ pub struct BootstrapConfig {
     pub founding_wait: Duration,
     /// `--join`: peer or client URLs of members.
     pub join: Vec<String>,
+    /// `--join-token`.
+    pub join_token: String,
     /// `--statefulset`. The members then change, and only [`BootstrapConfig::addresses`] lists them all.
     pub pod: Option<Arc<Pod>>,
     /// `--read-replica`.
@@ -75,6 +82,31 @@ impl BootstrapConfig {
             is_pod: self.pod.is_some(),
             recover: self.pod.as_ref().and_then(|pod| pod.recover()),
         }
+    }
+
+    /// The request for the cluster key of a member that has not joined yet.
+    pub fn key_request(&self) -> KeyRequest {
+        KeyRequest {
+            name: self.peer_info.name.clone(),
+            peer_urls: self.peer_urls.clone(),
+            join_token: self.join_token.clone(),
+            ..KeyRequest::default()
+        }
+    }
+
+    /// The peer or client URLs through which this member reaches its cluster before it has any data.
+    pub(super) async fn contact_urls(&self) -> Result<Vec<String>, String> {
+        if self.pod.is_none() {
+            return Ok(self.known_peer_urls());
+        }
+        let urls = self.addresses().await?.into_iter().flat_map(|pod| pod.peer_urls);
+        Ok(urls.filter(|url| !self.peer_urls.contains(url)).collect())
+    }
+
+    /// Those URLs, and the peer URLs that the client URLs among them lead to.
+    pub async fn cluster_urls(&self, peers: &Peers) -> Vec<String> {
+        let resolved = erased::join_all(self.join.iter().map(|url| fetch_peer_urls(peers, url))).await;
+        [self.contact_urls().await.unwrap_or_default(), resolved.concat()].concat()
     }
 
     /// URLs of other members from the settings.

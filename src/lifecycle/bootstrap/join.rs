@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
+use tonic::{Code, Status};
 
 use super::config::BootstrapConfig;
 use super::status::StartupReporter;
@@ -17,16 +18,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of a join request. It allows for a leader election.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Joins an existing cluster before Raft is opened. Does nothing if the data directory already belongs to a
-/// cluster.
+/// Joins an existing cluster before Raft is opened.
 pub async fn join_existing(
     data_dir: &DataDir,
     config: &BootstrapConfig,
     peers: &Peers,
 ) -> anyhow::Result<()> {
-    if data_dir.cluster_id()? != 0 || !config.only_joins() {
-        return Ok(());
-    }
     let request = join_request(config, data_dir.member_id()?, false);
     let mut reporter = StartupReporter::new(&config.status);
     loop {
@@ -71,25 +68,14 @@ async fn request_membership(
     request: &peer::JoinRequest,
 ) -> Result<peer::JoinReply, String> {
     let mut problem = "no member address was given".to_string();
-    let mut urls = config.known_peer_urls();
-    if config.pod.is_some() {
-        urls = Vec::from_iter(
-            config
-                .addresses()
-                .await?
-                .into_iter()
-                .flat_map(|pod| pod.peer_urls),
-        );
-        urls.retain(|url| !config.peer_urls.contains(url));
-    }
-    for url in urls {
-        match join(peers, &url, request).await {
+    for url in config.contact_urls().await? {
+        match join(peers, config, &url, request).await {
             Ok(joined) => return Ok(joined),
             Err(why) => problem = why,
         }
         // The URL may be a client URL, from which the member's peer URLs can be fetched.
         for url in fetch_peer_urls(peers, &url).await {
-            match join(peers, &url, request).await {
+            match join(peers, config, &url, request).await {
                 Ok(joined) => return Ok(joined),
                 Err(why) => problem = why,
             }
@@ -101,16 +87,34 @@ async fn request_membership(
 /// Sends the join request to the member at `url`, and then to the leader if that member redirects it.
 pub(super) async fn join(
     peers: &Peers,
+    config: &BootstrapConfig,
+    url: &str,
+    request: &peer::JoinRequest,
+) -> Result<peer::JoinReply, String> {
+    let joined = join_through(peers, config, url, request).await;
+    if joined.is_err()
+        && peers.identity().cluster_id() == 0
+        && let Some(keys) = peers
+            .identity()
+            .cluster_keys()
+            .filter(|keys| keys.newest().is_some())
+    {
+        // This member may yet join another cluster, or create one.
+        keys.forget().await;
+    }
+    joined
+}
+
+async fn join_through(
+    peers: &Peers,
+    config: &BootstrapConfig,
     url: &str,
     request: &peer::JoinRequest,
 ) -> Result<peer::JoinReply, String> {
     let mut url = url.to_string();
     for _ in 0..2 {
-        let mut client = peers
-            .client_at(&url, ChannelKind::Control)
-            .map_err(|status| status.message().to_string())?;
         tracing::debug!(%url, "requesting to join");
-        let reply = with_timeout(JOIN_TIMEOUT, client.join(request.clone()))
+        let reply = send(peers, config, &url, request)
             .await
             .inspect_err(|_| peers.redial(&url))
             .map_err(|status| format!("{url}: {}", root_cause(&status)))?;
@@ -124,4 +128,29 @@ pub(super) async fn join(
         url = reply.leader_url;
     }
     Err("the cluster's leader changed during the join request".to_string())
+}
+
+/// Sends the request, and repeats it with the cluster's key if the member requires that.
+async fn send(
+    peers: &Peers,
+    config: &BootstrapConfig,
+    url: &str,
+    request: &peer::JoinRequest,
+) -> Result<peer::JoinReply, Status> {
+    let mut client = peers.client_at(url, ChannelKind::Control)?;
+    let reply = with_timeout(JOIN_TIMEOUT, client.join(request.clone())).await;
+    let needs_key = reply
+        .as_ref()
+        .is_err_and(|status| status.code() == Code::Unauthenticated);
+    let Some(keys) = peers.identity().cluster_keys().filter(|_| needs_key) else {
+        return reply;
+    };
+    peers.fetch_key(keys, url, config.key_request()).await?;
+    keys.settle(true).await;
+    if peers.identity().cluster_id() != 0 {
+        // Anyone could have sent this member a state until now, with URLs at which it would deliver the key.
+        keys.forget().await;
+        return Err(Status::aborted("another request gave this member a cluster"));
+    }
+    with_timeout(JOIN_TIMEOUT, client.join(request.clone())).await
 }

@@ -7,14 +7,17 @@ use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
 
 use super::config::RESPONSE_TIMEOUT;
+use crate::lifecycle::cluster_key::first_key;
 use crate::lifecycle::decision::Survey;
 use crate::raft::network::{ChannelKind, with_timeout};
+use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
 use crate::raft::{Node, Role};
 
 /// Bootstraps a cluster of the surveyed voters, with the state in `restored` if there is one.
 pub(super) async fn bootstrap_cluster(
     replica: &Replica,
+    me: &PeerInfo,
     survey: &Survey,
     restored: Option<&Path>,
 ) -> Result<(), String> {
@@ -29,12 +32,13 @@ pub(super) async fn bootstrap_cluster(
             return Err("two members have the same id: is a data directory used twice?".to_string());
         }
     }
-    bootstrap_with(replica, members, restored).await
+    bootstrap_with(replica, me, members, restored).await
 }
 
 /// Bootstraps a cluster with these members. The initial members ([`Role::Initial`]) must be running.
 pub(super) async fn bootstrap_with(
     replica: &Replica,
+    me: &PeerInfo,
     members: BTreeMap<u64, Node>,
     restored: Option<&Path>,
 ) -> Result<(), String> {
@@ -47,7 +51,9 @@ pub(super) async fn bootstrap_with(
     identity
         .adopt(identity.bootstrap_cluster_id())
         .map_err(|error| error.to_string())?;
+    first_key::reopen(replica).await;
     assign_cluster_id(replica, &members).await?;
+    first_key::distribute(replica, me, &members, restored).await?;
     match restored {
         Some(state) => replica.bootstrap_from_backup(members, state).await,
         None => replica.initialize_cluster(members).await,

@@ -97,7 +97,7 @@ impl Startup<'_> {
                 return self.extract_archive().await.map(|()| None);
             }
             Decision::Bootstrap | Decision::Restore => {
-                bootstrap_cluster(replica, &survey, self.restored.as_deref()).await
+                bootstrap_cluster(replica, &config.peer_info, &survey, self.restored.as_deref()).await
             }
             Decision::Recover => return Ok(Some(Outcome::Recover)),
             Decision::Wait(wait) => Err(wait.describe(config.pod.is_some())),
@@ -232,7 +232,7 @@ pub(super) async fn rejoin(
     let request = join_request(config, identity.member_id(), true);
     let mut problem = String::new();
     for url in urls {
-        problem = match join(replica.peers(), url, &request).await {
+        problem = match join(replica.peers(), config, url, &request).await {
             Ok(joined) if joined.member_id == identity.member_id() => {
                 return identity
                     .adopt(joined.cluster_id)

@@ -10,7 +10,7 @@ use pontoon_transport::root_cause::root_cause;
 use super::address::Address;
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use crate::lifecycle::decision::{Place, Report, Seed, Sought, Survey};
-use crate::raft::network::{ChannelKind, Peers, with_timeout};
+use crate::raft::network::Peers;
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
 use crate::tasks::erased;
@@ -199,6 +199,5 @@ pub async fn identify(peers: &Peers, me: &PeerInfo, url: &str) -> Result<peer::I
         name: me.name.clone(),
         ..Default::default()
     };
-    let mut client = peers.client_at(url, ChannelKind::Control)?;
-    with_timeout(RESPONSE_TIMEOUT, client.identify(request)).await
+    peers.identify_publicly(url, request, RESPONSE_TIMEOUT).await
 }

@@ -106,7 +106,13 @@ pub(super) async fn step(replica: &Replica, config: &BootstrapConfig, etcd: &Tak
     if source != etcd.member_id {
         return Err(message::waiting_for_source(source));
     }
-    bootstrap_with(replica, new_members(etcd, &replies), config.restored.as_deref()).await
+    bootstrap_with(
+        replica,
+        &config.peer_info,
+        new_members(etcd, &replies),
+        config.restored.as_deref(),
+    )
+    .await
 }
 
 fn voters(etcd: &Takeover) -> impl Iterator<Item = (Hex, &EtcdMember)> {
@@ -153,7 +159,7 @@ async fn poll_url(
     cluster: Hex,
     url: &str,
 ) -> Result<DescribeReply, Status> {
-    let channel = replica.peers().channel_at(url, ChannelKind::Control)?;
+    let channel = replica.peers().channel_at(url, ChannelKind::Public)?;
     let origin = channel.origin();
     let request = DescribeRequest {
         etcd_cluster_id: cluster.0,

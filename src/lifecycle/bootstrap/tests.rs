@@ -44,6 +44,7 @@ fn config() -> BootstrapConfig {
         existing_only: false,
         founding_wait: Duration::from_secs(2),
         join: Vec::new(),
+        join_token: String::new(),
         pod: None,
         is_read_replica: false,
         restored: None,
@@ -153,7 +154,9 @@ async fn paused_bootstrap_cannot_claim_members_of_another_cluster() {
     assert_eq!(decide(&config.member(Data::Empty), &survey), Decision::Bootstrap);
     // While `a` is paused, another bootstrapping member bootstraps a cluster.
     b.identity().adopt(5).unwrap();
-    let refusal = bootstrap_cluster(&a, &survey, None).await.unwrap_err();
+    let refusal = bootstrap_cluster(&a, &PeerInfo::default(), &survey, None)
+        .await
+        .unwrap_err();
     assert!(refusal.contains("reached cluster 5"), "{refusal}");
     assert!(!a.is_initialized().await, "bootstrap has not started");
     // If that bootstrapping member is lost before its cluster starts, `b` reports how to recover.

@@ -97,6 +97,20 @@ impl Pod {
         addresses.map_err(|error| error.to_string())
     }
 
+    /// The peer URLs of the pod `name`, or none unless a StatefulSet's size includes that pod.
+    pub async fn urls_within_size(&self, name: &str) -> Result<Vec<String>, String> {
+        let mut sets = [&self.sets.voters].into_iter().chain(&self.sets.read_replicas);
+        let Some((set, ordinal)) = sets.find_map(|set| Some((set, pod_ordinal(name, set)?))) else {
+            return Ok(Vec::new());
+        };
+        let scale = self.api.scale(set).await.map_err(|error| error.to_string())?;
+        if ordinal >= scale.spec.replicas {
+            return Ok(Vec::new());
+        }
+        // The name is untrusted, so the URLs are built from its parts.
+        Ok(self.peer_urls_of(&format!("{set}-{ordinal}")))
+    }
+
     fn peer_urls_of(&self, pod: &str) -> Vec<String> {
         let urls = self.peer_urls.iter();
         urls.map(|url| url.replacen(&self.name, pod, 1)).collect()

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use pontoon_transport::address::{is_encrypted, socket_path};
 use pontoon_transport::tls::ServerTls;
+use pontoon_transport::tls::keyring::Keyring;
 
 use super::socket::Listener;
 
@@ -31,6 +32,8 @@ pub struct Socket {
     pub listener: Listener,
     /// Whether connections are encrypted.
     pub encryption: Encryption,
+    /// On the peer port, the cluster keys. A peer may use them whatever the encryption is.
+    pub keyring: Option<Arc<Keyring>>,
 }
 
 /// Whether the connections of a socket are encrypted.
@@ -50,6 +53,7 @@ impl Socket {
         Ok(Socket {
             listener: self.listener.try_clone()?,
             encryption: self.encryption.clone(),
+            keyring: self.keyring.clone(),
         })
     }
 }
@@ -83,6 +87,7 @@ impl BoundListener {
         Ok(Socket {
             listener: self.listener,
             encryption,
+            keyring: None,
         })
     }
 }

@@ -8,8 +8,10 @@ use pontoon_transport::address::socket_path;
 use pontoon_transport::tls::files::self_signed;
 use pontoon_transport::tls::{ClientTls, Options, ServerTls};
 
+use super::bind::{BoundListener, Socket};
 use crate::config::{Config, Tls};
 use crate::server::PresentedCertificates;
+use crate::server::members::ClusterKeys;
 
 /// The TLS configuration for each direction, or `None` where TLS is disabled.
 pub struct Certificates {
@@ -19,12 +21,18 @@ pub struct Certificates {
     pub peers: Option<Arc<ServerTls>>,
     /// For connections to members.
     pub to_peers: Option<Arc<ClientTls>>,
+    /// For connections between members that the operator's CA does not authenticate.
+    pub cluster_keys: Option<Arc<ClusterKeys>>,
 }
 
 impl Certificates {
     /// Reads the files, or creates self-signed certificates in the data directory for `--auto-tls` and
     /// `--peer-auto-tls`.
-    pub fn open(config: &Config, data_dir: &Path) -> anyhow::Result<Self> {
+    pub fn open(
+        config: &Config,
+        data_dir: &Path,
+        cluster_keys: Option<Arc<ClusterKeys>>,
+    ) -> anyhow::Result<Self> {
         let clients = options(
             &config.client_tls,
             &config.advertise_client_urls,
@@ -54,7 +62,17 @@ impl Certificates {
             clients: clients.map(Arc::new),
             peers: peers.map(Arc::new),
             to_peers: to_peers.map(Arc::new),
+            cluster_keys,
         })
+    }
+
+    /// Sets up TLS and the cluster keys on the sockets of the peer port.
+    pub fn secure_peer_port(&self, bound: Vec<BoundListener>) -> anyhow::Result<Vec<Socket>> {
+        let mut sockets = BoundListener::encrypt(bound, self.peers.as_ref())?;
+        for socket in &mut sockets {
+            socket.keyring = self.cluster_keys.as_ref().map(|keys| keys.keyring().clone());
+        }
+        Ok(sockets)
     }
 
     /// The certificates that this member presents, by port.

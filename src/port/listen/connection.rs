@@ -10,6 +10,7 @@ use http_body::Body;
 use hyper::body::Incoming;
 use hyper::service::Service;
 use hyper_util::rt::TokioIo;
+use pontoon_transport::tls::keyring::{Outsider, UNEXPECTED_TLS};
 use pontoon_transport::tls::{CommonName, Encrypted};
 use pontoon_transport::upgrade::AfterUpgrade;
 use pontoon_transport::{ConnectionTask, InlineExecutor, defer_flushes};
@@ -20,14 +21,13 @@ use super::input::{HalfClose, Input};
 use super::meter::Meter;
 use super::refusals::Refusals;
 use super::warnings::Warnings;
-use super::{HttpService, Opened, protocol, stopped};
+use super::{HttpService, Opened, Standing, protocol, stopped};
 use crate::admission::{Account, Admission, Demand, Need, Ticket};
 use crate::config::Connections;
 
 /// The memory of a connection's buffers and task, and what TLS adds to it.
 const CONNECTION_BYTES: u64 = 32 << 10;
 const TLS_BYTES: u64 = 16 << 10;
-const UNEXPECTED_TLS: &str = "the client uses TLS, but this port does not: use an http:// URL";
 
 /// Serves a connection, unless there is no memory for it.
 ///
@@ -101,7 +101,12 @@ async fn serve_connection<B>(
 ) where
     B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
-    let Opened { stream, name, .. } = opened;
+    let Opened {
+        stream,
+        name,
+        standing,
+        ..
+    } = opened;
     let mut refusals = Refusals {
         warnings,
         client: opened.remote,
@@ -115,6 +120,7 @@ async fn serve_connection<B>(
         inner: service,
         encrypted: matches!(stream, Either::Right(_)).then_some(Encrypted),
         name,
+        is_outsider: matches!(standing, Standing::Outsider),
         account: account.clone(),
     };
     let executor = InlineExecutor::default();
@@ -124,6 +130,9 @@ async fn serve_connection<B>(
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut task = ConnectionTask::new(connection, executor, flusher);
     let outcome = tokio::select! {
+        biased;
+        // A graceful shutdown would let open streams continue.
+        () = standing.revoked() => return,
         outcome = refusals.observe(&mut task) => outcome,
         () = stopped(stopping) => {
             task.connection().graceful_shutdown();
@@ -143,12 +152,13 @@ async fn serve_connection<B>(
 }
 
 /// Adds connection information to each request: whether it uses TLS, the common name in the client's
-/// certificate, and a ticket for the request's memory.
+/// certificate, whether it is from an outsider, and a ticket for the request's memory.
 #[derive(Clone)]
 struct WithConnection<S> {
     inner: S,
     encrypted: Option<Encrypted>,
     name: Option<CommonName>,
+    is_outsider: bool,
     account: Account,
     after_upgrade: AfterUpgrade,
     half_close: Arc<HalfClose>,
@@ -170,6 +180,9 @@ where
         }
         if let Some(name) = &self.name {
             request.extensions_mut().insert(name.clone());
+        }
+        if self.is_outsider {
+            request.extensions_mut().insert(Outsider);
         }
         request.extensions_mut().insert(Ticket::new(self.account.clone()));
         if request.version() >= http::Version::HTTP_2 {

@@ -4,12 +4,6 @@
 //! under the client's address. A client that stalls is evicted like any other stalled sender.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
-use std::sync::Arc;
-
-use pontoon_transport::address::Stream;
-use pontoon_transport::tls::{CommonName, ServerTls};
-use tokio_rustls::server::TlsStream;
 
 use crate::admission::{Account, Demand};
 
@@ -18,12 +12,11 @@ const HANDSHAKE_BYTES: u64 = 128 << 10;
 /// The task of a connection that waits for that memory. Its data stays in the kernel.
 const WAITING_BYTES: u64 = 4 << 10;
 
-pub(super) async fn handshake(
-    tls: &Arc<ServerTls>,
-    stream: Stream,
-    remote: SocketAddr,
-    account: Account,
-) -> io::Result<(TlsStream<Stream>, Option<CommonName>)> {
+/// Runs the handshake that `start` returns, once there is memory for it.
+pub(super) async fn handshake<T, F>(account: Account, start: impl FnOnce() -> F) -> io::Result<T>
+where
+    F: Future<Output = io::Result<T>>,
+{
     // The account logs refusals and evictions itself.
     let mut outcome = Err(ErrorKind::ConnectionReset.into());
     if let Ok(_memory) = account
@@ -32,7 +25,7 @@ pub(super) async fn handshake(
     {
         let _transfer = account.start_transfer();
         // Boxed, so that a connection that is still waiting is small.
-        let handshake = Box::pin(async { outcome = tls.handshake(stream, remote).await });
+        let handshake = Box::pin(async { outcome = start().await });
         account.run_connection(handshake).await;
     }
     outcome

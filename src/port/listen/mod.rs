@@ -11,8 +11,8 @@
 //! * TCP keepalive detects connections whose peer has disappeared.
 //!
 //! [`bind`] opens the sockets ([`socket`]), [`certificates`] sets up TLS, and [`connection`] serves each
-//! client. [`input`] accepts requests that etcd serves and hyper would not. [`grpc_only`] keeps web browsers
-//! and clients off the peer port. Malformed requests are logged ([`refusals`]), at a limited rate
+//! client. [`input`] accepts requests that etcd serves and hyper would not. [`peer_gate`] keeps web browsers,
+//! clients and outsiders off the peer port. Malformed requests are logged ([`refusals`]), at a limited rate
 //! ([`warnings`]).
 
 mod authority;
@@ -20,11 +20,11 @@ pub mod bind;
 pub mod certificates;
 mod connection;
 mod frames;
-pub mod grpc_only;
 mod handshake;
 mod hpack;
 mod input;
 mod meter;
+pub mod peer_gate;
 mod protocol;
 pub mod refusals;
 mod scanner;
@@ -44,7 +44,10 @@ use hyper::service::Service;
 use pontoon_transport::address::{Stream, remote};
 use pontoon_transport::root_cause::root_cause;
 use pontoon_transport::tls::CommonName;
+use pontoon_transport::tls::keyring::{Keyring, Proof};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
+use rustix::net::{RecvFlags, recv};
+use tokio::io::Interest;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
@@ -132,7 +135,11 @@ where
 }
 
 async fn accept_connections<B>(
-    Socket { listener, encryption }: Socket,
+    Socket {
+        listener,
+        encryption,
+        keyring,
+    }: Socket,
     permits: Arc<Semaphore>,
     limits: Connections,
     admission: Arc<Admission>,
@@ -141,6 +148,7 @@ async fn accept_connections<B>(
 ) where
     B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
 {
+    let security = Security { encryption, keyring };
     let mut connections = JoinSet::new();
     let warnings = Arc::new(Warnings::default());
     loop {
@@ -155,12 +163,12 @@ async fn accept_connections<B>(
                 Ok(stream) => {
                     let service = service.clone();
                     let admission = admission.clone();
-                    let encryption = encryption.clone();
+                    let security = security.clone();
                     let warnings = warnings.clone();
                     connections.spawn(async move {
                         let _permit = permit;
                         let stopping = &mut connection_stopping;
-                        let opened = open_in_time(stream, &encryption, &admission, &warnings, stopping).await;
+                        let opened = open_in_time(stream, &security, &admission, &warnings, stopping).await;
                         if let Some(opened) = opened {
                             admit_connection(opened, limits, &admission, &warnings, service, stopping).await;
                         }
@@ -195,6 +203,33 @@ async fn connection_permit(permits: &Arc<Semaphore>, warnings: &Warnings) -> Opt
     permits.clone().acquire_owned().await.ok()
 }
 
+/// The fields of a [`Socket`] that its connections need.
+#[derive(Clone)]
+struct Security {
+    encryption: Encryption,
+    keyring: Option<Arc<Keyring>>,
+}
+
+/// Whether the other side of a connection is treated as a member.
+enum Standing {
+    /// The socket has no cluster keys.
+    Unchecked,
+    /// It is, until its proof is revoked.
+    Member(Arc<Keyring>, Proof),
+    /// It may call only the public methods.
+    Outsider,
+}
+
+impl Standing {
+    /// Returns when the connection must end.
+    async fn revoked(&self) {
+        match self {
+            Standing::Member(keyring, proof) => keyring.revoked(*proof).await,
+            Standing::Unchecked | Standing::Outsider => std::future::pending().await,
+        }
+    }
+}
+
 /// A connection that is ready for HTTP.
 struct Opened {
     stream: Either<Stream, TlsStream<Stream>>,
@@ -205,13 +240,14 @@ struct Opened {
     address: String,
     /// Whether the client has started a TLS handshake on a socket without TLS.
     is_unexpected_tls: bool,
+    standing: Standing,
 }
 
 /// Waits for the first bytes, and performs the TLS handshake if the socket has certificates. Returns `None`
 /// if the connection closes first or is rejected.
 async fn open_in_time(
     stream: Stream,
-    encryption: &Encryption,
+    security: &Security,
     admission: &Arc<Admission>,
     warnings: &Warnings,
     stopping: &mut watch::Receiver<bool>,
@@ -219,7 +255,7 @@ async fn open_in_time(
     set_options(&stream);
     let remote = remote(&stream).ok()?;
     let opened = tokio::select! {
-        opened = tokio::time::timeout(IDLE_TIMEOUT, open(stream, remote, encryption, admission)) => opened.ok()?,
+        opened = tokio::time::timeout(IDLE_TIMEOUT, open(stream, remote, security, admission)) => opened.ok()?,
         () = stopped(stopping) => return None,
     };
     match opened {
@@ -259,7 +295,7 @@ fn set_options(stream: &Stream) {
 async fn open(
     stream: Stream,
     remote: SocketAddr,
-    encryption: &Encryption,
+    security: &Security,
     admission: &Arc<Admission>,
 ) -> io::Result<Opened> {
     match &stream {
@@ -270,24 +306,37 @@ async fn open(
         Either::Left(_) => remote.ip().to_string(),
         Either::Right(_) => "unix".to_string(),
     };
-    let (tls, is_unexpected_tls) = match encryption {
+    let Security { encryption, keyring } = security;
+    let (configured, is_tls) = match encryption {
         Encryption::Off => (None, begins_handshake(&stream).await?),
-        Encryption::On(tls) => (Some(tls), false),
-        Encryption::Optional(tls) => (begins_handshake(&stream).await?.then_some(tls), false),
+        Encryption::On(tls) => (Some(tls), true),
+        Encryption::Optional(tls) => (Some(tls), begins_handshake(&stream).await?),
     };
-    let (stream, name) = match tls {
-        Some(tls) => {
-            let (stream, name) = handshake(tls, stream, remote, Account::open(admission, &address)).await?;
-            (Either::Right(stream), name)
+    let account = || Account::open(admission, &address);
+    let (stream, name, proof) = match (keyring, configured) {
+        (Some(keyring), _) if is_tls => {
+            let accept = || keyring.accept(stream, remote, configured.cloned());
+            let (stream, name, proof) = handshake(account(), accept).await?;
+            (Either::Right(stream), name, proof)
         }
-        None => (Either::Left(stream), None),
+        (None, Some(tls)) if is_tls => {
+            let (stream, name) = handshake(account(), || tls.handshake(stream, remote)).await?;
+            (Either::Right(stream), name, Proof::Nothing)
+        }
+        _ => (Either::Left(stream), None, Proof::Nothing),
+    };
+    let standing = match keyring {
+        None => Standing::Unchecked,
+        Some(keyring) if keyring.accepts(proof) => Standing::Member(keyring.clone(), proof),
+        Some(_) => Standing::Outsider,
     };
     Ok(Opened {
+        is_unexpected_tls: is_tls && matches!(stream, Either::Left(_)),
         stream,
         name,
         remote,
         address,
-        is_unexpected_tls,
+        standing,
     })
 }
 
@@ -296,8 +345,10 @@ async fn begins_handshake(stream: &Stream) -> io::Result<bool> {
     let mut first = [0];
     match stream {
         Either::Left(stream) => stream.peek(&mut first).await?,
-        // A Unix socket never has both schemes.
-        Either::Right(_) => return Ok(false),
+        Either::Right(stream) => {
+            let peek = || Ok(recv(stream, &mut first, RecvFlags::PEEK)?.0);
+            stream.async_io(Interest::READABLE, peek).await?
+        }
     };
     Ok(first[0] == TLS_HANDSHAKE)
 }

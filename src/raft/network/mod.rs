@@ -2,10 +2,12 @@
 //!
 //! A member has up to five connections to each peer, one for each [`ChannelKind`]: a long-lived stream for
 //! log entries, with many requests in flight; one for heartbeats, votes and read indexes, so that these never
-//! queue behind entries; one for snapshots; one for forwarded client requests; and one for statuses.
+//! queue behind entries; one for snapshots; one for forwarded client requests; and one for statuses. A
+//! further one carries the requests that need no cluster key.
 //!
 //! | file | |
 //! |---|---|
+//! | [`cluster_keys`] | the keys by which members authenticate each other |
 //! | `connection` | openraft's calls to one peer, as gRPC requests |
 //! | `heartbeats` | heartbeats that tolerate long round trips |
 //! | `peers` | addresses and connections of all peers |
@@ -18,6 +20,7 @@
 //! The server side is [`crate::raft::peer_service`].
 
 pub mod append_coalescing;
+pub mod cluster_keys;
 mod connection;
 mod heartbeats;
 pub mod peer_metrics;

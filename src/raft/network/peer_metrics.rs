@@ -12,8 +12,8 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body::{Frame, SizeHint};
 use pontoon_transport::peer_channel::PeerChannel;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 use tower::Service;
 
 use crate::metrics::peer_traffic::PeerTraffic;
@@ -103,7 +103,7 @@ impl Service<Request<Body>> for MeteredClient {
                 exchange.sent_failures.increment();
             }
             let response = response?;
-            close_if_misdirected(&channel, response.headers());
+            close_if_useless(&channel, response.headers());
             Ok(response.map(|body| MeteredBody {
                 health,
                 channel: Some(channel),
@@ -113,10 +113,11 @@ impl Service<Request<Body>> for MeteredClient {
     }
 }
 
-/// Closes a connection that leads to another member. It was opened with an outdated IP address, and would
-/// otherwise stay open and fail every request.
-fn close_if_misdirected(channel: &PeerChannel, headers: &HeaderMap) {
-    if Status::from_header_map(headers).is_some_and(|status| is_misdirected(&status)) {
+/// Closes a connection that would otherwise stay open and fail every request: one that was opened with an
+/// outdated IP address and leads to another member, or one that was opened without the cluster key.
+fn close_if_useless(channel: &PeerChannel, headers: &HeaderMap) {
+    let is_useless = |status: Status| is_misdirected(&status) || status.code() == Code::Unauthenticated;
+    if Status::from_header_map(headers).is_some_and(is_useless) {
         channel.close();
     }
 }
@@ -225,7 +226,7 @@ where
         if let (Some(channel), Some(Ok(frame))) = (&self.channel, &frame)
             && let Some(trailers) = frame.trailers_ref()
         {
-            close_if_misdirected(channel, trailers);
+            close_if_useless(channel, trailers);
         }
         // A refusal, such as that of another member at this address, has no data.
         if let (Some(health), Some(peer), Some(Ok(frame))) = (&self.health, &self.peer, &frame)

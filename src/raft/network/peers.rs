@@ -18,6 +18,7 @@ use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
 use pontoon_proto::pb::pontoon::peer::repair_client::RepairClient;
 use pontoon_transport::peer_channel::PeerChannel;
 use pontoon_transport::tls::ClientTls;
+use pontoon_transport::tls::keyring::Security;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -55,6 +56,9 @@ pub enum ChannelKind {
     Forward,
     /// Member statuses and copies for repairs, which are large and must not delay writes.
     Status,
+    /// Requests that need no cluster key, to a process that may not have it. The responder is not
+    /// authenticated.
+    Public,
 }
 
 /// Identifies a shared connection.
@@ -322,6 +326,14 @@ impl Peers {
         if let Ok(channel) = self.channel_at(url, ChannelKind::Control) {
             channel.close();
         }
+        self.redial_publicly(url);
+    }
+
+    /// Like [`Peers::redial`], only for the requests that need no cluster key.
+    pub fn redial_publicly(&self, url: &str) {
+        if let Ok(channel) = self.channel_at(url, ChannelKind::Public) {
+            channel.close();
+        }
     }
 
     /// Switches to the member's next URL, because the current one is unreachable.
@@ -352,7 +364,7 @@ impl Peers {
         Ok(RepairClient::with_origin(service, origin).max_decoding_message_size(MAX_MESSAGE))
     }
 
-    fn client_over(
+    pub(super) fn client_over(
         &self,
         channel: PeerChannel,
         to: Option<(PeerMetrics, Arc<Health>)>,
@@ -387,7 +399,7 @@ impl Peers {
         // Channels to one URL share its resolved addresses.
         let sibling = channels.iter().find(|(key, _)| key.url == url);
         let channel = match sibling {
-            Some((_, sibling)) => sibling.duplicate(),
+            Some((_, sibling)) => sibling.clone(),
             None => {
                 let address = self.dial_overrides.get(url).map_or(url, String::as_str);
                 let connect_timeout = self.timing.patience().min(MAX_CONNECT_TIMEOUT);
@@ -395,6 +407,12 @@ impl Peers {
                     .map_err(|error| Status::unavailable(format!("peer URL {url}: {error}")))?
             }
         };
+        let keys = self
+            .identity
+            .cluster_keys()
+            .filter(|_| kind != ChannelKind::Public);
+        let channel =
+            channel.duplicate_with_keyring(keys.map(|keys| (keys.keyring().clone(), Security::Member)));
         channels.insert(key, channel.clone());
         Ok(channel)
     }

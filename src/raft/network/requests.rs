@@ -20,6 +20,17 @@ impl Peers {
         with_timeout(limit, client.identify(request)).await
     }
 
+    /// Like [`Peers::identify`], with the given request and without the cluster key. Any process may respond.
+    pub async fn identify_publicly(
+        &self,
+        url: &str,
+        request: peer::IdentifyRequest,
+        limit: Duration,
+    ) -> Result<peer::IdentifyReply, Status> {
+        let mut client = self.client_at(url, ChannelKind::Public)?;
+        with_timeout(limit, client.identify(request)).await
+    }
+
     /// Requests a fence for a stream to `leader`. Returns the last entry that may have a command of that
     /// stream.
     pub async fn request_fence(

@@ -189,12 +189,15 @@ pub(in crate::raft) struct InboundProbes {
     stream: u64,
     /// Set by the first probe.
     sender: Option<u64>,
+    /// This member's newest cluster key when the stream began.
+    key: Option<u64>,
 }
 
 impl InboundProbes {
     pub fn new(replica: Replica) -> InboundProbes {
         InboundProbes {
             stream: replica.health().next_stream_number(),
+            key: newest_key(&replica),
             replica,
             sender: None,
         }
@@ -217,9 +220,16 @@ impl InboundProbes {
     }
 }
 
+fn newest_key(replica: &Replica) -> Option<u64> {
+    Some(replica.identity().cluster_keys()?.newest()?.id())
+}
+
 impl Drop for InboundProbes {
     fn drop(&mut self) {
-        if let Some(peer) = self.sender {
+        // A new key closes the connections in both directions, which must not count as a crash.
+        if let Some(peer) = self.sender
+            && self.key == newest_key(&self.replica)
+        {
             let event = LinkEvent::InboundClosed(self.stream);
             self.replica.health().handle(Event::Link(peer, event));
         }

@@ -43,7 +43,7 @@ mod store;
 
 pub use draft::{Destination, Draft};
 pub use file::SnapshotFile;
-pub use format::Format;
+pub use format::{Format, FrameReader};
 pub use loaded::LoadedState;
 pub use names::{TEMP_EXTENSION, ValueFileNumbers, parse_value_file_name};
 pub use store::{DamagedSnapshot, Need, SnapshotStore};

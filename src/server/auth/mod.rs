@@ -16,6 +16,7 @@
 
 pub mod jwt;
 pub mod key_login;
+pub mod restored;
 pub mod root_password;
 
 use std::collections::BTreeMap;

@@ -132,17 +132,8 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
     urls.extend(others.flat_map(|record| record.peer_urls.clone()));
     urls.sort();
     urls.dedup();
-    let peer_urls = own_addresses.peer_info.advertised_urls(replica);
-    urls.retain(|url| !peer_urls.contains(url));
-    let request = peer::IdentifyRequest {
-        token: own_addresses.peer_info.token.clone(),
-        name: own_addresses.peer_info.name.clone(),
-        cluster_id: replica.identity().cluster_id(),
-        member_id: me,
-        peer_urls,
-        run: replica.identity().run(),
-        ..peer::IdentifyRequest::default()
-    };
+    let request = own_addresses.peer_info.announcement(replica);
+    urls.retain(|url| !request.peer_urls.contains(url));
     let (request, records) = (&request, &records);
     let direct = urls.iter().map(|url| stream::iter([url.clone()]).boxed());
     // If all peer URLs have changed, the client URLs still lead to the cluster.
@@ -172,10 +163,11 @@ async fn query_url(
 ) -> Option<Finding> {
     let mut client = replica.peers().client_at(url, ChannelKind::Control).ok()?;
     let reply = with_timeout(RESPONSE_TIMEOUT, client.identify(request.clone())).await;
-    let reply = reply.ok()?;
+    let Ok(reply) = reply else {
+        return query_without_key(replica, url, request, records).await;
+    };
     if reply.cluster_id != request.cluster_id {
-        let is_serving = reply.cluster_id != 0 && !reply.lacks_quorum;
-        return is_serving.then(|| Finding::OtherCluster(Box::new(reply)));
+        return other_cluster(reply);
     }
     if reply.removed {
         return Some(Finding::Excluded(Exclusion::Removed));
@@ -189,6 +181,34 @@ async fn query_url(
         replica.duplicates().move_member(reply.member_id, run, urls).await;
     }
     None
+}
+
+/// Repeats a query that may have failed for lack of a common key, as with another cluster or after this member's
+/// removal. Any process may respond, so the response changes no address.
+async fn query_without_key(
+    replica: &Replica,
+    url: &String,
+    request: &peer::IdentifyRequest,
+    records: &[MemberRecord],
+) -> Option<Finding> {
+    replica
+        .identity()
+        .cluster_keys()
+        .filter(|keys| keys.status().is_closed)?;
+    let reply = replica
+        .peers()
+        .identify_publicly(url, request.clone(), RESPONSE_TIMEOUT);
+    let reply = reply.await.ok()?;
+    if reply.cluster_id != request.cluster_id {
+        return other_cluster(reply);
+    }
+    let is_stored = records.iter().any(|record| record.peer_urls.contains(url));
+    (reply.removed && is_stored).then_some(Finding::Excluded(Exclusion::Removed))
+}
+
+fn other_cluster(reply: peer::IdentifyReply) -> Option<Finding> {
+    let is_serving = reply.cluster_id != 0 && !reply.lacks_quorum;
+    is_serving.then(|| Finding::OtherCluster(Box::new(reply)))
 }
 
 /// The URLs for the member that responded at `dialed`, unless its record has that URL.
@@ -212,7 +232,7 @@ fn new_urls<'a>(
 
 /// The peer URLs of the member that serves clients at `client_url`, or none if it does not respond.
 pub async fn fetch_peer_urls(peers: &Peers, client_url: &str) -> Vec<String> {
-    let Ok(channel) = peers.channel_at(client_url, ChannelKind::Control) else {
+    let Ok(channel) = peers.channel_at(client_url, ChannelKind::Public) else {
         return Vec::new();
     };
     let origin = channel.origin();

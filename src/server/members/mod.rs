@@ -24,11 +24,14 @@
 //! current URLs in the same request ([`addresses`]). This lets members find each other after one or all of
 //! them have moved, and lets a member detect that it was removed while it was down.
 //!
-//! [`checks`] validates a change with pure functions.
+//! [`checks`] validates a change with pure functions. Once the members authenticate each other, a process needs
+//! their key to join. It gets that at a stored URL, or for a [`join_token`]. [`key_change`] waits for a new key.
 
 pub mod addresses;
 mod catch_up;
 mod checks;
+pub mod join_token;
+pub mod key_change;
 pub mod manager;
 
 use std::time::Duration;
@@ -43,6 +46,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::journal::event::TransferReason;
+pub use crate::raft::network::cluster_keys::ClusterKeys;
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::{ProposeError, Replica};
 

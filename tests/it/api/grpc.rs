@@ -46,7 +46,7 @@ async fn check_health(url: &str) {
 /// Checks the service list and the descriptors, over reflection v1 and the v1alpha that older tools
 /// use.
 async fn check_reflection(url: &str) {
-    const SERVICES: [&str; 15] = [
+    const SERVICES: [&str; 16] = [
         "etcdserverpb.Auth",
         "etcdserverpb.Cluster",
         "etcdserverpb.KV",
@@ -59,6 +59,7 @@ async fn check_reflection(url: &str) {
         "pontoon.client.Diagnostics",
         "pontoon.client.Discovery",
         "pontoon.client.History",
+        "pontoon.client.JoinTokens",
         "pontoon.client.UserKeys",
         "v3electionpb.Election",
         "v3lockpb.Lock",

@@ -4,6 +4,7 @@ mod addresses;
 mod backlog;
 pub mod catch_up;
 mod clone;
+mod cluster_key;
 mod discovery;
 pub mod isolation;
 mod learner;

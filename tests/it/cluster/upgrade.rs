@@ -17,7 +17,7 @@
 //! `data-dir-0.4.0.tar.gz` has the keys, lease, user and role of the format 1 fixtures. 0.4.0 wrote it, and
 //! was killed.
 //! `data-dir-0.5.0.tar.gz` is the same for 0.5.0. The second versions of its keys have the label `second`.
-//! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.5.0.
+//! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.6.0.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -404,7 +404,7 @@ pub fn previous_release() -> String {
         .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-ignored`")
 }
 
-/// Each release opens the other's directory, with a held feature level and without. The previous one also
+/// Each release opens the other's directory, while the feature level is held. The previous one also
 /// restores this release's backup, and sends it a snapshot.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
@@ -416,11 +416,7 @@ async fn previous_release_and_this_one_exchange_their_data() {
     let steps = [6, PREVIOUS_LEVEL].map(|level| [(&previous[..], level), (BINARY, level)]);
     for (revision, (binary, level)) in (2..).zip(steps.concat()) {
         cluster.members[0].binary = binary.into();
-        cluster.set_flags(if level == 6 {
-            &["--max-feature-level=6"]
-        } else {
-            &[]
-        });
+        cluster.set_flags(&[&format!("--max-feature-level={level}")]);
         cluster.restart(0).await;
         await_feature_level(&cluster, level).await;
         succeeds(&["put", "key", "value", "--write-label=v2", "--endpoints", &url]);
@@ -519,7 +515,8 @@ async fn large_deletes_succeed_between_the_previous_release_and_this_one() {
     }
 }
 
-/// Upgrades all members, downgrades them, and upgrades them again, while clients keep working.
+/// Upgrades all members with the level held, downgrades them, and upgrades them for good, while clients keep
+/// working.
 #[test(multi_thread)]
 #[ignore = "needs the previous release"]
 async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
@@ -536,7 +533,12 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     let workload = Workload::start(&endpoints, 2, seed);
     let lease = Leases::new(&endpoints[0]).grant(0, 600).await.unwrap().id;
     await_feature_level(&cluster, PREVIOUS_LEVEL).await;
-    for binary in [BINARY, &previous, BINARY] {
+    let hold = format!("--max-feature-level={PREVIOUS_LEVEL}");
+    for (binary, is_held) in [(BINARY, true), (&previous, true), (BINARY, false)] {
+        let flags = ["--snapshot-count=300"]
+            .into_iter()
+            .chain(is_held.then_some(&hold[..]));
+        cluster.set_flags(&Vec::from_iter(flags));
         for member in 0..3 {
             assert_eq!(feature_level(&cluster).await, Some(PREVIOUS_LEVEL));
             let writes = Tally::of(&workload.recorder.operations()).writes;
@@ -562,6 +564,7 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
             }
         }
     }
+    assert!(level > PREVIOUS_LEVEL);
     await_feature_level(&cluster, level).await;
     let history = async |member: usize| all_changes(channel(&endpoints[member]), 0).await;
     let recorder = workload.finish().await;

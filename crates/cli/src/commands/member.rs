@@ -1,18 +1,20 @@
-//! `member`: list, add, remove, update, promote.
+//! `member`: list, add, remove, update, promote, token.
 
+use pontoon_client::Client;
 use pontoon_proto::pb::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, ResponseHeader,
 };
+use pontoon_proto::pb::pontoon::client::{CreateJoinTokenRequest, IdentifyRequest};
 
 use super::member_id;
-use crate::terminal::args::is_serializable;
+use crate::terminal::args::{is_serializable, parse_duration};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::{HexMembers, OutputFormat, member_lines};
 use crate::terminal::output;
 
-/// Manage cluster members: list, add, remove, update, promote
+/// Manage cluster members: list, add, remove, update, promote, token
 #[derive(clap::Subcommand)]
 pub enum Command {
     /// List the members
@@ -49,6 +51,15 @@ pub enum Command {
     Promote {
         /// Name or hexadecimal ID of the member, as shown by `member list`
         member: String,
+    },
+    /// Print a token with which a new member can join while authentication is enabled
+    ///
+    /// Pass it to the new member as --join-token. Anyone who has it can read all data, until it expires or a
+    /// member is removed.
+    Token {
+        /// How long the token is valid, at most 7d
+        #[arg(long, value_name = "DURATION", default_value = "1h")]
+        ttl: String,
     },
 }
 
@@ -93,6 +104,31 @@ pub async fn run(context: &Context, command: Command) -> Result<(), CommandError
             let message = change_message("promoted in", id, response.header.as_ref());
             context.print_line(message, &response)
         }
+        Command::Token { ttl } => {
+            context.require_simple_or_json()?;
+            let ttl = parse_duration("ttl", &ttl)?.as_secs();
+            let token = client.join_token(CreateJoinTokenRequest { ttl }).await?.token;
+            match context.format {
+                OutputFormat::Json => output::line(serde_json::json!({ "token": token }).to_string()),
+                _ => output::line(token),
+            }
+        }
+    }
+}
+
+/// Warns if the peer port still needs no credentials, although clients do. etcd cannot report that.
+pub async fn warn_of_open_peer_port(client: &Client) {
+    let reason = client
+        .discover(IdentifyRequest {})
+        .await
+        .unwrap_or_default()
+        .open_peer_port;
+    if !reason.is_empty() {
+        output::error_line(format!(
+            "Warning: anyone who reaches the peer port can still read and write all data, because {}. The port \
+             closes by itself once that is fixed; check it with `pontoon doctor`",
+            reason.escape_debug()
+        ));
     }
 }
 

@@ -9,14 +9,18 @@
 //! goal is to accept no certificate that etcd rejects, and to derive the same user name from it. [`protocol`]
 //! selects the TLS versions and cipher suites.
 //!
+//! Without an operator's CA, members authenticate each other by a shared key (`cluster_key`, [`keyring`]).
+//!
 //! Handshakes between members run on their own threads (`handshake_thread`).
 
 pub mod admission;
 mod certificate;
 mod chain;
+mod cluster_key;
 mod ecdsa;
 pub mod files;
 mod handshake_thread;
+pub mod keyring;
 mod mismatch;
 mod name_constraints;
 mod pem;
@@ -47,6 +51,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 pub use self::admission::Admission;
 use self::admission::common_name;
+pub use self::cluster_key::ClusterKey;
 pub use self::files::Files;
 use self::files::{Reloading, is_unset};
 use self::handshake_thread::HandshakeThread;
@@ -161,6 +166,15 @@ impl ServerTls {
             .accept(stream)
             .await
             .map_err(with_plain_reason)?;
+        self.check(stream, remote).await
+    }
+
+    /// Applies the restrictions on the client's certificate, after the handshake.
+    async fn check<S>(
+        &self,
+        stream: server::TlsStream<S>,
+        remote: SocketAddr,
+    ) -> io::Result<(server::TlsStream<S>, Option<CommonName>)> {
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         self.admission.check_name(certificate)?;
         self.admission.check_address(certificate, remote).await?;

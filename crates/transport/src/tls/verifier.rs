@@ -204,6 +204,51 @@ impl ServerCertVerifier for AnyCertificate {
     verify_handshake_signatures!();
 }
 
+/// Accepts a client or a server only if it holds the private key for this public key.
+#[derive(Debug)]
+pub struct PinnedKey(pub SubjectPublicKeyInfoDer<'static>);
+
+impl PinnedKey {
+    fn verify(&self, leaf: &CertificateDer<'_>) -> Result<(), Error> {
+        if public_key(leaf)? != self.0 {
+            return Err(CertificateError::UnknownIssuer.into());
+        }
+        Ok(())
+    }
+}
+
+impl ClientCertVerifier for PinnedKey {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.verify(leaf).map(|()| ClientCertVerified::assertion())
+    }
+
+    verify_handshake_signatures!();
+}
+
+impl ServerCertVerifier for PinnedKey {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify(leaf).map(|()| ServerCertVerified::assertion())
+    }
+
+    verify_handshake_signatures!();
+}
+
 fn verify_tls12(
     message: &[u8],
     key: &SubjectPublicKeyInfoDer<'_>,

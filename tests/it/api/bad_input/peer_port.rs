@@ -14,6 +14,7 @@ use crate::support::rpc::{Client, channel};
 const JOIN: &str = "/pontoon.peer.Peer/Join";
 const GRPC: (&str, &str) = ("content-type", "application/grpc");
 const TEXT: (&str, &str) = ("content-type", "text/plain");
+const GO: (&str, &str) = ("user-agent", "Go-http-client/1.1");
 const ORIGIN: (&str, &str) = ("origin", "http://localhost:8080");
 
 /// Sends a POST request over HTTP/2, and returns its status once the response has ended.
@@ -42,6 +43,7 @@ async fn only_grpc_without_an_origin_can_add_a_member() {
         name: "outsider".to_string(),
         peer_urls: vec![format!("http://{}", outsider.local_addr().unwrap())],
         read_replica: true,
+        token: cluster.token.clone(),
         ..JoinRequest::default()
     };
     let length = u32::try_from(join.encoded_len()).unwrap().to_be_bytes();
@@ -76,7 +78,7 @@ async fn etcd_that_tries_to_join_is_logged_once() {
     let cluster = Cluster::start(1).await;
     let warnings = || cluster.members[0].log().matches("refused an etcd member").count();
     for (path, expected) in [("/", 0), ("/members", 1), ("/raft/stream/message/1", 1)] {
-        ask(&cluster.members[0].listen_peer_url, "GET", path, &[], b"").await;
+        ask(&cluster.members[0].listen_peer_url, "GET", path, &[GO], b"").await;
         wait_for(PATIENCE, path, || async {
             (warnings() == expected).then_some(())
         })

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon::pb::etcdserverpb::{AuthDisableRequest, Member, MemberAddRequest};
+use pontoon::pb::etcdserverpb::{Member, MemberAddRequest};
 use tonic::Code;
 
 use super::{add, await_list, await_local, await_put, cluster_client, existing, id_of, join, remove, update};
@@ -10,7 +10,6 @@ use crate::faults::crash::{await_progress, check_history};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::history::Tally;
 use crate::support::process::wait_for;
-use crate::support::rpc::enable_auth;
 use crate::support::workload::Workload;
 use crate::support::{from_env, http, stressed};
 
@@ -105,31 +104,6 @@ async fn join_flag_adds_restarts_and_replaces_a_member() {
     })
     .await;
     await_list(&cluster, 0, "n1 n2 n3").await;
-}
-
-/// Listing members requires a user, and a joining process has no credentials.
-#[test(multi_thread)]
-#[ignore = "gate"]
-async fn member_joins_through_a_client_url_with_auth_enabled() {
-    let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
-    let url = cluster.members[0].client_url.clone();
-    let mut auth = enable_auth(&url, "r").await;
-    let refused = cluster.member_list(0).await.unwrap_err();
-    assert_eq!(refused.message(), "etcdserver: user name is empty");
-
-    // Joining does not need the initial cluster token either, which `member add` does not print.
-    cluster.set_flags(&["--bcrypt-cost", "4", "--initial-cluster-token", "etcd-cluster"]);
-    let new = cluster.one_more().await;
-    join(&mut cluster, new, &url);
-    cluster.spawn(new);
-    let joined = cluster.members[new].client_url.clone();
-    wait_for(PATIENCE, "the member to join", || async {
-        let ready = tokio::net::TcpStream::connect(joined.trim_start_matches("http://")).await;
-        ready.ok()?;
-        (http::get(&joined, "/readyz").await.status == 200).then_some(())
-    })
-    .await;
-    auth.auth_disable(AuthDisableRequest {}).await.unwrap_err();
 }
 
 #[test(multi_thread)]

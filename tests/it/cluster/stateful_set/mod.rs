@@ -1,6 +1,7 @@
 //! With `--statefulset`, the membership follows the number of pods. Each process plays one pod.
 
 mod api_server;
+mod authentication;
 mod lost_volumes;
 mod stored_volume;
 mod termination;

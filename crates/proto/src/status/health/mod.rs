@@ -9,6 +9,7 @@ mod availability;
 mod causes;
 mod data;
 mod finding;
+mod peer_port;
 mod resources;
 #[cfg(test)]
 mod tests;
@@ -50,6 +51,7 @@ pub fn assess(members: &[MemberSnapshot]) -> ClusterHealth {
     data::check(reports, &mut health);
     resources::check(reports, &mut health);
     archive::check(reports, &mut health);
+    peer_port::check(reports, &mut health);
     health
 }
 
