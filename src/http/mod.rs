@@ -29,6 +29,7 @@ mod response;
 mod routes;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
@@ -36,7 +37,7 @@ use pontoon_store::state::ReadSize;
 use tonic::body::Body;
 
 pub use self::access::without_host_whitelist;
-use self::access::{Access, Grant, Refusal};
+use self::access::{Access, Grant, RecentMembers, Refusal};
 use self::gateway::Gateway;
 use self::kv::KvEndpoint;
 use self::query::Query;
@@ -57,6 +58,7 @@ const UPLOAD_COPIES: u64 = 3;
 pub struct Http {
     server: Server,
     options: HttpOptions,
+    recent_members: RecentMembers,
     /// None on a metrics port.
     kv: Option<KvEndpoint>,
     /// None on a metrics port, or if it is disabled.
@@ -75,6 +77,7 @@ impl Http {
         Ok(Http {
             server: server.clone(),
             options,
+            recent_members: RecentMembers::default(),
             kv: Some(KvEndpoint::new(grpc.clone(), server.long_work().clone(), limit)),
             gateway,
         })
@@ -85,6 +88,7 @@ impl Http {
         Http {
             server: server.clone(),
             options: without_host_whitelist(options),
+            recent_members: RecentMembers::default(),
             kv: None,
             gateway: None,
         }
@@ -105,7 +109,10 @@ impl Http {
     async fn respond(&self, request: Request<RequestBody>) -> Response<Body> {
         let access = Access {
             options: &self.options,
-            members: &|| self.server.reader().members(),
+            members: &|| {
+                self.recent_members
+                    .update(self.server.reader().members(), Instant::now())
+            },
         };
         let access_headers = access.response_headers(&request);
         // A metrics port allows few connections, so idle ones would block the probes.

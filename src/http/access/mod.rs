@@ -16,6 +16,7 @@
 
 mod hosts;
 mod origins;
+mod recent_members;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +27,7 @@ use tonic::body::Body;
 
 use self::hosts::Host;
 use self::origins::Origin;
+pub(super) use self::recent_members::RecentMembers;
 use super::is_read_only;
 use super::response::{set_header, text_response};
 use crate::config::HttpOptions;

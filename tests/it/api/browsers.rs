@@ -4,10 +4,10 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::browser::Browser;
-use crate::support::cluster::{BINARY, Cluster};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::http::{Http, ask, get, post};
 use crate::support::playground::Playground;
-use crate::support::process::free_listener;
+use crate::support::process::{free_listener, wait_for};
 use crate::support::proxy::Proxy;
 use crate::support::rpc::enable_auth;
 
@@ -134,6 +134,30 @@ async fn unknown_host_serves_programs_but_no_anonymous_get_of_keys() {
     let read = with_token("/kv/db-password", login.json()["token"].as_str().unwrap()).await;
     assert_eq!(read.text(), "hunter2");
     assert_eq!(with_token("/kv/db-password", "invented").await.status, 401);
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn open_page_outlives_the_removal_of_its_member() {
+    let mut cluster = Cluster::start(3).await;
+    let url = cluster.members[0].client_url.clone();
+    let page = cluster.members[2].client_url.clone();
+    let is_allowed = async || {
+        let response = ask(&url, "GET", "/version", &[("origin", &page)], b"").await;
+        response.status == 200 && response.header("access-control-allow-origin") == Some(page.as_str())
+    };
+    wait_for(PATIENCE, "the member's URL to be published", || async {
+        is_allowed().await.then_some(())
+    })
+    .await;
+    let name = cluster.members[2].name.clone();
+    cluster.terminate(2).await;
+    wait_for(PATIENCE, "the removal", || async {
+        let _ = cluster.try_pontoon(0, &["member", "remove", &name]).await;
+        (cluster.member_list(0).await.ok()?.members.len() == 2).then_some(())
+    })
+    .await;
+    assert!(is_allowed().await);
 }
 
 /// Serves an empty page without a Content Security Policy, and returns its port.
