@@ -121,6 +121,7 @@ async fn send_changes(
         time_ms: now_ms(),
         serving_since_ms: archives.serving_since_ms.get().copied().unwrap_or(0),
         locations: archives.locations().into_iter().collect(),
+        locations_with_files: archives.locations_with_files().into_iter().collect(),
         ..StreamStart::default()
     };
     let first = finish(cursor.first_response(start), ticket.account().no_memory()).await?;

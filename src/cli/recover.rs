@@ -1,6 +1,6 @@
 //! `pontoon recover`: starts a new cluster from one surviving member after a permanent loss of quorum.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::lifecycle::data_dir::force_new_cluster;
 use crate::lifecycle::data_dir::force_new_cluster::Report;
@@ -12,6 +12,9 @@ use crate::lifecycle::data_dir::force_new_cluster::Report;
 /// surviving data directory, choose the one whose last entry has the highest term (then the highest index),
 /// and recover only that member. The other old members must not run again: move their data directories aside.
 ///
+/// The new cluster starts at a revision above all that the old one can have used, and is compacted there, so
+/// watchers resynchronize and fencing tokens keep increasing. The earlier history is first saved as a backup.
+///
 /// If the log is corrupt, the applied state or the snapshot is used instead, with all entries that continue
 /// it.
 #[derive(clap::Args)]
@@ -22,10 +25,14 @@ pub struct Args {
     /// Report what would be done and what would be lost, without changing anything
     #[arg(long)]
     dry_run: bool,
+    /// The file for the backup of the history [default: before-recovery-CLUSTER.db, inside the data
+    /// directory]
+    #[arg(long, value_name = "FILE")]
+    backup: Option<PathBuf>,
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let report = force_new_cluster::recover(Path::new(&args.data_dir), args.dry_run)?;
+    let report = force_new_cluster::recover(Path::new(&args.data_dir), args.dry_run, args.backup.as_deref())?;
     super::print(summary(&report))
 }
 
@@ -103,6 +110,16 @@ fn summary(report: &Report) -> String {
              is still running, this data is stale"
                 .to_string(),
         );
+    }
+    if let Some(skipped) = &report.skipped {
+        lines.push(format!(
+            "revision:     advanced from {} to {}, and compacted there",
+            skipped.from, skipped.to
+        ));
+        lines.push(match &skipped.backup {
+            Some(file) => format!("history:      saved in {}", file.display()),
+            None => "history:      none to save, because it was already compacted".to_string(),
+        });
     }
     lines.push(match report.new_cluster_id {
         None => "nothing was changed".to_string(),

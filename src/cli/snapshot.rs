@@ -16,13 +16,15 @@ use pontoon_cli::terminal::program::Program;
 use pontoon_cli::terminal::time::format_time;
 use pontoon_cli::terminal::{format, output};
 use pontoon_proto::message;
+use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_store::progress::{self, Progress};
 use pontoon_store::storage::fs::PacedWriter;
 use serde_json::Value;
+use tonic::Code;
 
 use super::partial_file::PartialFile;
 use crate::config;
-use crate::lifecycle::data_dir::restore::Restore;
+use crate::lifecycle::data_dir::restore::{Restore, UnfinishedRestore};
 
 /// Timeout for the next message of the stream. The wait for the stream itself has none, because the member
 /// reads its whole store first.
@@ -32,14 +34,23 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn run(global: &GlobalOptions, command: Command) -> Result<(), CommandError> {
-    let Command::Save { file, skip_damaged } = command else {
+    let Command::Save {
+        file,
+        skip_damaged,
+        consistency,
+    } = command
+    else {
         return run_offline(command, || global.offline_format());
+    };
+    let options = SaveOptions {
+        skip_damaged,
+        accepts_stale: consistency.map_or(Program::current().is_etcds(), |given| given == "s"),
     };
     let _reporter = progress::Reporter::start(|report| output::error_line(report.to_string()));
     let context = Context::new(global, Wait::AsEtcdctl).await?;
     // As in etcdctl, a backup has a time limit only if one is given.
     let limit = global.given_timeout().unwrap_or(Duration::MAX);
-    let saved = tokio::time::timeout(limit, save(&context, &file, skip_damaged)).await;
+    let saved = tokio::time::timeout(limit, save(&context, &file, options)).await;
     let timed_out = |_| {
         Err(CommandError::other(format!(
             "no backup within the --command-timeout of {limit:?}"
@@ -66,17 +77,33 @@ pub fn run_offline(
     }
 }
 
+#[derive(Clone, Copy)]
+struct SaveOptions {
+    skip_damaged: bool,
+    /// Whether the backup may lack acknowledged writes.
+    accepts_stale: bool,
+}
+
 /// If anything fails, FILE keeps its old content: the backup is renamed into place only once it is complete.
-async fn save(context: &Context, given: &Path, skip_damaged: bool) -> Result<(), CommandError> {
+async fn save(context: &Context, given: &Path, options: SaveOptions) -> Result<(), CommandError> {
     let started = Instant::now();
     let file = &replaceable(given)?;
     let path = PathBuf::from(format!("{}.part", file.display()));
-    let partial = receive(context, &path, skip_damaged).await?;
-    let status = Backup::open_and_read(&path, false, Backup::status).and_then(|(_, status)| {
-        partial.rename(file)?;
-        Ok(status)
-    });
-    let status = status.map_err(read_error(file))?;
+    let (partial, required) = receive(context, &path, options).await?;
+    let read = |backup: &Backup| Ok((backup.status()?, backup.compacted()?));
+    let (_, (status, compacted)) = Backup::open_and_read(&path, false, read).map_err(read_error(file))?;
+    // The client or a proxy may have moved to another member since the read. The newest revision has no
+    // versions if it is 1, and may have none if it is compacted.
+    let revision = status.revision.max(compacted).max(1);
+    if revision < required {
+        return Err(CommandError::other(format!(
+            "the backup has revision {revision}, but the cluster had reached {required}: try again, with the \
+             endpoint of a healthy member"
+        )));
+    }
+    partial
+        .rename(file)
+        .map_err(|error| read_error(file)(error.into()))?;
     output::error_line(format!(
         "revision {}, {} versions, {} in {:.1?}; checksum and structure are valid",
         status.revision,
@@ -102,17 +129,48 @@ fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
     }
 }
 
-/// Starts over if a member fails during the transfer.
-async fn receive(context: &Context, path: &Path, skip_damaged: bool) -> Result<PartialFile, CommandError> {
+/// Returns the file, and the revision that it must have. Starts over if a member fails during the transfer.
+async fn receive(
+    context: &Context,
+    path: &Path,
+    options: SaveOptions,
+) -> Result<(PartialFile, i64), CommandError> {
     let mut other_endpoints = context.client.endpoints().len() - 1;
     loop {
-        match transfer(context, path, skip_damaged, other_endpoints > 0).await? {
-            Transfer::Complete(partial) => return Ok(partial),
+        let required = if options.accepts_stale {
+            0
+        } else {
+            current_revision(context).await?
+        };
+        match transfer(context, path, options.skip_damaged, other_endpoints > 0).await? {
+            Transfer::Complete(partial) => return Ok((partial, required)),
             Transfer::Interrupted(error) if other_endpoints == 0 => return Err(error),
             Transfer::Interrupted(error) => output::error_line(format!("retrying: {}", error.message)),
         }
         other_endpoints -= 1;
     }
+}
+
+/// Makes a linearizable read, which also leaves the client connected to a member that is current.
+async fn current_revision(context: &Context) -> Result<i64, CommandError> {
+    let request = RangeRequest {
+        key: "\0".into(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    let response = context.client.range(request).await.map_err(|error| {
+        let is_unauthorized = matches!(
+            error.code(),
+            Some(Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument)
+        );
+        let mut error = CommandError::from(error);
+        if !is_unauthorized && error.exit != Exit::Connection {
+            error.message += "; no endpoint is known to be current: use a healthy member, or add --consistency s \
+                              to save data that may be stale";
+        }
+        error
+    })?;
+    Ok(response.header.map_or(0, |header| header.revision))
 }
 
 enum Transfer {
@@ -282,45 +340,45 @@ fn print(format: OutputFormat, columns: &[Column]) -> Result<(), CommandError> {
 }
 
 fn restore(args: RestoreArgs) -> Result<(), CommandError> {
-    if (args.bump_revision > 0) != args.mark_compacted {
-        return Err(CommandError::bad_arguments(
-            "--bump-revision and --mark-compacted must be used together: clients that have seen later \
-             revisions must start over",
-        ));
-    }
-    let name = args.name;
-    let initial_cluster = checked_initial_cluster(
-        &name,
-        &args.initial_cluster.unwrap_or_default(),
-        &args.initial_advertise_peer_urls.unwrap_or_default(),
-    )
-    .map_err(|error| error.in_etcd(Exit::Error))?;
+    let name = args.name.clone();
     let is_etcds = Program::current().is_etcds();
     let ending = if is_etcds { "etcd" } else { "pontoon" };
-    let path = |dir: Option<String>| dir.filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let data_dir = path(args.data_dir).unwrap_or_else(|| format!("{name}.{ending}").into());
+    let path = |dir: &Option<String>| dir.as_ref().filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    let data_dir = path(&args.data_dir).unwrap_or_else(|| format!("{name}.{ending}").into());
+    let wal_dir = path(&args.wal_dir);
+    let initial_cluster = check_restore_args(&args).inspect_err(|_| {
+        // This restore has failed too, so its member must not start empty. The first error is the one to
+        // report.
+        if !is_etcds {
+            let _ = UnfinishedRestore::begin(&data_dir, wal_dir.as_deref());
+        }
+    })?;
+    let bump_revision = args.bump_revision.or(is_etcds.then_some(0));
     let restore = Restore {
         file: args.file,
         skip_hash_check: args.skip_hash_check,
         data_dir: data_dir.clone(),
-        wal_dir: path(args.wal_dir),
+        wal_dir,
         name: name.clone(),
         initial_cluster,
         token: args.initial_cluster_token.unwrap_or_default(),
-        bump_revision: i64::try_from(args.bump_revision).unwrap_or(i64::MAX),
-        mark_compacted: args.mark_compacted,
+        bump_revision: bump_revision.map(|bump| i64::try_from(bump).unwrap_or(i64::MAX)),
     };
     let summary = restore.run().map_err(CommandError::of_files)?;
     let compacted = match summary.compacted {
         0.. => format!(", compacted at {}", summary.compacted),
         _ => String::new(),
     };
+    let skipped = match summary.floor {
+        Some(_) => "; the cluster will skip to an unused revision, without the earlier history",
+        None => "",
+    };
     let dir = data_dir.display();
     let time = summary
         .data_ms
         .map_or("a time that the backup does not record".to_string(), format_time);
     let text = format!(
-        "restored {} versions up to revision {}{compacted} into {dir}\nthe data is from {time}\nstart it with: \
+        "restored {} versions up to revision {}{compacted} into {dir}\nthe data is from {time}{skipped}\nstart it with: \
          pontoon serve --name {name} --data-dir {dir} …; the cluster forms once all its members have started",
         summary.versions, summary.revision,
     );
@@ -329,6 +387,22 @@ fn restore(args: RestoreArgs) -> Result<(), CommandError> {
         return Ok(());
     }
     output::line(text)
+}
+
+/// Checks the arguments, and returns the [initial cluster](checked_initial_cluster).
+fn check_restore_args(args: &RestoreArgs) -> Result<String, CommandError> {
+    if args.bump_revision.is_some_and(|bump| bump > 0) != args.mark_compacted {
+        return Err(CommandError::bad_arguments(
+            "--bump-revision and --mark-compacted must be used together: clients that have seen later \
+             revisions must start over",
+        ));
+    }
+    checked_initial_cluster(
+        &args.name,
+        args.initial_cluster.as_deref().unwrap_or_default(),
+        args.initial_advertise_peer_urls.as_deref().unwrap_or_default(),
+    )
+    .map_err(|error| error.in_etcd(Exit::Error))
 }
 
 /// `--initial-cluster` in the form that `pontoon serve` compares with; empty if it is not given.

@@ -16,12 +16,15 @@
 //! still checks that all members restored the same backup, because different files indicate an operator
 //! error.
 //!
+//! That member also chooses the cluster's [first revision](super::first_revision), if the state has a
+//! [`floor_file`]. The restored files, and so their hashes, do not depend on when they were written.
+//!
 //! If the member stops partway, it starts over. This is safe because no other member has seen its snapshot
 //! yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use pontoon_archive::backup::RESTORED_LOG_INDEX;
@@ -31,6 +34,7 @@ use pontoon_store::threads;
 
 use super::apply::applied_meta::AppliedMeta;
 use super::entry::{new_log_id, new_membership};
+use super::first_revision::RevisionFloor;
 use super::membership::member_specs;
 use super::replica::Replica;
 use super::snapshot::SnapshotFile;
@@ -53,8 +57,9 @@ impl Replica {
         let snapshots = self.snapshots().clone();
         let cluster_id = self.identity().cluster_id();
         let now_ms = self.journal().now() as i64;
-        let date = move |record| {
+        let date = move |record, first_revision: Option<i64>| {
             state::with_parent(record, |parent| {
+                parent.first_revision = first_revision.unwrap_or(parent.first_revision);
                 let details = parent.details.get_or_insert_default();
                 (details.restored_ms, details.restored_cluster_id) = (now_ms, cluster_id);
             })
@@ -65,8 +70,17 @@ impl Replica {
         let prepared = threads::spawn_blocking(move || {
             let meta = meta(members)?;
             let restored = snapshots.open_file(&path)?;
-            let records = records(&restored, &meta)?;
-            let dated = records.map(|placed| placed.map(|(record, place)| (date(record), place)));
+            let first_revision = read_floor(&path)?.map(|floor| floor.first_revision(now_ms));
+            let first_revision = first_revision.transpose()?;
+            if let Some(revision) = first_revision {
+                tracing::info!(
+                    revision,
+                    "skipped the revisions that the old cluster may have used"
+                );
+            }
+            let records = records(&restored, &meta, first_revision)?;
+            let dated =
+                records.map(|placed| placed.map(|(record, place)| (date(record, first_revision), place)));
             let loaded = loader.load_records(&restored, dated)?;
             snapshots.write_loaded(meta, loaded)
         });
@@ -84,6 +98,22 @@ impl Replica {
     }
 }
 
+/// The file that has the [`RevisionFloor`] of the restored state at `path`, in decimal. Without it, the
+/// cluster continues at the state's own revision.
+pub fn floor_file(path: &Path) -> PathBuf {
+    path.with_extension("floor")
+}
+
+fn read_floor(path: &Path) -> io::Result<Option<RevisionFloor>> {
+    let file = floor_file(path);
+    let text = match std::fs::read_to_string(&file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        text => text?,
+    };
+    let damaged = |_| io::Error::other(format!("{} is damaged: restore again", file.display()));
+    Ok(Some(RevisionFloor(text.parse().map_err(damaged)?)))
+}
+
 fn meta(members: BTreeMap<u64, Node>) -> io::Result<SnapshotMeta> {
     let initial = members.iter().filter(|(_, node)| node.role == Role::Initial);
     let voters: BTreeSet<u64> = initial.map(|(id, _)| *id).collect();
@@ -95,13 +125,21 @@ fn meta(members: BTreeMap<u64, Node>) -> io::Result<SnapshotMeta> {
     })
 }
 
-/// The restored records, with the log id of the snapshot, and a record for each member.
+/// The restored records, with the log id of the snapshot, and a record for each member. With
+/// `first_revision`, the state is compacted at that revision.
 fn records(
     restored: &SnapshotFile,
     meta: &SnapshotMeta,
+    first_revision: Option<i64>,
 ) -> io::Result<impl Iterator<Item = io::Result<(Bytes, Option<ValuePointer>)>> + use<>> {
     let applied_meta = AppliedMeta::new(meta.last_log_id, meta.last_membership.clone()).encode();
-    let state_records = restored.placed_records()?.map(move |placed| {
+    let new_head = first_revision.and_then(|revision| {
+        state::snapshot_records(revision, revision, Vec::new(), std::iter::empty()).next()
+    });
+    // The head is the first record.
+    let rest = restored.placed_records()?.skip(usize::from(new_head.is_some()));
+    let new_head = new_head.map(|head| head.map(|head| (head, None)));
+    let state_records = new_head.into_iter().chain(rest).map(move |placed| {
         let (record, place) = placed?;
         let record = state::with_raft_meta(record, &applied_meta).map_err(io::Error::other)?;
         Ok((record, place))

@@ -11,6 +11,9 @@
 //! disk (`--dry-run`), and choose the one whose last entry has the highest term, then the highest index. Raft
 //! elections use the same order.
 //!
+//! **Revisions.** The lost entries had revisions too, which must not be used again.
+//! [`recovered_state`](super::recovered_state) skips them afterwards.
+//!
 //! **A corrupt log** is replaced first, by the newer of the snapshot and the applied state, and the readable
 //! entries that continue it. Unlike a [repair](super::repair), this may lose entries, so the old
 //! segments are kept.
@@ -48,7 +51,7 @@ pub struct MemberStorage {
 }
 
 impl MemberStorage {
-    fn wal_options(&self) -> WalOptions {
+    pub(super) fn wal_options(&self) -> WalOptions {
         WalOptions {
             log_id: self.member_id,
             is_later_vote: super::entry::is_later_vote,
@@ -119,7 +122,8 @@ pub fn inspect(storage: &MemberStorage) -> Result<LogSummary, OpenError> {
     }
 }
 
-/// Describes damage to the snapshot that a start cannot repair without the applied state or another member.
+/// Describes damage to the snapshot that a recovery cannot repair without the applied state or another
+/// member.
 pub fn unusable_snapshot(storage: &MemberStorage) -> Result<Option<String>, OpenError> {
     let snapshots = SnapshotStore::open(storage.fs.clone(), &storage.snapshot_dir)?;
     let (Err(damage), Some(current)) = (snapshots.verify_values(), snapshots.current()) else {
@@ -129,6 +133,12 @@ pub fn unusable_snapshot(storage: &MemberStorage) -> Result<Option<String>, Open
     let can_start = wal.prefix_at(0).is_some() || would_restore_any(&current.snapshot, None)?;
     wal.close()?;
     Ok((!can_start).then(|| damage.to_string()))
+}
+
+/// Whether the whole snapshot is intact, or there is none.
+pub fn is_snapshot_intact(storage: &MemberStorage) -> bool {
+    SnapshotStore::open(storage.fs.clone(), &storage.snapshot_dir)
+        .is_ok_and(|snapshots| snapshots.verify_values().is_ok())
 }
 
 /// Makes the applied state the current snapshot, if it is intact and newer.

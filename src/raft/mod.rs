@@ -37,6 +37,8 @@
 //! | [`fatal_error`] | errors that must stop this member |
 //! | [`force_new_cluster`] | recovers from quorum loss with a single survivor |
 //! | [`bootstrap_from_backup`] | bootstraps a cluster from a backup |
+//! | [`first_revision`] | the revision at which a restored or recovered cluster starts |
+//! | [`recovered_state`] | moves a survivor's state to that revision |
 
 pub mod apply;
 pub mod bootstrap_from_backup;
@@ -44,6 +46,7 @@ pub mod capacity;
 pub mod disk_space;
 pub mod entry;
 pub mod fatal_error;
+pub mod first_revision;
 pub mod force_new_cluster;
 pub mod health;
 pub mod housekeeping;
@@ -58,6 +61,7 @@ pub mod peer_service;
 pub mod proposals;
 pub mod quorum;
 pub mod read_index;
+pub mod recovered_state;
 pub mod repair;
 pub mod replica;
 pub mod rollback;

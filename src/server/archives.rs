@@ -1,6 +1,6 @@
 //! The locations that archivers have registered with this member, each with its latest report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
@@ -30,6 +30,8 @@ struct Entry {
     reported: Option<Instant>,
     revision: i64,
     report: ArchiveReport,
+    /// Whether the location has ever held an archive.
+    has_files: bool,
 }
 
 impl Archives {
@@ -52,13 +54,11 @@ impl Archives {
             all.remove(&oldest);
         }
         let entry = all.entry(location).or_default();
+        entry.has_files |= revision > 0 || report.has_files;
         if revision > 0 || report.refused_id != 0 {
-            let reported = Some(Instant::now());
-            *entry = Entry {
-                reported,
-                revision,
-                report,
-            };
+            entry.reported = Some(Instant::now());
+            entry.revision = revision;
+            entry.report = report;
         }
     }
 
@@ -68,6 +68,13 @@ impl Archives {
         all.iter()
             .map(|(location, entry)| (location.clone(), entry.report.refused_id))
             .collect()
+    }
+
+    /// The locations that have held an archive. They outlive a restart too.
+    pub fn locations_with_files(&self) -> BTreeSet<String> {
+        let all = self.entries.lock();
+        let with_files = all.iter().filter(|(_, entry)| entry.has_files);
+        with_files.map(|(location, _)| location.clone()).collect()
     }
 
     pub fn all(&self) -> Vec<ArchiveStatus> {

@@ -212,11 +212,15 @@ impl Location {
         before.into_iter().chain(coverage.gaps()).collect()
     }
 
-    /// How far a restore of `revision` must advance the revision, so that none is reused that a client of any
-    /// cluster in the location has seen.
+    /// The highest revision that any timeline mentions.
+    pub fn newest_revision(&self) -> Option<i64> {
+        self.timelines.iter().map(Timeline::newest_revision).max()
+    }
+
+    /// The `--bump-revision` for etcd's tools, with which a restore of `revision` reuses none that a client
+    /// of any cluster in the location has seen.
     pub fn revision_bump(&self, revision: i64) -> i64 {
-        let newest = self.timelines.iter().map(Timeline::newest_revision).max();
-        (newest.unwrap_or(revision) - revision).saturating_add(UNARCHIVED_REVISIONS)
+        (self.newest_revision().unwrap_or(revision) - revision).saturating_add(UNARCHIVED_REVISIONS)
     }
 }
 

@@ -200,15 +200,16 @@ impl Timeline {
             .find(|it| it.previous == Some(segment.random) && it.position() > segment.position())
     }
 
-    /// Drops a mark that is ahead of all files, as it is in a copy of a live archive. Returns its revision.
-    pub(super) fn drop_mark_if_ahead(&mut self) -> Option<i64> {
+    /// The newest segment that the mark names, if it is ahead of all files. Those after them were lost, were
+    /// not copied, or are missing from the listing.
+    pub(super) fn missing_end(&self) -> Option<SegmentName> {
         let marked = self.mark.as_ref()?.tip()?;
+        let reaches_mark = |(name, base): (&BaseName, &Manifest)| {
+            name.revision > marked.last || base.anchor == marked.to_string() && base.includes_anchor
+        };
         let is_ahead = self.segments.keys().all(|it| it.position() < marked.position())
-            && self
-                .bases
-                .values()
-                .all(|it| it.anchor != marked.to_string() || !it.includes_anchor);
-        self.mark.take_if(|_| is_ahead).map(|_| marked.last)
+            && !self.bases.iter().any(reaches_mark);
+        is_ahead.then_some(marked)
     }
 
     /// The bases that have parts but no manifest.

@@ -55,7 +55,6 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
         .get(timeline)
         .map(|timeline| format_time(timeline.complete_ms()));
     let warnings = extracted.warnings();
-    let bump = location.revision_bump(revision);
     let file = args.file.display().to_string();
     output::error_line(format!(
         "revision {revision}{} of cluster {timeline}, {} keys, {} in {:.1?}",
@@ -72,8 +71,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
         .for_each(|warning| output::error_line(format!("warning: {warning}")));
     if !is_json {
         return output::line(format!(
-            "Snapshot saved at {file}\nrestore it with: pontoon snapshot restore {file} --bump-revision {bump} \
-             --mark-compacted …"
+            "Snapshot saved at {file}\nrestore it with: pontoon snapshot restore {file} …"
         ));
     }
     let summary = json!({
@@ -85,7 +83,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
         "complete_until": complete,
         "keys": extracted.keys,
         "bytes": bytes,
-        "bump_revision": bump,
+        "bump_revision": location.revision_bump(revision),
         "warnings": warnings,
     });
     output::line(summary.to_string())

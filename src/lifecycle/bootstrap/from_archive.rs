@@ -53,7 +53,7 @@ pub(super) async fn extract(source: &ArchiveSource, data_dir: &DataDir) -> anyho
         check_descendants(&location, extracted.timeline, source)?;
         let backup = spool.join("restored.db");
         Output::new(&backup)?.publish(&extracted.database)?;
-        let state = data_dir.prepare_restore(&backup, location.revision_bump(extracted.revision))?;
+        let state = data_dir.prepare_restore(&backup, location.newest_revision().unwrap_or(0))?;
         data_dir.empty_spool()?;
         for warning in extracted.warnings() {
             tracing::warn!(warning, "restored the archive with a warning");

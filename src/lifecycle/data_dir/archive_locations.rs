@@ -1,51 +1,64 @@
 //! `archives.json`: the locations that archivers have registered, so that a restart does not hide a dead one.
+//!
+//! `archives-used.json` lists those that have held an archive. It is a separate file because releases before
+//! 0.7.0 accept only numbers in the first one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::client::ArchiveReport;
+use serde::de::DeserializeOwned;
 
 use super::durable_fs::{ignore_missing, replace_json};
 use crate::server::archives::Archives;
 
 pub(super) const FILE: &str = "archives.json";
+pub(super) const USED_FILE: &str = "archives-used.json";
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Loads the file in the member's directory, and returns the task that keeps it up to date.
+/// Loads the files in the member's directory, and returns the task that keeps them up to date.
 pub fn load(dir: &Path, archives: Arc<Archives>) -> impl Future<Output = ()> + use<> {
-    let path = dir.join(FILE);
-    let read = std::fs::read(&path).and_then(|json| {
-        for (location, refused_id) in serde_json::from_slice::<BTreeMap<String, i64>>(&json)? {
-            archives.record(
-                0,
-                ArchiveReport {
-                    location,
-                    refused_id,
-                    ..ArchiveReport::default()
-                },
-            );
-        }
-        Ok(())
-    });
-    if let Err(error) = ignore_missing(read) {
-        tracing::warn!(%error, "ignored {FILE}; running archivers register again");
+    let used: BTreeSet<String> = read(dir, USED_FILE);
+    for (location, refused_id) in read::<BTreeMap<String, i64>>(dir, FILE) {
+        let report = ArchiveReport {
+            has_files: used.contains(&location),
+            location,
+            refused_id,
+            ..ArchiveReport::default()
+        };
+        archives.record(0, report);
     }
-    let mut saved = archives.locations();
+    let dir = dir.to_path_buf();
+    let mut saved = (archives.locations(), used);
     async move {
         loop {
-            let locations = archives.locations();
-            if locations == saved {
+            let current = (archives.locations(), archives.locations_with_files());
+            let write = async {
+                replace_json(dir.join(FILE), &current.0).await?;
+                replace_json(dir.join(USED_FILE), &current.1).await
+            };
+            if current == saved {
                 archives.recorded.notified().await;
-            } else if let Err(error) = replace_json(path.clone(), &locations).await {
+            } else if let Err(error) = write.await {
                 tracing::warn!(%error, "failed to write {FILE}; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             } else {
-                saved = locations;
+                saved.clone_from(&current);
             }
         }
     }
+}
+
+fn read<T: DeserializeOwned + Default>(dir: &Path, name: &str) -> T {
+    let read = std::fs::read(dir.join(name)).and_then(|json| Ok(serde_json::from_slice(&json)?));
+    read.unwrap_or_else(|error| {
+        if let Err(error) = ignore_missing(Err(error)) {
+            tracing::warn!(%error, "ignored {name}; running archivers register again");
+        }
+        T::default()
+    })
 }
 
 #[cfg(test)]
@@ -66,6 +79,10 @@ mod tests {
                 ("/srv/archive".into(), false),
                 ("s3://backups/orders".into(), true)
             ]
+        );
+        assert_eq!(
+            archives.locations_with_files(),
+            BTreeSet::from(["/srv/archive".to_string()])
         );
     }
 }

@@ -1,14 +1,16 @@
 //! Recovers from a loss of quorum: one surviving member becomes a new cluster with its data.
 //!
-//! There are three steps, each durable before the next. First, the directory gets a new cluster id and
+//! There are four steps, each durable before the next. First, the directory gets a new cluster id and
 //! records that the recovery has begun. Second, the log gets a membership that contains only this member
-//! ([`crate::raft::force_new_cluster`]). Third, the directory records that the recovery is done. A member
-//! that is stopped after the first step cannot communicate with any other member, and finishes the recovery
-//! at its next start.
+//! ([`crate::raft::force_new_cluster`]). Third, the state moves to a revision that the old cluster never used
+//! ([`skip_revisions`]); etcd's `--force-new-cluster` omits that, and so does Pontoon under etcd's name.
+//! Fourth, the directory records that the recovery is done. A member that is stopped after the first step
+//! cannot communicate with any other member, and finishes the recovery at its next start.
 //!
 //! `serve --force-new-cluster` does this only once per directory. Otherwise, if the flag were left in a unit
-//! file, a later start would evict the members that have joined since. `pontoon recover` handles any later
-//! loss of quorum. That command also accepts a member that was removed from its cluster, which the flag
+//! file, a later start would evict the members that have joined since. A start that ignores the flag counts
+//! too. `pontoon recover` handles any later loss of quorum.
+//! That command also accepts a member that was removed from its cluster, which the flag
 //! rejects so that a removed member cannot return by mistake. If a pod has set data aside and has not caught
 //! up since, the command and `--recover` use that data.
 
@@ -17,15 +19,18 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use pontoon_archive::names::ClusterId;
+use pontoon_cli::terminal::program::Program;
 use pontoon_store::storage::fs::{Fs, ReadOnlyFs, RealFs};
 use pontoon_store::storage::{DiskBudget, EngineDirs, Sizes, sled_trees};
 
 use super::aside::OldMember;
-use super::durable_fs::{remove_dir, rename_dir, sync_dir};
+use super::durable_fs::{cannot_write, remove_dir, rename_dir, sync_dir};
 use super::member_file::{MemberFile, parse_id};
+use super::skip_revisions::{self, SkippedRevisions};
 use super::{DataDir, Recovery, aside, diverged, history_id, running_marker};
 use crate::raft::force_new_cluster::{
-    LogSummary, MemberStorage, force_single_voter, inspect, snapshot_state, unusable_snapshot,
+    LogSummary, MemberStorage, force_single_voter, inspect, is_snapshot_intact, snapshot_state,
+    unusable_snapshot,
 };
 
 const CANNOT_RECOVER: &str = "cannot recover from this member's log";
@@ -51,10 +56,14 @@ pub struct Report {
     pub unusable_snapshot: Option<String>,
     /// A summary of the member's log.
     pub findings: LogSummary,
+    /// `None` after a dry run.
+    pub skipped: Option<SkippedRevisions>,
 }
 
-/// `pontoon recover`: turns a stopped member into a new cluster. With `dry_run` it changes nothing.
-pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
+/// `pontoon recover`: turns a stopped member into a new cluster. With `dry_run` it changes nothing. `backup`
+/// receives the history, instead of a file in the member's directory.
+pub fn recover(path: &Path, dry_run: bool, backup: Option<&Path>) -> anyhow::Result<Report> {
+    backup.map_or(Ok(()), check_backup_path)?;
     let data_dir = DataDir::open_offline(path, dry_run)?;
     let dir = newest_data(&data_dir)?;
     let member = MemberFile::read(&dir)?;
@@ -65,25 +74,28 @@ pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
     let (_, is_trusted) = running_marker::last_run(&dir);
     let is_state_trusted = is_trusted && history_id::matches(&dir);
     let mut unusable = None;
-    let (findings, new_cluster_id) = if dry_run {
+    let (findings, skipped, new_cluster_id) = if dry_run {
         let disk = disk(&dir, Arc::new(ReadOnlyFs))?;
         let findings = inspect(&disk).context("cannot read the log")?;
         unusable = unusable_snapshot(&disk)?;
-        (findings, None)
+        (findings, None, None)
     } else {
         if is_state_trusted {
             preserve_state(&dir)?;
         }
         let cluster_id = begin(&data_dir, true)?;
         aside::finish_recovery(path)?;
-        let findings =
-            force_single_voter(&disk(data_dir.path(), Arc::new(RealFs))?).context(CANNOT_RECOVER)?;
+        let findings = evict_others(&data_dir)?;
+        let skipped = renumber(&data_dir, backup)?;
         MemberFile::read(data_dir.path())?.set_recovery(cluster_id, Recovery::Done, data_dir.path())?;
-        (findings, Some(cluster_id))
+        (findings, Some(skipped), Some(cluster_id))
     };
+    let left = member
+        .recovered_from
+        .filter(|_| member.recovery == Recovery::Begun);
     Ok(Report {
         member_id: parse_id(&member.member_id)?,
-        old_cluster_id: parse_id(&member.cluster_id)?,
+        old_cluster_id: parse_id(&left.unwrap_or(member.cluster_id))?,
         new_cluster_id,
         was_removed: member.removed || findings.is_removed,
         divergence,
@@ -91,15 +103,33 @@ pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
         unusable_snapshot: unusable,
         name: member.name,
         findings,
+        skipped,
     })
+}
+
+/// Rejects a wrong `--backup` before the member has left its cluster.
+fn check_backup_path(file: &Path) -> anyhow::Result<()> {
+    let name = file.display();
+    anyhow::ensure!(
+        std::fs::symlink_metadata(file).is_err(),
+        "--backup {name} exists: choose another name"
+    );
+    anyhow::ensure!(
+        std::path::absolute(file)?.parent().is_some_and(Path::is_dir),
+        "--backup {name}: its directory does not exist"
+    );
+    Ok(())
 }
 
 /// Runs at startup: applies `--force-new-cluster`, and finishes an interrupted recovery.
 pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
+    let was_ignored = data_dir.member().ignored_force_new_cluster;
     match data_dir.recovery() {
-        Recovery::Done if forced => {
+        recovery @ (Recovery::None | Recovery::Done)
+            if forced && (was_ignored || recovery == Recovery::Done) =>
+        {
             tracing::warn!(
-                "ignored --force-new-cluster, which was already applied to this data directory: remove the \
+                "ignored --force-new-cluster, which was already used with this data directory: remove the \
                  flag. To recover from another loss of quorum, stop this member and run `pontoon recover`"
             );
         }
@@ -113,6 +143,11 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
                     .restore_origin()
                     .is_some_and(|it| !it.initial_cluster.trim_end_matches(',').contains(',')) =>
         {
+            let mut member = data_dir.member();
+            member.ignored_force_new_cluster = true;
+            member
+                .write(data_dir.path())
+                .with_context(|| cannot_write(data_dir.path()))?;
             tracing::warn!(
                 "ignored --force-new-cluster, because this member was just restored: remove the flag"
             );
@@ -123,13 +158,22 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
              `pontoon recover` on a surviving member; for etcd's data, run `pontoon snapshot restore` on \
              member/snap/db"
         ),
-        Recovery::None | Recovery::Begun => {
+        recovery @ (Recovery::None | Recovery::Begun) => {
             if data_dir.trust_state() {
                 preserve_state(data_dir.path())?;
             }
-            let cluster_id = begin(data_dir, data_dir.recovery() == Recovery::Begun)?;
-            let disk = disk(data_dir.path(), Arc::new(RealFs))?;
-            let findings = force_single_voter(&disk).context(CANNOT_RECOVER)?;
+            let cluster_id = begin(data_dir, recovery == Recovery::Begun)?;
+            let findings = evict_others(data_dir)?;
+            if recovery == Recovery::Begun || !Program::current().is_etcds() {
+                let SkippedRevisions { from, to, backup } = renumber(data_dir, None)?;
+                let backup = backup.map(|file| file.display().to_string());
+                tracing::info!(
+                    from,
+                    to,
+                    backup,
+                    "skipped the revisions that the old cluster may have used"
+                );
+            }
             data_dir.set_recovery(cluster_id, Recovery::Done)?;
             tracing::warn!(
                 cluster_id = format!("{cluster_id:x}"),
@@ -186,6 +230,38 @@ pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
     Ok(cluster_id)
 }
 
+/// Takes the second step.
+fn evict_others(data_dir: &DataDir) -> anyhow::Result<LogSummary> {
+    force_single_voter(&disk(data_dir.path(), Arc::new(RealFs))?).context(CANNOT_RECOVER)
+}
+
+/// Takes the third step.
+fn renumber(data_dir: &DataDir, backup: Option<&Path>) -> anyhow::Result<SkippedRevisions> {
+    let dir = data_dir.path();
+    let member = MemberFile::read(dir)?;
+    let old_cluster_id = member.recovered_from.as_deref().map(parse_id).transpose()?;
+    let default_backup = dir.join(format!("before-recovery-{}.db", member.cluster_id));
+    let storage = disk(dir, Arc::new(RealFs))?;
+    if !is_snapshot_intact(&storage) {
+        keep_state(dir).context("cannot move the applied state aside")?;
+    }
+    let spool = data_dir.empty_spool()?;
+    let scratch = engines(spool.clone());
+    let skipped = skip_revisions::run(
+        &storage,
+        &scratch,
+        old_cluster_id,
+        backup.unwrap_or(&default_backup),
+    );
+    let cleaned = remove_dir(&spool);
+    let skipped = skipped?;
+    // The applied state is older than the new snapshot, so the next start would only open it to delete it.
+    cleaned
+        .and_then(|()| remove_dir(&dir.join("state")))
+        .with_context(|| cannot_write(dir))?;
+    Ok(skipped)
+}
+
 /// The term and index of the last entry of the member in `dir`, or `None` if it cannot be recovered.
 pub fn last_entry(dir: &Path) -> Option<(u64, u64)> {
     let disk = disk(dir, Arc::new(ReadOnlyFs)).ok()?;
@@ -204,7 +280,7 @@ fn newest_data(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
     Ok(old.map_or_else(|| own.to_path_buf(), |old| old.path))
 }
 
-/// The next start would delete the applied state, which may have the last traces of lost entries.
+/// The next start would delete the applied state, which may have the last traces of lost data.
 fn keep_state(dir: &Path) -> std::io::Result<()> {
     let [state, kept] = ["state", "state.damaged"].map(|name| dir.join(name));
     if state.exists() {
@@ -218,19 +294,20 @@ fn keep_state(dir: &Path) -> std::io::Result<()> {
 /// trustworthy.
 fn preserve_state(dir: &Path) -> anyhow::Result<()> {
     let read_only = disk(dir, Arc::new(ReadOnlyFs))?;
-    if inspect(&read_only).is_ok_and(|found| found.damage.is_none())
-        && unusable_snapshot(&read_only)?.is_none()
-    {
+    if inspect(&read_only).is_ok_and(|found| found.damage.is_none()) && is_snapshot_intact(&read_only) {
         return Ok(());
     }
-    let engines = EngineDirs {
+    snapshot_state(&disk(dir, Arc::new(RealFs))?, &engines(dir.join("state"))).context(CANNOT_RECOVER)
+}
+
+fn engines(dir: PathBuf) -> EngineDirs {
+    EngineDirs {
         fs: Arc::new(RealFs),
-        dir: dir.join("state"),
+        dir,
         open_tree: sled_trees(CACHE_BYTES),
         budget: DiskBudget::default(),
         sizes: Sizes::REAL,
-    };
-    snapshot_state(&disk(dir, Arc::new(RealFs))?, &engines).context(CANNOT_RECOVER)
+    }
 }
 
 fn disk(dir: &Path, fs: Arc<dyn Fs>) -> anyhow::Result<MemberStorage> {

@@ -16,8 +16,10 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::RESTORED_SNAPSHOT;
-use super::durable_fs::ignore_missing;
+use super::durable_fs::{ignore_missing, replace_file};
 use crate::raft::SnapshotMeta;
+use crate::raft::bootstrap_from_backup::floor_file;
+use crate::raft::first_revision::RevisionFloor;
 use crate::raft::snapshot::{
     Destination, Draft, Format, TEMP_EXTENSION, ValueFileNumbers, parse_value_file_name,
 };
@@ -38,6 +40,8 @@ pub struct RestoreSummary {
     pub versions: u64,
     /// When the data was current, if the backup records that.
     pub data_ms: Option<i64>,
+    /// Set if the cluster skips to a new revision when it is created.
+    pub floor: Option<RevisionFloor>,
     /// The newest revision before the bump.
     backup_revision: i64,
     /// The approximate size of the state on disk.
@@ -45,17 +49,22 @@ pub struct RestoreSummary {
 }
 
 impl RestoreSummary {
-    pub(super) fn advanced(
-        mut self,
-        bump_revision: i64,
-        mark_compacted: bool,
-    ) -> anyhow::Result<RestoreSummary> {
-        let revision = self.revision.checked_add(bump_revision);
+    /// Adds to the revision, and compacts the history unless `bump` is 0.
+    pub(super) fn bumped(mut self, bump: i64) -> anyhow::Result<RestoreSummary> {
+        let revision = self.revision.checked_add(bump);
         self.revision = revision.context("--bump-revision: the revision would be too large")?;
-        if mark_compacted {
+        if bump > 0 {
             self.compacted = self.revision;
         }
         Ok(self)
+    }
+
+    /// Makes the cluster skip all revisions that were used before. `known` is one of those.
+    pub(super) fn skipping(self, known: i64) -> RestoreSummary {
+        RestoreSummary {
+            floor: Some(RevisionFloor::new(self.revision.max(known), self.data_ms)),
+            ..self
+        }
     }
 
     /// Reads all versions in the backup, which also verifies them.
@@ -73,6 +82,7 @@ impl RestoreSummary {
             data_ms: backup
                 .source(revision)?
                 .and_then(|source| Some(source.details?.data_ms)),
+            floor: None,
             backup_revision: revision,
         })
     }
@@ -93,6 +103,12 @@ pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) 
         let format = Format::for_level(feature_level_of(backup));
         let mut draft = Draft::create(destination, format, SnapshotMeta::default())?;
         let hash = write_and_hash(&mut draft, records(backup, summary)?)?;
+        if let Some(RevisionFloor(floor)) = summary.floor {
+            replace_file(
+                &floor_file(&dir.join(RESTORED_SNAPSHOT)),
+                floor.to_string().as_bytes(),
+            )?;
+        }
         draft.finish()?.snapshot.rename(dir.join(RESTORED_SNAPSHOT))?;
         Ok(hash)
     };
@@ -110,10 +126,11 @@ pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) 
 pub(super) fn remove_state(dir: &Path) -> io::Result<()> {
     let mut rest = RealFs.list(dir)?;
     let temp = format!("{RESTORED_SNAPSHOT}{TEMP_EXTENSION}");
-    rest.retain(|name| *name == temp || parse_value_file_name(name).is_some());
+    let floor = floor_file(Path::new(RESTORED_SNAPSHOT));
+    rest.retain(|name| *name == temp || Path::new(name) == floor || parse_value_file_name(name).is_some());
     ignore_missing(std::fs::remove_file(dir.join(RESTORED_SNAPSHOT)))?;
     if !rest.is_empty() {
-        // A crash must not leave the snapshot without its value files.
+        // A crash must not leave the snapshot without its other files.
         RealFs.sync_dir(dir)?;
     }
     rest.iter().try_for_each(|name| RealFs.remove(&dir.join(name)))

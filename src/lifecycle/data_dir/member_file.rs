@@ -51,6 +51,12 @@ pub(super) struct MemberFile {
     /// The peer URLs of the members that a recovery left behind. Set until this member first serves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_peers: Option<Vec<String>>,
+    /// The cluster that the last recovery left, from 0.7.0 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovered_from: Option<String>,
+    /// `--force-new-cluster` was ignored after a restore, and must not take effect at a later start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignored_force_new_cluster: bool,
     /// A log must exist. Without it the member would forget its votes.
     #[serde(default)]
     pub has_log: bool,
@@ -102,6 +108,8 @@ impl MemberFile {
             rolled_back: false,
             recovery: Recovery::None,
             former_peers: None,
+            recovered_from: None,
+            ignored_force_new_cluster: false,
             has_log: false,
             restored,
             takeover: None,
@@ -180,7 +188,10 @@ impl MemberFile {
 
     /// Records the progress of a recovery, which starts a new cluster that any release may claim.
     pub fn set_recovery(&mut self, cluster_id: u64, recovery: Recovery, dir: &Path) -> anyhow::Result<()> {
-        self.cluster_id = format!("{cluster_id:x}");
+        let old = std::mem::replace(&mut self.cluster_id, format!("{cluster_id:x}"));
+        if old != self.cluster_id {
+            self.recovered_from = Some(old);
+        }
         self.recovery = recovery;
         self.removed = false;
         self.rolled_back = false;

@@ -10,11 +10,14 @@
 //! diverged            present while the state is known to differ from the majority's (see `diverged`)
 //! diverged-state/     the last such state, for diagnosis
 //! archives.json       the locations that archivers have registered
+//! archives-used.json  those of them that have held an archive
 //! voter-pools.json    the memory that the other voters have reported
 //! restored.snapshot   state restored from a backup, kept until its cluster exists
 //! *.values            the value files of that state
-//! restoring           present while a restore is in progress
-//! spool/              a backup that is being restored from an archive
+//! restored.floor      the revision that the cluster of that state must exceed
+//! restoring           present from the start of a restore until it has succeeded
+//! spool/              a backup that is being restored from an archive, or a state that is being recovered
+//! before-recovery-*   a backup of the history that a recovery discarded
 //! wal/                the log; with `--wal-dir`, a link to that directory (see `wal_dir`)
 //! snapshots/          snapshot files
 //! state/<n>/          the applied state, which `history_id` ties to the log
@@ -43,6 +46,7 @@ mod migration;
 mod own_files;
 pub mod restore;
 mod running_marker;
+mod skip_revisions;
 pub mod takeover_record;
 #[cfg(test)]
 mod tests;
@@ -65,7 +69,7 @@ pub use self::member_file::{Recovery, RestoreOrigin};
 use self::takeover_record::Takeover;
 use crate::journal::PreviousExit;
 
-/// Present while a restore into the directory is in progress.
+/// Present from the start of a restore into the directory until it has succeeded.
 const RESTORE_MARKER: &str = "restoring";
 /// The restored state, until a cluster has started with it.
 const RESTORED_SNAPSHOT: &str = "restored.snapshot";
@@ -103,8 +107,8 @@ impl DataDir {
         lock.add_lock_file(&path)?;
         if path.join(RESTORE_MARKER).exists() {
             bail!(
-                "--data-dir {} is incomplete because a restore was interrupted: move it aside and restore \
-                 again",
+                "--data-dir {} is incomplete because a restore was interrupted or failed: run the restore \
+                 again, or remove the directory to start without its data",
                 root.display()
             );
         }

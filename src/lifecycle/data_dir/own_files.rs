@@ -33,6 +33,7 @@ pub(super) fn discard(dir: &Path) -> io::Result<()> {
     // Remove these last, so that the next start completes an interrupted removal.
     for name in [
         archive_locations::FILE,
+        archive_locations::USED_FILE,
         voter_pools::FILE,
         "running",
         COPY,

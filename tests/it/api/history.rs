@@ -181,6 +181,7 @@ async fn queries_match_the_full_history_after_compaction_and_restore() {
         "snapshot",
         "restore",
         file,
+        "--bump-revision=0",
         "--name",
         &member.name,
         "--data-dir",

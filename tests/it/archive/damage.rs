@@ -181,6 +181,7 @@ async fn file_with_another_key_is_not_mistaken_for_a_wrong_key() {
     let foreign = store(&without_key).await;
     let foreign = Vec::from_iter(foreign.iter().map(|file| (file, std::fs::read(file).unwrap())));
     std::fs::remove_dir_all(&without_key.location).unwrap();
+    succeeds(without_key.command("retire", &[])).await;
     let archive = without_key.with_key('a');
     store(&archive).await;
     for (file, contents) in foreign {

@@ -42,19 +42,36 @@ async fn damaged_base_is_found_and_replaced() {
 
 #[test]
 #[ignore = "gate"]
-async fn vanished_directory_is_reported_and_not_created_again() {
-    let (cluster, archive, archiver) = archived_member(&[]).await;
+async fn archiver_does_not_start_over_below_a_lost_mount() {
+    let (mut cluster, archive, archiver) = archived_member(&[]).await;
     let revision = cluster.client(0).put("k", "v").await.unwrap();
     let current = format!("pontoon_archived_revision {revision}");
     await_metric(&cluster, &current).await;
-    std::fs::rename(&archive.location, archive.dir.join("unmounted")).unwrap();
+    let volume = archive.dir.join("unmounted");
+    let unmount = || {
+        std::fs::rename(&archive.location, &volume).unwrap();
+        std::fs::create_dir(&archive.location).unwrap();
+    };
+    unmount();
     await_metric(&cluster, "pontoon_archived_revision 1").await;
     archiver.await_logged("has vanished").await;
 
-    // An empty directory is a new archive.
-    std::fs::create_dir(&archive.location).unwrap();
+    // The rename fails unless the mount point is still empty.
+    std::fs::rename(&volume, &archive.location).unwrap();
     await_metric(&cluster, &current).await;
-    assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "v");
+
+    // The machine reboots without the volume.
+    drop(archiver);
+    assert!(cluster.terminate(0).await.success());
+    unmount();
+    cluster.restart(0).await;
+    let error = fails(archive.command("run", &[])).await;
+    assert!(error.contains("has vanished"), "{error}");
+    assert_eq!(std::fs::read_dir(&archive.location).unwrap().count(), 0);
+
+    succeeds(archive.command("retire", &[])).await;
+    let _archiver = archive.start(&[]);
+    archive.await_revision(revision).await;
 }
 
 #[test]

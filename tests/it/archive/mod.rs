@@ -215,12 +215,13 @@ fn destroy(cluster: &mut Cluster) {
     }
 }
 
-/// Restarts a destroyed cluster from a backup.
+/// Restarts a destroyed cluster from a backup, at the backup's revision.
 async fn restore(cluster: &mut Cluster, file: &Path) {
     for member in 0..cluster.members.len() {
         let data_dir = cluster.members[member].data_dir();
         let mut command = Archive::of(cluster).pontoon(&["snapshot", "restore", text(file)]);
         command.args([
+            "--bump-revision=0",
             "--name",
             &cluster.members[member].name,
             "--data-dir",

@@ -70,7 +70,7 @@ async fn restore_of_an_abandoned_location_warns_and_leaves_the_current_one_alone
 
 #[test]
 #[ignore = "gate"]
-async fn copy_whose_mark_is_ahead_restores_with_a_warning() {
+async fn archive_without_its_end_is_restored_only_to_a_given_point() {
     let (mut cluster, archive, archiver) = archived_member(&[]).await;
     archive
         .await_revision(cluster.client(0).put("k", "copied").await.unwrap())
@@ -87,11 +87,21 @@ async fn copy_whose_mark_is_ahead_restores_with_a_warning() {
     let time = status["periods"][0]["last_time"].as_str().unwrap();
     assert_eq!(newest_value(&offsite, &["--at", time]).await, "copied");
 
+    assert_eq!(newest_value(&offsite, &["--rev", "2"]).await, "copied");
+    let error = offsite.extract_fails(&[]).await;
+    assert!(
+        error.contains("up to revision 3, are missing") && error.contains("--rev 2"),
+        "{error}"
+    );
+
     destroy(&mut cluster);
     cluster.set_flags(&["--restore-from", &offsite.location]);
+    cluster.spawn(0);
+    assert!(!cluster.ends(0).await.success());
+    assert!(cluster.members[0].log().contains(&format!("--restore-at {time}")));
+    cluster.set_flags(&["--restore-from", &offsite.location, "--restore-at", time]);
     cluster.restart(0).await;
     assert_eq!(cluster.client(0).get("k").await.unwrap().unwrap(), "copied");
-    assert!(cluster.members[0].log().contains("up to revision 3, are missing"));
     put_and_archive(&cluster, &offsite, "continued").await;
 }
 
@@ -105,15 +115,26 @@ async fn recover(cluster: &mut Cluster) {
 #[ignore = "slow"]
 async fn recovered_cluster_keeps_its_location_even_after_a_compaction() {
     let (mut cluster, archive, archiver) = archived_member(&[]).await;
+    archive
+        .await_revision(cluster.client(0).put("k", "original").await.unwrap())
+        .await;
     cluster.kill(0);
     recover(&mut cluster).await;
     archive
         .await_revision(cluster.client(0).put("k", "first").await.unwrap())
         .await;
     archiver.terminate().await;
+    let history = succeeds(archive.pontoon(&["history", "k", "--archive", &archive.location])).await;
+    assert!(
+        history.contains("original") && history.contains("first"),
+        "{history}"
+    );
 
-    cluster.kill(0);
-    recover(&mut cluster).await;
+    // The clusters in between are never archived.
+    for _ in 0..3 {
+        cluster.kill(0);
+        recover(&mut cluster).await;
+    }
     let revision = cluster.client(0).put("k", "compacted").await.unwrap();
     cluster.client(0).compact(revision).await.unwrap();
     put_and_archive(&cluster, &archive, "second").await;

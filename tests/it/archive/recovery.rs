@@ -229,9 +229,9 @@ async fn users_are_restored_and_outdated_ones_cause_a_warning() {
 #[ignore = "gate"]
 async fn user_deleted_during_an_outage_is_dated_by_its_change() {
     let (cluster, archive, archiver) = archived_member(&[]).await;
-    wait_for(PATIENCE, "feature level 7", || async {
+    wait_for(PATIENCE, "feature level 8", || async {
         let metrics = http::get(&cluster.members[0].client_url, "/metrics").await.text();
-        metrics.contains("\npontoon_feature_level 7\n").then_some(())
+        metrics.contains("\npontoon_feature_level 8\n").then_some(())
     })
     .await;
     succeeds(archive.pontoon(&["user", "add", "former", "--no-password"])).await;
@@ -472,7 +472,14 @@ async fn restore_from_applies_only_to_a_new_cluster() {
     cluster.spawn(0);
     cluster.await_ready().await;
     assert_eq!(cluster.client(2).get("key").await.unwrap().unwrap(), "archived");
-    assert!(cluster.client(2).put("key", "later").await.unwrap() > revision + 1_000_000);
+    let seen = cluster.client(2).put("key", "unarchived").await.unwrap();
+    assert!(seen > revision + 1_000_000);
+
+    // The archive has no record of that cluster, whose revisions are skipped too.
+    destroy(&mut cluster);
+    (0..3).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
+    assert!(cluster.client(2).put("key", "later").await.unwrap() > seen);
 
     // Neither a restart nor a lost disk needs the archive.
     std::fs::remove_dir_all(&archive.location).unwrap();

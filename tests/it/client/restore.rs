@@ -70,6 +70,8 @@ async fn check_rollback(rollback: Rollback, later_writes: usize) {
     if rollback == Rollback::Backup {
         let mut restore = Command::new(BINARY);
         restore.args(["snapshot", "restore", "--name", &cluster.members[0].name]);
+        // As with etcd's tools, the restored cluster uses the lost revisions again.
+        restore.arg("--bump-revision=0");
         run(restore.arg("--data-dir").args([&data_dir, &saved]));
     } else {
         std::fs::rename(&saved, &data_dir).unwrap();

@@ -154,7 +154,7 @@ def restore_from_the_archive(_: Client) -> None:
     section = Section("Restore from the archive")
     section.on_all()
     wait_until_archived()
-    expect("--bump-revision 1000000000" in section.on_one(), True, "extract prints the guide's --bump-revision")
+    section.on_one()
     copy_to_others("backup.db")
     section.on_all()
     section.on_all()

@@ -4,10 +4,10 @@
 //! held in memory, not their values or their history. The result equals a backup that was taken right after a
 //! compaction at the target revision.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use pontoon_proto::pb::pontoon::client::{Change, Parent, RestoreDetails};
 use pontoon_proto::pb::pontoon::command::LeaseRecord;
 use pontoon_store::mvcc::{EncodedStamp, Revision, Version};
@@ -49,8 +49,6 @@ pub struct Extracted {
     pub users: Users,
     /// The errors of the files that were not needed in the end.
     pub damage: Vec<String>,
-    /// A later revision that the mark names, but whose segment is missing.
-    pub missing_until: Option<i64>,
     /// Whether a rollback that the archive could not detect may have discarded the revision.
     pub is_unproven: bool,
 }
@@ -77,14 +75,7 @@ impl Extracted {
             .damage
             .iter()
             .map(|damage| format!("{damage}; other files were used instead"));
-        let missing = self.missing_until.map(|marked| {
-            format!(
-                "the newest changes, up to revision {marked}, are missing; that is expected only in a copy of \
-                 a live archive"
-            )
-        });
         damage
-            .chain(missing)
             .chain(users.into_iter().chain(unproven).map(String::from))
             .collect()
     }
@@ -134,11 +125,6 @@ impl Reader<'_> {
     pub fn extract(self, request: &Request<'_>) -> Result<Extracted> {
         let mut location = self.location.clone();
         let family = location.select(request.cluster, request.cluster_flag)?.family;
-        let mut dropped_marks = BTreeMap::new();
-        if request.target == Target::Latest {
-            let timelines = location.timelines.iter_mut();
-            dropped_marks.extend(timelines.filter_map(|it| Some((it.id, it.drop_mark_if_ahead()?))));
-        }
         let mut avoided = BTreeSet::new();
         let mut damage: Vec<String> = Vec::new();
         loop {
@@ -148,13 +134,7 @@ impl Reader<'_> {
                 ..self
             };
             let mut error = match reader.extract_once(request) {
-                Ok(extracted) => {
-                    return Ok(Extracted {
-                        damage,
-                        missing_until: dropped_marks.remove(&extracted.timeline),
-                        ..extracted
-                    });
-                }
+                Ok(extracted) => return Ok(Extracted { damage, ..extracted }),
                 Err(error) => error,
             };
             if unusable_file(&error).is_some_and(|path| avoided.insert(path)) {
@@ -202,7 +182,30 @@ fn unusable_file(error: &anyhow::Error) -> Option<String> {
 }
 
 impl TimelineReader<'_> {
+    /// Fails if the newest changes are known to be missing, as only the operator may accept their loss.
+    fn check_end(&self, request: &Request<'_>) -> Result<()> {
+        let Some(marked) = self.timeline.missing_end() else {
+            return Ok(());
+        };
+        let alternative = self.coverage.periods().pop().map(|period| {
+            let option = match request.restore_at {
+                Some(_) => format!("--restore-at {}", format_time(period.last_time_ms)),
+                None => format!("--rev {}", period.last),
+            };
+            format!(", or accept their loss with {option}")
+        });
+        bail!(
+            "the newest changes, up to revision {}, are missing: put back {} and the files before it{}",
+            marked.last,
+            marked.path(self.timeline.id),
+            alternative.unwrap_or_default()
+        )
+    }
+
     fn extract(&self, request: &Request<'_>) -> Result<Extracted> {
+        if request.target == Target::Latest {
+            self.check_end(request)?;
+        }
         let (revision, span) = self.resolve(request.target, request.now_ms)?;
         let name = span.base;
         let (base, _) = self.open_base(name)?;
@@ -260,7 +263,6 @@ impl TimelineReader<'_> {
             cluster_id: id.cluster.0,
             timeline: id.number,
             revision,
-            first_revision: 0,
             restore_at: request.restore_at.unwrap_or_default().to_string(),
             details: Some(RestoreDetails {
                 data_ms,
@@ -268,6 +270,7 @@ impl TimelineReader<'_> {
                 expects_newest: request.restore_at.is_some() && !is_requested && request.cluster.is_none(),
                 ..RestoreDetails::default()
             }),
+            ..Parent::default()
         };
         Ok(Extracted {
             database: write_database(self.reader.scratch, source, &users::to_records(&auth), versions)?,
@@ -278,7 +281,6 @@ impl TimelineReader<'_> {
             keys: live.len(),
             users,
             damage: Vec::new(),
-            missing_until: None,
             is_unproven: false,
         })
     }

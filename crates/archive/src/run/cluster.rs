@@ -174,6 +174,16 @@ pub async fn register(endpoints: &dyn Cluster, location: &str, refused_id: i64) 
     report_to_all(endpoints, 0, Some(&report)).await;
 }
 
+/// Reports to all reachable members that a location holds an archive.
+pub(super) async fn register_files(endpoints: &dyn Cluster, location: &str) {
+    let report = ArchiveReport {
+        location: location.to_string(),
+        has_files: true,
+        ..ArchiveReport::default()
+    };
+    report_to_all(endpoints, 0, Some(&report)).await;
+}
+
 fn future_revision() -> ClientError {
     ClientError::Server(tonic::Status::out_of_range(Error::FutureRevision.text()))
 }

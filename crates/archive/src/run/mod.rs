@@ -12,7 +12,7 @@
 //!
 //! No job waits for a later one, so a base never delays segments, and files expire while uploads fail. The
 //! queue holds one segment, so memory use does not depend on the backlog. The only state is the archive
-//! itself.
+//! itself, and the members' record that it exists ([`vanished`]).
 
 mod bases;
 pub mod cluster;
@@ -29,6 +29,7 @@ mod scrub;
 mod session;
 mod standby;
 mod uploader;
+mod vanished;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,9 +43,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use self::cluster::{Cluster, register};
+use self::cluster::{Cluster, register, register_files};
 use self::ownership::Refusal;
 use self::standby::Standby;
+use self::vanished::Vanished;
 use super::{Archive, KeyMismatch};
 
 /// The pause before a failed operation is repeated.
@@ -116,7 +118,9 @@ impl Archiver {
             match activation {
                 Ok(activation) => {
                     failures = self.failure_log();
-                    jobs::run(self, activation).await?;
+                    let registered = register_files(&*self.cluster, &self.location);
+                    let (result, ()) = tokio::join!(biased; jobs::run(self, activation), registered);
+                    result?;
                 }
                 Err(error) if is_permanent(&error) => return Err(error),
                 Err(error) => failures.report("failed to start archiving", &error),
@@ -145,7 +149,11 @@ fn is_permanent(error: &anyhow::Error) -> bool {
     let is_rejected = error.downcast_ref::<ClientError>().is_some_and(|error| {
         matches!(error, ClientError::Login(_)) || error.code() == Some(Code::PermissionDenied)
     });
-    is_rejected || is_error(error, Error::UserEmpty) || error.is::<KeyMismatch>() || error.is::<Refusal>()
+    is_rejected
+        || is_error(error, Error::UserEmpty)
+        || error.is::<KeyMismatch>()
+        || error.is::<Refusal>()
+        || error.is::<Vanished>()
 }
 
 fn millis(duration: Duration) -> i64 {

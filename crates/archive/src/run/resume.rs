@@ -277,7 +277,7 @@ impl ParentSearch<'_> {
                 common => child_of(previous, Cause::Unchecked, common.unwrap_or(newest)),
             });
         }
-        // A cluster that was recovered, or restored with its history, still has revisions of its parent.
+        // A cluster that kept its history through a recovery or a restore still has revisions of its parent.
         let declared = self.start.parent.as_ref();
         let restored_at = declared.map_or(0, |parent| parent.first_revision);
         for timeline in timelines.clone() {
@@ -289,9 +289,10 @@ impl ParentSearch<'_> {
                 return Ok(child_of(timeline, Cause::Restore, common));
             }
         }
+        let is_declared = |cluster: ClusterId| declared.is_some_and(|parent| parent.cluster_id == cluster.0);
         if let Some(parent) = timelines
             .clone()
-            .find(|it| self.cluster.is_recovered_from(it.id.cluster))
+            .find(|it| self.cluster.is_recovered_from(it.id.cluster) && !is_declared(it.id.cluster))
         {
             return Ok(child_of(parent, Cause::Restore, 0));
         }
@@ -308,7 +309,8 @@ impl ParentSearch<'_> {
             });
         };
         let parent = timelines.clone().find(|timeline| is_source(timeline, source));
-        let relative = parent.or_else(|| timelines.find(|it| it.id.cluster.0 == source.cluster_id));
+        let is_relative = |id: u64| id == source.cluster_id || source.ancestor_ids.contains(&id);
+        let relative = parent.or_else(|| timelines.find(|it| is_relative(it.id.cluster.0)));
         let named = TimelineId {
             cluster: ClusterId(source.cluster_id),
             number: source.timeline.max(1),

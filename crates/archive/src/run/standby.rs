@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
-use super::Archiver;
 use super::cluster::{Changes, Member};
 use super::ids::{id_path, list_ids};
 use super::lock::Lock;
 use super::ownership::{Refusal, await_sole_writer, check_earlier_refusal, was_archived};
 use super::resume::{Discontinuity, Newest, Start, continue_timeline, find_origin, start_timeline};
+use super::{Archiver, vanished};
 use crate::Archive;
 use crate::envelope::Privacy;
 use crate::files::if_intact;
@@ -184,6 +184,7 @@ async fn archive_id(archiver: &Archiver, cluster: ClusterId, attempt: usize) -> 
     if let Some(id) = read_id(archive, cluster).await? {
         return Ok(id);
     }
+    vanished::check(archiver, cluster).await?;
     // A location has one key, so the other clusters' files must fit it too.
     let timelines = timeline_ids(archive).await?;
     for timeline in &timelines {

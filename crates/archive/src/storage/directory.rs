@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -21,15 +21,35 @@ const ABANDONED_AFTER: Duration = Duration::from_hours(1);
 
 pub struct Directory {
     root: PathBuf,
-    /// A root that has vanished is probably a lost mount. Creating it again would write to the wrong disk.
-    has_existed: Arc<AtomicBool>,
+    /// The highest [`Presence`] so far. A root that has vanished or become empty is probably a lost mount,
+    /// and writing to it would fill the wrong disk.
+    seen: Arc<AtomicU8>,
+}
+
+#[derive(Clone, Copy)]
+enum Presence {
+    Missing,
+    Empty,
+    HasEntries,
+}
+
+impl Presence {
+    fn of(root: &Path) -> io::Result<Presence> {
+        Ok(
+            match if_found(fs::read_dir(root))?.map(|mut entries| entries.next()) {
+                None => Presence::Missing,
+                Some(None) => Presence::Empty,
+                Some(Some(_)) => Presence::HasEntries,
+            },
+        )
+    }
 }
 
 impl Directory {
     pub fn new(root: PathBuf) -> Directory {
         Directory {
             root,
-            has_existed: Arc::default(),
+            seen: Arc::default(),
         }
     }
 
@@ -40,14 +60,16 @@ impl Directory {
     ) -> Result<T> {
         let root = self.root.clone();
         let path = root.join(path);
-        let has_existed = self.has_existed.clone();
+        let seen = self.seen.clone();
         let checked = move || {
-            let exists = root.try_exists()?;
+            let before = seen.load(Ordering::SeqCst);
+            let now = Presence::of(&root)? as u8;
             ensure!(
-                !has_existed.fetch_or(exists, Ordering::Relaxed) || exists,
-                "{} has vanished: mount or create it again",
+                now >= before,
+                "the archive in {} has vanished: mount its volume again",
                 root.display()
             );
+            seen.fetch_max(now, Ordering::SeqCst);
             Ok(work(&path)?)
         };
         threads::spawn_blocking(checked).await?

@@ -5,8 +5,12 @@ use std::path::PathBuf;
 /// Save, verify and restore backups
 #[derive(clap::Subcommand)]
 pub enum Command {
-    /// Save a backup from the first endpoint that responds
+    /// Save a backup that has all acknowledged writes
     Save {
+        /// l: fail unless an endpoint is current; s: accept any member's data, as after a loss of quorum
+        /// [default: l, or s under etcd's program names]
+        #[arg(long, value_name = "VALUE", value_parser = ["l", "s"], hide_possible_values = true)]
+        consistency: Option<String>,
         /// Save each damaged version that has no copy as a deletion of its key, and list those versions
         #[arg(long)]
         skip_damaged: bool,
@@ -20,6 +24,10 @@ pub enum Command {
     },
     Hashkv(HashArgs),
     /// Restore a backup into the data directory of a member of a new cluster
+    ///
+    /// The new cluster starts at a revision above all that the old one can have used, and is compacted there,
+    /// so watchers resynchronize and fencing tokens keep increasing. If the restore fails, no member starts
+    /// on the directory until you have repeated it.
     Restore(RestoreArgs),
 }
 
@@ -56,10 +64,11 @@ pub struct RestoreArgs {
     /// Accept a file without a checksum, such as member/snap/db from an etcd data directory
     #[arg(long)]
     pub skip_hash_check: bool,
-    /// Increase the latest revision by this amount, to exceed any revision that clients may have seen
-    #[arg(long, value_name = "VALUE", default_value_t = 0)]
-    pub bump_revision: u64,
-    /// Mark all revisions before the latest as compacted, so that watchers at older revisions start over
+    /// Increase the latest revision by exactly this amount; 0 keeps the history, for a cluster without
+    /// earlier clients [default: skip all revisions that may have been used, or 0 under etcd's program names]
+    #[arg(long, value_name = "VALUE")]
+    pub bump_revision: Option<u64>,
+    /// With --bump-revision: mark all earlier revisions as compacted, so that watchers start over
     #[arg(long)]
     pub mark_compacted: bool,
     /// Accepted for compatibility with etcdutl; has no effect

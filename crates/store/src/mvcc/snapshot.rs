@@ -95,6 +95,15 @@ impl SnapshotSource {
         self.published.compacted
     }
 
+    /// Makes this the snapshot of a store that has skipped to `revision`, and is compacted there.
+    #[must_use]
+    pub fn skipped_to(mut self, revision: i64) -> SnapshotSource {
+        assert!(revision >= self.published.revision, "revisions only increase");
+        self.published.revision = revision;
+        self.published.compacted = revision;
+        self
+    }
+
     /// The unversioned records of a key space.
     pub fn unversioned_records(&self, space: Range<Bytes>) -> impl Iterator<Item = &Pair> {
         self.records.iter().filter(move |(key, _)| space.contains(key))

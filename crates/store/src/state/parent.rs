@@ -1,16 +1,26 @@
-//! The record of the backup that a cluster was restored from. It is part of the initial state, and never changes.
+//! The record of the cluster that this one was restored or recovered from. It is part of the initial state,
+//! and no command changes it.
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::client::Parent;
 use prost::Message;
 
-use super::Reader;
+use super::{Reader, State};
 use crate::mvcc::unversioned_record;
 use crate::storage::keys;
 
 const DAY_MS: i64 = 86_400_000;
 /// How long the restore of old data is reported.
 const WARNING_MS: i64 = 7 * DAY_MS;
+
+impl State {
+    /// Replaces the record, in a state that is about to become the initial state of a new cluster.
+    pub fn set_parent(&mut self, parent: &Parent) {
+        let mut write = self.store.write();
+        write.set_record(keys::parent(), Some(parent.encode_to_vec().into()));
+        write.finish();
+    }
+}
 
 impl Reader {
     pub fn parent(&self) -> Option<Parent> {

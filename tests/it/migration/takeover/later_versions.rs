@@ -98,7 +98,14 @@ async fn data_of_etcd_3_6_to_3_8_is_taken_over_and_restored() {
             "{}/tests/fixtures/etcd-{version}.tar.xz",
             env!("CARGO_MANIFEST_DIR")
         )));
-        run(Command::new(BINARY).args(["snapshot", "restore", "snapshot.db", "--name=n3", "--data-dir=n3"]));
+        run(Command::new(BINARY).args([
+            "snapshot",
+            "restore",
+            "snapshot.db",
+            "--name=n3",
+            "--data-dir=n3",
+            "--bump-revision=0",
+        ]));
         let expected = serde_json::from_slice(&std::fs::read(dir.join("expected.json")).unwrap()).unwrap();
         // The restored member has the address of one that etcd removed, and is a cluster of its own.
         for (_member, url) in &[1, 2, 3, 4].map(|number| start(dir, number)) {

@@ -1,7 +1,9 @@
 //! Backups are interchangeable with etcd's, and a restore preserves every key at every revision.
 
 mod etcd;
+mod nightly;
 mod restore;
+mod revisions;
 mod save;
 
 use std::path::Path;
@@ -82,6 +84,9 @@ fn restore(cluster: &Cluster, members: impl IntoIterator<Item = usize>, file: &P
         succeeds(&[&args, flags].concat());
     }
 }
+
+/// The flags with which a restore keeps the backup's revision and history.
+const UNCHANGED: &[&str] = &["--bump-revision", "0"];
 
 /// Starts a cluster in which every member is restored from `file`.
 async fn restored(size: usize, file: &Path, flags: &[&str]) -> Cluster {

@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::{all, compare, fails, fill, hash, leases, pontoon_as_etcd, restore, restored, save, text};
+use super::{
+    UNCHANGED, all, compare, fails, fill, hash, leases, pontoon_as_etcd, restore, restored, save, text,
+};
 use crate::overload::connection::Dialer;
 use crate::overload::dataset::Dataset;
 use crate::support::cli::pontoon;
@@ -36,7 +38,7 @@ async fn restored_member_and_new_member_write_each_value_once() {
     let dir = memory_dir();
     let file = dir.path().join("backup");
     let (revision, expected) = large_backup(&file).await;
-    let mut cluster = restored(1, &file, &[]).await;
+    let mut cluster = restored(1, &file, UNCHANGED).await;
     // An election that starts during the load cannot end, and is repeated.
     assert_eq!(cluster.status(0).await.raft_term, 2);
     let joining = cluster.one_more().await;
@@ -62,7 +64,7 @@ async fn restored_members_survive_power_cuts_during_their_first_start() {
     let file = dir.path().join("backup");
     let (revision, expected) = large_backup(&file).await;
     let mut powered = PoweredCluster::prepare(2, &[]).await;
-    restore(&powered.cluster, [0], &file, &[]);
+    restore(&powered.cluster, [0], &file, UNCHANGED);
     // Each start gets a little further, until both members serve.
     for attempt in 0.. {
         (0..2).for_each(|member| powered.cluster.spawn(member));
@@ -113,7 +115,7 @@ async fn check_restore_from(source: Etcd) {
     let mut theirs = source.client();
     let revision = all(&mut theirs, 0).await.unwrap().1;
     for size in [1, 3] {
-        let mut cluster = restored(size, &file, &[]).await;
+        let mut cluster = restored(size, &file, UNCHANGED).await;
         for member in 0..size {
             let mut client = cluster.client(member);
             let now = all(&mut client, 0).await.unwrap().1;
@@ -180,8 +182,8 @@ async fn one_restored_member_suffices_and_different_backups_are_rejected() {
         revision
     };
     let mut cluster = Cluster::prepare(3, &[]).await;
-    restore(&cluster, [1], &file, &[]);
-    restore(&cluster, [2], &later, &[]);
+    restore(&cluster, [1], &file, UNCHANGED);
+    restore(&cluster, [2], &later, UNCHANGED);
     for member in 0..3 {
         cluster.spawn(member);
     }
@@ -232,8 +234,78 @@ async fn bump_revision_raises_and_compacts_the_revision() {
         "etcdserver: mvcc: required revision has been compacted"
     );
     assert_eq!(client.put("next", "").await.unwrap(), bumped + 1);
-    let half = fails(&["snapshot", "restore", text(&file), "--bump-revision", "5"]);
+    let half = fails(&[
+        "snapshot",
+        "restore",
+        text(&file),
+        "--bump-revision",
+        "5",
+        "--data-dir",
+        text(&dir.path().join("half")),
+    ]);
     assert!(half.contains("must be used together"), "{half}");
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn failed_restore_blocks_the_member_until_it_is_repeated() {
+    let mut cluster = Cluster::start(1).await;
+    let paths = ["backup", "truncated", "missing", "wal"].map(|name| cluster.dir().join(name));
+    let [file, truncated, missing, wal] = paths.each_ref().map(|path| text(path));
+    cluster.client(0).put("k", "saved").await.unwrap();
+    save(&cluster.members[0].client_url, Path::new(file));
+    std::fs::write(truncated, &std::fs::read(file).unwrap()[..4096]).unwrap();
+    let data_dir = cluster.members[0].data_dir();
+    let command = ["snapshot", "restore", "--name=n1", "--data-dir", text(&data_dir)];
+    // The last one stands for a restore that was killed just before its end.
+    let failures: [&[&str]; 5] = [
+        &[truncated],
+        &[missing],
+        &[file, "--initial-cluster=other=http://127.0.0.1:1"],
+        &[file, "--wal-dir", truncated],
+        &[file, "--wal-dir", wal, "--bump-revision=0"],
+    ];
+    for args in failures {
+        cluster.kill(0);
+        cluster.wipe(0);
+        let is_complete = pontoon(&[&command, args].concat()).status.success();
+        assert_eq!(is_complete, args.contains(&wal), "{args:?}");
+        if is_complete {
+            std::fs::write(cluster.members[0].own_path("restoring"), "").unwrap();
+        }
+        cluster.spawn(0);
+        assert!(!cluster.ends(0).await.success(), "{args:?}");
+        assert!(tail(&cluster.members[0].log_file()).contains("run the restore again"));
+        restore(&cluster, [0], Path::new(file), &[]);
+        cluster.restart(0).await;
+        assert_eq!(cluster.client(0).get("k").await.unwrap().unwrap(), "saved");
+    }
+
+    // A stray marker does not make a member's data disposable.
+    cluster.kill(0);
+    std::fs::write(cluster.members[0].own_path("restoring"), "").unwrap();
+    assert!(fails(&[&command[..], &[file]].concat()).contains("is not empty"));
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn force_new_cluster_that_was_ignored_after_a_restore_stays_ignored() {
+    let mut cluster = Cluster::start(1).await;
+    let file = cluster.dir().join("backup");
+    save(&cluster.members[0].client_url, &file);
+    cluster.kill(0);
+    cluster.wipe(0);
+    restore(&cluster, [0], &file, &[]);
+    let alone = cluster.initial_cluster();
+    cluster.set_bootstrap_flags(0, &["--initial-cluster", &alone, "--force-new-cluster"]);
+    cluster.restart(0).await;
+    let joining = cluster.one_more().await;
+    let url = cluster.members[0].peer_url.clone();
+    cluster.set_bootstrap_flags(joining, &["--join", &url]);
+    cluster.restart(joining).await;
+    cluster.kill(0);
+    cluster.restart(0).await;
+    assert_eq!(cluster.member_list(0).await.unwrap().members.len(), 2);
 }
 
 #[test(multi_thread)]
@@ -257,8 +329,8 @@ async fn damaged_files_and_used_directories_are_rejected() {
         let args = ["snapshot", "restore", text(&damaged), "--data-dir", text(&target)];
         let stderr = fails(&[&args, flags].concat());
         assert!(
-            !target.join("member").exists(),
-            "a failed restore left a member directory"
+            !target.join("member/pontoon/member.toml").exists(),
+            "a failed restore left a member"
         );
         assert!(stderr.contains(text(&damaged)), "{stderr}");
         stderr
@@ -272,7 +344,13 @@ async fn damaged_files_and_used_directories_are_rejected() {
     assert!(refused(b"PK\x03\x04", &["--skip-hash-check"]).contains("has no valid bbolt header"));
     let stderr = fails(&["snapshot", "status", text(&damaged)]);
     assert!(stderr.contains("has no valid bbolt header"), "{stderr}");
-    let stderr = fails(&["snapshot", "restore", "/no/such/file"]);
+    let stderr = fails(&[
+        "snapshot",
+        "restore",
+        "/no/such/file",
+        "--data-dir",
+        text(&target),
+    ]);
     assert!(stderr.contains("No such file"), "{stderr}");
 
     let used = cluster.members[0].data_dir();
