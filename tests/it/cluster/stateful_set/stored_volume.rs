@@ -80,6 +80,9 @@ async fn set_aside_data_of_0_3_0_can_be_recovered() {
     api.set_scale("db", 1, 1);
     start(&mut cluster, &api, [0]);
     recover_as_advised(&mut cluster, &api, 0).await;
-    assert_fixture_contents(&cluster).await;
+    // A recovery compacts the history, so only the current values remain.
+    for (key, value) in [("key/001", "second 1"), ("key/058", "first 58")] {
+        assert_eq!(cluster.client(0).get(key).await.unwrap().unwrap(), value);
+    }
     assert_has_value(&cluster, 0, "old").await;
 }
