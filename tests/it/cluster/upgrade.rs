@@ -478,6 +478,7 @@ async fn backups_and_snapshots_go_both_ways() {
                 "snapshot",
                 "restore",
                 backup,
+                "--bump-revision=0",
                 "--name",
                 &member.name,
                 "--data-dir",
