@@ -72,14 +72,24 @@ impl Restart {
         previous: Option<&Restart>,
         uptime: Duration,
     ) -> anyhow::Error {
+        let members = replica.reader().members().into_iter();
+        let others = members.filter(|member| member.id != replica.identity().member_id());
+        let peer_urls = others.flat_map(|member| member.peer_urls).collect();
+        Restart::with_peer_urls(damage, peer_urls, previous, uptime)
+    }
+
+    /// Like [`Restart::after`], for a caller that cannot read the members from the state.
+    pub fn with_peer_urls(
+        damage: String,
+        peer_urls: Vec<String>,
+        previous: Option<&Restart>,
+        uptime: Duration,
+    ) -> anyhow::Error {
         let previous = previous.filter(|_| uptime < HEALTHY_UPTIME);
         let count = previous.map_or(1, |previous| previous.count + 1);
         if count > MAX_RESTARTS {
             return anyhow!(message::repaired_too_often(damage, MAX_RESTARTS));
         }
-        let members = replica.reader().members().into_iter();
-        let others = members.filter(|member| member.id != replica.identity().member_id());
-        let peer_urls = others.flat_map(|member| member.peer_urls).collect();
         Restart {
             damage,
             count,
