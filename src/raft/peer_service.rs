@@ -624,6 +624,7 @@ async fn append(replica: &Replica, request: peer::AppendRequest) -> Result<Appen
     {
         return Ok(Err(AppendError::HigherVote(write.vote)));
     }
+    replica.agreement().provenance().record_append(&request);
     replica.raft().append_entries(request).await.map_err(stopping)
 }
 
