@@ -53,6 +53,11 @@ impl DamagedLog {
         self.salvage.is_end_known.then_some(first)
     }
 
+    /// Set if the end of the log looks like a torn write, although it had reached this index.
+    pub fn recorded_last_index(&self) -> Option<u64> {
+        self.salvage.recorded_last_index
+    }
+
     /// The entry at [`Self::intact_from`].
     pub fn first_intact(&self) -> Option<LogId> {
         self.log_id_at(Part::After, self.intact_from()?)

@@ -3,8 +3,9 @@
 //! The cases that need no real process are in `src/simulation/plans/`.
 
 use crate::support::cli;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit_of};
+use crate::support::process::wait_for;
 
 const KEYS: usize = 20;
 
@@ -57,6 +58,33 @@ fn damage_last_entry(cluster: &Cluster, member: usize, number: usize) {
     }
     std::fs::write(segment, bytes).unwrap();
     damage_entry(cluster, member, number);
+}
+
+/// The length of the `vote` file without the log's recorded end.
+const VOTE_LEN: usize = 49;
+
+/// Waits until the member has recorded where its log ends, kills it, and zeroes the log from an entry on.
+async fn kill_and_zero_log(cluster: &mut Cluster, member: usize, number: usize) {
+    let last = cluster.status(member).await.raft_index.to_le_bytes();
+    let vote = cluster.members[member].own_path("wal/vote");
+    wait_for(PATIENCE, "the recorded end of the log", || async {
+        let bytes = std::fs::read(&vote).unwrap();
+        bytes[VOTE_LEN + 16..].starts_with(&last).then_some(())
+    })
+    .await;
+    cluster.kill(member);
+    zero_log(cluster, member, number);
+}
+
+fn zero_log(cluster: &Cluster, member: usize, number: usize) {
+    let segment = cluster.members[member].own_path("wal/0000000000000001.wal");
+    let mut bytes = std::fs::read(&segment).unwrap();
+    let lost = value(number);
+    let at = bytes
+        .windows(lost.len())
+        .position(|window| window == lost.as_bytes());
+    bytes[at.unwrap()..].fill(0);
+    std::fs::write(segment, bytes).unwrap();
 }
 
 fn remove_state(cluster: &Cluster, member: usize) {
@@ -262,14 +290,7 @@ async fn applied_state_replaces_the_end_of_the_log_after_a_crash() {
     // The files of a member that was killed after it had persisted its state.
     assert!(cluster.terminate(0).await.success());
     std::fs::remove_file(cluster.members[0].own_path("wal/closed")).unwrap();
-    let segment = cluster.members[0].own_path("wal/0000000000000001.wal");
-    let mut bytes = std::fs::read(&segment).unwrap();
-    let lost = value(KEYS - 5);
-    let at = bytes
-        .windows(lost.len())
-        .position(|window| window == lost.as_bytes());
-    bytes[at.unwrap()..].fill(0);
-    std::fs::write(segment, bytes).unwrap();
+    zero_log(&cluster, 0, KEYS - 5);
     cluster.spawn(0);
     assert_has_all_keys(&cluster, [0]).await;
 
@@ -290,7 +311,53 @@ async fn vote_survives_the_loss_of_the_end_of_the_log() {
     let term = cluster.status(0).await.raft_term;
     cluster.kill(0);
     std::fs::write(segment, earlier).unwrap();
+    // As if the member had been killed before it recorded the new end of its log.
+    let vote = cluster.members[0].own_path("wal/vote");
+    std::fs::write(&vote, &std::fs::read(&vote).unwrap()[..VOTE_LEN]).unwrap();
     std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
     cluster.restart(0).await;
     assert!(cluster.status(0).await.raft_term > term);
+}
+
+#[test]
+async fn single_member_with_a_zeroed_log_end_starts_only_after_recover() {
+    let mut cluster = start(1).await;
+    kill_and_zero_log(&mut cluster, 0, KEYS - 5).await;
+    std::fs::write(cluster.members[0].own_path("running"), "another boot").unwrap();
+    for _ in 0..2 {
+        let error = failed_start(&mut cluster, 0).await;
+        assert!(
+            error.contains("which was on disk") && error.contains("pontoon recover"),
+            "{error}"
+        );
+    }
+
+    let report = recover(&cluster, &[]);
+    assert!(report.contains("destroyed: "), "{report}");
+    for _ in 0..2 {
+        cluster.restart(0).await;
+        assert_eq!(cluster.client(0).get("k0").await.unwrap(), Some(value(0)));
+        cluster.kill(0);
+    }
+}
+
+/// Member 2 lacks a write that only the damaged member and a stopped one have.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn member_with_a_zeroed_log_end_waits_for_a_leader() {
+    let mut cluster = start(3).await;
+    cluster.kill(2);
+    cluster.await_serving(0).await;
+    cluster.client(1).put("acknowledged", &value(KEYS)).await.unwrap();
+    kill_and_zero_log(&mut cluster, 1, KEYS).await;
+    cluster.kill(0);
+    remove_state(&cluster, 1);
+    cluster.spawn(2);
+    let error = failed_start(&mut cluster, 1).await;
+    assert!(error.contains("must have a leader"), "{error}");
+
+    cluster.spawn(0);
+    cluster.spawn(1);
+    assert_has_all_keys(&cluster, 0..3).await;
+    assert!(cluster.client(1).get("acknowledged").await.unwrap().is_some());
 }

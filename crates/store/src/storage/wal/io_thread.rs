@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use tokio::time::timeout_at;
 
 use super::carried_state::CarriedState;
 use super::closed_file::{CLOSED_FILE, CLOSING_FILE, encode_closed};
 use super::index::RecordLocation;
 use super::record::{HEADER_LEN, LogPosition, Record, SegmentHeader};
 use super::segment_files::{BackgroundJob, Zeros, create_zero_filled, remove_segments, segment_name};
-use super::vote_file::VoteFile;
+use super::vote_file::{EntriesEnd, VoteFile};
 use super::{DurableCallback, Shared, WalOptions};
 use crate::storage::fs::{File, Fs};
 use crate::threads::{Receiver, Thread, timeout};
@@ -137,21 +138,21 @@ impl IoThread {
                 self.fail(&mut queue, error).await;
             }
             // Wait for the background jobs, so that nothing uses the directory after this thread exits.
-            let _ = (self.spare.finish(), self.removal.finish());
+            let _ = (
+                self.spare.finish(),
+                self.removal.finish(),
+                self.vote_file.finish_sync(),
+            );
             result
         })
     }
 
     async fn run(&mut self, shared: &Shared, queue: &mut Receiver<Job>) -> io::Result<()> {
         loop {
+            self.vote_file.record_end_if_due()?;
             let first = match timeout(IDLE_DELAY, queue.recv()).await {
                 Ok(job) => job,
-                Err(_) => {
-                    if self.needs_durable_mark {
-                        self.write_durable_mark(shared)?;
-                    }
-                    queue.recv().await
-                }
+                Err(_) => self.idle(shared, queue).await?,
             };
             let Some(first) = first else { return Ok(()) };
             let jobs = self.collect(first, queue);
@@ -164,6 +165,19 @@ impl IoThread {
                 Some(Request::Close) => return self.close(shared),
             }
         }
+    }
+
+    /// Records where the log ends, and then sleeps until the next job arrives.
+    async fn idle(&mut self, shared: &Shared, queue: &mut Receiver<Job>) -> io::Result<Option<Job>> {
+        if self.needs_durable_mark {
+            self.write_durable_mark(shared)?;
+        }
+        while let Some(due) = self.vote_file.record_end_if_due()? {
+            if let Ok(job) = timeout_at(due, queue.recv()).await {
+                return Ok(job);
+            }
+        }
+        Ok(queue.recv().await)
     }
 
     /// Returns `first` and the jobs queued after it, up to the batch size limit.
@@ -213,9 +227,10 @@ impl IoThread {
             Record::Vote(vote) => Some(vote.clone()),
             _ => None,
         });
-        if let Some(vote) = vote {
-            self.vote_file.start_sync(vote)?;
-        }
+        let Some(vote) = vote else {
+            return self.write(shared, records);
+        };
+        self.vote_file.start_sync(vote)?;
         let written = self.write(shared, records);
         written.and(self.vote_file.finish_sync())
     }
@@ -276,6 +291,9 @@ impl IoThread {
             self.carried.update(record);
         }
         self.publish_locations(shared, &batch);
+        if let Some((index, _, location)) = batch.locations.last() {
+            self.vote_file.set_end(EntriesEnd::of(*index, location));
+        }
         if !self.spare.is_started() && self.tail.at.offset > self.tail.size / 2 {
             self.preallocate()?;
         }
@@ -432,6 +450,7 @@ impl IoThread {
 
     fn close(&mut self, shared: &Shared) -> io::Result<()> {
         self.write_durable_mark(shared)?;
+        self.vote_file.record_end()?;
         // The spare segment is no longer needed, so ignore any error.
         let _ = self.spare.finish();
         self.removal.finish()?;

@@ -19,11 +19,13 @@
 //! * A crash leaves zeros in the record that it tears. So a damaged entry without them is corruption, even in
 //!   the last batch.
 //! * When the log becomes idle, a standalone sync record soon covers the last batch.
+//! * A second after a write, its end is recorded in the `vote` file, in the background. A shorter log is
+//!   corrupt.
 //! * A clean shutdown writes the end of the log to the `closed` file. Recovery then detects every flipped
 //!   bit.
 //!
-//! One case is undecidable: damage that zeroes the end of the log, or that coincides with zeros in a batch which no
-//! sync record covers yet.
+//! One case is undecidable: damage that zeroes only what was written in the last second before a crash, or that
+//! coincides with zeros in a batch which no sync record covers yet.
 //!
 //! # I/O errors
 //!
@@ -48,7 +50,7 @@
 //! | `record` | formats of records and segment headers |
 //! | `segment_files` | names, preallocation and removal of segments |
 //! | `closed_file` | the clean-shutdown marker |
-//! | `vote_file` | the second copy of the vote |
+//! | `vote_file` | the second copy of the vote, and the recorded end of the log |
 //! | `recovery` | log recovery at startup |
 //! | `torn_write` | distinguishes a torn write from damage in the last batch |
 //! | `scrub` | finds damage while the log is open |

@@ -17,7 +17,7 @@ use super::segment_files::{
     BackgroundJob, Zeros, create_zero_filled, parse_segment_name, read_file, read_whole, segment_name,
 };
 use super::torn_write::may_truncate;
-use super::vote_file::{VoteCopy, VoteFile};
+use super::vote_file::{EntriesEnd, VoteCopy, VoteFile};
 use super::{Shared, WalError, WalOptions};
 use crate::injected_bugs::{InjectedBug, is_injected};
 use crate::progress::Progress;
@@ -51,6 +51,8 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         index: Index::new(&options.sizes),
         carried: CarriedState::default(),
         missing_before: None,
+        copy: None,
+        entries_end: EntriesEnd::default(),
         cache_bytes: options.cache_bytes,
     };
     let (log, tail) = if numbers.is_empty() {
@@ -59,8 +61,9 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         replay.read_segments(&numbers)?
     };
     replay.check_complete()?;
-    if let Some(copy) = VoteCopy::read(&*fs, dir, log)? {
-        replay.compare_with_copy(copy, &tail, &options)?;
+    let recorded_end = replay.copy.as_ref().map(|copy| copy.end).unwrap_or_default();
+    if let Some(copy) = replay.copy.take() {
+        replay.restore_vote(copy, &options);
     }
     if replay.closed.is_some() {
         // Remove the clean-shutdown marker before appending anything, because the log is now open.
@@ -68,12 +71,18 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         fs.sync_dir(dir)?;
     }
     let Replay {
-        index, carried, dir, ..
+        index,
+        carried,
+        dir,
+        entries_end,
+        ..
     } = replay;
     let copy = VoteCopy {
         log,
         segment: tail.at.segment,
         vote: carried.vote.clone(),
+        // The entries after it may not be on disk yet.
+        end: recorded_end,
     };
     let vote_file = VoteFile::write(&*fs, &dir, copy)?;
     let thread = IoThread {
@@ -91,7 +100,9 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         carried,
         closing: false,
     };
-    persist_recovered_tail(thread, index)
+    let (mut thread, index) = persist_recovered_tail(thread, index)?;
+    thread.vote_file.set_end(entries_end);
+    Ok((thread, index))
 }
 
 /// Syncs the recovered tail, which may exist only in the page cache, and records the durable end in the log
@@ -119,6 +130,9 @@ struct Replay {
     carried: CarriedState,
     /// Entries before this index are in no segment, so a purge record must cover them.
     missing_before: Option<u64>,
+    /// The `vote` file, which is read with the last segment.
+    copy: Option<VoteCopy>,
+    entries_end: EntriesEnd,
     cache_bytes: usize,
 }
 
@@ -144,6 +158,7 @@ impl Replay {
         };
         let tail = Tail::from_spare(&*self.fs, &self.dir, file, &header)?;
         self.index.files.insert(FIRST_SEGMENT, tail.file.clone());
+        self.read_copy(header.log, tail.at)?;
         Ok((header.log, tail))
     }
 
@@ -185,6 +200,14 @@ impl Replay {
         };
         let (end, chain, covered) = self.read_records(&segment, header.chain)?;
         self.index.extents.entry(number).or_default().end = end;
+        if is_last {
+            // Before anything is cleared, because a corrupt log must stay as it is.
+            let end = LogPosition {
+                segment: number,
+                offset: end,
+            };
+            self.read_copy(header.log, end)?;
+        }
         self.clear_torn_end(&segment, &*file, end, chain)?;
         if is_last && self.closed.is_none() {
             // The previous process may have exited after a failed sync. Linux then marks the lost pages as
@@ -310,6 +333,7 @@ impl Replay {
             Record::Entry(index, bytes) => {
                 let extent = self.index.extents.entry(location.segment).or_default();
                 extent.last_index = extent.last_index.max(index);
+                self.entries_end = EntriesEnd::of(index, &location);
                 self.replay_entry(index, &bytes, location)?;
             }
         }
@@ -351,22 +375,29 @@ impl Replay {
         Ok(())
     }
 
-    fn compare_with_copy(
-        &mut self,
-        copy: VoteCopy,
-        tail: &Tail,
-        options: &WalOptions,
-    ) -> Result<(), WalError> {
-        if copy.segment > tail.at.segment {
+    /// Reads the `vote` file, and checks that the log, which ends at `end`, is as long as that file shows.
+    fn read_copy(&mut self, log: u64, end: LogPosition) -> Result<(), WalError> {
+        self.copy = VoteCopy::read(&*self.fs, &self.dir, log)?;
+        let Some(copy) = &self.copy else {
+            return Ok(());
+        };
+        if copy.segment > end.segment {
             return Err(self.corrupt(&segment_name(copy.segment), 0, "the last segment is missing"));
         }
-        // Damage to the end of the log looks like a torn write, and may have removed an acknowledged vote.
+        if copy.end.position > end && !is_injected(InjectedBug::DamageIsEnd) {
+            let what = format!("it ends before entry {}, which was on disk", copy.end.index);
+            return Err(self.corrupt(&segment_name(end.segment), end.offset, &what));
+        }
+        Ok(())
+    }
+
+    /// Damage to the end of the log can look like a torn write, and may have removed an acknowledged vote.
+    fn restore_vote(&mut self, copy: VoteCopy, options: &WalOptions) {
         let logged = self.carried.vote.as_deref().unwrap_or_default();
         if let Some(vote) = copy.vote.filter(|vote| (options.is_later_vote)(vote, logged)) {
             self.index.vote = Some(vote.clone());
             self.carried.vote = Some(vote);
         }
-        Ok(())
     }
 
     fn check_closed(&self, log: u64, tail: &Tail) -> Result<(), WalError> {

@@ -57,6 +57,8 @@ pub struct Salvage {
     pub after: Entries,
     /// Whether the log ends with `after`. If that is empty, the log ends before its first index.
     pub is_end_known: bool,
+    /// Set if the end of the log looks like a torn write, although the entry at this index was on disk after it.
+    pub recorded_last_index: Option<u64>,
 }
 
 /// Consecutive entries of a corrupt log.
@@ -107,13 +109,18 @@ impl Salvage {
         let copy = VoteCopy::read(&*fs, dir, options.log_id)?;
         let last_created = copy.as_ref().map_or(0, |copy| copy.segment);
         let closed = unless_damaged(read_file(&*fs, &dir.join(CLOSED_FILE)))?;
-        let is_complete = match closed.as_deref().and_then(decode_closed) {
+        let looks_complete = match closed.as_deref().and_then(decode_closed) {
             // A marker of an earlier segment is left over from an interrupted replacement.
             Some((end, chain)) if end.segment >= scan.end.segment => {
                 (end, Some(chain)) == (scan.end, scan.chain)
             }
             _ => scan.is_last_segment_whole && scan.end.segment >= last_created,
         };
+        let lost_end = copy
+            .as_ref()
+            .map(|copy| copy.end)
+            .filter(|end| looks_complete && end.position > scan.end);
+        let is_complete = looks_complete && lost_end.is_none();
         let dir = Arc::new(dir.to_path_buf());
         let entries = |mut index: Index| {
             index.files = files.clone();
@@ -131,6 +138,7 @@ impl Salvage {
             between: scan.between.into_iter().map(entries).collect(),
             after: entries(scan.index),
             is_end_known: is_complete && scan.has_position,
+            recorded_last_index: lost_end.map(|end| end.index),
             // The skipped number makes the log fail to open until all old segments are gone.
             next_segment: scan.end.segment.max(last_created) + 2,
             segments,

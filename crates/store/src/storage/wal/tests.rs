@@ -1,6 +1,7 @@
 //! Tests of the log on a simulated disk: a crash at every operation, bit flips, failed syncs and a full disk.
 
 mod damage;
+mod durable_end;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -5,6 +5,7 @@
 //! A record without them was written completely, and may have been acknowledged.
 //!
 //! Damage is still mistaken for a torn write if it produces such zeros, or if the record's own data has them.
+//! The end that the `vote` file records limits that mistake to the last second before a crash.
 
 use super::record::RecordHeader;
 
