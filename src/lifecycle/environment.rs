@@ -2,14 +2,15 @@
 
 use std::io;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use pontoon_store::state::{self, FEATURE_LEVEL};
 use pontoon_store::storage::fs::{Fs, RealFs};
 use pontoon_store::storage::wal::WalOptions;
-use pontoon_store::storage::{DiskBudget, OpenTree, sled_trees};
+use pontoon_store::storage::{DiskBudget, OpenTree, on_sled_crash, sled_trees};
 use tokio::sync::watch;
 
-use super::Restart;
+use super::{Restart, restart_if_requested};
 use crate::admission::Admission;
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
@@ -53,6 +54,7 @@ pub struct Environment {
 impl Environment {
     /// The environment of a real process.
     pub fn of_process(memory: MemoryLimit) -> io::Result<Environment> {
+        restart_after_sled_crash();
         let caches = CacheBudget::new(memory.plan().cache_bytes());
         Ok(Environment {
             fs: Arc::new(RealFs),
@@ -74,4 +76,17 @@ impl Environment {
             replica: Arc::default(),
         })
     }
+}
+
+/// Treats a panic in sled like other damage: the member restarts, and rebuilds its state. The run cannot shut
+/// down first, so to the log and to the other members, this is a crash.
+fn restart_after_sled_crash() {
+    let started_at = Instant::now();
+    on_sled_crash(move |damage| {
+        tracing::error!(what = damage, "found damaged data");
+        let previous = Restart::of_process();
+        let restart = Restart::with_peer_urls(damage, Vec::new(), previous.as_ref(), started_at.elapsed());
+        let error = restart_if_requested(restart);
+        tracing::error!("{error:#}");
+    });
 }

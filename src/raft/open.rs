@@ -9,7 +9,7 @@
 //! * the last shutdown was clean, or the process was killed and the machine has not rebooted since (the
 //!   caller decides this),
 //! * it has the log's history id (the caller checks this too),
-//! * the engine opens,
+//! * the engine opens, and matches its stored digest,
 //! * the state is not older than the snapshot, and
 //! * its last entry is in the log or after it, or is the last entry of the snapshot.
 //!
@@ -34,13 +34,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use pontoon_store::state::{self, State};
-use pontoon_store::storage::EngineDirs;
 use pontoon_store::storage::fs::{Fs, ReadFailure};
 use pontoon_store::storage::wal::{Wal, WalError, WalOptions};
+use pontoon_store::storage::{self, EngineDirs};
 use pontoon_transport::tls::ClientTls;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
-use crate::journal::Journal;
+use crate::journal::{Event, Journal};
 use crate::metrics::Metrics;
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::defragmenter::{Defragmenter, numbered_engines};
@@ -53,6 +54,7 @@ use crate::raft::identity::Identity;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::log::purge;
 use crate::raft::network::Peers;
+use crate::raft::repair::RepairSource;
 use crate::raft::snapshot::{Need, SnapshotStore};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, Timing};
 
@@ -248,9 +250,29 @@ pub(crate) fn open_state(
     snapshots: &SnapshotStore,
     defragmenter: &Defragmenter,
 ) -> Result<(State, AppliedMeta), OpenError> {
-    if let Some(opened) = open_existing(options, log, snapshots)? {
-        return Ok(opened);
+    let damage = match open_existing(options, log, snapshots)? {
+        Existing::Usable(opened) => return Ok(*opened),
+        // After a restart for a repair, the caller reports the damage.
+        Existing::Damaged(what) if !options.verify_snapshot => Some(what),
+        Existing::Damaged(_) | Existing::Unusable => None,
+    };
+    let began = Instant::now();
+    let rebuilt = replace_state(options, snapshots, defragmenter)?;
+    if let Some(what) = damage {
+        options.journal.record(Event::Damaged { what: what.clone() });
+        options
+            .journal
+            .record_repair(what, RepairSource::OwnSnapshot, began.elapsed());
     }
+    Ok(rebuilt)
+}
+
+/// Rebuilds the state, and removes all earlier engines.
+fn replace_state(
+    options: &Options,
+    snapshots: &SnapshotStore,
+    defragmenter: &Defragmenter,
+) -> Result<(State, AppliedMeta), OpenError> {
     // Keep the old engines in case the snapshot turns out to be damaged, unless the new engine needs their
     // space.
     let old = options.engines.numbers()?;
@@ -272,27 +294,36 @@ pub(crate) fn open_state(
     }
 }
 
+/// The applied state that a start finds.
+enum Existing {
+    Usable(Box<(State, AppliedMeta)>),
+    /// The engine, and what is wrong with it.
+    Damaged(String),
+    Unusable,
+}
+
 /// Opens the state in the engine if it can be trusted, and otherwise logs the reason.
 fn open_existing(
     options: &Options,
     log: &LogStore,
     snapshots: &SnapshotStore,
-) -> Result<Option<(State, AppliedMeta)>, OpenError> {
+) -> Result<Existing, OpenError> {
     let numbers = options.engines.numbers()?;
     if numbers.is_empty() {
-        return Ok(None);
+        return Ok(Existing::Unusable);
     }
     if !options.trust_state {
         tracing::warn!(
             "unclean shutdown or other history: rebuilding the applied state from snapshot and log"
         );
-        return Ok(None);
+        return Ok(Existing::Unusable);
     }
+    let mut found = Existing::Unusable;
     // Use the newest complete engine. After a crash during defragmentation, the newest one is incomplete.
     for number in numbers.iter().rev() {
         let opened = open_engine(&options.engines, &options.store, *number).and_then(|opened| {
-            snapshot_if_ahead(&opened.0, &opened.1, log, snapshots).map_err(|error| error.to_string())?;
-            check_last_entry(opened.1.applied, log, snapshots.last_log_id())?;
+            snapshot_if_ahead(&opened.0, &opened.1, log, snapshots)?;
+            check_last_entry(opened.1.applied, log, snapshots.last_log_id()).map_err(UnusableState::Stale)?;
             Ok(opened)
         });
         match opened {
@@ -300,29 +331,44 @@ fn open_existing(
                 for other in numbers.iter().filter(|other| *other != number) {
                     options.engines.remove(*other)?;
                 }
-                return Ok(Some(opened));
+                return Ok(Existing::Usable(Box::new(opened)));
             }
             Err(why) => {
                 let dir = options.engines.path(*number);
-                tracing::warn!(dir = %dir.display(), %why, "cannot use the applied state")
+                tracing::warn!(dir = %dir.display(), %why, "cannot use the applied state");
+                if let UnusableState::Storage(storage::Error::Corrupt(what)) = why {
+                    found = Existing::Damaged(format!("{}: {what}", dir.display()));
+                }
             }
         }
     }
     tracing::warn!("rebuilding the applied state from snapshot and log");
-    Ok(None)
+    Ok(found)
 }
 
-/// Opens the state in one engine, or returns why it can't be used.
+/// Why the state in an engine can't be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnusableState {
+    #[error(transparent)]
+    Storage(#[from] storage::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("it is incomplete")]
+    Incomplete,
+    /// It does not match the log or the snapshot.
+    #[error("{0}")]
+    Stale(String),
+}
+
+/// Opens the state in one engine.
 pub(super) fn open_engine(
     engines: &EngineDirs,
     store: &state::Options,
     number: u64,
-) -> Result<(State, AppliedMeta), String> {
-    let engine = engines.open(number).map_err(|error| error.to_string())?;
-    let (state, applied_meta) = State::open(engine, store.clone()).map_err(|error| error.to_string())?;
-    let applied_meta = applied_meta.ok_or("it is incomplete")?;
-    let applied_meta = AppliedMeta::decode(&applied_meta).map_err(|error| error.to_string())?;
-    Ok((state, applied_meta))
+) -> Result<(State, AppliedMeta), UnusableState> {
+    let (state, applied_meta) = State::open(engines.open(number)?, store.clone())?;
+    let applied_meta = applied_meta.ok_or(UnusableState::Incomplete)?;
+    Ok((state, AppliedMeta::decode(&applied_meta)?))
 }
 
 /// Makes a state that is ahead of the log the current snapshot, unless the log has also lost the vote for its

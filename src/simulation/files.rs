@@ -78,6 +78,17 @@ impl Member {
         count
     }
 
+    /// Zeroes the last segment of the log from `needle` to its end.
+    pub fn zero_log_from(&self, needle: &[u8]) {
+        let (path, length) = self.data_files(&["wal"]).into_iter().max().expect("a segment");
+        let bytes = self.disk.disk().of(&path).cloned().unwrap_or_default();
+        let at = bytes.windows(needle.len()).position(|window| window == needle);
+        let at = at.expect("the last segment contains the text");
+        let file = self.disk.open(&path).unwrap();
+        file.write_at(at as u64, &vec![0; length - at]).unwrap();
+        file.sync_data().unwrap();
+    }
+
     /// Flips a random bit of a segment that the snapshot covers. Returns its location.
     pub fn damage_covered_log(&self, rng: &mut StdRng) -> Option<String> {
         let number = *self.replica()?.scrubber().log().covered_segments().choose(rng)?;

@@ -248,20 +248,19 @@ impl Member {
     /// Simulates a power loss. Some or all of the unsynced writes are lost.
     pub fn cut_power(&mut self, rng: &mut StdRng) {
         if self.process.is_some() {
-            let is_trusted = is_injected(InjectedBug::StateTrusted);
-            // That bug shows only if the value files survive, because a torn one causes a rebuild in any case.
-            self.disk = if is_trusted {
-                self.disk.after_kill()
-            } else {
-                self.disk.after_power_cut(rng)
-            };
+            self.disk = self.disk.after_power_cut(rng);
             self.trees = self.trees.after_power_cut(rng);
             self.end_process();
             let marker = self.path("running");
-            if marker.exists() && !is_trusted {
+            if marker.exists() {
                 std::fs::write(marker, "another boot id").unwrap();
             }
         }
+    }
+
+    /// Removes the oldest block of versions from the trees of a stopped member, as damage to sled's file does.
+    pub fn lose_oldest_block(&mut self) {
+        self.trees = self.trees.without_oldest_block();
     }
 
     fn end_process(&mut self) {

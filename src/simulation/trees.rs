@@ -71,6 +71,19 @@ impl SimTrees {
         })
     }
 
+    /// The trees after sled has skipped a damaged part of its file.
+    pub fn without_oldest_block(&self) -> SimTrees {
+        self.reopen(|tree| {
+            let mut lost = Batch::default();
+            for (key, _) in tree.current.scan(keys::blocks()).flatten().take(1) {
+                lost.delete(key);
+            }
+            let survivors = tree.current.clone();
+            survivors.commit(lost).unwrap();
+            survivors
+        })
+    }
+
     fn reopen(&self, mut contents: impl FnMut(&Arc<SimTree>) -> MemoryEngine) -> SimTrees {
         let reopen = |(dir, tree): (&PathBuf, &Arc<SimTree>)| {
             let flushed = contents(tree);

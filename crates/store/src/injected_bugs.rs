@@ -50,8 +50,8 @@ pub enum InjectedBug {
     SnapshotNotSynced,
     /// The applied index is stored separately from its data.
     IndexAfterData,
-    /// The applied state is trusted after a power failure.
-    StateTrusted,
+    /// The stored digest of the applied state is not verified.
+    DigestIgnored,
     /// A member with an empty disk votes under its old id.
     IdReused,
     /// Garbage collection looks values up by the keys in their records.
@@ -111,7 +111,7 @@ impl InjectedBug {
         InjectedBug::SyncErrorIgnored,
         InjectedBug::SnapshotNotSynced,
         InjectedBug::IndexAfterData,
-        InjectedBug::StateTrusted,
+        InjectedBug::DigestIgnored,
         InjectedBug::IdReused,
         InjectedBug::GcTrustsRecordKeys,
         InjectedBug::GcReadsDeadRecords,

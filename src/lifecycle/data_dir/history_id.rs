@@ -2,7 +2,7 @@
 //!
 //! Two copies of a member that ran separately can reach the same term and index with different entries, so a
 //! log position does not show that a state belongs to a log. Each start therefore chooses a random id, and
-//! creates an empty file `<id>.id` in both `wal/` and `state/`. The next start uses the state only if each
+//! creates an empty file `<id>.digest.id` in both `wal/` and `state/`. The next start uses the state only if each
 //! directory has exactly one such file, with the same name. Otherwise it rebuilds the state.
 //!
 //! The id is a file name rather than a file's content, so that a copy made on top of another history leaves
@@ -16,9 +16,9 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use crate::raft::identity::random_id;
+use pontoon_store::storage::{DIGEST_ID_SUFFIX, HISTORY_ID_SUFFIX};
 
-const SUFFIX: &str = ".id";
+use crate::raft::identity::random_id;
 
 /// Whether the state in the member's directory `own` belongs to its log.
 pub(super) fn matches(own: &Path) -> bool {
@@ -35,7 +35,7 @@ pub(super) fn forget(own: &Path) -> io::Result<()> {
 ///
 /// Nothing is synced: a crash that loses one of the files only causes a rebuild.
 pub(super) fn renew(own: &Path) -> io::Result<()> {
-    let name = format!("{:016x}{SUFFIX}", random_id());
+    let name = format!("{:016x}{DIGEST_ID_SUFFIX}", random_id());
     for dir in ["wal", "state"].map(|dir| own.join(dir)) {
         std::fs::create_dir_all(&dir)?;
         remove_ids(&dir)?;
@@ -53,6 +53,6 @@ fn ids(dir: &Path) -> Vec<OsString> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .map(|entry| entry.file_name())
-        .filter(|name| name.to_string_lossy().ends_with(SUFFIX))
+        .filter(|name| name.to_string_lossy().ends_with(HISTORY_ID_SUFFIX))
         .collect()
 }

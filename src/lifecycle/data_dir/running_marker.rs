@@ -5,7 +5,8 @@
 //!
 //! * **No file:** the last run shut down cleanly.
 //! * **The current boot id:** the process was killed. Everything that the storage engine wrote is on disk or
-//!   in the page cache.
+//!   in the page cache. A volume that was mounted again has lost that cache, but the state's digest and
+//!   checksums then show the loss.
 //! * **Another boot id:** the machine crashed. sled's flush is not an fsync, so its files may have lost any
 //!   data, and the state must be rebuilt from the snapshot and the log. The file is left unchanged until the
 //!   rebuild is done, so that an interrupted start does not hide the loss.

@@ -35,6 +35,21 @@ impl DamagedState {
         numbers.into_iter().rev().find_map(open)
     }
 
+    /// Opens one of these engines, even if it does not match its stored digest. It may only provide copies.
+    pub fn of_rejected_engine(options: &Options, numbers: &[u64]) -> Option<DamagedState> {
+        numbers
+            .iter()
+            .rev()
+            .filter(|_| options.trust_state)
+            .find_map(|number| {
+                let engine = options.engines.open_unverified(*number).ok()?;
+                Some(DamagedState {
+                    store: UnopenedStore::survey(engine).ok()?,
+                    applied: None,
+                })
+            })
+    }
+
     /// Loads a snapshot into a temporary engine.
     pub fn of_snapshot(options: &Options, file: &SnapshotFile) -> storage::Result<DamagedState> {
         let engine = numbered_engines(options.engines.clone())()?;

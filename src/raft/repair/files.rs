@@ -9,6 +9,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use pontoon_store::state::Version;
 use pontoon_store::state::repair::Span;
+use pontoon_store::storage;
 use pontoon_store::storage::wal::{Part, Salvage, Wal, WalError};
 
 use super::damaged_state::{DamagedState, would_restore_any};
@@ -37,6 +38,8 @@ pub(super) struct Files {
     unusable: Option<DamagedSnapshot>,
     /// Set if no local copy is healthy.
     state: Option<DamagedState>,
+    /// The engines, if none of them could become `state`.
+    rejected_engines: Vec<u64>,
     /// If so, a damaged log is kept, because it may have the last copy of a value.
     has_placeholders: bool,
     diverged_at: Option<u64>,
@@ -63,6 +66,7 @@ impl Files {
             log,
             unusable,
             state: None,
+            rejected_engines: Vec::new(),
             has_placeholders: false,
             diverged_at,
         })
@@ -71,13 +75,20 @@ impl Files {
     pub fn need(&self) -> Need {
         let (purged, lost_before) = match &self.log {
             Log::Intact(wal) => (wal.state().purged.map(|(upto, _)| upto), Some(0)),
-            Log::Damaged(log) => (None, log.intact_from()),
+            Log::Damaged(log) => (None, log.intact_from().or_else(|| self.covered_end(log))),
         };
         let replaced = self.unusable.as_ref().map(|snapshot| snapshot.index);
         Need {
             committed: purged.max(replaced).max(self.diverged_at),
             lost_before,
         }
+    }
+
+    /// The index after the log's recorded end, if the snapshot covers it. Nothing then shows that the log has lost
+    /// more than a torn write.
+    fn covered_end(&self, log: &DamagedLog) -> Option<u64> {
+        let last = log.recorded_last_index()?;
+        (self.snapshots.last_log_id()?.index >= last).then_some(last + 1)
     }
 
     /// Executes the steps of [`decide_local`]. Returns `None` if the repair needs other members.
@@ -175,17 +186,22 @@ impl Files {
     /// Prepares the exchange of single versions. The applied state is preferred to the snapshot, as the other
     /// members may have compacted what an older state needs.
     pub fn open_damaged_state(&mut self) {
-        let open = || match DamagedState::of_engine(&self.options, self.need().committed) {
-            None => {
-                let load = |file| DamagedState::of_snapshot(&self.options, &file);
-                self.snapshot_file()?.map(load).transpose()
-            }
-            state => Ok(state),
-        };
-        if self.diverged_at.is_none() {
-            let opened = open().inspect_err(|error| tracing::warn!(%error, "cannot repair single versions"));
-            self.state = opened.unwrap_or_default();
+        if self.diverged_at.is_some() {
+            return;
         }
+        self.state = DamagedState::of_engine(&self.options, self.need().committed);
+        if self.state.is_none()
+            && let Err(error) = self.open_damaged_snapshot()
+        {
+            tracing::warn!(%error, "cannot repair single versions");
+        }
+    }
+
+    fn open_damaged_snapshot(&mut self) -> storage::Result<()> {
+        self.rejected_engines = self.options.engines.numbers()?;
+        let load = |file| DamagedState::of_snapshot(&self.options, &file);
+        self.state = self.snapshot_file()?.map(load).transpose()?;
+        Ok(())
     }
 
     pub fn wanted_versions(&self) -> Vec<Span> {
@@ -227,6 +243,11 @@ impl Files {
             } else {
                 state.copy_from(&snapshot).map_err(io::Error::other)?;
             }
+        }
+        // An applied state that has lost entries is about to be removed, but its other blocks are intact.
+        if let Some(rejected) = DamagedState::of_rejected_engine(&self.options, &self.rejected_engines) {
+            let copied = state.copy_from(&rejected);
+            copied.unwrap_or_else(|error| tracing::warn!(%error, "cannot read the damaged applied state"));
         }
         if need.is_met_by(state.applied) && state.store.damaged_versions().is_some() {
             self.has_placeholders = true;

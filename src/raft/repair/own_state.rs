@@ -5,7 +5,7 @@ use std::io;
 use pontoon_store::state;
 use pontoon_store::storage::EngineDirs;
 
-use crate::raft::open::{open_engine, snapshot_state};
+use crate::raft::open::{UnusableState, open_engine, snapshot_state};
 use crate::raft::snapshot::SnapshotStore;
 
 /// Makes the applied state the current snapshot, if it is intact, covers `min_index` and is newer than the
@@ -20,7 +20,7 @@ pub(in crate::raft) fn snapshot_own_state(
     let opened = numbers.find_map(|number| {
         let dir = engines.path(number);
         let unusable =
-            |why: &String| tracing::warn!(dir = %dir.display(), %why, "cannot use the applied state");
+            |why: &UnusableState| tracing::warn!(dir = %dir.display(), %why, "cannot use the applied state");
         open_engine(engines, store, number).inspect_err(unusable).ok()
     });
     let Some((state, applied_meta)) = opened else {

@@ -5,6 +5,8 @@
 //! | `inject FAULT…`, `heal FAULT…` | begins or ends a [`Fault`], such as `Cut 0 1` |
 //! | `stop M…`, `kill M…`, `start M…` | shuts members down gracefully, kills them, or starts them |
 //! | `flip M PART TEXT` | flips a bit of each occurrence of the text, in the files whose paths contain `PART` |
+//! | `zero M TEXT` | zeroes the log from the text to its end |
+//! | `lose_block M` | removes the oldest block of versions from the tree of a stopped member |
 //! | `remove M DIR` | removes a directory |
 //! | `run TIME` | lets time pass |
 //! | `await M EVENT` | waits until the member has had an [event](label) since the last `forget` |
@@ -72,6 +74,8 @@ impl Driver {
             "kill" => members(args).for_each(|member| self.world.kill(member)),
             "start" => members(args).for_each(|member| self.world.start(member)),
             "flip" => self.flip(args.number(), &args.word(), &args.word()),
+            "zero" => self.zero(args.number(), &args.word()),
+            "lose_block" => self.lose_block(args.number()),
             "remove" => self.remove(args.number(), &args.word()),
             "run" => self.world.run_for(*args.number::<humantime::Duration>())?,
             "await" => self.run_until(has_event(args.number(), args.word()))?,
@@ -119,6 +123,16 @@ impl Driver {
         self.allow_damage(member, part);
         let count = self.world.members[member].damage_text(part, text.as_bytes());
         assert!(count > 0, "no file contains the text");
+    }
+
+    fn zero(&mut self, member: usize, text: &str) {
+        self.allow_damage(member, "wal");
+        self.world.members[member].zero_log_from(text.as_bytes());
+    }
+
+    fn lose_block(&mut self, member: usize) {
+        self.allow_damage(member, "state");
+        self.world.members[member].lose_oldest_block();
     }
 
     fn remove(&mut self, member: usize, dir: &str) {

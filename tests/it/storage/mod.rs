@@ -15,4 +15,5 @@ mod reclaim;
 mod repair;
 mod rollback;
 mod space;
+mod state_damage;
 pub mod version_damage;

@@ -8,11 +8,9 @@
 //! Superseded versions are left out, because members collect them at different times. `docs/internals/formats.md`
 //! specifies the bytes.
 
-use crc32c::{crc32c, crc32c_append};
-
 use super::index::key_versions::VersionMeta;
 use super::{Inner, Store};
-use crate::storage::keys;
+use crate::storage::{keys, mix, pair_checksum};
 
 /// Changes whenever the same state would get another digest.
 pub const DIGEST_VERSION: u32 = 1;
@@ -52,10 +50,7 @@ impl Terms {
         if keys::is_membership(key) {
             return;
         }
-        let fingerprint = |value: &[u8]| {
-            let length = crc32c(&(key.len() as u32).to_le_bytes());
-            crc32c_append(crc32c_append(length, key), value)
-        };
+        let fingerprint = |value: &[u8]| pair_checksum(key, value);
         self.replace(old.map(fingerprint), new.map(fingerprint));
     }
 
@@ -63,14 +58,6 @@ impl Terms {
         let term = |fingerprint: Option<u32>| fingerprint.map_or(0, |crc| mix(u64::from(crc)));
         self.0 = self.0.wrapping_sub(term(old)).wrapping_add(term(new));
     }
-}
-
-/// SplitMix64's output function. A CRC is linear, so errors in a plain sum of CRCs could cancel out.
-fn mix(number: u64) -> u64 {
-    let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 #[cfg(test)]

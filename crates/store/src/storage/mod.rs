@@ -31,11 +31,14 @@ use bytes::Bytes;
 
 pub(crate) use self::chunked_deque::ChunkedDeque;
 pub use self::disk_budget::DiskBudget;
-pub use self::engine::dirs::EngineDirs;
+use self::engine::digest_tree::StoredDigest;
+pub(crate) use self::engine::digest_tree::{mix, pair_checksum};
+pub use self::engine::dirs::{DIGEST_ID_SUFFIX, EngineDirs, HISTORY_ID_SUFFIX};
 use self::engine::disk::DiskEngine;
 pub use self::engine::memory::MemoryEngine;
 pub(crate) use self::engine::readahead::ReadAhead;
 pub use self::engine::sled::sled_trees;
+pub use self::engine::sled_crash::on_sled_crash;
 pub use self::engine::tree::{OpenTree, Tree};
 pub use self::engine::value_log::writer::ValueFileWriter;
 pub use self::engine::value_pointer::ValuePointer;
@@ -282,6 +285,7 @@ pub fn open_engine(dir: &Path, cache: u64) -> Result<Arc<dyn Engine>> {
         &sled_trees(cache),
         file_bytes,
         Sizes::REAL,
+        StoredDigest::Verify,
     )?;
     Ok(Arc::new(engine))
 }
@@ -289,7 +293,7 @@ pub fn open_engine(dir: &Path, cache: u64) -> Result<Arc<dyn Engine>> {
 /// Like [`open_engine`], with the small sizes and value files that tests use.
 pub fn open_small_engine(dir: &Path) -> Result<Arc<dyn Engine>> {
     let small = EngineDirs::small(PathBuf::new());
-    small.open_at(dir)
+    small.open_at(dir, StoredDigest::Verify)
 }
 
 #[cfg(test)]

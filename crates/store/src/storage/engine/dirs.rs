@@ -5,10 +5,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::digest_tree::StoredDigest;
 use super::disk::DiskEngine;
 use super::tree::OpenTree;
 use crate::storage::fs::{Fs, RealFs};
 use crate::storage::{DiskBudget, Engine, Result, Sizes, sled_trees};
+
+/// Every release replaces the history id, a file with this suffix alongside the engines, when it starts.
+pub const HISTORY_ID_SUFFIX: &str = ".id";
+/// The suffix of a history id from a release that maintains the stored digest. Older releases accept that id, and
+/// replace it with a plain one. It is outside the tree, so damage to the tree cannot imitate a downgrade.
+pub const DIGEST_ID_SUFFIX: &str = ".digest.id";
 
 /// Engines in numbered directories.
 #[derive(Clone)]
@@ -49,18 +56,35 @@ impl EngineDirs {
         Ok(numbers)
     }
 
-    /// Opens an engine, creating it if it does not exist.
+    /// Opens an engine, creating it if it does not exist. Fails if it does not match its stored digest.
     pub fn open(&self, number: u64) -> Result<Arc<dyn Engine>> {
-        self.open_at(&self.path(number))
+        let names = match self.fs.list(&self.dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            listed => listed?,
+        };
+        let is_plain_id =
+            |name: &String| name.ends_with(HISTORY_ID_SUFFIX) && !name.ends_with(DIGEST_ID_SUFFIX);
+        let digest = if names.iter().any(is_plain_id) {
+            StoredDigest::Replace
+        } else {
+            StoredDigest::Verify
+        };
+        self.open_at(&self.path(number), digest)
     }
 
-    pub(in crate::storage) fn open_at(&self, dir: &Path) -> Result<Arc<dyn Engine>> {
+    /// Opens an engine that may have lost entries, in order to read copies of single versions from it.
+    pub fn open_unverified(&self, number: u64) -> Result<Arc<dyn Engine>> {
+        self.open_at(&self.path(number), StoredDigest::Ignore)
+    }
+
+    pub(in crate::storage) fn open_at(&self, dir: &Path, digest: StoredDigest) -> Result<Arc<dyn Engine>> {
         let engine = DiskEngine::open(
             self.fs.clone(),
             dir,
             &self.open_tree,
             self.budget.value_file_bytes,
             self.sizes,
+            digest,
         )?;
         Ok(Arc::new(engine))
     }

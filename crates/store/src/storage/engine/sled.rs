@@ -10,10 +10,12 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::sled_crash::{CrashGuard, Watchdog, in_sled};
 use super::tree::{OpenTree, Tree};
 use crate::storage::{Batch, Error, Pair, Result};
 
@@ -38,6 +40,9 @@ struct SledTree {
     /// not report the failure.
     file: File,
     dir: PathBuf,
+    /// The first scan visits every page, so only that scan needs a watchdog.
+    is_scanned: AtomicBool,
+    _guard: CrashGuard,
 }
 
 impl SledTree {
@@ -46,34 +51,46 @@ impl SledTree {
             .path(dir)
             .cache_capacity(cache)
             .flush_every_ms(Some(1000));
-        let db = open_with_retry(&config).map_err(|error| failed(dir, error))?;
+        let guard = CrashGuard::new(dir)?;
+        let db = in_sled(|| open_with_retry(&config)).map_err(|error| failed(dir, error))?;
         Ok(SledTree {
             file: File::open(dir.join(SLED_FILE))?,
-            tree: db.open_tree(TREE).map_err(|error| failed(dir, error))?,
+            tree: in_sled(|| db.open_tree(TREE)).map_err(|error| failed(dir, error))?,
             db,
             dir: dir.to_path_buf(),
+            is_scanned: AtomicBool::new(false),
+            _guard: guard,
         })
     }
 
-    fn check<T>(&self, result: sled::Result<T>) -> Result<T> {
-        result.map_err(|error| failed(&self.dir, error))
+    fn call<T>(&self, call: impl FnOnce() -> sled::Result<T>) -> Result<T> {
+        in_sled(call).map_err(|error| failed(&self.dir, error))
     }
 }
 
 impl Tree for SledTree {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let value = self.check(self.tree.get(key))?;
+        let value = self.call(|| self.tree.get(key))?;
         Ok(value.as_deref().map(Bytes::copy_from_slice))
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
-        let last = self.tree.range(from..=key).next_back();
-        Ok(self.check(last.transpose())?.map(to_pair))
+        let last = self.call(|| self.tree.range(from..=key).next_back().transpose())?;
+        Ok(last.map(to_pair))
     }
 
     fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
-        let pairs = self.tree.range(&range.start[..]..&range.end[..]);
-        Box::new(pairs.map(|pair| self.check(pair).map(to_pair)))
+        let is_first = !self.is_scanned.swap(true, Ordering::Relaxed);
+        let watchdog = match is_first.then(Watchdog::start).transpose() {
+            Ok(watchdog) => watchdog,
+            Err(error) => return Box::new(std::iter::once(Err(error.into()))),
+        };
+        let mut pairs = self.tree.range(&range.start[..]..&range.end[..]);
+        Box::new(std::iter::from_fn(move || {
+            watchdog.iter().for_each(Watchdog::record_progress);
+            let pair = self.call(|| pairs.next().transpose()).transpose()?;
+            Some(pair.map(to_pair))
+        }))
     }
 
     fn apply(&self, batch: Batch) -> Result<()> {
@@ -86,11 +103,11 @@ impl Tree for SledTree {
         }
         // This holds a lock that all sled databases of the process share. Each batch of a snapshot load or a
         // defragmentation therefore delays uncached reads of the live database, so those batches are small.
-        self.check(self.tree.apply_batch(changes))
+        self.call(|| self.tree.apply_batch(changes))
     }
 
     fn flush(&self) -> Result<()> {
-        self.check(self.tree.flush()).map(drop)
+        self.call(|| self.tree.flush()).map(drop)
     }
 
     fn sync(&self) -> Result<()> {
@@ -100,7 +117,7 @@ impl Tree for SledTree {
     }
 
     fn size_on_disk(&self) -> Result<u64> {
-        self.check(self.db.size_on_disk())
+        self.call(|| self.db.size_on_disk())
     }
 }
 
@@ -141,7 +158,8 @@ fn to_pair((key, value): (sled::IVec, sled::IVec)) -> Pair {
 
 fn failed(dir: &Path, error: sled::Error) -> Error {
     match error {
-        sled::Error::Corruption { .. } => {
+        // sled reports inconsistent pages as a bug of its own.
+        sled::Error::Corruption { .. } | sled::Error::ReportableBug(_) => {
             Error::Corrupt(format!("{}: {error}", dir.join(SLED_FILE).display()))
         }
         error => Error::Engine(error.to_string()),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{DiskEngine, Stored};
 use crate::storage::engine::readahead::ReadAhead;
-use crate::storage::{Batch, GcScope, Result, keys};
+use crate::storage::{Batch, GcScope, Result, Tree, keys};
 
 /// A file that is being collected, and the next key of the tree to visit.
 pub(super) struct GcCursor {

@@ -24,6 +24,7 @@ use bytes::{BufMut, Bytes};
 use parking_lot::{Mutex, MutexGuard};
 
 use self::gc::GcCursor;
+use super::digest_tree::{DigestTree, StoredDigest};
 use super::readahead::ReadAhead;
 use super::tree::{OpenTree, Tree};
 use super::value_log::ValueLog;
@@ -43,7 +44,7 @@ const POINTER: u8 = 1;
 
 pub struct DiskEngine {
     // Declared before `dir`, so that the tree is dropped before its directory is removed.
-    tree: Box<dyn Tree>,
+    tree: DigestTree,
     /// The size of the keys and values in the tree.
     tree_bytes: AtomicU64,
     values: ValueLog,
@@ -88,18 +89,19 @@ impl DiskEngine {
         open_tree: &OpenTree,
         value_file_bytes: u64,
         sizes: Sizes,
+        digest: StoredDigest,
     ) -> Result<Self> {
         fs.create_dir_all(dir)?;
         let tree = open_tree(dir)?;
         let values = ValueLog::open(fs.clone(), &dir.join(VALUES), value_file_bytes, sizes)?;
         let mut tree_bytes = 0;
-        for pair in tree.scan(Bytes::new()..keys::END) {
-            let (key, stored) = pair?;
+        let tree = DigestTree::open(tree, digest, |key, stored| {
             tree_bytes += (key.len() + stored.len()) as u64;
-            if let Stored::Pointer(pointer) = Stored::parse(&stored)? {
-                values.add_live(&key, &pointer)?;
+            match Stored::parse(&stored)? {
+                Stored::Pointer(pointer) => values.add_live(&key, &pointer),
+                Stored::Inline(_) => Ok(()),
             }
-        }
+        })?;
         Ok(DiskEngine {
             tree,
             tree_bytes: AtomicU64::new(tree_bytes),
