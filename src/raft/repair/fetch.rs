@@ -40,13 +40,13 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Fetches a snapshot from the first member that has one, and returns it with that member's name. The
+    /// Fetches a snapshot from the first member that has one, and returns it with that member's identity. The
     /// error explains why none could provide it.
     pub(super) async fn fetch(
         &mut self,
         urls: &[&String],
         mut need: Need,
-    ) -> Result<(String, Snapshot), String> {
+    ) -> Result<(peer::IdentifyReply, Snapshot), String> {
         if urls.is_empty() {
             return Err("the cluster has no other member".to_string());
         }
@@ -69,7 +69,7 @@ impl<'a> Fetcher<'a> {
             let fetched = async {
                 let member = member?;
                 let snapshot = self.fetch_from(url, member.member_id, need).await?;
-                Ok::<_, Status>((member.name, snapshot))
+                Ok::<_, Status>((member, snapshot))
             };
             match fetched.await {
                 Ok(fetched) => return Ok(fetched),

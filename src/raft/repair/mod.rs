@@ -31,6 +31,8 @@
 //!   entry of a leader that a quorum of the *other* voters has confirmed since this member stopped. No later
 //!   leader had been elected then, so all of this member's acknowledgements went to that leader or to earlier
 //!   ones. The leader's log has all entries that it sent itself, and all that earlier leaders can commit.
+//! * **If the end only looks torn,** and the member's own snapshot or state has every entry up to the log's
+//!   recorded end, the rest counts as a torn write, as it does after any crash.
 //!
 //! The damaged files stay until their replacement is durable and verified. A crash before that repeats the
 //! repair.
@@ -53,7 +55,7 @@ use std::io;
 
 use pontoon_proto::message;
 
-pub use self::agreement::{Agreement, BUILD, Divergence};
+pub use self::agreement::{Agreement, BUILD, Divergence, Provenance};
 pub use self::copies::RepairService;
 pub use self::damage::{Damage, DamageKind};
 pub(super) use self::damaged_state::would_restore_any;

@@ -16,7 +16,7 @@ use pontoon_store::threads;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::agreement::Divergence;
+use super::agreement::{Divergence, SourceFiles};
 use super::copies::{CopySource, fetch_entries, fetch_versions, unreadable};
 use super::decision::{Copies, Outlook, RemoteStep, Round, decide_remote};
 use super::fetch::Fetcher;
@@ -107,9 +107,11 @@ impl StartupRepair {
                 RemoteStep::TrySnapshot => {
                     let need = self.with_files(|files| files.need()).await?;
                     round.snapshot = match fetcher.fetch(&Vec::from_iter(members.keys()), need).await {
-                        Ok((name, snapshot)) => {
+                        Ok((member, snapshot)) => {
+                            let sources = SourceFiles::of(options);
+                            self.with_files(move |_| sources.add(member.member_id)).await??;
                             self.install(snapshot).await?;
-                            Some(Ok(name))
+                            Some(Ok(member.name))
                         }
                         Err(problems) => Some(Err(problems)),
                     };

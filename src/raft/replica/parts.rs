@@ -27,7 +27,7 @@ use crate::raft::network::Peers;
 use crate::raft::open::Options;
 use crate::raft::proposals::batcher::ProposalBatcher;
 use crate::raft::read_index::ReadIndexBatcher;
-use crate::raft::repair::{Agreement, LogScrubber, OnlineRepair, Scrubber};
+use crate::raft::repair::{Agreement, LogScrubber, OnlineRepair, Provenance, Scrubber};
 use crate::raft::rollback::RollbackCheck;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::view::RaftView;
@@ -121,6 +121,7 @@ impl Parts {
             free: Default::default(),
         });
         let agreement = Arc::new(Agreement {
+            provenance: Provenance::open(options, log.clone(), digests.clone()),
             digests,
             log: log.clone(),
             reader: reader.clone(),
@@ -197,6 +198,7 @@ impl Parts {
             failure: failure.clone(),
             journal: journal.clone(),
             rollback: rollback.clone(),
+            provenance: agreement.provenance.clone(),
             installing: Default::default(),
             needs_reload: Default::default(),
         });

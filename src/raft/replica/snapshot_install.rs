@@ -31,6 +31,7 @@ use crate::raft::entry::from_wire_log_id;
 use crate::raft::fatal_error::{FatalErrorSignal, stopping};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::wire_vote;
+use crate::raft::repair::Provenance;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Raft, Snapshot, Vote};
 
@@ -47,6 +48,7 @@ pub struct SnapshotInstaller {
     pub(super) journal: Arc<Journal>,
     pub(super) failure: FatalErrorSignal,
     pub(super) rollback: Arc<RollbackGuard>,
+    pub(super) provenance: Provenance,
     /// Held while a received snapshot is loaded and installed.
     pub(super) installing: Mutex<()>,
     /// See [`SnapshotInstaller::needs_reload`].
@@ -95,6 +97,10 @@ impl SnapshotInstaller {
         );
         let received = received?;
         let _installing = self.installing.lock().await;
+        let last = received.meta.last_log_id.map_or(0, |last| last.index);
+        let applied = *self.applied.borrow();
+        self.provenance
+            .record_snapshot(leader.leader_id.node_id, applied, last);
         if self.capacity.must_release_state(leader.leader_id.node_id) {
             return self.install_by_restart(leader, received).await;
         }

@@ -337,6 +337,57 @@ async fn voter_that_needs_a_snapshot_settles_a_mismatch() {
     assert_no_alarm(&cluster).await;
 }
 
+/// Member 1 catches up from the wrong member while the healthy one is down, and restarts before that one returns.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn voter_that_copied_a_wrong_entry_does_not_outvote_the_healthy_member() {
+    let mut cluster = Cluster::start(3).await;
+    assert!(cluster.terminate(1).await.success());
+    cluster.await_serving(0).await;
+    cluster.client(0).put("account", GOOD).await.unwrap();
+    assert_serves_good_value(&cluster, 2).await;
+    assert!(cluster.terminate(0).await.success());
+    edit_value(&mut cluster, 2).await;
+    cluster.spawn(2);
+    cluster.restart(1).await;
+    assert_eq!(cluster.client(1).get("account").await.unwrap().unwrap(), BAD);
+    assert!(cluster.terminate(1).await.success());
+    cluster.restart(1).await;
+
+    cluster.spawn(0);
+    cluster.await_logged(0, "no version has a majority").await;
+    let log = cluster.members[0].log();
+    assert!(log.contains("copied from n3") && !log.contains(OUTVOTED), "{log}");
+    assert_serves_good_value(&cluster, 0).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn voter_that_caught_up_counts_again_once_all_voters_have_agreed() {
+    let mut cluster = Cluster::start(3).await;
+    assert!(cluster.terminate(1).await.success());
+    cluster.await_serving(0).await;
+    cluster.client(0).put("account", GOOD).await.unwrap();
+    assert_serves_good_value(&cluster, 2).await;
+    assert!(cluster.terminate(2).await.success());
+    cluster.restart(1).await;
+    let wal = cluster.members[1].own_path("wal");
+    let await_sources = async |count: usize| {
+        wait_for(PATIENCE, "the stored sources", || async {
+            (files_below(&wal, "source").len() == count).then_some(())
+        })
+        .await;
+    };
+    await_sources(1).await;
+    cluster.restart(2).await;
+    await_sources(0).await;
+
+    edit_value(&mut cluster, 2).await;
+    cluster.spawn(2);
+    cluster.await_logged(2, REPAIRED).await;
+    assert_serves_good_value(&cluster, 2).await;
+}
+
 /// Member 2 runs with a wrong entry, member 1 is stopped and has lost a later one, and member 0 is stopped.
 async fn with_a_wrong_and_a_lost_entry() -> Cluster {
     let mut cluster = start(3, &[]).await;

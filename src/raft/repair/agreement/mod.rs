@@ -2,6 +2,8 @@
 //! (`server/maintenance/corruption`).
 
 mod checksum;
+mod provenance;
+mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -14,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+pub use self::provenance::Provenance;
+pub(super) use self::sources::SourceFiles;
 use crate::metrics::Metrics;
 use crate::raft::Node;
 use crate::raft::apply::digests::Digests;
@@ -43,6 +47,7 @@ pub struct Divergence {
 /// Whether this member's state matches that of the others.
 pub struct Agreement {
     pub(in crate::raft) digests: Digests,
+    pub(in crate::raft) provenance: Provenance,
     pub(in crate::raft) log: LogStore,
     pub(in crate::raft) reader: Reader,
     pub(in crate::raft) applied: watch::Receiver<u64>,
@@ -61,6 +66,15 @@ impl Agreement {
         Some((index, self.digests.at(index)?))
     }
 
+    /// This member's digest after the entry at `index`, if it still has it.
+    pub fn digest_at(&self, index: u64) -> Option<u64> {
+        self.digests.at(index)
+    }
+
+    pub fn provenance(&self) -> &Provenance {
+        &self.provenance
+    }
+
     pub(in crate::raft) async fn digest_reply(&self, request: peer::DigestRequest) -> peer::DigestReply {
         let mut applied = self.applied.clone();
         let reached = async {
@@ -75,10 +89,14 @@ impl Agreement {
         let own_term = self.term_at(request.index);
         let is_same_entry = own_term == request.term || own_term == 0 || request.term == 0;
         let digest = self.digests.at(request.index);
+        let (own_index, own_digest) = self.provenance.own_digest().unzip();
         peer::DigestReply {
             digest: digest.filter(|_| is_same_entry),
             version: DIGEST_VERSION,
             build: BUILD.to_string(),
+            copied_from: self.provenance.sources().into_iter().collect(),
+            own_index: own_index.unwrap_or_default(),
+            own_digest,
         }
     }
 
@@ -103,7 +121,9 @@ impl Agreement {
         };
         let mut client = self.peers.client(id, node, ChannelKind::Control)?;
         let mut reply = with_timeout(limit, client.digest(request)).await?;
-        reply.digest = reply.digest.filter(|_| reply.version == DIGEST_VERSION);
+        if reply.version != DIGEST_VERSION {
+            (reply.digest, reply.own_digest) = (None, None);
+        }
         Ok(reply)
     }
 

@@ -9,6 +9,9 @@
 //! Each member requests the hash of every voter, and **judges only itself** ([`verdict`]). So neither a read
 //! replica nor a wrong leader can stop a healthy member.
 //!
+//! A voter that has copied its data from another one may only repeat that member's mistake, so the two count
+//! once in a majority that outvotes a voter ([`Provenance`](crate::raft::repair::Provenance)).
+//!
 //! | verdict | action |
 //! |---|---|
 //! | confirmed | none, except to report the members that differ |
@@ -26,7 +29,7 @@ use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use pontoon_proto::pb::pontoon::command::command::Op;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use self::verdict::{Stalemate, Verdict, compare};
+use self::verdict::{Origin, Origins, Stalemate, Verdict, compare, confirms_copies, discount_copies};
 use crate::config::OnDivergence;
 use crate::journal::Event;
 use crate::raft::Node;
@@ -107,15 +110,36 @@ impl Checker {
     pub async fn check_once(&mut self) {
         let replica = self.server.replica().clone();
         let membership = replica.membership_status();
+        let provenance = replica.agreement().provenance();
+        let has_copies = !provenance.sources().is_empty();
         let sample = match self.check {
-            Check::Digest => sample_digests(&replica, &membership, self.confirmed).await,
+            Check::Digest => {
+                // A voter that has just returned may confirm the copies without any new entry.
+                let settled = self.confirmed.filter(|_| !has_copies);
+                sample_digests(&replica, &membership, settled).await
+            }
             Check::Checksum => sample_checksums(&replica, &membership).await,
         };
         let Some(sample) = sample else { return };
         let me = self.server.member_id();
-        let verdict = compare(&sample.hashes, me, &membership.voter_sets);
+        let voters = &membership.voter_sets;
+        let mut verdict = compare(&sample.hashes, me, voters);
+        let mut origins = Origins::new();
+        match &verdict {
+            Verdict::Outvoted { majority } if membership.voters.contains(&me) => {
+                origins = sample_origins(&replica, &membership).await;
+                verdict = discount_copies(majority, &origins, voters);
+            }
+            Verdict::Confirmed { .. } if has_copies && self.check == Check::Digest => {
+                origins = sample_origins(&replica, &membership).await;
+                if confirms_copies(&sample.hashes, me, &origins, voters) {
+                    provenance.confirm(sample.index);
+                }
+            }
+            _ => {}
+        }
         let is_alarm_due = self.stalemate.observe(&verdict, Instant::now());
-        let what = self.describe(&verdict, &sample, &membership);
+        let what = self.describe(&verdict, &sample, &origins, &membership);
         if verdict != Verdict::Inconclusive
             && self.reported.replace(verdict.clone()).as_ref() != Some(&verdict)
             && let Some(what) = what.clone()
@@ -152,7 +176,13 @@ impl Checker {
     }
 
     /// Describes a difference, without keys or values.
-    fn describe(&self, verdict: &Verdict, sample: &Sample, membership: &MembershipStatus) -> Option<String> {
+    fn describe(
+        &self,
+        verdict: &Verdict,
+        sample: &Sample,
+        origins: &Origins,
+        membership: &MembershipStatus,
+    ) -> Option<String> {
         let name = |id: &u64| match membership.nodes.get(id) {
             Some(node) if !node.name.is_empty() => node.name.to_string(),
             _ => format!("{id:x}"),
@@ -180,10 +210,13 @@ impl Checker {
                 format!("; clients may have read wrong data {exposure}"),
             ),
         };
-        let hashes = sample
-            .hashes
-            .iter()
-            .map(|(id, hash)| format!("{} {hash:x}", name(id)));
+        let hashes = sample.hashes.iter().map(|(id, hash)| {
+            let sources = origins.get(id).into_iter().flat_map(|origin| &origin.copied_from);
+            match sources.map(name).collect::<Vec<_>>().join(" and ") {
+                sources if sources.is_empty() => format!("{} {hash:x}", name(id)),
+                sources => format!("{} {hash:x} copied from {sources}", name(id)),
+            }
+        });
         let hashes = hashes.collect::<Vec<_>>().join(", ");
         Some(format!(
             "{finding} at {} ({}s: {hashes}){consequence}",
@@ -277,6 +310,26 @@ async fn sample_digests(
         position: format!("entry {index}"),
         hashes,
     })
+}
+
+/// Where this member and the voters that respond have their data from.
+async fn sample_origins(replica: &Replica, membership: &MembershipStatus) -> Origins {
+    let agreement = replica.agreement();
+    let request = |id, node| async move {
+        let reply = agreement.request_digest(id, node, 0, DIGEST_TIMEOUT).await.ok()?;
+        let digests = reply.own_digest.zip(agreement.digest_at(reply.own_index));
+        Some(Origin {
+            copied_from: reply.copied_from.into_iter().collect(),
+            differed_before: digests.is_some_and(|(theirs, own)| theirs != own),
+        })
+    };
+    let mut origins = from_voters(replica, membership, request).await;
+    let own = Origin {
+        copied_from: agreement.provenance().sources(),
+        differed_before: false,
+    };
+    origins.insert(replica.identity().member_id(), own);
+    origins
 }
 
 async fn sample_checksums(replica: &Replica, membership: &MembershipStatus) -> Option<Sample> {
