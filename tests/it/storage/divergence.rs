@@ -355,9 +355,8 @@ async fn voter_that_copied_a_wrong_entry_does_not_outvote_the_healthy_member() {
     cluster.restart(1).await;
 
     cluster.spawn(0);
-    cluster.await_logged(0, "no version has a majority").await;
-    let log = cluster.members[0].log();
-    assert!(log.contains("copied from n3") && !log.contains(OUTVOTED), "{log}");
+    cluster.await_logged(0, "copied from n3").await;
+    assert!(!cluster.members[0].log().contains(OUTVOTED));
     assert_serves_good_value(&cluster, 0).await;
 }
 

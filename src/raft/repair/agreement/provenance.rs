@@ -24,10 +24,10 @@ use pontoon_store::threads;
 use tokio::time::Instant;
 
 use super::sources::SourceFiles;
-use crate::raft::Types;
 use crate::raft::apply::digests::Digests;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::open::Options;
+use crate::raft::{LogId, Types};
 
 /// A follower is catching up if it has not had all committed entries for this long.
 const MAX_LAG: Duration = Duration::from_secs(1);
@@ -77,10 +77,15 @@ impl Provenance {
     pub(in crate::raft) fn record_append(&self, request: &AppendEntriesRequest<Types>) {
         let leader = request.vote.leader_id;
         let committed = request.leader_commit;
-        // These entries were in the leader's log before it could send them.
+        let last_in_log = last_index(&self.log);
+        // A leader that searches for the end of this log also sends entries that are here already.
+        let is_new = |id: LogId| {
+            id.index > last_in_log || matches!(self.log.log_id_at(id.index), Ok(Some(own)) if own != id)
+        };
         let mut old = request.entries.iter().filter(|entry| {
             matches!(entry.payload, EntryPayload::Normal(_))
                 && (Some(entry.log_id) <= committed || entry.log_id.leader_id < leader)
+                && is_new(entry.log_id)
         });
         let first_old = old.next().map(|entry| entry.log_id.index);
         let last_old = old.next_back().map(|entry| entry.log_id.index).or(first_old);
@@ -92,7 +97,6 @@ impl Provenance {
             // A new leader does not have the real commit index until it has committed an entry itself.
             committed: committed.filter(|id| id.leader_id == leader).map(|id| id.index),
         };
-        let last_in_log = last_index(&self.log);
         self.update(|copies| copies.record_append(&append, last_in_log, Instant::now()));
     }
 
@@ -139,7 +143,7 @@ struct Append {
     leader: u64,
     previous: u64,
     last: Option<u64>,
-    /// The first and the last command that is committed already, or is from an earlier term.
+    /// The first and the last new command that is committed already, or is from an earlier term.
     old: Option<(u64, u64)>,
     committed: Option<u64>,
 }

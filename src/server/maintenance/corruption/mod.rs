@@ -79,8 +79,8 @@ pub struct Checker {
     /// The last index at which a majority had this member's hash.
     confirmed: Option<u64>,
     stalemate: Stalemate,
-    /// The last conclusive verdict, so that each is reported once.
-    reported: Option<Verdict>,
+    /// The last conclusive verdict, and whether copies decided it, so that each is reported once.
+    reported: Option<(Verdict, bool)>,
 }
 
 impl Checker {
@@ -140,8 +140,12 @@ impl Checker {
         }
         let is_alarm_due = self.stalemate.observe(&verdict, Instant::now());
         let what = self.describe(&verdict, &sample, &origins, &membership);
+        let finding = (
+            verdict.clone(),
+            verdict == Verdict::NoMajority && !origins.is_empty(),
+        );
         if verdict != Verdict::Inconclusive
-            && self.reported.replace(verdict.clone()).as_ref() != Some(&verdict)
+            && self.reported.replace(finding.clone()) != Some(finding)
             && let Some(what) = what.clone()
         {
             replica.journal().record(Event::Mismatch { what });
