@@ -27,13 +27,17 @@ impl Query {
         )
     }
 
-    /// Rejects unknown parameters and invalid switch values. Ignoring a misspelled `ttl` would keep a key
+    /// Rejects unknown or contradictory parameters and invalid switch values. Ignoring a misspelled `ttl` would keep a key
     /// forever.
     pub(super) fn check(&self, known: &[&str]) -> Result<(), Status> {
         for (name, value) in &self.0 {
             if !known.contains(&name.as_str()) {
                 let known = known.join(", ");
                 return Err(message::unknown_parameter(name, known));
+            }
+            if let Some(first) = self.get(name).filter(|first| first != value) {
+                let [one, other] = [first, value].map(|value| format!("{name}={value}"));
+                return Err(message::conflicting_parameters(one, other));
             }
             let is_switch = SWITCHES.contains(&name.as_str());
             if is_switch && !matches!(value.as_str(), "" | "true" | "1" | "false" | "0") {

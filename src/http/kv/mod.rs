@@ -24,7 +24,7 @@
 //! | `ttl=` | attaches a new lease with this TTL in seconds |
 //! | `lease=` | attaches an existing lease (hexadecimal, as etcdctl prints it) |
 //!
-//! The `ETag` of a value is its mod revision. `If-Match: "7"` makes PUT and DELETE conditional on it, and
+//! The `ETag` of a value is its mod revision. `If-Match: "7"` makes a request conditional on it, and
 //! `If-None-Match: *` makes a PUT conditional on the key not existing (412 otherwise). `If-None-Match: "7"`
 //! on a GET avoids resending an unchanged value (304). The header `Pontoon-Revision` is the revision of the
 //! store.
@@ -58,7 +58,7 @@ use tonic::{Code, Status};
 
 use self::lines::{cancel_status, watch_lines};
 use self::list::merge_field;
-use self::request::KvRequest;
+use self::request::{Expected, KvRequest};
 use super::gateway::settle_upload;
 use super::local_call::{self, Converter, Responses};
 use super::query::{Query, percent_decode};
@@ -150,6 +150,8 @@ impl KvEndpoint {
     }
 
     async fn get(&self, request: &KvRequest, revision: i64) -> KvResult {
+        let expected = request.if_match()?;
+        let known = request.header(header::IF_NONE_MATCH)?;
         let reply = self
             .kv()
             .range(request.message(request.range(revision)?))
@@ -158,10 +160,13 @@ impl KvEndpoint {
         let Some(kv) = reply.kvs.into_iter().next() else {
             return Ok(with_revision_header(not_found(), reply.header.as_ref()));
         };
+        if matches!(expected, Some(Expected::Revision(revision)) if revision != kv.mod_revision) {
+            return Ok(precondition_failed());
+        }
         let tag = etag(kv.mod_revision);
-        let is_known = request
-            .header(header::IF_NONE_MATCH)
-            .is_some_and(|known| known == tag);
+        // A cache may list several tags, and a proxy may have made them weak.
+        let is_match = |known: &str| known == "*" || known.trim().trim_start_matches("W/") == tag;
+        let is_known = known.is_some_and(|known| known.split(',').any(is_match));
         let kind = match std::str::from_utf8(&kv.value) {
             Ok(_) => HeaderValue::from_static("text/plain; charset=utf-8"),
             Err(_) => HeaderValue::from_static("application/octet-stream"),
@@ -237,7 +242,6 @@ impl KvEndpoint {
                     .into_inner();
                 (done.header, done.deleted)
             }
-            Some(_) if is_prefix => return Err(message::precondition_on_prefix()),
             Some(condition) => match self
                 .try_txn(request, condition, Op::RequestDeleteRange(delete))
                 .await?

@@ -719,3 +719,49 @@ async fn half_closed_list_is_complete_or_has_no_response() {
         );
     }
 }
+
+#[test]
+async fn unusable_precondition_or_parameter_is_rejected() {
+    let cluster = Cluster::start(1).await;
+    let url = &cluster.members[0].client_url;
+    cluster.client(0).put("k", "old").await.unwrap();
+    let current = ("If-Match", "\"2\"");
+    let writes: [&[(&str, &str)]; 6] = [
+        &[("If-Match", "\u{201c}2\u{201d}")],
+        &[("If-None-Match", "\u{2217}")],
+        &[current, ("If-Match", "\"1\"")],
+        &[("If-Match", "*"), ("If-None-Match", "*")],
+        &[("If-Unmodified-Since", "Sat, 01 Jan 2000 00:00:00 GMT")],
+        &[("Content-Range", "bytes 0-0/3")],
+    ];
+    for headers in writes {
+        for method in ["PUT", "DELETE"] {
+            let status = ask(url, method, "/kv/k", headers, b"").await.status;
+            assert_eq!(status, 400, "{method} {headers:?}");
+        }
+    }
+    for (method, query) in [
+        ("PUT", "ttl=0"),
+        ("PUT", "ttl=-5"),
+        ("PUT", "ttl=5&ttl=500"),
+        ("PUT", "ttl=5&lease=0"),
+        ("DELETE", "prefix&prefix=false"),
+        ("GET", "rev=-1"),
+        ("GET", "keys"),
+        ("GET", "watch&prefix&limit=x"),
+    ] {
+        let status = ask(url, method, &format!("/kv/k?{query}"), &[], b"").await.status;
+        assert_eq!(status, 400, "{method} {query}");
+    }
+    for (path, header, expected) in [
+        ("/kv/k", current, 200),
+        ("/kv/k", ("If-Match", "\"1\""), 412),
+        ("/kv/k", ("If-None-Match", "\"1\", W/\"2\""), 304),
+        ("/kv/k?prefix", current, 400),
+        ("/kv/k?history", current, 400),
+    ] {
+        let status = ask(url, "GET", path, &[header], b"").await.status;
+        assert_eq!(status, expected, "{path} {header:?}");
+    }
+    assert_eq!(get(url, "/kv/k").await.text(), "old");
+}
