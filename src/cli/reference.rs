@@ -214,7 +214,10 @@ This page collects the output of `pontoon COMMAND --help`. A binary or link name
 commands, except for `serve`, `cluster`, `recover` and `archive`.
 
 For compatibility with etcdctl scripts, `--flag=true` is the same as `--flag`, and `--flag=false` is the \
-same as omitting the flag. Arguments after `--` are never parsed as options.";
+same as omitting the flag. Arguments after `--` are never parsed as options.
+
+On a terminal, control characters other than newlines and tabs are shown as escapes, such as `\\x1b`. A pipe or \
+a file receives keys and values unchanged.";
 
 const COMMON_TEXT: &str = "\
 All commands except `serve`, `cluster`, `recover`, `completion` and `man` accept these options, before or \
@@ -222,7 +225,7 @@ after the command name. An option takes precedence over the environment, and `PO
 precedence over `ETCDCTL_…`.";
 
 /// The exit codes and their meanings.
-const EXIT_CODES: [(Exit, &str); 8] = [
+const EXIT_CODES: [(Exit, &str); 9] = [
     (Exit::Success, "Success"),
     (
         Exit::Error,
@@ -242,6 +245,10 @@ const EXIT_CODES: [(Exit, &str); 8] = [
     (
         Exit::BadArguments,
         "The command or an option is unknown, or arguments are missing, unexpected or invalid",
+    ),
+    (
+        Exit::ClosedPipe,
+        "The reader of stdout closed the pipe before the command had finished",
     ),
 ];
 

@@ -6,6 +6,8 @@ mod json;
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
 
+use pontoon_cli::terminal::log_fields::EscapedFields;
+use pontoon_cli::terminal::output;
 use tracing::Level;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Targets;
@@ -29,19 +31,20 @@ pub fn init(settings: &Logging) -> anyhow::Result<()> {
             })
         })
         .collect();
-    let outputs = Outputs(outputs?);
+    let outputs = outputs?;
     let is_pretty = match settings.format {
-        LogFormat::Auto => matches!(outputs.0[..], [Output::Stderr]) && io::stderr().is_terminal(),
+        LogFormat::Auto => matches!(outputs[..], [Output::Stderr]) && io::stderr().is_terminal(),
         LogFormat::Pretty => true,
         LogFormat::Json => false,
     };
-    let has_colors = is_pretty && outputs.0.iter().all(Output::is_terminal);
+    let has_colors = is_pretty && outputs.iter().all(Output::is_terminal);
     let (filter, h2_errors) = filter(&settings.level)?;
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(has_colors)
-        .with_writer(Arc::new(outputs));
+        .with_writer(Arc::new(Outputs { outputs, has_colors }));
     if is_pretty {
+        let subscriber = subscriber.fmt_fields(EscapedFields);
         subscriber.with_target(false).finish().with(h2_errors).init()
     } else {
         let subscriber = subscriber.event_format(json::EtcdJson);
@@ -87,22 +90,32 @@ impl Output {
         }
     }
 
-    fn write(&self, line: &[u8]) -> io::Result<()> {
+    /// Only the fields of a line with colors are escaped, and that has been done.
+    fn write(&self, line: &[u8], has_colors: bool) -> io::Result<()> {
         match self {
-            Output::Stderr => io::stderr().write_all(line),
-            Output::Stdout => io::stdout().write_all(line),
+            Output::Stderr if has_colors => io::stderr().write_all(line),
+            Output::Stdout if has_colors => io::stdout().write_all(line),
+            Output::Stderr => output::write_to(io::stderr(), line),
+            Output::Stdout => output::write_to(io::stdout(), line),
             Output::File(file) => file.write(line),
         }
     }
 }
 
 /// Writes each line to every output.
-struct Outputs(Vec<Output>);
+struct Outputs {
+    outputs: Vec<Output>,
+    has_colors: bool,
+}
 
 impl Write for &Outputs {
     /// Receives whole lines. A failing output does not prevent writes to the others.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let results: Vec<io::Result<()>> = self.0.iter().map(|output| output.write(line)).collect();
+        let results = Vec::from_iter(
+            self.outputs
+                .iter()
+                .map(|output| output.write(line, self.has_colors)),
+        );
         results.into_iter().collect::<io::Result<()>>()?;
         Ok(line.len())
     }

@@ -369,7 +369,7 @@ async fn extensions_to_etcdctl_work() {
     assert!(done.status.success());
     assert_eq!(pontoon.stdout(&["ls", "many/"]).lines().count(), 100);
 
-    // A broken pipe is not an error.
+    // A closed pipe ends the command silently.
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let output = pontoon
@@ -377,7 +377,7 @@ async fn extensions_to_etcdctl_work() {
         .stdout(writer)
         .output()
         .unwrap();
-    assert_eq!((output.status.code(), output.stderr.len()), (Some(0), 0));
+    assert_eq!((output.status.code(), output.stderr.len()), (Some(141), 0));
 
     // Invoked as `etcdctl`, with etcdctl's environment variables.
     let link = cluster.dir().join("etcdctl");

@@ -151,7 +151,7 @@ async fn unwritable_stdout_stops_the_cluster_with_an_error() {
         .stderr(Stdio::piped());
     let output = tokio::task::block_in_place(|| command.output().unwrap());
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert_eq!(output.status.code(), Some(6), "{stderr}");
     assert!(
         stderr.contains("cannot write") && !stderr.contains("panicked"),
         "{stderr}"

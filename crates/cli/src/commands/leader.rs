@@ -50,7 +50,7 @@ pub async fn show(context: &Context) -> Result<(), CommandError> {
         id: status.leader,
         term: status.raft_term,
     };
-    context.print_line(shown(&leader.name), &leader)
+    context.print_line(leader.name.clone(), &leader)
 }
 
 /// Only the leader accepts this request, so this looks for the leader among the endpoints.

@@ -14,6 +14,7 @@ use super::client_urls::replace_loopback_urls;
 use super::error::{CommandError, Exit};
 use super::format::{self, OutputFormat, Printable, Style};
 use super::global_options::GlobalOptions;
+use super::log_fields::EscapedFields;
 use super::program::Program;
 use super::{output, password};
 
@@ -319,6 +320,7 @@ pub fn login(user: &str, password: &str) -> Result<Option<(String, String)>, Com
 fn log_requests() {
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter("pontoon=debug")
+        .fmt_fields(EscapedFields)
         .with_writer(std::io::stderr);
     subscriber.with_target(false).init();
 }

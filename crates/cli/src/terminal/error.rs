@@ -1,5 +1,6 @@
 //! The error that ends a command, and the exit codes.
 
+use std::fmt;
 use std::process::ExitCode;
 
 use pontoon_client::{ApiError, ClientError, Error, WatchError};
@@ -25,6 +26,8 @@ pub enum Exit {
     Interrupted,
     /// Reading or writing a file or a pipe failed.
     Io,
+    /// The reader of stdout has closed the pipe. Shells report this code for SIGPIPE.
+    ClosedPipe,
     /// A certificate or a private key cannot be read.
     Certificate,
     /// `serve` only: the member was removed from its cluster, so it should not be restarted.
@@ -45,6 +48,7 @@ impl Exit {
             Exit::Unsupported => (4, 4),
             Exit::Interrupted => (5, 5),
             Exit::Io => (6, 1),
+            Exit::ClosedPipe => (141, 141),
             Exit::Certificate => (6, 128),
             Exit::Removed => (6, 0),
             Exit::BadOption if program == Program::Etcd => (128, 2),
@@ -145,6 +149,14 @@ impl CommandError {
         CommandError { exit, ..self }
     }
 }
+
+impl fmt::Display for CommandError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for CommandError {}
 
 impl From<ClientError> for CommandError {
     fn from(error: ClientError) -> Self {

@@ -1,20 +1,20 @@
 //! Printing: responses to stdout, everything else to stderr.
 //!
-//! `println!` panics on a broken pipe (`pontoon watch … | head`). Here, a broken pipe ends the command
-//! silently and successfully.
+//! Every command prints through this module, which gives all of them two properties:
+//!
+//! - A terminal receives no control characters other than newlines and tabs, so a stored key, value or name
+//!   cannot send it commands. A pipe or a file receives the bytes unchanged.
+//! - A failed write to stdout is an error. If the reader has closed the pipe (`pontoon watch … | head`), the
+//!   command ends silently, with the exit code of a process that SIGPIPE has terminated.
 
-use std::io::{ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal, Write};
 
 use super::error::{CommandError, Exit};
+use super::shown::shown_lines;
 
 /// Writes to stdout and flushes, so that a reader sees each event at once.
 pub fn write(bytes: &[u8]) -> Result<(), CommandError> {
-    let mut out = std::io::stdout().lock();
-    match out.write_all(bytes).and_then(|()| out.flush()) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(CommandError::silent(Exit::Success)),
-        Err(error) => Err(CommandError::new(Exit::Io, format!("cannot write: {error}"))),
-    }
+    write_to(io::stdout().lock(), bytes).map_err(write_error)
 }
 
 /// Prints a line to stdout.
@@ -24,5 +24,23 @@ pub fn line(line: impl AsRef<str>) -> Result<(), CommandError> {
 
 /// Prints a line to stderr. An error is ignored: there is no other place to report it.
 pub fn error_line(line: impl AsRef<str>) {
-    let _ = writeln!(std::io::stderr(), "{}", line.as_ref());
+    let _ = write_to(io::stderr().lock(), format!("{}\n", line.as_ref()).as_bytes());
+}
+
+/// Writes whole lines to a stream, and escapes them if it is a terminal.
+pub fn write_to(mut stream: impl Write + IsTerminal, bytes: &[u8]) -> io::Result<()> {
+    if stream.is_terminal() {
+        stream.write_all(shown_lines(bytes).as_bytes())?;
+    } else {
+        stream.write_all(bytes)?;
+    }
+    stream.flush()
+}
+
+/// The error of a command that cannot write to stdout.
+pub fn write_error(error: io::Error) -> CommandError {
+    match error.kind() {
+        ErrorKind::BrokenPipe => CommandError::silent(Exit::ClosedPipe),
+        _ => CommandError::new(Exit::Io, format!("cannot write: {error}")),
+    }
 }

@@ -1,4 +1,7 @@
 //! Escapes control characters in untrusted text, so that a key or a name cannot send commands to a terminal.
+//!
+//! [`output`](super::output) does that for everything that reaches a terminal. A command needs these functions only
+//! for layout: to keep a name on one line, or to measure a column.
 
 use std::io::IsTerminal;
 
@@ -21,17 +24,10 @@ pub fn for_terminal(bytes: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Like [`for_terminal`], but keeps the newlines and tabs that lay out a command's output.
-pub fn lines_for_terminal(text: &[u8]) -> Vec<u8> {
-    if !std::io::stdout().is_terminal() {
-        return text.to_vec();
-    }
-    let line = |line: &[u8]| {
-        let cells: Vec<_> = line.split(|byte| *byte == b'\t').map(escaped).collect();
-        cells.join(&b'\t')
-    };
-    let lines: Vec<_> = text.split(|byte| *byte == b'\n').map(line).collect();
-    lines.join(&b'\n')
+/// Like [`shown_key`], but keeps the newlines and tabs that lay out a text.
+pub fn shown_lines(text: &[u8]) -> String {
+    let line = |line: &[u8]| Vec::from_iter(line.split(|byte| *byte == b'\t').map(shown_key)).join("\t");
+    Vec::from_iter(text.split(|byte| *byte == b'\n').map(line)).join("\n")
 }
 
 /// Whether a terminal would interpret this character instead of displaying it.
@@ -77,5 +73,6 @@ mod tests {
             assert_eq!(shown(text), expected);
         }
         assert_eq!(escaped(b"a\xffb"), b"a\\xffb");
+        assert_eq!(shown_lines(b"a\tb\r\n\x1b\n"), "a\tb\\x0d\n\\x1b\n");
     }
 }

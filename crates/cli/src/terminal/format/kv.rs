@@ -142,8 +142,6 @@ fn json_op(op: &ResponseOp) -> Value {
 }
 
 impl Printable for RangeResponse {
-    const IS_RAW: bool = true;
-
     fn json(&self) -> Value {
         let fields = vec![
             ("kvs", self.kvs.iter().map(json_kv).collect()),
@@ -163,8 +161,6 @@ impl Printable for RangeResponse {
 }
 
 impl Printable for PutResponse {
-    const IS_RAW: bool = true;
-
     fn json(&self) -> Value {
         let fields = vec![("prev_kv", self.prev_kv.as_ref().map_or(Value::Null, json_kv))];
         json_response(self.header, fields)
@@ -180,8 +176,6 @@ impl Printable for PutResponse {
 }
 
 impl Printable for DeleteRangeResponse {
-    const IS_RAW: bool = true;
-
     fn json(&self) -> Value {
         let fields = vec![
             ("deleted", json!(self.deleted)),
@@ -200,8 +194,6 @@ impl Printable for DeleteRangeResponse {
 }
 
 impl Printable for TxnResponse {
-    const IS_RAW: bool = true;
-
     fn json(&self) -> Value {
         let fields = vec![
             ("succeeded", json!(self.succeeded)),

@@ -29,7 +29,7 @@ use serde_json::{Map, Value, json};
 pub use watch::{event_lines, type_name};
 
 use super::error::CommandError;
-use super::shown::{for_terminal, lines_for_terminal, needs_escape, shown};
+use super::shown::{for_terminal, needs_escape, shown};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutputFormat {
@@ -72,9 +72,6 @@ impl OutputFormat {
 
 /// A response with machine-readable formats.
 pub trait Printable {
-    /// Whether the `simple` format is stored data, which reaches a terminal unescaped, as with `cat`.
-    const IS_RAW: bool = false;
-
     /// Field names and omitted fields match Go's JSON encoding of etcd's types.
     fn json(&self) -> Value;
     fn fields(&self) -> Option<Fields> {
@@ -89,10 +86,9 @@ pub trait Printable {
 }
 
 /// Returns `None` if the response does not support this format.
-pub fn render<P: Printable>(format: OutputFormat, simple: Vec<u8>, response: &P) -> Option<Vec<u8>> {
+pub fn render(format: OutputFormat, simple: Vec<u8>, response: &impl Printable) -> Option<Vec<u8>> {
     match format {
-        OutputFormat::Simple if P::IS_RAW => Some(simple),
-        OutputFormat::Simple => Some(lines_for_terminal(&simple)),
+        OutputFormat::Simple => Some(simple),
         OutputFormat::Json => Some(json_line(&response.json()).into_bytes()),
         OutputFormat::Fields => response.fields().map(|fields| fields.0.into_bytes()),
         OutputFormat::Table => response.table().map(String::into_bytes),

@@ -42,8 +42,6 @@ fn add_event(fields: Fields, event: &Event) -> Fields {
 }
 
 impl Printable for WatchResponse {
-    const IS_RAW: bool = true;
-
     fn json(&self) -> Value {
         json!({
             "Header": json_header(self.header.as_ref()),

@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::local_cluster::LocalCluster;
 use super::member::{Member, ProcessState};
+use crate::terminal::output::error_line;
 
 const LOG_TAIL_LINES: usize = 10;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,27 +74,27 @@ fn link(cluster: &LocalCluster, member: &Member) -> String {
 pub fn exit(member: &Member, status: Option<ExitStatus>) {
     // The log of a killed member ends with whatever it last did, which would only mislead.
     if status.and_then(|status| status.signal()) == Some(Signal::KILL.as_raw()) {
-        return eprintln!("\n{} was killed.", member.name);
+        return error_line(format!("\n{} was killed.", member.name));
     }
     let status = status.map(|status| status.to_string()).unwrap_or_default();
-    eprintln!(
+    error_line(format!(
         "\n{} stopped ({status}). The end of its log, {}:",
         member.name,
         member.log.display()
-    );
+    ));
     let log = std::fs::read(&member.log).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);
     let lines: Vec<&str> = log.lines().collect();
     for line in &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..] {
-        eprintln!("  {line}");
+        error_line(format!("  {line}"));
     }
 }
 
 pub fn revival(member: &Member) {
-    eprintln!(
+    error_line(format!(
         "The cluster cannot start without {}, so it is started again.",
         member.name
-    );
+    ));
 }
 
 /// Waits for the election after a member's exit. Then reports the leader, and a link that works.
@@ -112,17 +113,17 @@ pub async fn survivors(cluster: &LocalCluster, stopped: &Member) {
     } else {
         None
     };
-    match leader {
-        Some(leader) => eprintln!("{} is the leader, and the cluster keeps serving.", leader.name),
+    error_line(match leader {
+        Some(leader) => format!("{} is the leader, and the cluster keeps serving.", leader.name),
         None => {
-            eprintln!("There is no leader, so writes fail: {running_voters} of {voters} voters are running.")
+            format!("There is no leader, so writes fail: {running_voters} of {voters} voters are running.")
         }
-    }
+    });
     let link = link(cluster, leader.unwrap_or(first));
-    eprintln!(
+    error_line(format!(
         "See the failover, and start {} again, in a browser:\n  {link}",
         stopped.name
-    );
+    ));
 }
 
 async fn await_leader<'a>(members: &[&'a Member]) -> &'a Member {

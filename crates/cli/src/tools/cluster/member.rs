@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use tokio::process::{Child, ChildStdin, Command as Process};
 
+use crate::terminal::output;
 use crate::tools::cluster::playground::{self, DiskState, Playground};
 
 /// After this time a member that is being stopped is killed.
@@ -246,7 +247,7 @@ impl Member {
         // An error means that it is not running.
         let _ = self.perform(MemberAction::Stop);
         if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
-            eprintln!("{} did not stop in time; killing it", self.name);
+            output::error_line(format!("{} did not stop in time; killing it", self.name));
             // An error means that it has exited.
             let _ = child.kill().await;
         }

@@ -34,7 +34,6 @@ use tokio::sync::mpsc;
 use self::link_proxy::LinkProxies;
 use self::local_cluster::LocalCluster;
 use self::member::{Member, ProcessState};
-use crate::terminal::error::Exit;
 use crate::terminal::output;
 
 /// The default of `--data-dir`.
@@ -142,12 +141,7 @@ async fn supervise(
             () = &mut ready => {
                 ready_timeout.set(Fuse::terminated());
                 revival.set(Fuse::terminated());
-                match output::write(announce::welcome(cluster, dir).as_bytes()) {
-                    Ok(()) => {}
-                    // The reader has closed the pipe.
-                    Err(failed) if failed.exit == Exit::Success => return Ok(()),
-                    Err(failed) => bail!(failed.message),
-                }
+                output::write(announce::welcome(cluster, dir).as_bytes())?;
             }
             () = &mut ready_timeout => {
                 let dir = dir.display();
