@@ -24,13 +24,14 @@ mod snapshot;
 mod v2_backup;
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Subcommand};
-use pontoon_cli::commands;
-use pontoon_cli::terminal::error::Exit;
+use pontoon_cli::commands::{self, watchdog};
+use pontoon_cli::terminal::error::{CommandError, Exit};
 use pontoon_cli::terminal::global_options::GlobalOptions;
 use pontoon_cli::terminal::program::Program;
 use pontoon_cli::terminal::time::Time;
@@ -76,12 +77,15 @@ enum Invocation {
 
 /// Parses the arguments, runs the command and returns its exit code. The process should then exit.
 pub fn run() -> ExitCode {
+    if watchdog::is_invoked() {
+        return watchdog::run().map_or_else(cannot_start, |()| ExitCode::SUCCESS);
+    }
     if let Err(error) = entry_point::exec_named_program() {
         return cannot_start(error);
     }
     let invocation = match parse(std::env::args_os().collect()) {
         Ok(invocation) => invocation,
-        Err(error) => return report_usage(&error).into(),
+        Err(error) => return report_usage(&error).map_or_else(|error| commands::report(&error), Into::into),
     };
     #[cfg(target_os = "linux")]
     match invocation {
@@ -93,7 +97,7 @@ pub fn run() -> ExitCode {
 }
 
 fn cannot_start(error: std::io::Error) -> ExitCode {
-    eprintln!("pontoon: cannot start: {error}");
+    output::error_line(format!("pontoon: cannot start: {error}"));
     ExitCode::from(Exit::Error)
 }
 
@@ -130,7 +134,7 @@ fn parse(mut args: Vec<OsString>) -> Result<Invocation, clap::Error> {
 }
 
 /// Prints the help, the version or a usage error.
-fn report_usage(error: &clap::Error) -> Exit {
+fn report_usage(error: &clap::Error) -> Result<Exit, CommandError> {
     use ErrorKind::*;
 
     let is_option = match error.get(ContextKind::InvalidArg) {
@@ -142,19 +146,19 @@ fn report_usage(error: &clap::Error) -> Exit {
         error.kind(),
         DisplayHelpOnMissingArgumentOrSubcommand | MissingSubcommand
     );
-    // If printing fails there is no other place to report it.
     if lacks_command && Program::current().is_etcds() {
-        let _ = output::write(error.to_string().as_bytes());
-        return Exit::Success;
+        output::write(error.to_string().as_bytes())?;
+        return Ok(Exit::Success);
     }
-    let _ = error.print();
-    match error.kind() {
-        _ if !error.use_stderr() => Exit::Success,
+    // A failed write to stderr is ignored: there is no other place to report it.
+    let printed = error.print().and_then(|()| std::io::stdout().flush());
+    Ok(match error.kind() {
+        _ if !error.use_stderr() => printed.map(|()| Exit::Success).map_err(output::write_error)?,
         MissingRequiredArgument | UnknownArgument if !is_option && Program::current() != Program::Etcd => {
             Exit::BadArguments
         }
         _ => Exit::BadOption,
-    }
+    })
 }
 
 fn pontoon_command() -> Command {
@@ -217,10 +221,11 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
             }
         },
     };
-    match result {
+    match result.map_err(anyhow::Error::downcast::<CommandError>) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("pontoon: {error:#}");
+        Err(Ok(error)) => commands::report(&error),
+        Err(Err(error)) => {
+            output::error_line(format!("pontoon: {error:#}"));
             if error.is::<crate::lifecycle::Removed>() {
                 ExitCode::from(Exit::Removed)
             } else {
@@ -305,12 +310,9 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     result.map_err(crate::lifecycle::restart_if_requested)
 }
 
-/// Prints to stdout, ignoring a broken pipe.
+/// Prints to stdout. `dispatch` gives a failure its own exit code.
 fn print(text: impl AsRef<[u8]>) -> anyhow::Result<()> {
-    match output::write(text.as_ref()) {
-        Err(error) if error.exit != Exit::Success => anyhow::bail!(error.message),
-        _ => Ok(()),
-    }
+    Ok(output::write(text.as_ref())?)
 }
 
 /// Aborts the process on a panic in any task, in every build profile. The cluster can fail over from a member

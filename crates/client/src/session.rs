@@ -101,6 +101,11 @@ impl Session {
         self.lease
     }
 
+    /// The time at which the lease may expire, unless it is renewed before then.
+    pub fn expires_at(&self) -> std::time::Instant {
+        self.expiry.borrow().into_std()
+    }
+
     /// Resolves when the lease may have expired.
     pub async fn lost(&self) {
         // The renewal task may belong to a runtime that is idle.

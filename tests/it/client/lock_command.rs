@@ -192,6 +192,54 @@ async fn background_process_holds_the_lock_but_a_daemon_does_not() {
     assert!(holder.is_working());
 }
 
+/// Whether the worker runs. Without its parent, it can remain a zombie.
+fn is_alive(worker: u32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{worker}/stat"));
+    stat.is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+#[test]
+#[ignore = "gate"]
+async fn killed_lock_takes_its_whole_job_with_it() {
+    let (cluster, client) = start().await;
+    for script in [
+        "sh worker 'touch clean; exit'; touch next-step",
+        "exec env -i sh worker ''",
+        "(setsid sh worker exit &); sleep 60",
+    ] {
+        let holder = Holder::start(&cluster, script).await;
+        signal(&holder.process, "KILL");
+        wait_for(PATIENCE, script, || async {
+            (!is_alive(holder.worker)).then_some(())
+        })
+        .await;
+        assert_eq!(
+            client.delete_prefix("job/").await.unwrap(),
+            1,
+            "the lock expired first"
+        );
+    }
+    assert!(cluster.dir().join("clean").exists() && !cluster.dir().join("next-step").exists());
+}
+
+#[test]
+#[ignore = "timing"]
+async fn job_of_a_suspended_lock_ends_before_the_next_holder_starts() {
+    let (cluster, client) = start().await;
+    let dir = cluster.dir();
+    std::fs::write(dir.join("worker"), WORKER).unwrap();
+    let mut command = Command::new(BINARY);
+    command.args(["--endpoints", &cluster.members[0].client_url]);
+    command.args(["lock", "job", "--ttl", "4", "--", "sh", "worker", "exit 0"]);
+    let mut holder =
+        Holder::await_worker(spawn_logged(command.current_dir(dir), &dir.join("log")), dir).await;
+    signal(&holder.process, "STOP");
+    let _next = expect("the lock", client.mutex("job").lock()).await.unwrap();
+    assert!(!is_alive(holder.worker));
+    signal(&holder.process, "CONT");
+    assert_eq!(holder.exit_code().await, Some(1));
+}
+
 /// A `pontoon lock` in the foreground of a pseudo-terminal.
 struct Terminal<'a> {
     process: tokio::process::Child,

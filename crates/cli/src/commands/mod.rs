@@ -34,6 +34,7 @@ pub use self::local_data::{
     ArchiveOptions, ArchiveQuery, ArchivedChanges, ArchivedInterval, BackupPairs, IntervalQuery, KeyFilter,
     KeyRange, LocalData, Point,
 };
+pub use self::lock::watchdog;
 pub use self::maintenance::offline_defrag;
 use crate::terminal::context::{Context, Wait};
 use crate::terminal::error::{CommandError, Exit};
@@ -229,12 +230,13 @@ pub fn report(error: &CommandError) -> ExitCode {
 pub fn version() -> Result<ExitCode, CommandError> {
     let program = Program::current();
     let own = format!("pontoon version: {}", env!("CARGO_PKG_VERSION"));
-    if program.is_etcds() {
+    let first = if program.is_etcds() {
         output::error_line(own);
-        output::line(format!("{} version: {ETCD_VERSION}", program.name()))?;
+        format!("{} version: {ETCD_VERSION}", program.name())
     } else {
-        output::line(own)?;
-    }
-    output::line(format!("API version: {API_VERSION}"))?;
+        own
+    };
+    // One write, so that `version | head -n 1` cannot find the pipe closed.
+    output::line(format!("{first}\nAPI version: {API_VERSION}"))?;
     Ok(ExitCode::SUCCESS)
 }

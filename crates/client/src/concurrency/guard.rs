@@ -60,6 +60,11 @@ impl MutexGuard {
         self.session.lease()
     }
 
+    /// The time at which the lease may expire, unless it is renewed before then.
+    pub fn expires_at(&self) -> std::time::Instant {
+        self.session.expires_at()
+    }
+
     /// Resolves when another client may hold the lock, because the key was deleted, the lease could not be
     /// renewed in time, or the cluster was restored. Cancel-safe.
     pub async fn lost(&self) {

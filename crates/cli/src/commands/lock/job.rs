@@ -12,16 +12,13 @@ use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::process::{
-    Pid, Signal, WaitOptions, getpgid, getpgrp, kill_process, kill_process_group, waitpid,
-};
+use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, kill_process_group, waitpid};
 use tokio::process::{Child, Command};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::processes::{self, Process};
+use super::processes::{self, POLL_INTERVAL, Process, own_id};
 
-/// How often the process table is read while the job is ending.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often adopted orphans are reaped while the command runs.
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -32,6 +29,7 @@ pub struct Job {
     unrelated: BTreeSet<i32>,
     /// The processes that have been signaled, and still existed at the last check.
     signaled: BTreeSet<i32>,
+    roots: watch::Sender<Vec<i32>>,
 }
 
 impl Job {
@@ -40,12 +38,19 @@ impl Job {
         #[cfg(target_os = "linux")]
         let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
         let family = processes::with_descendants(&process_table(), |process| process.id == own_id());
+        let command = command.spawn()?;
         Ok(Job {
-            command: command.spawn()?,
+            roots: watch::Sender::new(Vec::from_iter(command.id().map(u32::cast_signed))),
+            command,
             own_session: family.first().map_or(0, |own| own.session),
             unrelated: family.iter().map(|process| process.id).collect(),
             signaled: BTreeSet::new(),
         })
+    }
+
+    /// The job's processes that are children of this one. Their IDs cannot be reused until it reaps them.
+    pub fn roots(&self) -> watch::Receiver<Vec<i32>> {
+        self.roots.subscribe()
     }
 
     /// Waits for the command and its background processes, but not for daemons, which have their own
@@ -77,7 +82,7 @@ impl Job {
             && let Ok(group) = getpgid(Some(command))
             && group != getpgrp()
         {
-            // This fails for the same reasons as `send`.
+            // This fails for the same reasons as `Process::signal`.
             let _ = kill_process_group(group, signal);
         }
     }
@@ -107,9 +112,7 @@ impl Job {
             for process in remaining {
                 if signals_all || (process.parent == own_id() && !self.signaled.contains(&process.id)) {
                     self.signaled.insert(process.id);
-                    send(process, signal);
-                    // A stopped process handles the signal only when it continues.
-                    send(process, Signal::CONT);
+                    process.signal(signal);
                 }
             }
             signals_all = signal == Signal::KILL;
@@ -134,12 +137,11 @@ impl Job {
             (process.parent == parent && !self.unrelated.contains(&process.id))
                 || self.signaled.contains(&process.id)
         });
-        let orphans = job
-            .iter()
-            .filter(|process| process.parent == parent && Some(process.id) != command);
-        for orphan in orphans.filter_map(|orphan| Pid::from_raw(orphan.id)) {
-            let _ = waitpid(Some(orphan), WaitOptions::NOHANG);
-        }
+        let children = job.iter().filter(|process| process.parent == parent);
+        let mut roots = Vec::from_iter(children.map(|process| process.id));
+        let reap = |id| matches!(waitpid(Pid::from_raw(id), WaitOptions::NOHANG), Ok(Some(_)));
+        roots.retain(|&id| Some(id) == command || !reap(id));
+        self.roots.send_replace(roots);
         job
     }
 }
@@ -147,15 +149,4 @@ impl Job {
 /// Without a process table, as in a chroot without `/proc`, the job is only the command itself.
 fn process_table() -> Vec<Process> {
     processes::list().unwrap_or_default()
-}
-
-fn own_id() -> i32 {
-    std::process::id().cast_signed()
-}
-
-fn send(process: Process, signal: Signal) {
-    if let Some(id) = Pid::from_raw(process.id) {
-        // This fails if the process has exited, or belongs to another user. The caller waits in either case.
-        let _ = kill_process(id, signal);
-    }
 }

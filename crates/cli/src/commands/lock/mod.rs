@@ -2,10 +2,12 @@
 //!
 //! Both depend on a [`Session`], a lease that is kept alive. If this process dies, the lease soon expires,
 //! which releases the lock or the leadership. On a graceful exit, including Ctrl-C, it revokes the lease, so
-//! the next waiter can proceed immediately.
+//! the next waiter can proceed immediately. The command under a lock ([`job`]) never outlives the lock, even if
+//! this process does not get to stop it ([`watchdog`]).
 
 mod job;
 mod processes;
+pub mod watchdog;
 mod witness;
 
 use std::ffi::{OsStr, OsString};
@@ -22,6 +24,7 @@ use pontoon_proto::pb::etcdserverpb::RangeResponse;
 use rustix::process::Signal;
 
 use self::job::Job;
+use self::watchdog::Watchdog;
 use self::witness::Witness;
 use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
@@ -31,6 +34,8 @@ use crate::terminal::output;
 use crate::terminal::program::Program;
 use crate::terminal::signals::Signals;
 
+/// The environment variable with the key of the lock.
+const KEY_VARIABLE: &str = "ETCD_LOCK_KEY";
 /// The TTL of a candidate's lease, and of a lock without a positive TTL, in seconds.
 const DEFAULT_TTL: i64 = 60;
 /// The time between SIGTERM and SIGKILL after the lock is lost. The next holder may already be running.
@@ -48,7 +53,8 @@ their own session. COMMAND handles Ctrl-C itself. SIGINT, SIGTERM or SIGHUP from
 all processes that COMMAND has started, and a second SIGINT or SIGTERM kills them.
 
 If no member is reachable for the length of the TTL, the lock is lost and another client may acquire it. \
-All these processes are then terminated, and killed after one second. The exit code is 1.
+All these processes are then terminated, and killed after one second. The exit code is 1. They are stopped in \
+the same way if this command is killed, or is suspended until the lock is about to expire.
 
 Examples:
   pontoon lock backup -- ./backup.sh
@@ -194,27 +200,53 @@ async fn run_command(
     let mut command = tokio::process::Command::new(&words[0]);
     command
         .args(&words[1..])
-        .env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()))
+        .env(KEY_VARIABLE, OsStr::from_bytes(guard.key()))
         .env("ETCD_LOCK_REV", guard.revision().to_string());
     // etcdctl gives the command no input, so scripts call it in a loop that reads from stdin.
     if Program::current().is_etcds() {
         command.stdin(Stdio::null());
     }
-    let mut job = Job::start(&mut command).map_err(|error| {
-        let name = words[0].to_string_lossy();
-        CommandError::other(format!("cannot run {name:?}: {error}"))
-    })?;
+    let mut watchdog = Watchdog::start(guard)
+        .map_err(|error| CommandError::other(format!("cannot start the lock's watchdog: {error}")))?;
+    let status = match Job::start(&mut command) {
+        Ok(mut job) => {
+            let roots = job.roots();
+            tokio::select! {
+                never = watchdog.feed(guard, roots) => never,
+                status = run_while_held(&mut job, guard, signals, witness) => status,
+            }
+        }
+        Err(error) => {
+            let name = words[0].to_string_lossy();
+            Err(CommandError::other(format!("cannot run {name:?}: {error}")))
+        }
+    };
+    let was_stopped = watchdog.finish().await;
+    if let Some(code) = status?.filter(|_| !was_stopped) {
+        return Ok(code);
+    }
+    // Printing blocks on a full pipe or a paused terminal, so it must not come before the job is stopped.
+    output::error_line(message::locked_command_terminated());
+    // Ignore the command's exit code: it was stopped, or part of its work was done without the lock.
+    Err(CommandError::silent(Exit::Error))
+}
+
+/// Returns the job's exit code, or stops the job and returns `None` if the lock is lost first.
+async fn run_while_held(
+    job: &mut Job,
+    guard: &MutexGuard,
+    signals: &mut Signals,
+    witness: &mut Witness,
+) -> Result<Option<ExitCode>, CommandError> {
     tokio::select! {
-        status = supervise(&mut job, signals, witness) => return exit_code(status),
+        biased;
         () = guard.lost() => {}
+        status = supervise(job, signals, witness) => return exit_code(status).map(Some),
     }
     if tokio::time::timeout(GRACE_PERIOD, job.terminate()).await.is_err() {
         let _ = exit_code(job.kill().await)?;
     }
-    // Printing blocks on a full pipe or a paused terminal, so it must not come before the job is stopped.
-    output::error_line(message::locked_command_terminated());
-    // Ignore the command's exit code: part of its work was done without the lock.
-    Err(CommandError::silent(Exit::Error))
+    Ok(None)
 }
 
 /// Waits for a job. The first signal terminates it, and the second kills it. The lock is still held, so the

@@ -2,6 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// How often the table is read while a job is ending.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
@@ -9,6 +15,27 @@ pub struct Process {
     pub parent: i32,
     /// 0 if it is unknown.
     pub session: i32,
+}
+
+impl Process {
+    /// This fails silently if the process has exited, or belongs to another user.
+    pub fn signal(self, signal: Signal) {
+        if let Some(id) = Pid::from_raw(self.id) {
+            let _ = kill_process(id, signal);
+            // A stopped process handles the signal only when it continues.
+            let _ = kill_process(id, Signal::CONT);
+        }
+    }
+
+    /// Whether the process was started with `NAME=value` in its environment. Only Linux shows that.
+    pub fn has_variable(self, variable: &[u8]) -> bool {
+        let environment = std::fs::read(format!("/proc/{}/environ", self.id)).unwrap_or_default();
+        environment.split(|byte| *byte == 0).any(|own| own == variable)
+    }
+}
+
+pub fn own_id() -> i32 {
+    std::process::id().cast_signed()
 }
 
 pub fn list() -> io::Result<Vec<Process>> {
