@@ -72,6 +72,16 @@ impl Cli {
         printed.err
     }
 
+    /// Runs a revert that must report skipped keys.
+    #[track_caller]
+    pub fn skips(&self, line: &str) -> Printed {
+        let output = self.command(line).output().unwrap();
+        let printed = Printed::of(&output);
+        assert_eq!(output.status.code(), Some(1), "{line}: {}", printed.out);
+        assert_has(&printed.err, "skipped");
+        printed
+    }
+
     fn json(&self, line: &str) -> Value {
         serde_json::from_str(&self.ok(&format!("{line} -w json")).out).unwrap()
     }

@@ -137,20 +137,20 @@ async fn revert_follows_the_rules_of_kubernetes() {
         "first run pontoon restore-namespace shop",
     );
     assert_has(
-        &cli.ok(&format!("revert {NAMESPACE} --rev 11 --yes")).out,
+        &cli.skips(&format!("revert {NAMESPACE} --rev 11 --yes")).out,
         "had a deletionTimestamp",
     );
-    let printed = cli.ok("revert /registry/ --prefix --rev 9 --yes").out;
+    let printed = cli.skips("revert /registry/ --prefix --rev 9 --yes").out;
     assert_has(&printed, &format!("skip    {SECRET}  has another UID now"));
     assert_eq!(written_after(&cli, 20).len(), 8);
 
     put(&mut client, object("PersistentVolume", VOLUME, "v", marked())).await;
     assert_has(
-        &cli.ok(&format!("revert {VOLUME} --rev 1 --yes")).out,
+        &cli.skips(&format!("revert {VOLUME} --rev 1 --yes")).out,
         "has a deletionTimestamp",
     );
     assert_has(
-        &cli.ok(&format!("revert {NAMESPACE} --rev 1 --yes")).out,
+        &cli.skips(&format!("revert {NAMESPACE} --rev 1 --yes")).out,
         "is a namespace",
     );
     cli.ok(&format!("put {SECRET} k8s:enc:aescbc:v1:key1:data"));
@@ -195,6 +195,20 @@ async fn namespace_is_restored_from_history_or_from_the_archive() {
         cli.ok(&format!("{command} --resume --yes"));
         assert_eq!(written_after(&cli, 26), [SECRET]);
     }
+}
+
+#[test]
+#[ignore = "gate"]
+async fn restore_that_skips_an_object_fails() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    delete_namespace(&cluster).await;
+    put(&mut cluster.client(0), service("other")).await;
+    assert_has(
+        &cli.fails("restore-namespace shop --yes"),
+        "1 of its objects could not be restored",
+    );
+    cli.ok(&format!("exists {SECRET}"));
 }
 
 #[test]

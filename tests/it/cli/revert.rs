@@ -12,6 +12,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
 use super::history::{Cli, Printed, assert_has, put_all};
+use crate::storage::backup::pontoon_as_etcd;
 use crate::support::cluster::Cluster;
 use crate::support::leases::{Leases, attach};
 use crate::support::rpc::{Client, Request, Response, everything, put_request};
@@ -70,10 +71,14 @@ impl PausedRevert {
         PausedRevert { child, stdout }
     }
 
-    /// Lets the revert continue, and returns the rest of its output.
-    pub(super) fn succeeds(self) -> Printed {
+    /// Lets the revert continue, which must report skipped keys, and returns the rest of its output.
+    pub(super) fn skips(self) -> Printed {
         let (is_success, printed) = self.ends();
-        assert!(is_success, "{}", printed.err);
+        assert!(
+            !is_success && printed.err.contains("is incomplete"),
+            "{}",
+            printed.err
+        );
         printed
     }
 
@@ -173,7 +178,7 @@ skip    lock/released  had a lease
 Plan to restore revision 2: 0 to create, 0 to update, 1 to delete, 2 skipped
 Reverted 1 key at revision 6
 ";
-    assert_eq!(cli.ok("revert lock/ --prefix --rev 2 --yes").out, expected);
+    assert_eq!(cli.skips("revert lock/ --prefix --rev 2 --yes").out, expected);
     assert_eq!(cli.ok("ls lock/").out, "lock/held\n");
 }
 
@@ -193,7 +198,7 @@ async fn keys_with_a_live_lease_are_restored_on_request() {
     client.call(Request::Put(attach("k/taken", 1))).await.unwrap();
 
     assert_has(
-        &cli.ok("revert k/ --prefix --rev 4 --yes").err,
+        &cli.skips("revert k/ --prefix --rev 4 --yes").err,
         "add --with-leases",
     );
     let plan = cli.ok("revert k/ --prefix --rev 4 --with-leases");
@@ -201,7 +206,7 @@ async fn keys_with_a_live_lease_are_restored_on_request() {
         &plan.out,
         "k/ended  its lease has ended\nskip    k/taken  has a lease\n",
     );
-    assert_has(&cli.ok(suggested(&plan.err)).out, "Reverted 1 key");
+    assert_has(&cli.skips(suggested(&plan.err)).out, "Reverted 1 key");
     assert_eq!(read(&mut client, 0).await[&b"k/alive"[..]].lease, 1);
 }
 
@@ -255,7 +260,7 @@ async fn concurrent_change_fails_the_whole_revert() {
         assert_has(&error, "changed concurrently, so nothing was written");
         assert!(read(&mut client, 0).await == before);
 
-        let retried = cli.ok(suggested(&error)).out;
+        let retried = cli.skips(suggested(&error)).out;
         assert_has(&retried, "1 skipped\nReverted 59 keys");
         assert!(read(&mut client, 0).await.get(key.as_bytes()) == before.get(key.as_bytes()));
     }
@@ -279,7 +284,7 @@ async fn batches_keep_what_others_wrote_since_the_first_plan() {
     for key in [&keys[2], &keys[150]] {
         client.put(key, "theirs").await.unwrap();
     }
-    let out = revert.succeeds().out;
+    let out = revert.skips().out;
     for key in [&keys[2], &keys[150]] {
         assert_has(&out, &format!("skip    {key}  changed concurrently\n"));
     }
@@ -290,7 +295,7 @@ async fn batches_keep_what_others_wrote_since_the_first_plan() {
     client.call(delete(&keys[1])).await.unwrap();
     client.put("k/new", "theirs").await.unwrap();
 
-    let resumed = cli.ok(suggested(&error));
+    let resumed = cli.skips(suggested(&error));
     assert_has(&resumed.out, " 0 to create, 0 to update, 0 to delete, 4 skipped");
     assert_has(
         &resumed.err,
@@ -368,6 +373,35 @@ async fn revert_from_a_backup_restores_compacted_values() {
     assert_eq!(cli.ok("get a --from-key").out, "app/a\n1\napp/b\n1\nother\n2\n");
 }
 
+#[test]
+#[ignore = "gate"]
+async fn backup_of_another_cluster_is_applied_only_with_the_cluster_id() {
+    let (cluster, unrelated) = (Cluster::start(1).await, pontoon_as_etcd().await);
+    let cli = Cli::of(&cluster);
+    let file = cluster.dir().join("other.db").display().to_string();
+    cli.ok(&format!("put app/a theirs --endpoints {}", unrelated.endpoint));
+    cli.ok(&format!(
+        "snapshot save {file} --endpoints {}",
+        unrelated.endpoint
+    ));
+    cli.ok("put app/b ours");
+
+    let revert = format!("revert app/ --prefix --from {file}");
+    for line in [&revert, &format!("restore-namespace shop --from {file}")] {
+        assert_has(
+            &cli.fails(&format!("{line} --yes")),
+            "confirm them with --cluster-id=",
+        );
+        assert_has(
+            &cli.fails(&format!("{line} --yes --cluster-id=1")),
+            "nothing was written",
+        );
+    }
+    assert_eq!(cli.ok("get app/ --prefix").out, "app/b\nours\n");
+    cli.ok(suggested(&cli.ok(&revert).err));
+    assert_eq!(cli.ok("get app/ --prefix").out, "app/a\ntheirs\n");
+}
+
 /// Makes random writes, and returns the revision of the last one.
 async fn write_randomly(client: &mut Client, rng: &mut StdRng) -> i64 {
     let mut revision = 0;
@@ -413,7 +447,7 @@ async fn revert_randomly(rounds: u64) {
 
         let line = format!("revert k/ --prefix --rev {target} --keep-after {last} --in-batches --yes");
         if round % 2 == 0 {
-            let applied = cli.ok(&line);
+            let applied = assert_exit_code_matches_skips(&cli.command(&line).output().unwrap());
             assert_eq!(values(&mut client, 0).await, expected, "{line}");
             if applied.out.contains("Reverted") {
                 cli.ok(&format!("{} --in-batches --yes", suggested(&applied.err)));
@@ -452,9 +486,17 @@ async fn revert_during_writes(
         client.put(&key, "theirs").await.unwrap();
         written.insert(key.into(), "theirs".into());
     }
-    let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", Printed::of(&output).err);
+    assert_exit_code_matches_skips(&child.wait_with_output().unwrap());
     written
+}
+
+#[track_caller]
+fn assert_exit_code_matches_skips(output: &std::process::Output) -> Printed {
+    let printed = Printed::of(output);
+    let has_skipped = printed.err.contains("it skipped") || printed.err.contains("written: skipped");
+    assert_eq!(output.status.code(), Some(has_skipped.into()), "{}", printed.err);
+    assert!(has_skipped || !printed.out.contains("skip  "), "{}", printed.out);
+    printed
 }
 
 #[test]
@@ -477,7 +519,7 @@ async fn undo_of_batches_keeps_earlier_and_later_writes() {
     cli.ok("put k/lost v");
     cli.ok("del k/lost");
     cli.ok("put k/earlier v");
-    let applied = cli.ok("revert k/ --prefix --rev 2 --keep-after 3 --in-batches --yes");
+    let applied = cli.skips("revert k/ --prefix --rev 2 --keep-after 3 --in-batches --yes");
     cli.ok("put k/later v");
     cli.ok(&format!("{} --yes", suggested(&applied.err)));
     assert_eq!(cli.ok("get k/ --prefix").out, "k/earlier\nv\nk/later\nv\n");
@@ -499,7 +541,7 @@ async fn batches_count_keys_whose_lease_ends_after_the_plan() {
         "revert k/ --prefix --rev 51 --with-leases --in-batches --yes",
     );
     cli.ok(&format!("lease revoke {lease}"));
-    assert!(revert.succeeds().out.contains("Reverted no keys; skipped 50"));
+    assert!(revert.skips().out.contains("Reverted no keys; skipped 50"));
 }
 
 #[test]

@@ -36,7 +36,7 @@ delete  k/own  bad
 Plan to undo the changes by script after revision 1: 1 to create, 0 to update, 1 to delete, 1 skipped
 Reverted 2 keys at revision 8
 ";
-    let applied = cli.ok("revert k/ --prefix --rev 1 --author script\t --yes --user root:word");
+    let applied = cli.skips("revert k/ --prefix --rev 1 --author script\t --yes --user root:word");
     assert_eq!(applied.out, expected);
     assert_has(suggested(&applied.err), "--rev 7 --label=undo-2-7-");
 }
@@ -92,7 +92,7 @@ async fn key_created_and_deleted_after_the_plan_stays_deleted() {
     client.put(&keys[5], "theirs").await.unwrap();
     client.call(delete(&keys[5])).await.unwrap();
     assert_has(&at_once.fails(), "nothing was written");
-    assert_has(&in_batches.succeeds().out, "Reverted 59 keys");
+    assert_has(&in_batches.skips().out, "Reverted 59 keys");
     assert_eq!(client.get(&keys[5]).await.unwrap(), None);
 }
 
@@ -116,7 +116,7 @@ async fn undos_stack_unless_another_author_returned_the_key() {
     assert_has(&cli.fails(&undo("script")), "Nothing was written: skipped 2 keys");
     cli.ok(&undo("deploy"));
     assert_has(
-        &cli.ok(&undo("script")).out,
+        &cli.skips(&undo("script")).out,
         "k/finished  changed by another author",
     );
     assert_eq!(root.list("k/").await, "k/stacked\tgood\n");
@@ -170,7 +170,7 @@ async fn undo_by_author_keeps_the_authors_lock() {
     for key in ["k/node", "k/lock/7"] {
         client.call(Request::Put(attach(key, LEASE))).await.unwrap();
     }
-    let undone = cli.ok("revert k/ --prefix --rev 1 --author 127.0.0.1 --with-leases --yes");
+    let undone = cli.skips("revert k/ --prefix --rev 1 --author 127.0.0.1 --with-leases --yes");
     assert_has(&undone.out, "k/lock/7  is a lock");
     assert_eq!(
         Vec::from_iter(read(&mut client, 0).await.into_keys()),
@@ -193,7 +193,10 @@ async fn short_regranted_lease_is_reported_and_its_expiry_is_no_author() {
     let undo =
         |ttl| format!("revert k/ --prefix --rev 3 --keep-after 4 --author 127.0.0.1 --regrant-leases {ttl}");
 
-    assert_has(&cli.ok(&format!("{} --yes", undo(5))).out, "k/lock/7  was a lock");
+    assert_has(
+        &cli.skips(&format!("{} --yes", undo(5))).out,
+        "k/lock/7  was a lock",
+    );
     assert_has(
         &cli.ok(&undo(900)).err,
         " is still alive, so it keeps its TTL of 5 s",
@@ -208,7 +211,7 @@ async fn short_regranted_lease_is_reported_and_its_expiry_is_no_author() {
             .then_some(())
     };
     wait_for(PATIENCE, "the lease to expire", has_expired).await;
-    assert_has(&cli.ok(&format!("{} --yes", undo(900))).out, "Reverted 1 key");
+    assert_has(&cli.skips(&format!("{} --yes", undo(900))).out, "Reverted 1 key");
     assert_replaced(&mut leases, 900).await;
 }
 

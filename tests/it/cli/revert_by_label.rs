@@ -239,7 +239,7 @@ async fn undo_from_the_archive_keeps_other_writes_and_refuses_a_gap() {
     let plan = cli.ok(&format!(
         "revert k/ --prefix --at {time} --label v2 --archive {location}"
     ));
-    cli.ok(suggested(&plan.err));
+    cli.skips(suggested(&plan.err));
     assert_eq!(
         cli.ok("get k/ --prefix --print-value-only").out,
         "good\ngood\ntheirs\ntheirs\n"
@@ -329,7 +329,7 @@ async fn held_cluster_does_not_reverse_an_earlier_undo_by_the_selected_author() 
     let undo = |author| format!("revert k/ --prefix --rev 3 --author {author} --yes --user root:word");
     cli.ok(&undo("script"));
     assert_has(
-        &cli.ok(&undo("root")).out,
+        &cli.skips(&undo("root")).out,
         "k/b  may have been restored by an earlier undo",
     );
     assert_eq!(root.list("k/").await, "k/a\tgood\nk/b\tgood\n");
@@ -351,13 +351,14 @@ async fn plan_that_would_lose_a_record_must_be_reviewed() {
     ] {
         cli.ok(&format!("{line} --write-label v2"));
     }
-    for (prefix, warning) in [
-        ("reload/", "deleted keys here at revision 4"),
-        ("rename/", "neither name"),
+    for (prefix, warning, skips) in [
+        ("reload/", "deleted keys here at revision 4", false),
+        ("rename/", "neither name", true),
     ] {
         let refused = cli.fails(&format!("revert {prefix} --prefix --rev 4 --label v2 --yes"));
         assert_has(&refused, warning);
-        assert_has(&cli.ok(suggested(&refused)).out, "Reverted 1 key");
+        let confirm = if skips { Cli::skips } else { Cli::ok };
+        assert_has(&confirm(&cli, suggested(&refused)).out, "Reverted 1 key");
     }
 }
 

@@ -9,6 +9,7 @@
 //! twice with the same result: once to print it, and once to apply it. Only leases can end in between.
 
 mod apply;
+mod backup_source;
 mod bounds;
 mod cautions;
 mod command_line;
@@ -60,7 +61,8 @@ const HELP: &str = "\
 Prints a plan, and applies it with --yes. The plan is one transaction, which fails if one of its keys \
 changes in the meantime. Keys that had a lease then, or have one now, are skipped by default. Of a \
 large plan, only the first keys of each kind are listed; -w json lists all. Kubernetes objects are \
-written one per revision, and skipped if their UID has changed or their deletion has begun.
+written one per revision, and skipped if their UID has changed or their deletion has begun. With --yes, the \
+exit code is 1 if any key is skipped.
 
 With --author, --label or --revisions, only the matching changes are undone, and all other writes are kept. \
 --label needs no key and no time.
@@ -113,8 +115,9 @@ pub struct Args {
     /// Like --with-leases, but also replace ended leases with new ones that have this TTL
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(i64).range(1..))]
     regrant_leases: Option<i64>,
-    /// Fail unless the endpoints belong to the cluster with this hexadecimal ID
-    #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
+    /// Fail unless the endpoints belong to the cluster with this hexadecimal ID; required to apply the backup
+    /// of another cluster
+    #[arg(long, value_name = "ID", value_parser = backup_source::parse_cluster_id)]
     cluster_id: Option<u64>,
     /// Apply the plan
     #[arg(long)]
@@ -240,10 +243,13 @@ pub async fn run(
     context.require_simple_or_json()?;
     let (scope, current) = args.scope(context, local_data).await?;
     let mut plan = Plan::new(&context.client, local_data, &scope, current).await?;
-    if let Some((then, now)) = plan.differing_clusters() {
-        output::error_line(format!(
-            "warning: the backup is from cluster {then:016x}, but the endpoints belong to cluster {now:016x}"
-        ));
+    if args.from.is_some()
+        && let Some(mismatch) = backup_source::mismatch(plan.source_cluster_id(), plan.cluster_id())
+    {
+        if args.yes && args.cluster_id.is_none() {
+            return Err(backup_source::unconfirmed(&mismatch, plan.cluster_id()));
+        }
+        output::error_line(format!("warning: {mismatch}"));
     }
     let revisions = plan.revisions();
     if let Some(matches) = plan.matches() {
@@ -272,9 +278,6 @@ pub async fn run(
         cautions::print_selection_notes(&scope, &totals);
     }
     let is_risky = cautions::warn_of_lost_keys(context, &scope, &totals, &plan).await?;
-    // Scripts rely on the exit code 0 of a revert that has neither option.
-    let must_restore = args.yes && (has_selection || args.regrant_leases.is_some());
-    let nothing_restored = failure_if(must_restore);
     if totals.writes() == 0 {
         if totals.skip > 0 {
             let skipped = count_keys(totals.skip);
@@ -288,11 +291,7 @@ pub async fn run(
         if let Some(id) = args.resume {
             output::error_line(format!("To undo this revert: {}", commands.undo_label(id)));
         }
-        return Ok(if totals.skip > 0 {
-            nothing_restored
-        } else {
-            ExitCode::SUCCESS
-        });
+        return Ok(failure_if(args.yes && totals.skip > 0));
     }
     // A label must not claim a later start than the undo has.
     let resumed = args.resume.filter(|id| id.after <= undoes_after);
@@ -308,7 +307,7 @@ pub async fn run(
         } else {
             print_next_step(context, &commands, whole_plan.as_ref(), args.in_batches).await?;
         }
-        return Ok(nothing_restored);
+        return Ok(failure_if(args.yes));
     }
     let work = if args.in_batches || one_by_one {
         let current = Current {
@@ -336,11 +335,13 @@ pub async fn run(
         revisions,
         id,
     };
-    Ok(if run.apply(work).await? > 0 {
-        ExitCode::SUCCESS
-    } else {
-        nothing_restored
-    })
+    match totals.skip + run.apply(work).await? {
+        0 => Ok(ExitCode::SUCCESS),
+        skipped => Err(CommandError::other(format!(
+            "the revert is incomplete: it skipped {}, and wrote the others",
+            count_keys(skipped)
+        ))),
+    }
 }
 
 fn print_lease_advice(totals: &Totals, short_lease: Option<&ShortLease>) {

@@ -191,12 +191,9 @@ impl<'a> Plan<'a> {
         self.differences.now.cluster_id().unwrap_or_default()
     }
 
-    /// The IDs of the target's cluster and of the live one, if they differ.
-    pub fn differing_clusters(&self) -> Option<(u64, u64)> {
-        let Differences { then, now } = &self.differences;
-        then.cluster_id()
-            .zip(now.cluster_id())
-            .filter(|(then, now)| then != now)
+    /// The cluster that the state to restore is from, if that is known.
+    pub fn source_cluster_id(&self) -> Option<u64> {
+        self.differences.then.cluster_id()
     }
 
     pub fn revisions(&self) -> Revisions {

@@ -283,10 +283,10 @@ pub fn print_applied(
     context.print_line(line, &Record(record))
 }
 
-/// A closed pipe normally counts as success, but here it would hide that the plan was not applied.
+/// A closed pipe normally ends a command silently, which here would hide that the plan was not applied.
 pub fn print_error(error: CommandError, message: &str) -> CommandError {
     match error.exit {
-        Exit::Success => CommandError::new(Exit::Io, message),
+        Exit::ClosedPipe => CommandError::new(Exit::ClosedPipe, message),
         _ => error,
     }
 }

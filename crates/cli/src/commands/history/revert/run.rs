@@ -32,7 +32,7 @@ pub struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Returns the number of keys that were written.
+    /// Returns the number of planned writes that were skipped.
     pub async fn apply(&self, work: Work<'_>) -> Result<usize, CommandError> {
         let client = self.context.client.with_label(&self.id.label());
         let mut writer = Writer::new(&client, self.revisions.now, self.scope.leases);
@@ -53,7 +53,7 @@ impl Run<'_> {
         if let Some(undo) = self.undo(&applied).filter(|_| applied.keys > 0) {
             output::error_line(format!("To undo this revert: {undo}"));
         }
-        Ok(applied.keys)
+        Ok(applied.skipped)
     }
 
     /// The label that the history records.

@@ -17,6 +17,7 @@ use serde_json::json;
 
 use self::plan::{Action, Namespace, Plan, Refusal, Step};
 use self::source::{Source, Target};
+use super::backup_source;
 use super::policy::Leases;
 use super::report::print_error;
 use super::undo_id::UndoId;
@@ -31,7 +32,8 @@ use crate::terminal::output;
 const HELP: &str = "\
 Prints a plan, and applies it with --yes. Stop kube-controller-manager on every control plane node first. The \
 objects keep their UIDs. Events are left out, and nothing outside the namespace is written. The plan lists the \
-cluster-wide objects that the namespace needs and that are gone, such as volumes.
+cluster-wide objects that the namespace needs and that are gone, such as volumes. With --yes, the exit code is 1 if \
+any object is skipped.
 
 Examples:
   pontoon restore-namespace shop                      print the plan
@@ -63,6 +65,10 @@ pub struct Args {
     /// Restore the missing objects although the namespace is active, as after an interrupted run
     #[arg(long)]
     resume: bool,
+    /// Fail unless the endpoints belong to the cluster with this hexadecimal ID; required to apply the backup
+    /// of another cluster
+    #[arg(long, value_name = "ID", value_parser = backup_source::parse_cluster_id)]
+    cluster_id: Option<u64>,
     /// Apply the plan
     #[arg(long)]
     yes: bool,
@@ -131,7 +137,16 @@ pub async fn run(context: &Context, args: Args, local_data: &dyn LocalData) -> R
             "Nothing was written. To apply this plan, add {same_plan}--yes."
         ));
     }
-    Ok(())
+    let skipped = plan
+        .steps
+        .iter()
+        .filter(|step| matches!(step.action, Action::Skip(_)));
+    match skipped.count() {
+        skipped @ 1.. if args.yes => Err(CommandError::other(format!(
+            "the namespace is incomplete: {skipped} of its objects could not be restored, as the plan lists"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn refusal_error(refusal: Refusal, args: &Args, revision: i64) -> CommandError {

@@ -9,8 +9,10 @@ use super::Args;
 use super::plan::{Namespace, State};
 use crate::commands::history::namespace_deletions::{Deletion, Versions};
 use crate::commands::history::pairs::Pairs;
+use crate::commands::history::revert::backup_source;
 use crate::commands::history::revert::cautions::unreadable_error;
 use crate::commands::history::revert::history::{key_of, keys_request, revision_of};
+use crate::commands::history::revert::plan::Current;
 use crate::commands::history::search::for_each_change;
 use crate::commands::history::{count_keys, key_span, service_error};
 use crate::commands::{ArchiveOptions, ArchiveQuery, IntervalQuery, KeyRange, LocalData, Point};
@@ -53,10 +55,12 @@ impl<'a> Source<'a> {
     ) -> Result<Source<'a>, CommandError> {
         let own_key = Bytes::from(namespace.key.clone());
         let own_range = key_span(&own_key, &own_key);
-        let cluster_id = Pairs::at(client, &own_range, 0)
-            .await?
-            .cluster_id()
-            .unwrap_or_default();
+        let current = Current {
+            revision: 0,
+            cluster_id: args.cluster_id,
+        };
+        let pairs = current.pairs(client, &own_range).await?;
+        let cluster_id = pairs.cluster_id().unwrap_or_default();
         let mut archive_options = args.archive_options.clone();
         archive_options.cluster.get_or_insert(ClusterSelector {
             id: cluster_id,
@@ -85,6 +89,12 @@ impl<'a> Source<'a> {
         let mut warnings = Vec::new();
         if let Some(file) = &self.args.from {
             let pairs = self.local_data.backup_pairs(file, &is_relevant)?;
+            if let Some(mismatch) = backup_source::mismatch(pairs.cluster_id, self.cluster_id) {
+                if self.args.yes && self.args.cluster_id.is_none() {
+                    return Err(backup_source::unconfirmed(&mismatch, self.cluster_id));
+                }
+                warnings.push(mismatch);
+            }
             let state = self.read(Pairs::of_backup(pairs)).await?;
             return Ok(Target { state, warnings });
         }
