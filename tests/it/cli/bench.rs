@@ -6,7 +6,8 @@ use pontoon::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::support::cluster::{BINARY, Cluster, Member};
+use crate::support::cluster::{BINARY, Cluster, Member, PATIENCE};
+use crate::support::process::wait_for;
 use crate::support::rpc::{Request, Response, everything};
 
 /// The number of operations per run. `KEYS` is the size of the key space.
@@ -179,6 +180,33 @@ async fn kubernetes_workload_matches_its_report() {
     assert!(!events.is_empty() && events.iter().all(|kv| kv.lease != 0));
     assert_eq!(objects.len(), 600);
     assert!(objects.iter().all(|kv| (2048..=8192).contains(&kv.value.len())));
+}
+
+#[test]
+#[ignore = "timing"]
+async fn kubernetes_workload_never_compacts_the_history_of_other_keys() {
+    let cluster = Cluster::start(1).await;
+    let bench = Bench::new(&cluster);
+    let workload = "kubernetes --duration 60s --rate 50 --compact-every 1s";
+    let write_during_the_run = async {
+        let has_started = || async { (all(&cluster).await.count > 0).then_some(()) };
+        wait_for(PATIENCE, "the benchmark to start", has_started).await;
+        cluster.client(0).put("mine", "v").await.unwrap()
+    };
+    let (stopped, written) = tokio::join!(bench.output(workload), write_during_the_run);
+    cluster.pontoon(0, &["del", "mine"]).await;
+    let refused = bench.output(workload).await;
+    for output in [stopped, refused] {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && stderr.contains("such as \"mine\""),
+            "{stderr}"
+        );
+    }
+    let old = cluster
+        .pontoon(0, &["get", "mine", "--rev", &written.to_string()])
+        .await;
+    assert_eq!(old, "mine\nv\n");
 }
 
 #[test]

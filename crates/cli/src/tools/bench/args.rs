@@ -24,8 +24,8 @@ reads the object on a conflict. Conflicts are reported as missed. The other writ
 --value-size bytes with a lease of one hour. A list reads 2,000 objects in pages of 500, at one revision. \
 Each watcher watches all keys with prev_kv, and undelivered events are reported as missing.
 
-Compaction discards the history of the whole store, not only that of the benchmark's keys. The default \
---key-space needs 500 MB for the objects alone.";
+Compaction applies to the whole store, so the benchmark refuses a store with other keys unless \
+--compact-every is 0s. The default --key-space needs 500 MB for the objects alone.";
 
 #[derive(clap::Args)]
 #[command(

@@ -25,6 +25,7 @@ pub mod keys;
 pub mod kubernetes;
 mod kubernetes_requests;
 pub mod load;
+mod other_keys;
 pub mod plan;
 pub mod prepare;
 pub mod processes;
@@ -33,6 +34,7 @@ pub mod schedule;
 pub mod stats;
 pub mod workers;
 
+use std::future::pending;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +42,8 @@ use std::time::Duration;
 pub use args::Args;
 use client::Shared;
 use load::Load;
-use plan::Plan;
+use other_keys::OtherKeys;
+use plan::{Plan, Workload};
 use processes::Usage;
 use report::Report;
 use workers::Workers;
@@ -65,16 +68,33 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     } else {
         context.client.endpoints().to_vec()
     };
+    let mut other_keys = match plan.workload {
+        Workload::Kubernetes(settings) if !settings.compact_every.is_zero() => {
+            Some(OtherKeys::watch(&context.client, &plan.space).await?)
+        }
+        _ => None,
+    };
     warn_if_unoptimized(context, &endpoints).await;
     let workers = Workers::open(context, &plan, &endpoints).await?;
     let shared = Arc::new(Shared::new(plan.clone(), context.options.timeout));
     prepare::prepare(&workers, &shared).await?;
-    let load = Load::begin(&workers, shared).await?;
+    let measured = async { Load::begin(&workers, shared).await?.finish(pending()).await };
+    let intrusion = async {
+        match &mut other_keys {
+            Some(other_keys) => other_keys.written().await,
+            None => pending().await,
+        }
+    };
+    let results = tokio::select! {
+        biased;
+        error = intrusion => return Err(error),
+        results = measured => results?,
+    };
     let report = Report {
         plan,
         endpoints,
         connections: workers.connection_count,
-        results: load.finish(std::future::pending()).await?,
+        results,
     };
     let table = report.table().unwrap_or_default();
     context.print(table.into_bytes(), &report)?;
