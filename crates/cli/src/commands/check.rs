@@ -13,7 +13,7 @@ use pontoon_proto::pb::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, RangeRequest,
 };
 
-use crate::terminal::args::{parse_duration, prefix_range};
+use crate::terminal::args::parse_duration;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit, failure_if};
 use crate::terminal::output;
@@ -83,7 +83,7 @@ struct CommonArgs {
     /// Prefix of the keys to write; no existing key may have it
     #[arg(long, value_name = "VALUE", default_value = "/pontoon-check-perf/")]
     prefix: String,
-    /// Compact afterwards
+    /// Afterwards, discard the history of all keys in the store
     #[arg(long)]
     auto_compact: bool,
     /// Defragment afterwards
@@ -146,8 +146,8 @@ async fn perf(context: &Context, args: &CommonArgs, duration: &str) -> Result<(b
         Some(rate),
         End::After(duration),
     );
-    let stats = write_keys(context, plan, &reachable, &mut signals).await;
-    clean_up(context, args).await?;
+    let stats = write_keys(context, &plan, &reachable, &mut signals).await;
+    clean_up(context, args, &plan).await?;
     Ok(verdict(&stats?, rate, duration))
 }
 
@@ -191,9 +191,9 @@ async fn datascale(context: &Context, args: &CommonArgs) -> Result<(bool, String
         None,
         End::Total(keys),
     );
-    let written = write_keys(context, plan, endpoints, &mut signals).await;
+    let written = write_keys(context, &plan, endpoints, &mut signals).await;
     let after = resident_memory(context, &endpoints[0]).await;
-    clean_up(context, args).await?;
+    clean_up(context, args, &plan).await?;
     written?;
     let used = (after? - before) / 1e6;
     let has_decreased = used < 0.0;
@@ -218,12 +218,12 @@ async fn resident_memory(context: &Context, endpoint: &str) -> Result<f64, Comma
 /// lands after the keys are deleted.
 async fn write_keys(
     context: &Context,
-    plan: Plan,
+    plan: &Plan,
     endpoints: &[String],
     signals: &mut Signals,
 ) -> Result<LoadStats, CommandError> {
-    let workers = Workers::open(context, &plan, endpoints).await?;
-    let shared = Arc::new(Shared::new(plan, context.options.timeout));
+    let workers = Workers::open(context, plan, endpoints).await?;
+    let shared = Arc::new(Shared::new(plan.clone(), context.options.timeout));
     let mut errors = shared.last_error.subscribe();
     let mut is_interrupted = false;
     let stop = async {
@@ -246,15 +246,16 @@ async fn ensure_prefix_is_empty(context: &Context, prefix: &str) -> Result<(), C
         ..get_prefix(prefix.to_string().into())
     };
     if context.client.range(request).await?.count > 0 {
-        let reason = format!("prefix {prefix:?} has keys. Delete with `del --prefix {prefix}` first");
+        let reason = format!("prefix {prefix:?} has keys: choose another --prefix, or delete them first");
         return Err(CommandError::invalid_input(reason));
     }
     Ok(())
 }
 
-async fn clean_up(context: &Context, args: &CommonArgs) -> Result<(), CommandError> {
+/// Other clients may have written under the prefix since the start, so this deletes only the numbered keys.
+async fn clean_up(context: &Context, args: &CommonArgs, plan: &Plan) -> Result<(), CommandError> {
     let client = &context.client;
-    let (key, range_end) = prefix_range(args.prefix.clone().into());
+    let (key, range_end) = plan.space.range(0, plan.space.size - 1);
     let request = DeleteRangeRequest {
         key,
         range_end,

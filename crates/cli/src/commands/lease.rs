@@ -42,11 +42,11 @@ pub enum Command {
     },
     /// List the leases
     List,
-    /// Keep renewing a lease until it expires or is revoked, or the command is interrupted
+    /// Keep renewing a lease until it is revoked; exits with 2 if it does not exist or cannot be renewed
     KeepAlive {
         /// Lease ID, in hexadecimal
         id: String,
-        /// Renew the lease once; exits with 2 if it does not exist
+        /// Renew the lease once
         #[arg(long)]
         once: bool,
     },
@@ -108,12 +108,13 @@ async fn time_to_live(context: &Context, id: i64, keys: bool) -> Result<(), Comm
     let mut message = format!(
         "lease {id:016x} granted with TTL({}s), remaining({}s)",
         response.granted_ttl, response.ttl
-    );
+    )
+    .into_bytes();
     if keys {
-        let keys = response.keys.iter().map(|key| String::from_utf8_lossy(key));
-        message += &format!(", attached keys([{}])", keys.collect::<Vec<_>>().join(" "));
+        message.extend([b", attached keys([", &response.keys.join(&b' ')[..], b"])"].concat());
     }
-    context.print_line(message, &response)
+    message.push(b'\n');
+    context.print(message, &response)
 }
 
 async fn list(context: &Context) -> Result<(), CommandError> {
@@ -138,12 +139,14 @@ async fn renew(context: &Context, id: i64) -> Result<(), CommandError> {
         .await
         .map_err(read_error)?;
     if response.ttl <= 0 {
-        return Err(CommandError::new(
-            Exit::Login,
-            "etcdserver: requested lease not found",
-        ));
+        return Err(not_found());
     }
     print_renewal(context, &response)
+}
+
+/// The exit code is etcdctl's.
+fn not_found() -> CommandError {
+    CommandError::new(Exit::Login, "etcdserver: requested lease not found")
 }
 
 fn print_renewal(context: &Context, response: &LeaseKeepAliveResponse) -> Result<(), CommandError> {
@@ -156,6 +159,7 @@ async fn keep_alive(context: &Context, id: i64) -> Result<(), CommandError> {
     let report = |error: &_| output::error_line(format!("keep-alive failed, retrying: {error}"));
     let mut limit = context.options.timeout.min(MAX_FIRST_RENEWAL);
     let mut renewed = Instant::now();
+    let mut has_renewed = false;
     loop {
         let sent = Instant::now();
         let renewal = retry(report, || context.client.lease_keep_alive_once(id));
@@ -168,9 +172,12 @@ async fn keep_alive(context: &Context, id: i64) -> Result<(), CommandError> {
                 return Err(CommandError::new(Exit::Connection, message));
             }
         };
-        if response.ttl <= 0 {
+        if response.ttl <= 0 && !has_renewed && !Program::current().is_etcds() {
+            return Err(not_found());
+        } else if response.ttl <= 0 {
             break;
         }
+        has_renewed = true;
         print_renewal(context, &response)?;
         renewed = sent;
         limit = Duration::from_secs(response.ttl.unsigned_abs());

@@ -28,7 +28,7 @@ pub struct DefragArgs {
     /// Defragment all cluster members, at their advertised client URLs
     #[arg(long)]
     cluster: bool,
-    /// Accepted for compatibility with etcdutl; does nothing, as members are defragmented online
+    /// Not supported, as members are defragmented online; under etcd's program names, it does nothing
     #[arg(long, value_name = "VALUE")]
     data_dir: Option<String>,
 }
@@ -95,14 +95,14 @@ pub async fn downgrade(context: &Context, command: DowngradeCommand) -> Result<(
     context.print_line(line, &response)
 }
 
-/// Succeeds, because init containers and `ExecStartPre` lines run it before they start a member.
+/// Succeeds under etcd's names, because init containers and `ExecStartPre` lines run it before they start a member.
 pub fn offline_defrag() -> Result<ExitCode, CommandError> {
-    let note = "Nothing to do offline: run `pontoon defrag` while the member is running";
-    if Program::current().is_etcds() {
-        output::error_line(note);
-    } else {
-        output::line(note)?;
+    if !Program::current().is_etcds() {
+        return Err(CommandError::unsupported(
+            "--data-dir: a stopped member cannot be defragmented; start it, and run `pontoon defrag`",
+        ));
     }
+    output::error_line("Nothing to do offline: run `pontoon defrag` while the member is running");
     Ok(ExitCode::SUCCESS)
 }
 

@@ -9,7 +9,7 @@
 //! get key
 //! ```
 
-use std::io::{BufRead, IsTerminal};
+use std::io::{BufRead, BufReader, IsTerminal};
 
 use bytes::Bytes;
 use clap::{CommandFactory, Parser};
@@ -24,6 +24,9 @@ use crate::terminal::error::CommandError;
 use crate::terminal::format::txn_lines;
 use crate::terminal::program::Program;
 use crate::terminal::{go_flags, output, requests};
+
+/// More than the default limit on a request.
+const READ_AHEAD_BYTES: usize = 4 << 20;
 
 const HELP_TXN: &str = "\
 The transaction is read from stdin in three parts, each followed by an empty line: the comparisons, \
@@ -64,7 +67,15 @@ enum Op {
 pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let stdin = std::io::stdin();
     let interactive = args.interactive || (stdin.is_terminal() && !Program::current().is_etcds());
-    let request = read(&mut stdin.lock(), interactive)?;
+    let mut input = BufReader::with_capacity(READ_AHEAD_BYTES, stdin.lock());
+    let request = read(&mut input, interactive)?;
+    // Waiting for the end of the input would block a program that keeps the pipe open.
+    if !input.buffer().trim_ascii().is_empty() && !Program::current().is_etcds() {
+        return Err(CommandError::invalid_input(
+            "the input continues after the third part, so nothing was run: remove the extra empty line, or run \
+             each transaction separately",
+        ));
+    }
     let response = context.client.txn(request).await?;
     context.print(txn_lines(&response, context.style), &response)
 }

@@ -26,12 +26,13 @@ use crate::terminal::args::{parse_go_bool, prefix_range};
 use crate::terminal::context::{Context, login, tls};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
+use crate::terminal::program::Program;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 const HELP: &str = "\
 Copies all keys, or those under a prefix, to another cluster, and then replicates every change as it \
-happens. Prints the total number of writes every 30 seconds. Leases are not copied: when a lease expires at \
+happens. Keys of the same name at the destination are overwritten, and its other keys are kept. Prints the total number of writes every 30 seconds. Leases are not copied: when a lease expires at \
 the source, its keys are also deleted at the destination.
 
 Examples:
@@ -91,6 +92,9 @@ struct Destination {
 pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let rev = args.rev;
     let destination = Destination::new(context, args)?;
+    if !Program::current().is_etcds() {
+        destination.reject_loop(context).await?;
+    }
     let copying = async {
         let from = match rev {
             None | Some(0) => destination.copy(context).await? + 1,
@@ -146,6 +150,26 @@ impl Destination {
             max_ops: args.txn_limit.max_ops(),
             written: AtomicU64::new(0),
         })
+    }
+
+    /// A mirror onto its own source would detach the keys from their leases, and overwrite new values with old
+    /// ones forever.
+    async fn reject_loop(&self, context: &Context) -> Result<(), CommandError> {
+        if !self.prefix.starts_with(&self.dest_prefix) && !self.dest_prefix.starts_with(&self.prefix) {
+            return Ok(());
+        }
+        let source = read_prefix(&context.client, self.prefix.clone())
+            .await?
+            .cluster_id();
+        // The destination's user may lack the permission to read its status.
+        let status = retry(report_retry, || self.client.status()).await;
+        if status.is_ok_and(|status| status.header.is_some_and(|header| header.cluster_id == source)) {
+            return Err(CommandError::bad_arguments(
+                "the destination has the source's cluster ID, and the prefixes overlap: name another cluster, or \
+                 set --prefix and --dest-prefix to separate ranges",
+            ));
+        }
+        Ok(())
     }
 
     /// Replaces the key's prefix and removes its lease.

@@ -133,6 +133,12 @@ impl PasswordInput {
         if Program::current().is_etcds() {
             return Ok(line.split_whitespace().next().unwrap_or_default().to_string());
         }
+        // The program that should have written the password has most likely failed.
+        if line.is_empty() {
+            return Err(CommandError::bad_arguments(
+                "stdin has no password, so nothing was changed: write the password to its first line",
+            ));
+        }
         Ok(line)
     }
 }

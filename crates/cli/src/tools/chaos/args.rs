@@ -29,8 +29,8 @@ fault. {name} stands for the member's name:
     --kill-with 'docker compose kill -s KILL {name}' --restart-with 'docker compose start {name}'
 If a command leaves a process running, redirect that process's output.
 
-Exits with 0 if no write was lost and no read was stale; with 1 if one was, or if the cluster did not \
-recover; with 2 if the run could not start; and with 5 after Ctrl-C. The first Ctrl-C heals the fault, \
+Exits with 0 if no write was lost and no read was stale; with 1 if one was, if the cluster did not \
+recover, or if the keys could not be removed; with 2 if the run could not start; and with 5 after Ctrl-C. The first Ctrl-C heals the fault, \
 checks the writes acknowledged so far and removes the keys. A second one exits without waiting for that.";
 
 #[derive(clap::Args)]

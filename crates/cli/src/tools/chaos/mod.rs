@@ -244,22 +244,21 @@ async fn check_consistency(
         stale: load.stale(),
     };
     if keep {
-        output::error_line(format!("the keys are under {}", load.keys.prefix()))
-    } else {
-        remove_keys(context, members, &load.keys).await
+        output::error_line(format!("the keys are under {}", load.keys.prefix()));
+    } else if let Err(why) = remove_keys(context, members, &load.keys).await {
+        output::error_line(why);
+        aborted.get_or_insert(Aborted::Failed("the keys could not be removed".to_string()));
     }
     (consistency, aborted)
 }
 
-async fn remove_keys(context: &Context, members: &Members, keys: &Keys) {
+async fn remove_keys(context: &Context, members: &Members, keys: &Keys) -> Result<(), String> {
     let removed = async {
         let client = Client::with(&members.urls(), context.options.clone()).map(Client::fail_fast)?;
         client.delete_range(keys.delete_request()).await
     };
-    if let Err(error) = removed.await {
+    removed.await.map(drop).map_err(|error| {
         let prefix = keys.prefix();
-        output::error_line(format!(
-            "the keys could not be removed ({error}); remove them with: pontoon del --prefix {prefix}"
-        ));
-    }
+        format!("the keys could not be removed ({error}); remove them with: pontoon del --prefix {prefix}")
+    })
 }
