@@ -2,4 +2,5 @@
 
 mod cutover;
 mod import;
+mod import_safety;
 mod takeover;

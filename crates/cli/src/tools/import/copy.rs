@@ -14,6 +14,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use tokio::time::Instant;
 
 use super::migration::{Migration, REPORT_INTERVAL};
+use super::ownership::foreign_write;
 use super::writer::Writer;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -22,29 +23,17 @@ use crate::tools::replication::read_prefix;
 
 const MAX_CONCURRENT_READS: usize = 32;
 
-/// What to do with keys that only the target has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExtraKeys {
-    /// The target is empty and need not be read.
-    None,
-    Keep,
-    Delete,
-}
-
 impl Migration {
-    /// Makes the target equal to the source, and returns the source's revision that was copied.
-    pub async fn copy(&self, mut extra: ExtraKeys) -> Result<i64, CommandError> {
+    /// Makes the target equal to the source, and returns the source's revision that was copied. Of the keys that
+    /// only the target has, it deletes those that the import has written.
+    pub async fn copy(&self) -> Result<i64, CommandError> {
         self.leases.set_applied(0);
         loop {
-            match self.copy_once(extra).await {
+            match self.copy_once().await {
                 Err(CopyError::Compacted) => {
                     output::error_line(
                         "the source compacted the revision being copied: restarting from a newer revision",
                     );
-                    extra = match extra {
-                        ExtraKeys::Keep => ExtraKeys::Keep,
-                        ExtraKeys::None | ExtraKeys::Delete => ExtraKeys::Delete,
-                    };
                 }
                 Err(CopyError::Failed(failed)) => return Err(failed),
                 Ok(revision) => return Ok(revision),
@@ -52,12 +41,10 @@ impl Migration {
         }
     }
 
-    async fn copy_once(&self, extra: ExtraKeys) -> Result<i64, CopyError> {
+    async fn copy_once(&self) -> Result<i64, CopyError> {
         let mut source = read_prefix(&self.source, Bytes::new()).await?;
-        let mut target = match extra {
-            ExtraKeys::None => None,
-            _ => Some(read_prefix(&self.target, Bytes::new()).await?),
-        };
+        let mut target = read_prefix(&self.target, Bytes::new()).await?;
+        let ownership = self.ownership_after(self.owns_after).await?;
         let mut writer = Writer::new(self);
         let mut leased = Vec::new();
         let mut progress = Progress {
@@ -65,19 +52,11 @@ impl Migration {
             reported: Instant::now(),
         };
         loop {
-            let next_in_target = match &mut target {
-                Some(target) => target.peek().await?,
-                None => None,
-            };
-            let next_keys = source.peek().await?.into_iter().chain(next_in_target);
+            let next_keys = source.peek().await?.into_iter().chain(target.peek().await?);
             let Some(key) = next_keys.map(|kv| &kv.key).min().cloned() else {
                 break;
             };
-            let existing = match &mut target {
-                Some(target) => target.take(&key).await?,
-                None => None,
-            };
-            match (source.take(&key).await?, existing) {
+            match (source.take(&key).await?, target.take(&key).await?) {
                 (Some(kv), existing) if kv.lease != 0 => leased.push(LeasedKey::new(&kv, existing.as_ref())),
                 (Some(kv), existing) => {
                     if !existing.is_some_and(|existing| is_same(&kv, &existing)) {
@@ -85,8 +64,11 @@ impl Migration {
                     }
                     progress.advance(source.count());
                 }
-                (None, _) if extra == ExtraKeys::Delete => writer.push(vec![Change::Delete(key)]).await?,
-                (None, _) => {}
+                (None, Some(extra)) if ownership.is_own(extra.mod_revision) => {
+                    writer.push(vec![Change::Delete(key)]).await?;
+                }
+                (None, _) if self.is_shared => {}
+                (None, _) => return Err(foreign_write(&key).into()),
             }
         }
         self.copy_leased(leased, &source, &mut writer, &mut progress)

@@ -79,11 +79,17 @@ impl LeaseMirror {
         self.applied.store(revision, Ordering::Relaxed);
     }
 
-    /// Adopts the leases that an earlier import left at the target, so that they are renewed or revoked.
-    pub async fn adopt_existing(&self, target: &Client) -> Result<(), ClientError> {
+    /// Adopts the leases that an earlier import left at the target, so that they are renewed or revoked. Those
+    /// have imported keys, or exist at the source. Any other lease may be a client's.
+    pub async fn adopt_existing(&self, source: &Client, target: &Client) -> Result<(), ClientError> {
+        let at_source = retry(report_retry, || list(source)).await?;
         let adopt = async |id| {
-            if let Some(ttl) = retry(report_retry, || granted_ttl(target, id)).await? {
-                self.granted.lock().insert(id, Lease::new(ttl, Instant::now()));
+            let keys = !at_source.contains(&id);
+            let read = || target.lease_time_to_live(LeaseTimeToLiveRequest { id, keys });
+            let lease = retry(report_retry, read).await?;
+            if lease.granted_ttl > 0 && (at_source.contains(&id) || !lease.keys.is_empty()) {
+                let lease = Lease::new(lease.granted_ttl, Instant::now());
+                self.granted.lock().insert(id, lease);
             }
             Ok(())
         };
@@ -159,8 +165,20 @@ impl LeaseMirror {
 
     /// Revokes all leases that the source no longer has, and renews the others so that clients have a full
     /// TTL to switch. Returns false if a lease has expired at the target.
-    pub async fn hand_over(&self, source: &Client, target: &Client) -> Result<bool, ClientError> {
-        retry(report_retry, || self.sync(i64::MAX, source, target)).await?;
+    ///
+    /// At a shared target, a lease that still has keys is left to expire, because they may be another client's.
+    pub async fn hand_over(
+        &self,
+        source: &Client,
+        target: &Client,
+        is_shared: bool,
+    ) -> Result<bool, ClientError> {
+        let applied = if is_shared {
+            self.applied.load(Ordering::Relaxed)
+        } else {
+            i64::MAX
+        };
+        retry(report_retry, || self.sync(applied, source, target)).await?;
         self.renew(self.ids(|_| true), target).await
     }
 
@@ -187,7 +205,16 @@ impl LeaseMirror {
         }
 
         let due = self.ids(|lease| lease.gone_at.is_some_and(|gone_at| gone_at <= applied));
-        concurrently(due, async |id| self.revoke(target, id).await).await?;
+        let revoke = async |id| {
+            // The source's own deletes have been applied, so any attached key is another client's.
+            let request = LeaseTimeToLiveRequest { id, keys: true };
+            if applied < i64::MAX && !target.lease_time_to_live(request).await?.keys.is_empty() {
+                self.granted.lock().remove(&id);
+                return Ok(());
+            }
+            self.revoke(target, id).await
+        };
+        concurrently(due, revoke).await?;
         let grant = async |id| match granted_ttl(source, id).await? {
             Some(ttl) if !self.granted.lock().contains_key(&id) => self.grant(target, id, ttl).await,
             _ => Ok(()),

@@ -14,24 +14,28 @@
 //!
 //! If the source has compacted changes that are still needed, or a lease has expired at the target, source
 //! and target are compared again key by key, and differences are corrected. `--resume` starts with the same
-//! comparison.
+//! comparison. It never undoes the write of another client ([`ownership`]), and never exposes protected keys
+//! ([`authentication`]).
 
+mod authentication;
 mod copy;
 mod follow;
 mod leases;
 mod migration;
+mod ownership;
 mod revision;
 mod writer;
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 
 use pontoon_client::{Client, Options};
 use tonic::Code;
 
-use self::copy::ExtraKeys;
 use self::follow::{COMPACTED, Followed};
 use self::leases::LeaseMirror;
 use self::migration::{Migration, count};
+use self::ownership::{ImportLabel, Ownership};
+use self::revision::current_revision;
 use super::replication::{TxnLimit, split_endpoints};
 use crate::terminal::context::{Context, login};
 use crate::terminal::error::CommandError;
@@ -45,7 +49,11 @@ immediately.
 
 Leased keys keep their creation order, so locks and elections keep their holders and queues. Revisions, \
 versions, users and roles are not imported, because clients cannot write them. To preserve them, use \
-pontoon snapshot save and pontoon snapshot restore instead.
+pontoon snapshot save and pontoon snapshot restore instead. If the source has authentication enabled, the \
+target must have it too.
+
+The writes have the label import-CLUSTER-REVISION. Unless --force is given, the import stops with an error if \
+another client has changed the target.
 
 Examples:
   pontoon import --from 10.0.0.1:2379,10.0.0.2:2379 --to 127.0.0.1:2379
@@ -75,7 +83,8 @@ pub struct Args {
     /// Allow a non-empty target: keys from the source overwrite existing keys, and other keys are kept
     #[arg(long, conflicts_with = "resume")]
     force: bool,
-    /// Resume an import: copy keys that differ, and delete keys that the source does not have
+    /// Resume an import of the same source: copy keys that differ, and delete imported keys that the source no
+    /// longer has
     #[arg(long)]
     resume: bool,
     #[command(flatten)]
@@ -83,17 +92,16 @@ pub struct Args {
 }
 
 pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
-    let migration = Migration::from_args(context, &args)?;
-    let mut extra = migration.check(&args).await?;
-    let keeps_others = extra == ExtraKeys::Keep;
-    if extra == ExtraKeys::Delete {
-        migration.leases.adopt_existing(&migration.target).await?;
+    let migration = Migration::prepare(context, &args).await?;
+    if args.resume {
+        let Migration { source, target, .. } = &migration;
+        migration.leases.adopt_existing(source, target).await?;
     }
     loop {
         let round = async {
-            let revision = migration.copy(extra).await?;
+            let revision = migration.copy().await?;
             match migration.follow(revision).await? {
-                Followed::UpTo(revision) => migration.finish(revision, keeps_others).await,
+                Followed::UpTo(revision) => migration.finish(revision, &args).await,
                 interrupted => Ok(interrupted),
             }
         };
@@ -108,27 +116,78 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
             return Ok(());
         };
         output::error_line(format!("{why}: comparing source and target again"));
-        // From now on the target holds keys that this import has written.
-        if !keeps_others {
-            extra = ExtraKeys::Delete;
-        }
     }
 }
 
+/// The clients of the source and of the target.
+fn connect(context: &Context, args: &Args) -> Result<(Client, Client), CommandError> {
+    let source = Options {
+        login: login(args.from_user.as_deref().unwrap_or_default(), "")?,
+        identity: None,
+        ..context.options.clone()
+    };
+    let target = match args.to.as_deref() {
+        None | Some("") => context.client.endpoints().to_vec(),
+        Some(list) => split_endpoints(list),
+    };
+    Ok((
+        Client::with(&split_endpoints(&args.from), source)?.fail_fast(),
+        Client::with(&target, context.options.clone())?.fail_fast(),
+    ))
+}
+
 impl Migration {
-    fn from_args(context: &Context, args: &Args) -> Result<Migration, CommandError> {
-        let source = Options {
-            login: login(args.from_user.as_deref().unwrap_or_default(), "")?,
-            identity: None,
-            ..context.options.clone()
+    /// Prints a summary of source and target, and fails unless the import is safe.
+    async fn prepare(context: &Context, args: &Args) -> Result<Migration, CommandError> {
+        let (source, target) = connect(context, args)?;
+        let from = source.status().await?;
+        let cluster_id = from.header.unwrap_or_default().cluster_id;
+        if cluster_id == target.status().await?.header.unwrap_or_default().cluster_id {
+            return Err(CommandError::bad_arguments(
+                "--from and --to are the same cluster",
+            ));
+        }
+        let target_revision = current_revision(&target).await?;
+        let source_keys = count(&source, 0).await?;
+        let target_keys = count(&target, target_revision).await?;
+        output::error_line(format!(
+            "from {} (version {}, {source_keys} keys) to {} ({target_keys} keys)",
+            source.endpoints().join(","),
+            from.version,
+            target.endpoints().join(",")
+        ));
+        authentication::check(&source, &target, &context.options).await?;
+        let label = ImportLabel {
+            cluster_id,
+            revision: current_revision(&source).await?,
         };
-        let target = match args.to.as_deref() {
-            None | Some("") => context.client.endpoints().to_vec(),
-            Some(list) => split_endpoints(list),
-        };
+        let records_labels = ownership::records_labels(&target).await?;
+        if args.resume && records_labels {
+            let history = Ownership::read(&target, label, 0).await?;
+            history.check_resumable(&source, &target).await?;
+        } else if args.resume && target_keys > 0 {
+            return Err(CommandError::other(
+                "--resume: the target does not record labels, so imported keys cannot be distinguished from \
+                 others: import into an empty cluster at feature level 7 or higher",
+            ));
+        } else if target_keys > 0 && !args.force {
+            return Err(CommandError::other(format!(
+                "the target holds {target_keys} keys: check --to, and import into an empty cluster. If an earlier \
+                 import wrote all of them, continue it with --resume"
+            )));
+        }
+        output::error_line(
+            "importing values and leases; revisions, versions, users and roles are not imported (restore a \
+             backup to keep them)",
+        );
         Ok(Migration {
-            source: Client::with(&split_endpoints(&args.from), source).map(Client::fail_fast)?,
-            target: Client::with(&target, context.options.clone()).map(Client::fail_fast)?,
+            source,
+            target: target.with_label(&label.label()),
+            label,
+            records_labels,
+            is_shared: args.force,
+            owns_after: if args.resume { 0 } else { target_revision },
+            checked_revision: AtomicI64::new(target_revision),
             leases: LeaseMirror::default(),
             max_ops: args.txn_limit.max_ops(),
             written: AtomicU64::new(0),
@@ -136,42 +195,8 @@ impl Migration {
         })
     }
 
-    /// Validates source and target, and prints a summary. Returns how to handle keys that only the target
-    /// has.
-    async fn check(&self, args: &Args) -> Result<ExtraKeys, CommandError> {
-        let from = self.source.status().await?;
-        let to = self.target.status().await?;
-        if from.header.map(|it| it.cluster_id) == to.header.map(|it| it.cluster_id) {
-            return Err(CommandError::bad_arguments(
-                "--from and --to are the same cluster",
-            ));
-        }
-        let source_keys = count(&self.source, 0).await?;
-        let target_keys = count(&self.target, 0).await?;
-        output::error_line(format!(
-            "from {} (version {}, {source_keys} keys) to {} ({target_keys} keys)",
-            self.source.endpoints().join(","),
-            from.version,
-            self.target.endpoints().join(",")
-        ));
-        output::error_line(
-            "importing values and leases; revisions, versions, users and roles are not imported (restore a \
-             backup to keep them)",
-        );
-        match (target_keys, args.force, args.resume) {
-            (_, _, true) => Ok(ExtraKeys::Delete),
-            (_, true, _) => Ok(ExtraKeys::Keep),
-            (0, ..) => Ok(ExtraKeys::None),
-            _ => Err(CommandError::other(format!(
-                "the target holds {target_keys} keys: import into an empty cluster, use --resume to \
-                 continue an import (deletes keys that the source does not have), or use --force to \
-                 overwrite existing keys"
-            ))),
-        }
-    }
-
-    /// Compares the key counts, and reports that clients can switch.
-    async fn finish(&self, revision: i64, keeps_others: bool) -> Result<Followed, CommandError> {
+    /// Compares the key counts, and reports whether clients can switch.
+    async fn finish(&self, revision: i64, args: &Args) -> Result<Followed, CommandError> {
         // Counted first: the lease handover deletes keys whose leases have expired at the source since
         // `revision`.
         let source_keys = match count(&self.source, revision).await {
@@ -180,21 +205,35 @@ impl Migration {
             }
             counted => counted?,
         };
+        let is_current = current_revision(&self.source).await? <= revision;
         let target_keys = count(&self.target, 0).await?;
-        if !self.leases.hand_over(&self.source, &self.target).await? {
+        self.check_exclusive().await?;
+        if !self
+            .leases
+            .hand_over(&self.source, &self.target, self.is_shared)
+            .await?
+        {
             return Ok(Followed::Interrupted(LEASE_EXPIRED));
         }
-        if source_keys != target_keys && !keeps_others {
+        if source_keys != target_keys && !self.is_shared {
             return Err(CommandError::other(format!(
                 "the source has {source_keys} keys at revision {revision}, but the target has \
                  {target_keys}: check whether another client is writing to the target"
             )));
         }
-        output::line(format!(
-            "imported {source_keys} keys and {} leases, up to revision {revision} of the source; \
-             clients can now switch to the new cluster",
+        let imported = format!(
+            "imported {source_keys} keys and {} leases, up to revision {revision} of the source",
             self.leases.count()
-        ))?;
+        );
+        let again = if self.is_shared { "--force" } else { "--resume" };
+        let behind = format!("the source has changed since: stop its writers, and import again with {again}");
+        if is_current {
+            output::line(format!("{imported}; clients can now switch to the new cluster"))?;
+        } else if args.until_caught_up {
+            output::line(format!("{imported}; {behind}"))?;
+        } else {
+            return Err(CommandError::other(format!("{imported}, but {behind}")));
+        }
         Ok(Followed::UpTo(revision))
     }
 }

@@ -106,6 +106,7 @@ impl<'a> Writer<'a> {
         let changes = self.batches.queue.iter().flat_map(Batch::changes);
         let needed = changes.filter_map(|change| Some(change.pair()?.lease)).collect();
         leases.ensure_at_target(needed, source, target).await?;
+        self.migration.check_exclusive().await?;
 
         // Tokio's cooperative yielding would reorder the requests.
         let requests = txns.into_iter().map(|txn| target.txn(txn));
