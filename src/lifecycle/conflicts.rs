@@ -2,7 +2,7 @@
 //!
 //! The evidence travels in both directions, because either side may lack the other's address:
 //!
-//! * A voter *announces* its cluster at the URL of each member that it cannot reach. If that member lost its disk
+//! * A member *announces* its cluster at the URL of each peer that it cannot reach. If that peer lost its disk
 //!   and bootstrapped again, this is the only trace of its former peers.
 //! * A member that may have to yield *queries* the peers in its settings, and those that it had before a recovery.
 //!
@@ -158,7 +158,11 @@ impl ConflictMonitor {
         }
         let health = self.replica.health();
         for id in self.replica.membership_status().nodes.into_keys() {
-            if health.link(id, |link| link.run.is_none()) != Some(true) {
+            // A member that is not a voter has no links.
+            let is_connected = health.link(id, |link| link.run.is_some());
+            if id == self.replica.identity().member_id()
+                || is_connected.unwrap_or_else(|| health.has_leader())
+            {
                 continue;
             }
             let mut records = self.replica.reader().members().into_iter();
@@ -214,8 +218,12 @@ impl ConflictMonitor {
     fn record(&mut self, (url, outcome): Response) {
         self.pending_urls.remove(&url);
         match outcome {
-            Some(Some(outsider)) => drop(self.found.insert(url, (outsider, Instant::now()))),
-            Some(None) => drop(self.found.remove(&url)),
+            Some(Some(outsider)) => {
+                self.found.insert(url, (outsider, Instant::now()));
+            }
+            Some(None) => {
+                self.found.remove(&url);
+            }
             // Silence is no evidence, so the last response counts until it expires.
             None => {}
         }
@@ -271,7 +279,7 @@ impl ConflictMonitor {
         }
         if was_yielding && !self.is_yielding {
             tracing::info!(
-                "stopped refusing clients: the other cluster lost its quorum, or is not reachable"
+                "stopped refusing clients, because no other cluster with a quorum conflicts with this one"
             );
         }
         let may_yield = self.standing().may_yield();

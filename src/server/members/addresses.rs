@@ -17,13 +17,10 @@ use super::RESPONSE_TIMEOUT;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
-use crate::tasks::log_limit::LogLimit;
 use crate::tasks::tick;
 
 /// How often a partitioned member queries all known addresses.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
-/// The minimum time between warnings about another cluster.
-const WARNING_SECONDS: u64 = 30;
 
 /// The information that a member uses to find its peers and to identify itself to them.
 pub struct AdvertisedPeers {
@@ -90,41 +87,19 @@ async fn track_member_records(replica: &Replica) {
 }
 
 async fn rediscover_peers(replica: &Replica, own_addresses: &AdvertisedPeers) -> Exclusion {
-    let mut warning = LogLimit::<WARNING_SECONDS>::default();
     loop {
-        if replica.identity().cluster_id() != 0 && !replica.health().has_leader() {
-            match query_known_urls(replica, own_addresses).await {
-                Some(Finding::Excluded(exclusion)) => return exclusion,
-                Some(Finding::OtherCluster(other)) if warning.allow() => {
-                    warn_about_other_cluster(replica, &other);
-                }
-                Some(Finding::OtherCluster(_)) | None => {}
-            }
+        if replica.identity().cluster_id() != 0
+            && !replica.health().has_leader()
+            && let Some(exclusion) = query_known_urls(replica, own_addresses).await
+        {
+            return exclusion;
         }
         tick::wait(DISCOVERY_INTERVAL).await;
     }
 }
 
-/// This happens to a member that was left running, or started again, after a restore or a recovery.
-fn warn_about_other_cluster(replica: &Replica, other: &peer::IdentifyReply) {
-    tracing::warn!(
-        member = other.name,
-        cluster_id = format!("{:x}", other.cluster_id),
-        own_cluster_id = format!("{:x}", replica.identity().cluster_id()),
-        "found another cluster at the address of a peer: if it replaces this member's cluster, stop this \
-         member, move its --data-dir aside, and start it with --join"
-    );
-}
-
-/// A response that concerns this member.
-enum Finding {
-    Excluded(Exclusion),
-    /// The responder has a quorum in another cluster.
-    OtherCluster(Box<peer::IdentifyReply>),
-}
-
 /// Requests the identity of the member at each known address, and announces this member's URLs.
-async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) -> Option<Finding> {
+async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) -> Option<Exclusion> {
     let me = replica.identity().member_id();
     let records = replica.reader().members();
     let mut urls = own_addresses.known_peer_urls.clone();
@@ -141,17 +116,15 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
         let peer_urls = stream::once(fetch_peer_urls(replica.peers(), url)).flat_map(stream::iter);
         peer_urls.filter(|url| ready(!urls.contains(url))).boxed()
     });
-    let mut findings = stream::select_all(direct.chain(resolved))
+    let mut exclusions = stream::select_all(direct.chain(resolved))
         .map(|url| async move { query_url(replica, &url, request, records).await })
         .buffer_unordered(usize::MAX);
-    let mut other_cluster = None;
-    while let Some(finding) = findings.next().await {
-        if matches!(finding, Some(Finding::Excluded(_))) {
-            return finding;
+    while let Some(exclusion) = exclusions.next().await {
+        if exclusion.is_some() {
+            return exclusion;
         }
-        other_cluster = other_cluster.or(finding);
     }
-    other_cluster
+    None
 }
 
 /// Sends `request` to `url`, and updates the URLs of the member there if it has moved.
@@ -160,20 +133,20 @@ async fn query_url(
     url: &String,
     request: &peer::IdentifyRequest,
     records: &[MemberRecord],
-) -> Option<Finding> {
+) -> Option<Exclusion> {
     let mut client = replica.peers().client_at(url, ChannelKind::Control).ok()?;
     let reply = with_timeout(RESPONSE_TIMEOUT, client.identify(request.clone())).await;
     let Ok(reply) = reply else {
         return query_without_key(replica, url, request, records).await;
     };
     if reply.cluster_id != request.cluster_id {
-        return other_cluster(reply);
+        return None;
     }
     if reply.removed {
-        return Some(Finding::Excluded(Exclusion::Removed));
+        return Some(Exclusion::Removed);
     }
     if !reply.original_url.is_empty() {
-        return Some(Finding::Excluded(Exclusion::CopyOf(reply.original_url)));
+        return Some(Exclusion::CopyOf(reply.original_url));
     }
     let is_peer = |record: &MemberRecord| record.id == reply.member_id && record.id != request.member_id;
     if let Some(urls) = new_urls(url, &reply, records).filter(|_| records.iter().any(is_peer)) {
@@ -183,14 +156,14 @@ async fn query_url(
     None
 }
 
-/// Repeats a query that may have failed for lack of a common key, as with another cluster or after this member's
-/// removal. Any process may respond, so the response changes no address.
+/// Repeats a query that may have failed for lack of a common key, as after this member's removal.
+/// Any process may respond, so the response changes no address.
 async fn query_without_key(
     replica: &Replica,
     url: &String,
     request: &peer::IdentifyRequest,
     records: &[MemberRecord],
-) -> Option<Finding> {
+) -> Option<Exclusion> {
     replica
         .identity()
         .cluster_keys()
@@ -200,15 +173,10 @@ async fn query_without_key(
         .identify_publicly(url, request.clone(), RESPONSE_TIMEOUT);
     let reply = reply.await.ok()?;
     if reply.cluster_id != request.cluster_id {
-        return other_cluster(reply);
+        return None;
     }
     let is_stored = records.iter().any(|record| record.peer_urls.contains(url));
-    (reply.removed && is_stored).then_some(Finding::Excluded(Exclusion::Removed))
-}
-
-fn other_cluster(reply: peer::IdentifyReply) -> Option<Finding> {
-    let is_serving = reply.cluster_id != 0 && !reply.lacks_quorum;
-    is_serving.then(|| Finding::OtherCluster(Box::new(reply)))
+    (reply.removed && is_stored).then_some(Exclusion::Removed)
 }
 
 /// The URLs for the member that responded at `dialed`, unless its record has that URL.
