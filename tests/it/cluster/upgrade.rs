@@ -16,7 +16,8 @@
 //! was held at 6. The 60 labeled puts after it are in its snapshot and its log.
 //! `data-dir-0.4.0.tar.gz` has the keys, lease, user and role of the format 1 fixtures. 0.4.0 wrote it, and
 //! was killed.
-//! `data-dir-0.5.0.tar.gz` is the same for 0.5.0. The second versions of its keys have the label `second`.
+//! `data-dir-0.5.0.tar.gz` and `data-dir-0.6.0.tar.gz` are the same for those releases. The second versions of
+//! their keys have the label `second`.
 //! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.6.0.
 
 use std::path::{Path, PathBuf};
@@ -188,9 +189,19 @@ async fn data_directory_of_0_4_0_opens_intact() {
 /// Both with the stored applied state, and without it.
 #[test]
 async fn data_directory_of_0_5_0_opens_intact() {
+    assert_opens_with_labels("data-dir-0.5.0.tar.gz").await;
+}
+
+/// Both with the stored applied state, and without it.
+#[test]
+async fn data_directory_of_0_6_0_opens_intact() {
+    assert_opens_with_labels("data-dir-0.6.0.tar.gz").await;
+}
+
+async fn assert_opens_with_labels(fixture: &str) {
     for is_state_deleted in [false, true] {
         let mut cluster = Cluster::prepare(1, &[]).await;
-        unpack("data-dir-0.5.0.tar.gz", &cluster.members[0].data_dir());
+        unpack(fixture, &cluster.members[0].data_dir());
         if is_state_deleted {
             std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
         }
