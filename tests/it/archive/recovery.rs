@@ -370,6 +370,11 @@ async fn archive_of_0_5_0_verifies_and_restores() {
     assert_verifies_and_restores("archive-0.5.0.tar.gz").await;
 }
 
+#[test]
+async fn archive_of_0_6_0_verifies_and_restores() {
+    assert_verifies_and_restores("archive-0.6.0.tar.gz").await;
+}
+
 /// The release wrote the fixture without encryption, and a checkpoint of it. It has bases at revisions 3 and
 /// 5. The leased key and the user `anna` were added after the second base.
 async fn assert_verifies_and_restores(fixture: &str) {

@@ -10,9 +10,10 @@ use pontoon::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon::pb::etcdserverpb::{Compare, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use tokio_stream::StreamExt;
 
-use super::repair::{await_output, leave_only_on_disk, start_with_purged_logs, value_files};
-use crate::cluster::upgrade::previous_release;
-use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use super::fixtures::unpack;
+use super::repair::{FLAGS, await_output, leave_only_on_disk, start_with_purged_logs, value_files};
+use crate::cluster::upgrade::assert_fixture_contents;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit_of};
 use crate::support::rpc::{channel, op, put_request};
 
@@ -192,39 +193,31 @@ async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted()
 
 /// The small blocks that 0.5.0 has written are in the snapshot file itself.
 #[test(multi_thread)]
-#[ignore = "needs the previous release"]
-async fn members_restore_small_versions_of_their_snapshots_from_each_other() {
-    let mut cluster = start_with_purged_logs(3, &NO_SCRUBBER).await;
-    let restart_with = async |cluster: &mut Cluster, binary: &str| {
-        for member in 0..3 {
-            cluster.await_serving(member).await;
-            assert!(cluster.terminate(member).await.success());
-            cluster.members[member].binary = binary.into();
-            cluster.restart(member).await;
-        }
-    };
-    restart_with(&mut cluster, &previous_release()).await;
-    for number in 0..3 {
-        cluster.client(0).put(&key(number), "small").await.unwrap();
+#[ignore = "slow"]
+async fn member_restores_a_small_version_of_its_snapshot_from_the_others() {
+    let mut cluster = Cluster::prepare(1, &[&FLAGS[..], &NO_SCRUBBER].concat()).await;
+    unpack("data-dir-0.5.0.tar.gz", &cluster.members[0].data_dir());
+    cluster.restart(0).await;
+    let url = cluster.members[0].client_url.clone();
+    for _ in 0..2 {
+        let member = cluster.one_more().await;
+        cluster.set_bootstrap_flags(member, &["--join", &url]);
+        cluster.restart(member).await;
     }
-    // A shutdown ends the block.
-    restart_with(&mut cluster, BINARY).await;
     cluster.client(0).put("large", &value(0)).await.unwrap();
+    // The repair of a log purges it.
+    assert!(cluster.terminate(0).await.success());
+    let segments = files_below(&cluster.members[0].own_path("wal"), "wal");
+    flip_bit_of(&segments, b"first 50").unwrap();
+    cluster.restart(0).await;
     leave_only_on_disk(&mut cluster, &value(0)).await;
-    for member in 0..3 {
-        cut_power(&mut cluster, member);
-        let mut snapshots = files_below(&cluster.members[member].own_path("snapshots"), "snapshot");
-        snapshots.reverse();
-        flip_bit_of(&snapshots, key(member).as_bytes()).unwrap();
-    }
-    (0..3).for_each(|member| cluster.spawn(member));
-    for member in 0..3 {
-        cluster.await_serving(member).await;
-        assert_eq!(
-            cluster.client(member).get(&key(member)).await.unwrap().unwrap(),
-            "small"
-        );
-    }
+
+    cut_power(&mut cluster, 0);
+    let mut snapshots = files_below(&cluster.members[0].own_path("snapshots"), "snapshot");
+    snapshots.reverse();
+    flip_bit_of(&snapshots, b"key/050").unwrap();
+    cluster.restart(0).await;
+    assert_fixture_contents(&cluster).await;
 }
 
 #[test(multi_thread)]
