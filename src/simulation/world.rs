@@ -20,6 +20,7 @@ use super::trace::Trace;
 use crate::journal::Event;
 use crate::lifecycle::Removed;
 use crate::lifecycle::Restart;
+use crate::server::members::join_token;
 
 /// How long the cluster may take to serve again once the faults are over.
 pub(super) const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
@@ -222,6 +223,7 @@ impl World {
         self.vary_intermittent_fault();
         if self.interval_elapsed(CHECK_INTERVAL) {
             self.check_members()?;
+            self.renew_join_tokens();
         }
         if let Some(keep) = self
             .plan
@@ -232,6 +234,26 @@ impl World {
             drop(self.spawn(self.clients.compact(self.ledger.revision() - keep, member)));
         }
         Ok(())
+    }
+
+    /// Gives the read replicas a token for the current cluster key, and restarts those that are waiting to join.
+    fn renew_join_tokens(&mut self) {
+        let newest_key = |leader: usize| {
+            self.members[leader]
+                .replica()?
+                .identity()
+                .cluster_keys()?
+                .newest()
+        };
+        let Some(key) = self.leader().and_then(newest_key) else {
+            return;
+        };
+        let token = join_token::create(&key, u64::MAX);
+        for member in &mut self.members[self.plan.voters..] {
+            if member.set_join_token(&token) && member.replica().is_none() {
+                member.stop();
+            }
+        }
     }
 
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), String> {
