@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pontoon_proto::message;
-use pontoon_proto::pb::pontoon::peer::Target;
+use pontoon_proto::pb::pontoon::peer::{IdentifyRequest, Target};
 use pontoon_store::state::Reader;
 use tonic::Status;
 
@@ -147,7 +147,13 @@ impl DuplicateGuard {
 
     async fn responder_at(&self, id: u64, url: &str) -> Option<Responder> {
         let cluster_id = self.peers.identity().cluster_id();
-        let reply = self.peers.identify(url, IDENTIFY_TIMEOUT).await.ok()?;
+        let request = IdentifyRequest {
+            cluster_id,
+            ..Default::default()
+        };
+        // Without the cluster key, because a copy may be older than the key of its original.
+        let reply = self.peers.identify_publicly(url, request, IDENTIFY_TIMEOUT);
+        let reply = reply.await.ok()?;
         let run = reply.position?.run;
         let url = url.to_string();
         (reply.cluster_id == cluster_id && reply.member_id == id).then_some(Responder { url, run })

@@ -125,6 +125,25 @@ async fn lost_disk_is_replaced_only_at_the_stored_url() {
     await_protected(&cluster, 2).await;
 }
 
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn copy_with_an_old_key_finds_its_original() {
+    let mut cluster = start(1).await;
+    assert!(cluster.terminate(0).await.success());
+    let copy = cluster.one_more().await;
+    let mut command = std::process::Command::new("cp");
+    command
+        .arg("-a")
+        .args([0, copy].map(|member| cluster.members[member].data_dir()));
+    assert!(command.status().unwrap().success());
+    cluster.spawn(0);
+    await_value(&cluster, 0).await;
+    change_key(&cluster, 0).await;
+    cluster.spawn(copy);
+    assert!(!cluster.ends(copy).await.success());
+    assert!(cluster.members[copy].log().contains("is a copy of a member"));
+}
+
 /// Gives a member new addresses, and starts it.
 async fn relocate(cluster: &mut Cluster, member: usize) {
     cluster.relocate(member).await;
