@@ -14,6 +14,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
 use rustls::{AlertDescription, ClientConfig};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, server};
 use tokio_util::either::Either;
@@ -131,13 +132,17 @@ impl Keyring {
     ) -> io::Result<(server::TlsStream<Stream>, Option<CommonName>, Proof)> {
         let trust = self.trust.subscribe();
         let handshake = async move {
-            let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+            let mut start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
             let first = start
                 .client_hello()
                 .alpn()
                 .and_then(|mut all| all.next().map(<[u8]>::to_vec));
             let Some(protocol) = first.filter(|name| name.starts_with(PROTOCOL_PREFIX.as_bytes())) else {
-                let tls = configured.ok_or_else(|| io::Error::other(UNEXPECTED_TLS))?;
+                let Some(tls) = configured else {
+                    // From a response in plaintext, the client can tell that its URL has the wrong scheme.
+                    start.io.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await?;
+                    return Err(io::Error::other(UNEXPECTED_TLS));
+                };
                 let stream = start.into_stream(tls.certificate.get().config).await;
                 let (stream, name) = tls.check(stream.map_err(with_plain_reason)?, remote).await?;
                 // A certificate is requested only if there is a CA to verify it.
