@@ -120,6 +120,11 @@ impl Member {
         self.config.initial_cluster_existing = true;
     }
 
+    /// Sets `--join-token` for the next start, and returns whether it changed.
+    pub fn set_join_token(&mut self, token: &str) -> bool {
+        std::mem::replace(&mut self.config.join_token, token.to_string()) != token
+    }
+
     pub fn start(&mut self) {
         // Every start after the first runs the newest version.
         let feature_level = std::mem::replace(&mut self.feature_level, FEATURE_LEVEL);
