@@ -22,6 +22,25 @@ pub use tokio::sync::mpsc::{
 use tokio::task::{JoinError, JoinHandle};
 pub use tokio::time::timeout;
 
+/// A timer for background work. It cannot be read as a time, so no stored byte can depend on the clock.
+#[derive(Debug, Clone, Copy)]
+pub struct Timer(tokio::time::Instant);
+
+impl Timer {
+    pub fn start(length: std::time::Duration) -> Timer {
+        Timer(tokio::time::Instant::now() + length)
+    }
+
+    pub fn has_expired(self) -> bool {
+        self.0 <= tokio::time::Instant::now()
+    }
+
+    /// Awaits `future`, unless the timer expires first.
+    pub async fn limit<T>(self, future: impl Future<Output = T>) -> Option<T> {
+        tokio::time::timeout_at(self.0, future).await.ok()
+    }
+}
+
 /// A future running on a dedicated thread. Dropping the handle detaches the thread.
 pub struct Thread<T = ()>(Kind<T>);
 

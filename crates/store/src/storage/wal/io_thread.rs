@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::time::timeout_at;
 
 use super::carried_state::CarriedState;
 use super::closed_file::{CLOSED_FILE, CLOSING_FILE, encode_closed};
@@ -172,8 +171,8 @@ impl IoThread {
         if self.needs_durable_mark {
             self.write_durable_mark(shared)?;
         }
-        while let Some(due) = self.vote_file.record_end_if_due()? {
-            if let Ok(job) = timeout_at(due, queue.recv()).await {
+        while let Some(timer) = self.vote_file.record_end_if_due()? {
+            if let Some(job) = timer.limit(queue.recv()).await {
                 return Ok(job);
             }
         }

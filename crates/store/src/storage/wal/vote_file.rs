@@ -22,12 +22,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use tokio::time::Instant;
 
 use super::index::RecordLocation;
 use super::record::LogPosition;
 use super::segment_files::{BackgroundJob, read_file};
 use crate::storage::fs::{File, Fs, unless_damaged};
+use crate::threads::Timer;
 
 pub(super) const VOTE_FILE: &str = "vote";
 const MAGIC: &[u8; 8] = b"\xf0vote\0\0\x01";
@@ -131,7 +131,7 @@ pub(super) struct VoteFile {
     sync: BackgroundJob,
     /// An end that is not in the file yet.
     unrecorded: Option<EntriesEnd>,
-    record_at: Option<Instant>,
+    record_timer: Option<Timer>,
 }
 
 impl VoteFile {
@@ -150,7 +150,7 @@ impl VoteFile {
             file: file.into(),
             sync: BackgroundJob::default(),
             unrecorded: None,
-            record_at: None,
+            record_timer: None,
         })
     }
 
@@ -183,19 +183,22 @@ impl VoteFile {
 
     /// Starts recording the end if that is due, and never waits for the disk. Returns when to call it again,
     /// or `None` if there is nothing to do before the next write.
-    pub(super) fn record_end_if_due(&mut self) -> io::Result<Option<Instant>> {
+    pub(super) fn record_end_if_due(&mut self) -> io::Result<Option<Timer>> {
         if !self.sync.is_busy() {
             self.finish_sync()?;
         }
         if self.unrecorded.is_none() && !self.sync.is_started() {
-            self.record_at = None;
+            self.record_timer = None;
             return Ok(None);
         }
-        let now = Instant::now();
-        if self.record_at.take_if(|at| *at <= now).is_some() && !self.sync.is_started() {
+        if self.record_timer.take_if(|timer| timer.has_expired()).is_some() && !self.sync.is_started() {
             self.start_recording_end()?;
         }
-        Ok(Some(*self.record_at.get_or_insert(now + RECORD_DELAY)))
+        Ok(Some(
+            *self
+                .record_timer
+                .get_or_insert_with(|| Timer::start(RECORD_DELAY)),
+        ))
     }
 
     /// Records the end, and waits until it is on disk.
