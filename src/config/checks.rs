@@ -60,6 +60,7 @@ impl Values {
             max_read_replicas: self.number("max-read-replicas")?,
             stateful_sets: self.stateful_sets(&initial_advertise_peer_urls)?,
             restore_from: self.archive_source()?,
+            dialect: self.dialect,
             force_new_cluster: self.boolean("force-new-cluster"),
             heartbeat_interval: self.duration("heartbeat-interval"),
             election_timeout: self.duration("election-timeout"),

@@ -148,6 +148,8 @@ pub struct Config {
     pub stateful_sets: Option<StatefulSets>,
     pub restore_from: Option<ArchiveSource>,
     pub force_new_cluster: bool,
+    /// Under the name `etcd`, that flag keeps the revisions, as it does in etcd.
+    pub dialect: super::Dialect,
     pub heartbeat_interval: Duration,
     pub election_timeout: Duration,
     /// Whether `--election-timeout` is unset.

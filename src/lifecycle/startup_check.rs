@@ -28,7 +28,7 @@ pub(super) fn open(config: &Config, pod: Option<&Arc<Pod>>) -> anyhow::Result<Ch
     loop {
         let data_dir = DataDir::open(&config.data_dir, &config.name, config.wal_dir.as_deref())?;
         if !data_dir.is_removed() {
-            force_new_cluster::run_at_start(&data_dir, config.force_new_cluster)?;
+            force_new_cluster::run_at_start(&data_dir, config)?;
         }
         let data = if data_dir.is_rolled_back() {
             Data::RolledBack

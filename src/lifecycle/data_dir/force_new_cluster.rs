@@ -19,7 +19,6 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use pontoon_archive::names::ClusterId;
-use pontoon_cli::terminal::program::Program;
 use pontoon_store::storage::fs::{Fs, ReadOnlyFs, RealFs};
 use pontoon_store::storage::{DiskBudget, EngineDirs, Sizes, sled_trees};
 
@@ -28,6 +27,7 @@ use super::durable_fs::{cannot_write, remove_dir, rename_dir, sync_dir};
 use super::member_file::{MemberFile, parse_id};
 use super::skip_revisions::{self, SkippedRevisions};
 use super::{DataDir, Recovery, aside, diverged, history_id, running_marker};
+use crate::config::{Config, Dialect};
 use crate::raft::force_new_cluster::{
     LogSummary, MemberStorage, force_single_voter, inspect, is_snapshot_intact, snapshot_state,
     unusable_snapshot,
@@ -122,7 +122,8 @@ fn check_backup_path(file: &Path) -> anyhow::Result<()> {
 }
 
 /// Runs at startup: applies `--force-new-cluster`, and finishes an interrupted recovery.
-pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
+pub fn run_at_start(data_dir: &DataDir, config: &Config) -> anyhow::Result<()> {
+    let forced = config.force_new_cluster;
     let was_ignored = data_dir.member().ignored_force_new_cluster;
     match data_dir.recovery() {
         recovery @ (Recovery::None | Recovery::Done)
@@ -164,7 +165,7 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
             }
             let cluster_id = begin(data_dir, recovery == Recovery::Begun)?;
             let findings = evict_others(data_dir)?;
-            if recovery == Recovery::Begun || !Program::current().is_etcds() {
+            if recovery == Recovery::Begun || config.dialect == Dialect::Pontoon {
                 let SkippedRevisions { from, to, backup } = renumber(data_dir, None)?;
                 let backup = backup.map(|file| file.display().to_string());
                 tracing::info!(

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use pontoon_archive::backup::{BackupStream, Origin};
 use pontoon_proto::pb::pontoon::client::{Parent, RestoreDetails};
-use pontoon_store::mvcc::Placeholder;
 use pontoon_store::storage::EngineDirs;
 use sha2::{Digest, Sha256};
 
@@ -77,11 +76,14 @@ fn save_history(state: &RecoveredState, cluster_id: Option<u64>, file: &Path) ->
         index: 1,
         members: Vec::new(),
     };
-    let mut report = |lost: &Placeholder| {
-        let revision = lost.meta.revision.main;
-        tracing::warn!(revision, "saved a deletion in place of a damaged version");
-    };
-    let stream = BackupStream::new(source, origin, Some(&mut report))?;
+    let stream = BackupStream::new(
+        source,
+        origin,
+        Some(&mut |lost| {
+            let revision = lost.meta.revision.main;
+            tracing::warn!(revision, "saved a deletion in place of a damaged version");
+        }),
+    )?;
     let partial = file.with_added_extension("part");
     ignore_missing(std::fs::remove_file(&partial))?;
     let written = write_backup(stream, &partial).and_then(|()| std::fs::rename(&partial, file));

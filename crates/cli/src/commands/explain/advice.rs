@@ -283,7 +283,8 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "Nothing is wrong. To continue, watch again from the last revision received.",
         ),
         Error::NotInCluster => (
-            "Other members of --initial-cluster have not started yet, or are unreachable.",
+            "Other members of --initial-cluster have not started yet, or are unreachable. Or this member has found \
+             another cluster that lists it, or that its settings name.",
             "Start those members, or fix the problem that the message describes. Run pontoon doctor to \
              check all members.",
         ),
