@@ -27,11 +27,11 @@ async fn resumed_import_keeps_the_writes_of_the_targets_clients() {
     let resume = format!("{import} --resume");
     target.ok(&import);
 
-    // A test write that is gone, a lease without keys and a compaction do not prevent a resume.
+    // A compaction of the import, a test write that is gone and a lease without keys do not prevent a resume.
+    target.ok("compact 2");
     target.ok("put test 1");
     target.ok("del test");
     target.ok("lease grant 600");
-    target.ok("compact 4");
     source.ok("del b");
     source.ok("put c 1");
     assert_has(&target.ok(&resume).out, "clients can now switch");
@@ -50,6 +50,30 @@ async fn resumed_import_keeps_the_writes_of_the_targets_clients() {
     source.ok("del a");
     target.ok(&format!("{import} --force"));
     assert_eq!(target.ok("get a --from-key").out, "a\n1\nc\n1\nd\n2\n");
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn resumed_import_neither_empties_the_target_nor_undoes_a_compacted_delete() {
+    let old = pontoon_as_etcd().await;
+    let cluster = Cluster::start(1).await;
+    let (source, target, import) = sides(&old, &cluster);
+    let resume = format!("{import} --resume");
+    target.ok(&import);
+
+    source.ok("del a --from-key");
+    source.ok("put other 1");
+    assert_has(&target.fails(&resume), "the source has none of the imported keys");
+    assert_eq!(target.ok("get a --from-key").out, "a\n1\nb\n1\n");
+
+    source.ok("put a 1");
+    source.ok("put b 1");
+    target.ok("del b");
+    target.ok("put later 1");
+    target.ok("del later");
+    target.ok("compact 5");
+    assert_has(&target.fails(&resume), "the target has compacted changes");
+    assert_eq!(target.ok("get a --from-key").out, "a\n1\n");
 }
 
 #[test(multi_thread)]

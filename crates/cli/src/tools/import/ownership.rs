@@ -132,15 +132,62 @@ impl Ownership {
                 return Err(foreign_write(&foreign.key));
             }
         }
-        match self.own.first() {
-            Some(newest) => check_deletes(source, target, *newest.end()).await,
-            None => Ok(()),
+        let Some(newest) = self.own.first() else {
+            return Ok(());
+        };
+        check_same_source(source, target).await?;
+        check_deletes(source, target, *newest.end()).await
+    }
+}
+
+/// Fails if the import would delete every key of the target, apart from leased ones. An etcd that has lost its data
+/// has the same cluster ID, and soon a higher revision.
+async fn check_same_source(source: &Client, target: &Client) -> Result<(), CommandError> {
+    let keys = RangeRequest {
+        keys_only: true,
+        ..all_keys()
+    };
+    let mut at_source = KeyPager::open(source, keys.clone()).await?;
+    let mut at_target = KeyPager::open(target, keys).await?;
+    let mut would_delete = false;
+    while let Some(page) = at_target.next_page().await? {
+        for kv in page.into_iter().filter(|kv| kv.lease == 0) {
+            while let Some(earlier) = at_source.peek().await?.map(|next| next.key.clone())
+                && earlier < kv.key
+            {
+                at_source.take(&earlier).await?;
+            }
+            if at_source.take(&kv.key).await?.is_some() {
+                return Ok(());
+            }
+            would_delete = true;
         }
     }
+    if would_delete {
+        return Err(CommandError::other(
+            "--resume: the source has none of the imported keys, so it may have lost its data: check --from, or \
+             import into an empty cluster",
+        ));
+    }
+    Ok(())
 }
 
 /// Fails if a client has deleted a key of the source at the target, after a revision.
 async fn check_deletes(source: &Client, target: &Client, after: i64) -> Result<(), CommandError> {
+    let probe = RangeRequest {
+        key: all_keys().key,
+        revision: after,
+        ..RangeRequest::default()
+    };
+    match target.range(probe).await {
+        Err(error) if error.code() == Some(Code::OutOfRange) => {
+            return Err(CommandError::other(
+                "--resume: the target has compacted changes that came after the import, so its clients may have \
+                 deleted keys: if they have switched, the import is over; otherwise, import into an empty cluster",
+            ));
+        }
+        readable => readable?,
+    };
     let all = all_keys();
     let mut request = ListHistoryRequest {
         key: all.key,
