@@ -65,8 +65,10 @@ async fn archiver_does_not_start_over_below_a_lost_mount() {
     assert!(cluster.terminate(0).await.success());
     unmount();
     cluster.restart(0).await;
-    let error = fails(archive.command("run", &[])).await;
-    assert!(error.contains("has vanished"), "{error}");
+    for location in [archive.location.clone(), format!("{}/", archive.location)] {
+        let error = fails(archive.pontoon(&["archive", "run", &location])).await;
+        assert!(error.contains("has vanished"), "{error}");
+    }
     assert_eq!(std::fs::read_dir(&archive.location).unwrap().count(), 0);
 
     succeeds(archive.command("retire", &[])).await;

@@ -25,9 +25,9 @@ pub(super) async fn check(archiver: &Archiver, cluster: ClusterId) -> Result<()>
     // The members are queried first, so that an archive that another archiver creates meanwhile is found.
     let starts = report_to_all(&*archiver.cluster, cluster.0, None).await;
     ensure!(!starts.is_empty(), "no member responded");
-    let had_files = starts
-        .iter()
-        .any(|start| start.locations_with_files.contains(&archiver.location));
+    // As paths, `dir` and `dir/` are equal.
+    let mut used = starts.iter().flat_map(|start| &start.locations_with_files);
+    let had_files = used.any(|used| std::path::Path::new(used) == std::path::Path::new(&archiver.location));
     if !had_files {
         return Ok(());
     }
