@@ -86,6 +86,11 @@ struct SaveOptions {
 
 /// If anything fails, FILE keeps its old content: the backup is renamed into place only once it is complete.
 async fn save(context: &Context, given: &Path, options: SaveOptions) -> Result<(), CommandError> {
+    if given == Path::new("-") && !Program::current().is_etcds() {
+        return Err(CommandError::bad_arguments(
+            "a backup cannot be written to standard output: name a file, or use ./- for a file with that name",
+        ));
+    }
     let started = Instant::now();
     let file = &replaceable(given)?;
     let path = PathBuf::from(format!("{}.part", file.display()));
@@ -106,7 +111,7 @@ async fn save(context: &Context, given: &Path, options: SaveOptions) -> Result<(
         .map_err(|error| read_error(file)(error.into()))?;
     output::error_line(format!(
         "revision {}, {} versions, {} in {:.1?}; checksum and structure are valid",
-        status.revision,
+        revision,
         status.versions,
         format::size(status.total_size as i64),
         started.elapsed()
@@ -261,8 +266,12 @@ pub fn read_error(file: &Path) -> impl FnOnce(OpenError) -> CommandError {
 }
 
 fn status(format: OutputFormat, file: &Path) -> Result<(), CommandError> {
-    let status = open(file).and_then(|backup| Ok(backup.status()?));
-    let status = status.map_err(read_error(file))?;
+    let read = open(file).and_then(|backup| Ok((backup.status()?, backup.compacted()?)));
+    let (mut status, compacted) = read.map_err(read_error(file))?;
+    // etcd reports the newest version. A restored cluster is at a later revision, even before its first write.
+    if !Program::current().is_etcds() {
+        status.revision = status.revision.max(compacted);
+    }
     print(
         format,
         &[

@@ -23,6 +23,8 @@ use super::{DataDir, RESTORE_MARKER, RESTORED_SNAPSHOT, layout, migration, wal_d
 
 /// Entries that a file system or `--auto-tls` may leave in a data directory that has no member.
 const LEFTOVERS: [&str; 3] = ["lost+found", "fixtures", "tls"];
+/// A data directory of any release, or of etcd, has one of these entries.
+const MEMBER_ENTRIES: [&str; 3] = ["member", "member.toml", "wal"];
 
 /// The options of a restore.
 #[derive(Debug, Clone)]
@@ -96,7 +98,13 @@ impl UnfinishedRestore {
         create_dir_durably(root).with_context(|| format!("cannot use --data-dir {}", root.display()))?;
         let lock = DirLock::acquire(root);
         // A running member's directory is better described as not empty.
-        check_unused(root)?;
+        let unused = check_unused(root);
+        // Unrelated files stop a restore, but not a member, so that directory needs the marker too.
+        let is_without_member = |name| matches!(root.join(name).try_exists(), Ok(false));
+        let unused = match unused {
+            Err(error) if !MEMBER_ENTRIES.into_iter().all(is_without_member) => return Err(error),
+            unused => unused,
+        };
         let lock = lock?;
         let dir = layout::prepare(root, wal_dir)?;
         let mark = || {
@@ -111,7 +119,7 @@ impl UnfinishedRestore {
             ignore_missing(std::fs::remove_file(dir.join("member.toml")))
         };
         mark().with_context(|| format!("cannot restore into {}", root.display()))?;
-        Ok(UnfinishedRestore { dir, _lock: lock })
+        unused.map(|()| UnfinishedRestore { dir, _lock: lock })
     }
 }
 

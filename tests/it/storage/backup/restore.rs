@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{
-    UNCHANGED, all, compare, fails, fill, hash, leases, pontoon_as_etcd, restore, restored, save, text,
+    UNCHANGED, all, compare, fails, fill, hash, leases, pontoon_as_etcd, restore, restored, save, succeeds,
+    text,
 };
 use crate::overload::connection::Dialer;
 use crate::overload::dataset::Dataset;
@@ -371,4 +372,40 @@ async fn damaged_files_and_used_directories_are_rejected() {
     std::fs::write(used.join("member/pontoon/restoring"), "").unwrap();
     let stderr = startup_error(&cluster);
     assert!(stderr.contains("a restore was interrupted"), "{stderr}");
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn restore_that_stray_files_stop_starts_no_empty_cluster() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.client(0).put("k", "saved").await.unwrap();
+    let file = cluster.dir().join("backup.db");
+    assert!(cluster.try_pontoon(0, &["snapshot", "save", "-"]).await.is_err());
+    cluster.pontoon(0, &["snapshot", "save", text(&file)]).await;
+    cluster.kill(0);
+    cluster.wipe(0);
+    let dir = cluster.members[0].data_dir();
+    std::fs::create_dir(&dir).unwrap();
+    std::fs::write(dir.join(".keep"), "").unwrap();
+    let command = [
+        "snapshot",
+        "restore",
+        text(&file),
+        "--name=n1",
+        "--data-dir",
+        text(&dir),
+    ];
+    assert!(fails(&command).contains("it contains .keep"));
+    cluster.spawn(0);
+    assert!(!cluster.ends(0).await.success());
+
+    std::fs::remove_file(dir.join(".keep")).unwrap();
+    succeeds(&command);
+    cluster.restart(0).await;
+    assert_eq!(cluster.client(0).get("k").await.unwrap().unwrap(), "saved");
+    // The nightly job compares this revision with those of older backups.
+    cluster.pontoon(0, &["snapshot", "save", text(&file)]).await;
+    let revision = cluster.status(0).await.header.unwrap().revision;
+    let status = cluster.pontoon(0, &["snapshot", "status", text(&file)]).await;
+    assert!(status.contains(&revision.to_string()), "{status}");
 }
