@@ -63,8 +63,8 @@ pub struct Report {
 /// `pontoon recover`: turns a stopped member into a new cluster. With `dry_run` it changes nothing. `backup`
 /// receives the history, instead of a file in the member's directory.
 pub fn recover(path: &Path, dry_run: bool, backup: Option<&Path>) -> anyhow::Result<Report> {
-    backup.map_or(Ok(()), check_backup_path)?;
     let data_dir = DataDir::open_offline(path, dry_run)?;
+    backup.map_or(Ok(()), |file| check_backup_path(file, data_dir.path()))?;
     let dir = newest_data(&data_dir)?;
     let member = MemberFile::read(&dir)?;
     let divergence = match diverged::read(&dir) {
@@ -108,15 +108,17 @@ pub fn recover(path: &Path, dry_run: bool, backup: Option<&Path>) -> anyhow::Res
 }
 
 /// Rejects a wrong `--backup` before the member has left its cluster.
-fn check_backup_path(file: &Path) -> anyhow::Result<()> {
+fn check_backup_path(file: &Path, own_dir: &Path) -> anyhow::Result<()> {
     let name = file.display();
     anyhow::ensure!(
         std::fs::symlink_metadata(file).is_err(),
         "--backup {name} exists: choose another name"
     );
+    let dir = std::fs::canonicalize(std::path::absolute(file)?.parent().unwrap_or(file));
+    let dir = dir.with_context(|| format!("--backup {name}: its directory does not exist"))?;
     anyhow::ensure!(
-        std::path::absolute(file)?.parent().is_some_and(Path::is_dir),
-        "--backup {name}: its directory does not exist"
+        !dir.starts_with(own_dir.canonicalize()?),
+        "--backup {name} is among the member's own files, which the recovery replaces: choose another directory"
     );
     Ok(())
 }
@@ -246,6 +248,8 @@ fn renumber(data_dir: &DataDir, backup: Option<&Path>) -> anyhow::Result<Skipped
     if !is_snapshot_intact(&storage) {
         keep_state(dir).context("cannot move the applied state aside")?;
     }
+    // The log and the snapshot have everything that the applied state has, and replaying them needs its space.
+    remove_dir(&dir.join("state")).with_context(|| cannot_write(dir))?;
     let spool = data_dir.empty_spool()?;
     let scratch = engines(spool.clone());
     let skipped = skip_revisions::run(
@@ -256,10 +260,7 @@ fn renumber(data_dir: &DataDir, backup: Option<&Path>) -> anyhow::Result<Skipped
     );
     let cleaned = remove_dir(&spool);
     let skipped = skipped?;
-    // The applied state is older than the new snapshot, so the next start would only open it to delete it.
-    cleaned
-        .and_then(|()| remove_dir(&dir.join("state")))
-        .with_context(|| cannot_write(dir))?;
+    cleaned.with_context(|| cannot_write(dir))?;
     Ok(skipped)
 }
 

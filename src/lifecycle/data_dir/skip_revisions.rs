@@ -18,6 +18,8 @@ use super::durable_fs::{ignore_missing, sync_dir};
 use crate::raft::force_new_cluster::MemberStorage;
 use crate::raft::recovered_state::RecoveredState;
 
+const UNFINISHED: &str = "the recovery is unfinished: repeat it, on a larger disk if this one is full";
+
 /// The result of [`run`].
 pub struct SkippedRevisions {
     /// The survivor's newest revision.
@@ -36,7 +38,8 @@ pub(super) fn run(
     old_cluster_id: Option<u64>,
     backup: &Path,
 ) -> anyhow::Result<SkippedRevisions> {
-    let state = RecoveredState::replay(storage, scratch).context("cannot apply this member's log")?;
+    let state = RecoveredState::replay(storage, scratch)
+        .with_context(|| format!("cannot apply this member's log, so {UNFINISHED}"))?;
     let (revision, compacted) = {
         let source = state.source();
         (source.revision(), source.compacted())
@@ -53,7 +56,7 @@ pub(super) fn run(
     let to = state.skip_revisions(old_cluster_id, pontoon_archive::now_ms());
     Ok(SkippedRevisions {
         from: revision,
-        to: to.context("cannot write the recovered state")?,
+        to: to.with_context(|| format!("cannot write the recovered state, so {UNFINISHED}"))?,
         backup: backup.exists().then(|| backup.to_path_buf()),
     })
 }

@@ -211,3 +211,30 @@ fn recover_rejects_a_directory_without_a_member() {
     );
     assert!(contents(dir.path()).is_empty());
 }
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn recovery_needs_no_second_copy_on_a_nearly_full_volume() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    cluster.limit_disk(0, 256);
+    cluster.restart(0).await;
+    let value = "v".repeat(1 << 20);
+    for number in 0..20 {
+        cluster
+            .client(0)
+            .put(&format!("key {number}"), &value)
+            .await
+            .unwrap();
+    }
+    assert!(cluster.terminate(0).await.success());
+    let dir = cluster.members[0].data_dir();
+    let free = pontoon::internals::free_bytes(&dir).unwrap() as usize;
+    std::fs::write(dir.join("filler"), vec![1; free - (8 << 20)]).unwrap();
+
+    let backup = cluster.dir().join("history.db");
+    let done = recover(&dir, &["--backup", backup.to_str().unwrap()]);
+    assert!(done.status.success(), "{}", text(&done));
+    std::fs::remove_file(dir.join("filler")).unwrap();
+    cluster.restart(0).await;
+    assert_eq!(cluster.client(0).get("key 19").await.unwrap(), Some(value));
+}
