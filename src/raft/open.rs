@@ -9,7 +9,7 @@
 //! * the last shutdown was clean, or the process was killed and the machine has not rebooted since (the
 //!   caller decides this),
 //! * it has the log's history id (the caller checks this too),
-//! * the engine opens, and matches its stored digest,
+//! * the engine opens, and has a stored digest that matches,
 //! * the state is not older than the snapshot, and
 //! * its last entry is in the log or after it, or is the last entry of the snapshot.
 //!
@@ -327,6 +327,13 @@ fn open_existing(
             Ok(opened)
         });
         match opened {
+            // sled may have dropped a part of it. The state was still opened, because it may be ahead of the log.
+            Ok(_) if options.engines.lack_digests()? => {
+                tracing::info!(
+                    "rebuilding the applied state once, because the previous release stored no digest"
+                );
+                return Ok(Existing::Unusable);
+            }
             Ok(opened) => {
                 for other in numbers.iter().filter(|other| *other != number) {
                     options.engines.remove(*other)?;

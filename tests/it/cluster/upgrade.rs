@@ -214,12 +214,16 @@ async fn assert_opens_with_labels(fixture: &str) {
 }
 
 #[test]
-async fn data_directory_with_a_history_id_opens_without_a_rebuild() {
+async fn data_directory_without_a_stored_digest_is_rebuilt_once() {
     let mut cluster = Cluster::prepare(1, &[]).await;
     unpack("data-dir-history-id.tar.gz", &cluster.members[0].data_dir());
     cluster.restart(0).await;
     assert_fixture_contents(&cluster).await;
-    assert!(!cluster.members[0].log().contains("rebuilding"));
+    assert!(cluster.terminate(0).await.success());
+    cluster.restart(0).await;
+    let log = cluster.members[0].log();
+    assert!(log.contains("the previous release stored no digest"), "{log}");
+    assert_eq!(log.matches("rebuilding the applied state").count(), 1, "{log}");
 }
 
 /// Both with the stored applied state, and without it.

@@ -11,7 +11,7 @@ use crate::support::files::{files_below, flip_bit_of};
 use crate::support::process::wait_for;
 
 const NEEDLE: &str = "this is about to be damaged";
-pub(super) const FLAGS: [&str; 2] = ["--snapshot-count", "20"];
+const FLAGS: [&str; 2] = ["--snapshot-count", "20"];
 
 /// Large enough to be stored in a value file.
 fn value() -> String {

@@ -11,7 +11,7 @@ use pontoon::pb::etcdserverpb::{Compare, TxnRequest, WatchCreateRequest, WatchRe
 use tokio_stream::StreamExt;
 
 use super::fixtures::unpack;
-use super::repair::{FLAGS, await_output, leave_only_on_disk, start_with_purged_logs, value_files};
+use super::repair::{await_output, leave_only_on_disk, start_with_purged_logs, value_files};
 use crate::cluster::upgrade::assert_fixture_contents;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit_of};
@@ -195,7 +195,7 @@ async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted()
 #[test(multi_thread)]
 #[ignore = "slow"]
 async fn member_restores_a_small_version_of_its_snapshot_from_the_others() {
-    let mut cluster = Cluster::prepare(1, &[&FLAGS[..], &NO_SCRUBBER].concat()).await;
+    let mut cluster = Cluster::prepare(1, &NO_SCRUBBER).await;
     unpack("data-dir-0.5.0.tar.gz", &cluster.members[0].data_dir());
     cluster.restart(0).await;
     let url = cluster.members[0].client_url.clone();
@@ -204,15 +204,9 @@ async fn member_restores_a_small_version_of_its_snapshot_from_the_others() {
         cluster.set_bootstrap_flags(member, &["--join", &url]);
         cluster.restart(member).await;
     }
-    cluster.client(0).put("large", &value(0)).await.unwrap();
-    // The repair of a log purges it.
-    assert!(cluster.terminate(0).await.success());
+    cut_power(&mut cluster, 0);
     let segments = files_below(&cluster.members[0].own_path("wal"), "wal");
     flip_bit_of(&segments, b"first 50").unwrap();
-    cluster.restart(0).await;
-    leave_only_on_disk(&mut cluster, &value(0)).await;
-
-    cut_power(&mut cluster, 0);
     let mut snapshots = files_below(&cluster.members[0].own_path("snapshots"), "snapshot");
     snapshots.reverse();
     flip_bit_of(&snapshots, b"key/050").unwrap();

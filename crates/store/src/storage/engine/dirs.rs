@@ -56,15 +56,20 @@ impl EngineDirs {
         Ok(numbers)
     }
 
-    /// Opens an engine, creating it if it does not exist. Fails if it does not match its stored digest.
-    pub fn open(&self, number: u64) -> Result<Arc<dyn Engine>> {
+    /// Whether a release that stores no digest ran last, so that the engines cannot be verified.
+    pub fn lack_digests(&self) -> io::Result<bool> {
         let names = match self.fs.list(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             listed => listed?,
         };
         let is_plain_id =
             |name: &String| name.ends_with(HISTORY_ID_SUFFIX) && !name.ends_with(DIGEST_ID_SUFFIX);
-        let digest = if names.iter().any(is_plain_id) {
+        Ok(names.iter().any(is_plain_id))
+    }
+
+    /// Opens an engine, creating it if it does not exist. Fails if it does not match its stored digest.
+    pub fn open(&self, number: u64) -> Result<Arc<dyn Engine>> {
+        let digest = if self.lack_digests()? {
             StoredDigest::Replace
         } else {
             StoredDigest::Verify
