@@ -4,7 +4,7 @@
 //!
 //! * A member *announces* its cluster at the URL of each peer that it cannot reach. If that peer lost its disk
 //!   and bootstrapped again, this is the only trace of its former peers.
-//! * A member that may have to yield *queries* the peers in its settings, and those that it had before a recovery.
+//! * A member without peers *queries* those in its settings, and after a recovery also its former ones.
 //!
 //! A cluster whose members are all connected sends neither.
 
@@ -40,8 +40,8 @@ const WARNING_SECONDS: u64 = 30;
 enum Target {
     /// A member of this cluster, with this name, that is not connected.
     Member(String),
-    /// A URL in `--initial-cluster` or `--join`.
-    Configured,
+    /// A URL in `--initial-cluster` or `--join`. The cluster that this one was recovered from may run there.
+    Configured { recovered_from: Option<u64> },
     /// A member of the cluster that this one was recovered from.
     Former,
 }
@@ -53,6 +53,8 @@ type Response = (String, Option<Option<Outsider>>);
 pub(super) struct ConflictMonitor {
     replica: Replica,
     config: BootstrapConfig,
+    configured_peers: Vec<String>,
+    recovered_from: Option<u64>,
     /// `Some` from a recovery until the member first serves.
     former_peers: Option<Vec<String>>,
     started_at: Instant,
@@ -68,11 +70,24 @@ pub(super) struct ConflictMonitor {
 impl ConflictMonitor {
     /// Returns `None` for a pod, which has its own [monitor](super::kubernetes::monitor). Call this before the peer
     /// port opens: a member that has to yield must not admit another one first.
-    pub fn new(replica: &Replica, config: &BootstrapConfig, data_dir: &DataDir) -> Option<ConflictMonitor> {
+    ///
+    /// `initial_cluster` is the setting as it was given, which a restore overrides in `config`.
+    pub fn new(
+        replica: &Replica,
+        config: &BootstrapConfig,
+        initial_cluster: BTreeMap<String, Vec<String>>,
+        data_dir: &DataDir,
+    ) -> Option<ConflictMonitor> {
         if config.pod.is_some() {
             return None;
         }
+        let given = BootstrapConfig {
+            members: initial_cluster,
+            ..config.clone()
+        };
         let monitor = ConflictMonitor {
+            configured_peers: [config.known_peer_urls(), given.known_peer_urls()].concat(),
+            recovered_from: data_dir.recovered_from(),
             replica: replica.clone(),
             config: config.clone(),
             former_peers: data_dir.former_peers(),
@@ -144,20 +159,22 @@ impl ConflictMonitor {
         Standing {
             is_alone,
             is_newly_recovered: self.former_peers.is_some(),
+            is_yielding: self.is_yielding,
         }
     }
 
     fn targets(&self) -> BTreeMap<String, Target> {
         let mut targets = BTreeMap::new();
-        let standing = self.standing();
-        if standing.may_yield() {
+        let members = self.replica.membership_status().nodes;
+        if members.len() == 1 {
             let former = self.former_peers.iter().flatten();
             targets.extend(former.map(|url| (url.clone(), Target::Former)));
-            let configured = self.config.known_peer_urls().into_iter();
-            targets.extend(configured.map(|url| (url, Target::Configured)));
+            let recovered_from = self.recovered_from;
+            let configured = self.configured_peers.iter();
+            targets.extend(configured.map(|url| (url.clone(), Target::Configured { recovered_from })));
         }
         let health = self.replica.health();
-        for id in self.replica.membership_status().nodes.into_keys() {
+        for id in members.into_keys() {
             // A member that is not a voter has no links.
             let is_connected = health.link(id, |link| link.run.is_some());
             if id == self.replica.identity().member_id()
@@ -234,10 +251,11 @@ impl ConflictMonitor {
         let me = &self.config.peer_info;
         let mut outsiders = Vec::new();
         for announcement in self.replica.identity().other_clusters().announcements() {
-            // A stale DNS record can lead an announcement to a member that it is not about.
-            let is_own_url = me
-                .advertised_urls(&self.replica)
-                .contains(&announcement.expected.peer_url);
+            // A stale DNS record can lead an announcement to a member that it is not about. A member that has only
+            // guessed its URL relies on its name instead.
+            let Listing { name, peer_url } = &announcement.expected;
+            let is_own_url = me.advertised_urls(&self.replica).contains(peer_url)
+                || me.are_urls_guessed && *name == me.name;
             // This member may have joined the sender's cluster since.
             if is_own_url && announcement.cluster_id != self.replica.identity().cluster_id() {
                 outsiders.push(Outsider {
@@ -278,9 +296,7 @@ impl ConflictMonitor {
             _ => {}
         }
         if was_yielding && !self.is_yielding {
-            tracing::info!(
-                "stopped refusing clients, because no other cluster with a quorum conflicts with this one"
-            );
+            tracing::info!("stopped refusing clients, because no other cluster conflicts with this one");
         }
         let may_yield = self.standing().may_yield();
         self.replica
@@ -324,7 +340,8 @@ fn to_outsider(
     let listed = reply.sender.map(|listing| listed_as(&listing, &request.name));
     let overlap = match target {
         Target::Member(_) => Overlap::AtMemberUrl,
-        Target::Configured => listed.unwrap_or(Overlap::ConfiguredPeer),
+        Target::Configured { recovered_from } if *recovered_from == Some(reply.cluster_id) => listed?,
+        Target::Configured { .. } => listed.unwrap_or(Overlap::ConfiguredPeer),
         Target::Former => listed?,
     };
     Some(Outsider {

@@ -95,6 +95,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         }
     }
 
+    let initial_cluster = config.initial_cluster.clone();
     let found = find_cluster(
         &mut config,
         &data_dir,
@@ -132,7 +133,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         lease_runtime.handle().clone(),
         Arc::new(server.status_reporter().clone()),
     );
-    let conflicts = ConflictMonitor::new(&replica, &bootstrap, &data_dir);
+    let conflicts = ConflictMonitor::new(&replica, &bootstrap, initial_cluster, &data_dir);
     cluster_key::close_if_key_is_missing(&replica);
     let consensus = environment.consensus.handle();
     peer_port::serve(&server, peer_service, &bootstrap, &peers, consensus, &stopping)?;
@@ -269,7 +270,7 @@ async fn find_cluster(
     if data_dir.cluster_id()? == 0 && bootstrap.only_joins() {
         let reason = "it is joining a cluster";
         let _serving =
-            peer_port::serve_while_starting(Routes::default(), peers.identity(), peer_sockets, reason)?;
+            peer_port::serve_while_starting(Routes::default(), peers.identity(), None, peer_sockets, reason)?;
         bootstrap::join_existing(data_dir, &bootstrap, &peers).await?;
     }
     Ok(bootstrap)

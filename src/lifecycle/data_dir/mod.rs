@@ -305,6 +305,11 @@ impl DataDir {
         self.member().set_recovery(cluster_id, recovery, &self.path)
     }
 
+    /// The cluster that this member belonged to before its last recovery.
+    pub fn recovered_from(&self) -> Option<u64> {
+        parse_id(self.member().recovered_from.as_deref()?).ok()
+    }
+
     /// The peer URLs of the members that a recovery left behind, unless this member has served since.
     pub fn former_peers(&self) -> Option<Vec<String>> {
         self.member().former_peers.clone()

@@ -11,13 +11,15 @@
 //! Any other member has shared acknowledged writes with peers or replaced them on purpose. Only the operator can
 //! choose between such clusters, so both raise an alert. Pods follow [`decide`](super::decide) instead.
 
-/// The past of this member's cluster.
+/// The past of this member and its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
     /// It never had another member.
     pub is_alone: bool,
     /// A recovery created it, and it has not served since.
     pub is_newly_recovered: bool,
+    /// The last resolution in this run was to yield.
+    pub is_yielding: bool,
 }
 
 impl Standing {
@@ -33,7 +35,7 @@ pub enum Overlap {
     ListsThisMember,
     /// It has a member with this member's peer URL, but another name.
     ListsThisUrl,
-    /// Its member is in this member's `--initial-cluster` or `--join`.
+    /// Its member is in this member's `--initial-cluster` or `--join`. A clone's original does not count.
     ConfiguredPeer,
     /// Its member responds at the peer URL of a member of this cluster.
     AtMemberUrl,
@@ -61,20 +63,19 @@ pub enum Resolution<'a> {
 
 /// Decides on the current evidence. The caller repeats this for as long as the member runs.
 pub fn resolve(me: Standing, outsiders: &[Outsider]) -> Resolution<'_> {
+    // The other cluster lacks this member, so a restart of one more can cost its quorum. That must not send its
+    // clients to the wrong store.
     let prevails = |other: &&Outsider| {
-        other.has_quorum
+        (other.has_quorum || me.is_yielding)
             && match other.overlap {
-                Overlap::ListsThisMember => me.may_yield(),
+                Overlap::ListsThisMember | Overlap::ConfiguredPeer => me.may_yield(),
                 Overlap::ListsThisUrl => me.is_newly_recovered,
-                Overlap::ConfiguredPeer => me.is_alone,
                 Overlap::AtMemberUrl => false,
             }
     };
-    // Once a cluster has had other members, its initial settings are often out of date, as they are on a clone.
-    let is_relevant = |other: &&Outsider| other.overlap != Overlap::ConfiguredPeer || me.is_alone;
     if let Some(other) = outsiders.iter().find(prevails) {
         Resolution::Yield(other)
-    } else if let Some(other) = outsiders.iter().find(is_relevant) {
+    } else if let Some(other) = outsiders.first() {
         Resolution::Alert(other)
     } else {
         Resolution::Serve
@@ -86,7 +87,7 @@ impl Outsider {
     pub fn describe_alert(&self) -> String {
         format!(
             "{}. Choose the cluster to keep, and restart the members of the other with their --data-dir moved \
-             aside and with --join. If the clusters are unrelated, correct the peer URL or remove that member",
+             aside and with --join. If the clusters are unrelated, correct the URL in the settings or the member list",
             self.describe()
         )
     }
@@ -94,7 +95,7 @@ impl Outsider {
     /// Why a member yields, and the next step.
     pub fn describe_yield(&self, me: Standing) -> String {
         let cause = self.describe();
-        let url = self.url.escape_debug();
+        // The advice names no URL, because anybody can send an announcement.
         if self.overlap == Overlap::ConfiguredPeer {
             format!(
                 "{cause}, but this member has its own store. Choose one store to keep, and restart its member \
@@ -103,14 +104,14 @@ impl Outsider {
             )
         } else if me.is_newly_recovered {
             format!(
-                "{cause}, and still has a quorum. To rejoin it, restart this member with its --data-dir moved \
-                 aside and with --join {url}. To replace it, stop all its members. To run a clone, set another \
+                "{cause}, and is still running. To rejoin it, restart this member with its --data-dir moved \
+                 aside and with --join. To replace it, stop all its members. To run a clone, set another \
                  --initial-advertise-peer-urls"
             )
         } else {
             format!(
                 "{cause}, but this member has its own store. To rejoin that cluster, restart this member with \
-                 its --data-dir moved aside and with --join {url}. To keep this store, remove this member from \
+                 its --data-dir moved aside and with --join. To keep this store, remove this member from \
                  that cluster"
             )
         }
@@ -144,11 +145,12 @@ mod tests {
     }
 
     /// The resolutions for a member that is established, alone, newly recovered, and both.
-    fn resolutions(outsiders: &[Outsider]) -> [&'static str; 4] {
+    fn resolutions(outsiders: &[Outsider], is_yielding: bool) -> [&'static str; 4] {
         [(false, false), (true, false), (false, true), (true, true)].map(|(is_alone, is_newly_recovered)| {
             let me = Standing {
                 is_alone,
                 is_newly_recovered,
+                is_yielding,
             };
             match resolve(me, outsiders) {
                 Resolution::Serve => "serve",
@@ -159,23 +161,20 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lone_or_newly_recovered_member_yields_and_only_to_a_quorum() {
+    fn only_a_lone_or_newly_recovered_member_yields_and_begins_only_with_a_quorum() {
         for (overlap, expected) in [
             (Overlap::ListsThisMember, ["alert", "yield", "yield", "yield"]),
             (Overlap::ListsThisUrl, ["alert", "alert", "yield", "yield"]),
-            (Overlap::ConfiguredPeer, ["serve", "yield", "serve", "yield"]),
+            (Overlap::ConfiguredPeer, ["alert", "yield", "yield", "yield"]),
             (Overlap::AtMemberUrl, ["alert"; 4]),
         ] {
-            let [majority, minority] = [true, false].map(|has_quorum| outsider(overlap, has_quorum));
-            assert_eq!(
-                resolutions(&[minority.clone(), majority]),
-                expected,
-                "{overlap:?}"
-            );
-            let expected = expected.map(|it| if it == "yield" { "alert" } else { it });
-            assert_eq!(resolutions(&[minority]), expected, "{overlap:?}");
+            let outsiders = [false, true].map(|has_quorum| outsider(overlap, has_quorum));
+            let minority = &outsiders[..1];
+            assert_eq!(resolutions(&outsiders, false), expected, "{overlap:?}");
+            assert_eq!(resolutions(minority, false), ["alert"; 4], "{overlap:?}");
+            assert_eq!(resolutions(minority, true), expected, "{overlap:?}");
         }
-        assert_eq!(resolutions(&[]), ["serve"; 4]);
+        assert_eq!(resolutions(&[], true), ["serve"; 4]);
     }
 
     #[test]
@@ -188,6 +187,7 @@ mod tests {
         let me = Standing {
             is_alone: true,
             is_newly_recovered: false,
+            is_yielding: false,
         };
         assert!(!(other.describe_alert() + &other.describe_yield(me)).contains(char::is_control));
     }

@@ -1,12 +1,15 @@
 //! Ordinary sequences that create a second cluster alongside the first: one of them yields, or both alert.
 
-use tonic::{Code, Status};
+use std::process::Command;
 
-use crate::support::cli::recover;
+use tonic::Code;
+
+use crate::support::cli::{pontoon, recover};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http;
 use crate::support::leases::Leases;
-use crate::support::process::wait_for;
+use crate::support::process::{spawn_logged, wait_for};
+use crate::support::tls::Running;
 use crate::support::watcher::{WatchStream, watch_all};
 use crate::support::workload::get;
 
@@ -30,7 +33,7 @@ async fn join(cluster: &mut Cluster, member: usize, through: usize) {
 }
 
 /// Waits until a member refuses even a serializable read, for a reason that contains `cause`.
-async fn await_refusal(cluster: &Cluster, member: usize, cause: &str) -> Status {
+async fn await_refusal(cluster: &Cluster, member: usize, cause: &str) {
     let request = get("key", true);
     let refusal = wait_for(PATIENCE, cause, || async {
         let refusal = cluster.client(member).call(request.clone()).await.err()?;
@@ -43,7 +46,6 @@ async fn await_refusal(cluster: &Cluster, member: usize, cause: &str) -> Status 
         assert_eq!(response.status, 503);
         assert!(response.text().contains(cause), "{}", response.text());
     }
-    refusal
 }
 
 async fn read(cluster: &Cluster, member: usize) -> Option<String> {
@@ -67,17 +69,14 @@ async fn first_member_that_restarts_empty_yields_and_rejoins() {
     watcher.create(watch_all(0)).await;
     (1..3).for_each(|member| cluster.spawn(member));
 
-    let refusal = await_refusal(&cluster, 0, "lists this member's name and peer URL").await;
+    await_refusal(&cluster, 0, "lists this member's name and peer URL").await;
     assert_eq!(watcher.next().await.unwrap_err().code(), Code::Unavailable);
     assert_eq!(read(&cluster, 1).await.unwrap(), "old");
     cluster.await_metric(1, METRIC, 1).await;
 
-    let (_, advice) = refusal.message().split_once("--join ").unwrap();
-    let (url, _) = advice.split_once(". ").unwrap();
     cluster.kill(0);
     cluster.wipe(0);
-    cluster.set_bootstrap_flags(0, &["--join", url]);
-    cluster.spawn(0);
+    join(&mut cluster, 0, 1).await;
     assert_eq!(read(&cluster, 0).await.unwrap(), "old");
     cluster.await_metric(1, METRIC, 0).await;
 }
@@ -152,7 +151,7 @@ async fn recovered_member_waits_for_its_old_quorum_to_stop_and_then_both_alert()
     for _ in 0..2 {
         cluster.kill(0);
         cluster.spawn(0);
-        await_refusal(&cluster, 0, "still has a quorum").await;
+        await_refusal(&cluster, 0, "is still running").await;
         assert_eq!(cluster.members[0].log().matches("ready to serve").count(), 1);
     }
     cluster.client(1).put("key", "discarded").await.unwrap();
@@ -169,4 +168,72 @@ async fn recovered_member_waits_for_its_old_quorum_to_stop_and_then_both_alert()
         assert!(report.contains("Choose the cluster to keep"), "{report}");
         cluster.client(member).put("key", "both serve").await.unwrap();
     }
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn members_that_are_each_recovered_do_not_all_serve() {
+    let mut cluster = Cluster::start(3).await;
+    (0..3).for_each(|member| cluster.kill(member));
+    for member in 0..2 {
+        assert!(recover(&cluster.members[member].data_dir(), &[]).status.success());
+    }
+    cluster.restart(0).await;
+    cluster.spawn(1);
+    await_refusal(&cluster, 1, "is in this member's --initial-cluster").await;
+    cluster.await_metric(0, METRIC, 1).await;
+    cluster.client(0).put("key", "served").await.unwrap();
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn members_that_are_each_restored_alone_do_not_serve() {
+    let mut cluster = Cluster::start(2).await;
+    let backup = cluster.dir().join("backup.db");
+    let backup = backup.to_str().unwrap();
+    cluster.pontoon(0, &["snapshot", "save", backup]).await;
+    (0..2).for_each(|member| cluster.kill(member));
+    for number in 0..2 {
+        cluster.wipe(number);
+        let member = &cluster.members[number];
+        let alone = format!("--initial-cluster={}={}", member.name, member.peer_url);
+        let dir = format!("--data-dir={}", member.data_dir().display());
+        let restored = pontoon(&[
+            "snapshot",
+            "restore",
+            backup,
+            "--name",
+            &member.name,
+            &alone,
+            &dir,
+        ]);
+        assert!(restored.status.success());
+        cluster.spawn(number);
+    }
+    for member in 0..2 {
+        await_refusal(&cluster, member, "is in this member's --initial-cluster").await;
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn empty_member_that_guesses_its_url_yields() {
+    let mut cluster = grow_from_one().await;
+    (0..3).for_each(|member| cluster.kill(member));
+    cluster.wipe(0);
+    let first = &cluster.members[0];
+    let mut command = Command::new(&first.binary);
+    command.args(["serve", "--name", &first.name, "--founding-wait=0"]);
+    command.args(["--listen-client-urls", &first.client_url, "--listen-peer-urls"]);
+    command.arg(first.listen_peer_url.replace("127.0.0.1", "0.0.0.0"));
+    // This keeps the member from dialing its host name.
+    command.arg(format!(
+        "--initial-cluster={}={}",
+        first.name, first.listen_peer_url
+    ));
+    command.arg("--data-dir").arg(first.data_dir());
+    let _first = Running(spawn_logged(&mut command, &first.log_file()), first.log_file());
+    cluster.await_serving(0).await;
+    (1..3).for_each(|member| cluster.spawn(member));
+    await_refusal(&cluster, 0, "lists this member").await;
 }

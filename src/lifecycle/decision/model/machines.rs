@@ -65,6 +65,7 @@ struct Directory {
 struct World {
     disks: [Option<Directory>; MACHINES],
     running: [Option<Settings>; MACHINES],
+    is_yielding: [bool; MACHINES],
     is_partitioned: bool,
 }
 
@@ -128,6 +129,7 @@ impl Run {
                     self.recover(machine, false);
                 }
                 self.world.running[machine] = Some(settings);
+                self.world.is_yielding[machine] = false;
             }
             Stop(machine) => self.world.running[machine] = None,
             StopAll => self.world.running = [None; MACHINES],
@@ -173,6 +175,8 @@ impl Run {
     }
 
     fn act(&mut self, machine: usize) {
+        let yields = self.resolves(machine, |it| matches!(it, Resolution::Yield(_)));
+        self.world.is_yielding[machine] = yields && self.world.running[machine].is_some();
         match (self.world.running[machine], self.world.disks[machine]) {
             (None, _) => {}
             (Some(_), Some(dir)) if dir.is_newly_recovered && self.serves(machine) => {
@@ -298,9 +302,10 @@ impl Run {
     /// What the `ConflictMonitor` of `machine` observes.
     fn outsiders(&self, machine: usize) -> Vec<Outsider> {
         let configured = self.world.running[machine].map_or_default(|settings| peers(machine, settings));
+        let is_only_member = self.world.disks[machine].is_some_and(|dir| dir.voters.count_ones() == 1);
         let mut outsiders = Vec::new();
         for other in self.strangers(machine) {
-            let is_queried = configured.contains(&other) && self.follows(Rule::QueryPeers);
+            let is_queried = is_only_member && configured.contains(&other) && self.follows(Rule::QueryPeers);
             let is_listed = self.lists(other, machine) && (is_queried || self.follows(Rule::Announce));
             let overlaps = [
                 is_listed.then_some(Overlap::ListsThisMember),
@@ -324,6 +329,7 @@ impl Run {
             let me = Standing {
                 is_alone: !dir.has_had_peers,
                 is_newly_recovered: dir.is_newly_recovered && self.follows(Rule::HoldRecovered),
+                is_yielding: self.world.is_yielding[machine],
             };
             is_expected(resolve(me, &self.outsiders(machine)))
         })
@@ -417,6 +423,14 @@ fn twelve_actions_on_machines_leave_one_cluster() {
     let states = search(12);
     println!("{states} states");
     assert!(states > 50_000, "the search ended after {states} states");
+}
+
+#[test]
+fn yielding_member_does_not_serve_while_a_peer_restarts() {
+    let first_restarts_empty = [StopAll, Wipe(0), Start(0, Alone), Start(1, Join), Start(2, Join)];
+    let run = play(&[&GROW[..], &first_restarts_empty, &[Stop(2)]].concat(), None).unwrap();
+    assert!(run.has_quorum(0) && !run.serves(0));
+    assert!(run.step(Stop(1)).unwrap().serves(0));
 }
 
 #[test]

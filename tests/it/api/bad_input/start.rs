@@ -214,7 +214,7 @@ async fn member_with_foreign_data_directory_does_not_mix_clusters() {
     let other = cluster.dir().join("other");
     let standalone = Standalone::new(&name, &other);
     let mut process = spawn_logged(&mut standalone.command(), &cluster.dir().join("other log"));
-    let mut client = Client::new(&standalone.client_url());
+    let client = Client::new(&standalone.client_url());
     wait_for(PATIENCE, "the other cluster to serve", || {
         let mut client = client.clone();
         async move { client.put("kept", "elsewhere").await.ok() }
@@ -225,30 +225,17 @@ async fn member_with_foreign_data_directory_does_not_mix_clusters() {
     cluster.wipe(victim);
     std::fs::rename(&other, cluster.members[victim].data_dir()).unwrap();
     cluster.spawn(victim);
-    // The member is the leader of its own single-member cluster, and the other two continue without it.
-    wait_for(PATIENCE, "the member to serve its own cluster", || async {
-        (cluster.status(victim).await.leader != 0).then_some(())
-    })
-    .await;
+    // The other two continue without it.
+    cluster
+        .await_logged(victim, "refusing clients because of another cluster")
+        .await;
     let healthy = (victim + 1) % 3;
     let found = cluster.client(healthy).get(SENTINEL.0).await.unwrap();
     assert_eq!(found.as_deref(), Some(SENTINEL.1));
     cluster.client(healthy).put("writes", "still work").await.unwrap();
-    let ids: Vec<u64> = futures::future::join_all((0..3).map(|member| cluster.status(member)))
-        .await
-        .into_iter()
-        .map(|status| status.header.unwrap().cluster_id)
-        .collect();
-    let have = |id: &u64| ids.iter().filter(|other| *other == id).count();
-    assert!(ids.iter().any(|id| have(id) >= 2), "{ids:x?}");
-    client = cluster.client(victim);
-    if let Ok(Ok(found)) = tokio::time::timeout(Duration::from_secs(3), client.get(SENTINEL.0)).await {
-        assert_eq!(
-            found.as_deref(),
-            Some("elsewhere"),
-            "data of two clusters is mixed"
-        );
-    }
+    assert_eq!(cluster.client(healthy).get("kept").await.unwrap(), None);
+    let refusal = cluster.client(victim).get(SENTINEL.0).await.unwrap_err();
+    assert!(refusal.message().contains("another cluster"), "{refusal}");
     let log = std::fs::read_to_string(cluster.members[victim].log_file()).unwrap();
     assert!(!log.contains("panicked"), "{log}");
 }
