@@ -39,7 +39,7 @@ pub fn serve(
 ) -> io::Result<()> {
     let replica = server.replica();
     let identity = replica.identity();
-    let source = KeySource {
+    let source = KeySource::Running {
         replica: replica.clone(),
         pod: bootstrap.pod.clone(),
     };
@@ -77,10 +77,12 @@ pub fn serve(
     Ok(())
 }
 
-/// Serves `routes` and receives a cluster key, until the result is dropped. Other requests fail with `reason`.
+/// Serves `routes` and receives a cluster key, until the result is dropped. With a `source`, it also delivers
+/// its key. Other requests fail with `reason`.
 pub fn serve_while_starting(
     routes: Routes,
     identity: &Identity,
+    source: Option<KeySource>,
     sockets: &[Socket],
     reason: &'static str,
 ) -> io::Result<watch::Sender<bool>> {
@@ -91,7 +93,7 @@ pub fn serve_while_starting(
             _ => Status::unavailable(reason).into_http(),
         }
     };
-    let routes = routes.add_service(KeyService::server(identity, None));
+    let routes = routes.add_service(KeyService::server(identity, source));
     let (stop, stopping) = watch::channel(false);
     listen::serve(
         clone_all(sockets)?,

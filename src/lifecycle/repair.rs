@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use tonic::service::Routes;
 
 use super::bootstrap::{BootstrapConfig, StartupReporter};
+use super::cluster_key::service::KeySource;
 use super::data_dir::{DataDir, diverged};
 use super::{cluster_key, peer_port};
 use crate::config::OnDivergence;
@@ -231,14 +232,19 @@ impl Opener<'_> {
     }
 
     /// Serves the intact parts of the damaged files to other members, until the result is dropped.
-    fn serve_copies(&self, options: &Options, repair: StartupRepair) -> anyhow::Result<watch::Sender<bool>> {
+    fn serve_copies(
+        &self,
+        options: &Options,
+        repair: StartupRepair,
+        peers: Arc<Peers>,
+    ) -> anyhow::Result<watch::Sender<bool>> {
         let routes = Routes::new(RepairService::server(options.identity.clone(), repair));
-        let reason = "it is repairing damaged data";
         Ok(peer_port::serve_while_starting(
             routes,
             &options.identity,
+            Some(KeySource::Repairing(peers)),
             self.peer_sockets,
-            reason,
+            cluster_key::REPAIRING,
         )?)
     }
 
@@ -257,13 +263,14 @@ impl Opener<'_> {
         let mut peer_urls = bootstrap.known_peer_urls();
         peer_urls.extend(self.restart.iter().flat_map(|restart| restart.peer_urls.clone()));
         let repair = StartupRepair::default();
-        let _serving = self.serve_copies(options, repair.clone())?;
         // If this attempt fails or is interrupted, the next one may need the intact parts of the state.
         let on_state_read = || self.data_dir.keep_state_trusted();
         // The key may have changed while this member was down, and may change again.
         let (identity, tls) = (options.identity.clone(), options.peer_tls.clone());
         let peers = Peers::new(identity, options.timing, tls, Arc::default(), Arc::default())
             .with_dial_overrides(options.dial_overrides.clone());
+        let peers = Arc::new(peers);
+        let _serving = self.serve_copies(options, repair.clone(), peers.clone())?;
         let key_urls = peer_urls.clone();
         let follow_key = async {
             loop {

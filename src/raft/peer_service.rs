@@ -225,6 +225,18 @@ async fn update_addresses(replica: &Replica, request: &peer::IdentifyRequest) ->
         .await
 }
 
+/// Notes a sender that claims to be a member, at a URL that this member does not store. It may have joined or moved
+/// while this member was down, and be the only source of the current key.
+fn record_if_unknown(replica: &Replica, request: &peer::IdentifyRequest) {
+    if let Some(keys) = replica.identity().cluster_keys()
+        && let Some(url) = request.peer_urls.first()
+        && find_listing(replica, &request.peer_urls).is_none()
+        && !replica.reader().is_removed(request.member_id)
+    {
+        keys.record_unknown_peer(url);
+    }
+}
+
 /// The member of this cluster that has one of these peer URLs.
 fn find_listing(replica: &Replica, peer_urls: &[String]) -> Option<peer::Listing> {
     replica.reader().members().into_iter().find_map(|record| {
@@ -270,6 +282,7 @@ impl Peer for PeerService {
             if !is_ours {
                 return Default::default();
             }
+            record_if_unknown(&replica, &request);
             let original_url = if is_outsider {
                 None
             } else {

@@ -15,7 +15,7 @@ use pontoon_transport::tls::ClusterKey;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::policy::{GRACE, Others, Own};
-use super::stored_members;
+use super::{COPY_KEY, REPAIRING, stored_members};
 use crate::lifecycle::bootstrap::BootstrapConfig;
 use crate::raft::network::cluster_keys::{ClusterKeys, KeyVersion, removals};
 use crate::raft::quorum::is_quorum;
@@ -31,6 +31,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 /// After this time, a change counts as stuck: it is reported, and retried at the normal interval.
 const STUCK: Duration = GRACE.saturating_mul(2);
+/// How long no peer may respond before that is reported, so that an ordinary restart of the cluster is not.
+const ISOLATION_DELAY: Duration = Duration::from_secs(10);
 const WARNING_SECONDS: u64 = 30;
 
 /// Runs until it is aborted.
@@ -49,6 +51,8 @@ pub async fn run(server: Server, config: BootstrapConfig) {
         unsettled: Stopwatch::default(),
         fetch_failing: Stopwatch::default(),
         fetch_warning: LogLimit::default(),
+        isolated: Stopwatch::default(),
+        leaderless: Stopwatch::default(),
     };
     loop {
         if keeper.replica.identity().cluster_id() != 0 {
@@ -75,6 +79,8 @@ struct Keeper {
     unsettled: Stopwatch,
     fetch_failing: Stopwatch,
     fetch_warning: LogLimit<WARNING_SECONDS>,
+    isolated: Stopwatch,
+    leaderless: Stopwatch,
 }
 
 /// The response of a member of this cluster.
@@ -100,14 +106,23 @@ impl Keeper {
             || !own.has_leader
             || own.keys.is_closed && self.has_down_link()
         {
-            let responses = self.query(&own, is_changing).await;
+            let (responses, repairing) = self.query(&own, is_changing).await;
+            let is_alone = responses.is_empty() && repairing.is_empty();
+            self.report_isolation(own.keys.is_closed && !own.has_leader && is_alone);
+            for url in repairing.iter().filter(|_| !own.has_leader) {
+                // It may have no key, or an older one, which changes nothing.
+                let _ = self.fetch_key(url).await;
+            }
             self.fetch_newer_key(&responses).await;
+            self.fetch_from_unknown_peer(&own).await;
             own = self.create_if_due().await;
             let reason = self.settle_if_ready(&own, &responses).await;
             self.report_open_port(reason.filter(|_| is_open));
         } else {
             self.due.update(false);
             self.unsettled.update(false);
+            self.isolated.update(false);
+            self.leaderless.update(false);
             self.report_open_port(None);
         }
         if own.reopens() && self.is_current().await && self.own().reopens() {
@@ -123,11 +138,21 @@ impl Keeper {
             keys: self.keys.status(),
             needs_key: self.keys.are_needed(reader),
             has_level: reader.feature_level() >= PEER_AUTH_LEVEL,
-            removals: removals(reader),
+            removals: self.removals(),
             is_listed: reader.members().iter().any(|member| member.id == me),
             is_leader: replica.is_leader(),
             has_leader: replica.health().has_leader(),
         }
+    }
+
+    /// After a rollback of the voters, the key can have counted more removals than the state has. It must still be
+    /// replaced when one of its members is removed.
+    fn removals(&self) -> u64 {
+        let reader = self.replica.reader();
+        let lists_removed =
+            |key: &Arc<ClusterKey>| key.record().members.iter().any(|it| reader.is_removed(it.id));
+        let obsolete = self.keys.newest().filter(lists_removed);
+        removals(reader).max(obsolete.map_or(0, |key| key.record().removals + 1))
     }
 
     fn peers(&self) -> Vec<Node> {
@@ -159,6 +184,7 @@ impl Keeper {
             removals: own.removals,
             term: if own.is_leader { self.replica.term() } else { 0 },
             members: stored_members(&self.replica, None),
+            lineage: self.keys.lineage_of_successor(),
             ..Default::default()
         };
         match ClusterKey::generate(record) {
@@ -173,7 +199,9 @@ impl Keeper {
 
     /// Queries the stored URLs. The URLs in the settings may have passed to anyone, so only a member that trusts
     /// everyone anyway, or that knows no other URLs, accepts a key from there.
-    async fn query(&self, own: &Own, is_changing_key: bool) -> Vec<Response> {
+    ///
+    /// Returns the responses, and the URLs of the members that are repairing themselves.
+    async fn query(&self, own: &Own, is_changing_key: bool) -> (Vec<Response>, Vec<String>) {
         let peers = self.replica.peers();
         let mut urls = BTreeSet::from_iter(self.peers().into_iter().flat_map(|peer| peer.peer_urls));
         if own.keys.id == 0 && !own.is_listed {
@@ -187,37 +215,74 @@ impl Keeper {
         };
         let limit = self.replica.timing().link_timeout() + 2 * self.replica.health().round_trip();
         let query = |url: String| async move {
-            let reply = peers.identify_publicly(&url, request.clone(), limit).await.ok()?;
+            let reply = match peers.identify_publicly(&url, request.clone(), limit).await {
+                Ok(reply) => reply,
+                Err(error) => return (error.message() == REPAIRING).then_some(Err(url)),
+            };
             if !reply.peer_urls.contains(&url) {
                 // The connection may have been opened with an outdated IP address.
                 peers.redial_publicly(&url);
             }
             let is_peer = reply.cluster_id == request.cluster_id && reply.member_id != request.member_id;
-            is_peer.then_some(Response { url, reply })
+            is_peer.then_some(Ok(Response { url, reply }))
         };
-        let responses = erased::join_all(urls.into_iter().map(query)).await;
-        responses.into_iter().flatten().collect()
+        let (mut responses, mut repairing) = (Vec::new(), Vec::new());
+        for outcome in erased::join_all(urls.into_iter().map(query))
+            .await
+            .into_iter()
+            .flatten()
+        {
+            match outcome {
+                Ok(response) => responses.push(response),
+                Err(url) => repairing.push(url),
+            }
+        }
+        (responses, repairing)
+    }
+
+    fn key_request(&self) -> peer::KeyRequest {
+        let identity = self.replica.identity();
+        peer::KeyRequest {
+            cluster_id: identity.cluster_id(),
+            member_id: identity.member_id(),
+            // An unknown peer must not receive it.
+            join_token: String::new(),
+            ..self.config.key_request()
+        }
+    }
+
+    async fn fetch_key(&self, url: &str) -> Result<(), tonic::Status> {
+        let request = peer::KeyRequest {
+            join_token: self.config.key_request().join_token,
+            ..self.key_request()
+        };
+        self.replica.peers().fetch_key(&self.keys, url, request).await
+    }
+
+    /// The last resort of a member that has no leader, and found no newer key at a stored URL.
+    async fn fetch_from_unknown_peer(&mut self, own: &Own) {
+        let is_stranded = self.leaderless.update(!own.has_leader) >= GRACE && self.keys.status() == own.keys;
+        let Some(url) = self.keys.take_unknown_peer().filter(|_| is_stranded) else {
+            return;
+        };
+        let fetched = self
+            .replica
+            .peers()
+            .fetch_successor(&self.keys, &url, self.key_request());
+        match fetched.await {
+            Ok(()) => tracing::info!(from = url, "received the cluster key"),
+            Err(error) => tracing::debug!(%error, url, "cannot get the cluster key from an unknown peer"),
+        }
     }
 
     async fn fetch_newer_key(&mut self, responses: &[Response]) {
-        let identity = self.replica.identity();
         let mut problem = None;
         for Response { url, reply } in responses {
             if reply.key.as_ref().and_then(KeyVersion::reported) <= KeyVersion::reported(&self.keys.status())
             {
                 continue;
             }
-            let request = peer::KeyRequest {
-                cluster_id: identity.cluster_id(),
-                member_id: identity.member_id(),
-                ..self.config.key_request()
-            };
-            problem = self
-                .replica
-                .peers()
-                .fetch_key(&self.keys, url, request)
-                .await
-                .err();
+            problem = self.fetch_key(url).await.err();
             if problem.is_none() {
                 tracing::info!(from = reply.name, "received the cluster key");
             }
@@ -300,6 +365,16 @@ impl Keeper {
         (!missing.is_empty()).then(|| {
             format!("members authenticate each other from feature level {PEER_AUTH_LEVEL}, and {missing}")
         })
+    }
+
+    /// If this member has moved too, or has lost its key, only the operator can give it the current one.
+    fn report_isolation(&mut self, is_isolated: bool) {
+        if self.isolated.update(is_isolated) >= ISOLATION_DELAY && self.fetch_warning.allow() {
+            tracing::warn!(
+                "no member responds at its stored URL: if the others are running without this member, it lacks \
+                 their cluster key. In that case, {COPY_KEY}"
+            );
+        }
     }
 
     fn report_open_port(&self, reason: Option<String>) {

@@ -21,6 +21,10 @@
 //! An outsider's request sends the key to the member's URL, not to the outsider. An outsider's delivery lacks the
 //! nonce. No earlier key is involved, so a removed member has no advantage.
 //!
+//! The peers that a member stores may all have left while it was down. If it stays without a leader, it therefore
+//! also fetches from a peer that announces itself, provided that the new key descends from its own. That trusts
+//! only those that could connect to this member anyway.
+//!
 //! **Joining** needs the key, which a new process fetches in the same way. Its URL must be stored already, as
 //! after `member add` or a lost disk, or be that of a StatefulSet's pod. Otherwise it needs a
 //! [join token](crate::server::members::join_token).
@@ -55,6 +59,11 @@ use crate::tasks::erased;
 const FIRST_START_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The error of a member that repairs itself at startup. It reports no key, but delivers one on request.
+pub const REPAIRING: &str = "it is repairing damaged data";
+/// The remedy that needs neither a quorum nor a stored URL.
+const COPY_KEY: &str = "stop this member, and replace member/pontoon/cluster-keys in its --data-dir with the file of a \
+                        running member";
 
 /// Loads this member's keys. Returns `None` if the operator's CA protects every peer listener.
 pub fn open(config: &Config, data_dir: &DataDir) -> anyhow::Result<Option<Arc<ClusterKeys>>> {
@@ -123,15 +132,16 @@ pub async fn catch_up(peers: &Peers, urls: &[String]) {
         cluster_id,
         ..Default::default()
     };
-    let recorded = keys.newest().map(|key| key.record().members.clone());
-    let mut urls = urls.to_vec();
-    urls.extend(recorded.into_iter().flatten().flat_map(|member| member.peer_urls));
+    let members = keys.newest().map_or_default(|key| key.record().members.clone());
+    let recorded = Vec::from_iter(members.into_iter().flat_map(|member| member.peer_urls));
+    let urls = [urls, &recorded].concat();
     let identify = |url| peers.identify_publicly(url, request.clone(), RESPONSE_TIMEOUT);
     let replies = erased::join_all(urls.iter().map(String::as_str).map(identify)).await;
     for (url, reply) in urls.iter().zip(replies) {
+        let is_repairing = reply.as_ref().is_err_and(|error| error.message() == REPAIRING);
         let status = reply.ok().filter(|reply| reply.cluster_id == cluster_id);
         let status = status.and_then(|reply| reply.key).unwrap_or_default();
-        if KeyVersion::reported(&status) <= KeyVersion::reported(&keys.status()) {
+        if !is_repairing && KeyVersion::reported(&status) <= KeyVersion::reported(&keys.status()) {
             continue;
         }
         let request = peer::KeyRequest {

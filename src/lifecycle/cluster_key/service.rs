@@ -11,9 +11,10 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use super::{policy, stored_members};
+use super::{COPY_KEY, REPAIRING, policy, stored_members};
 use crate::lifecycle::kubernetes::Pod;
 use crate::raft::identity::Identity;
+use crate::raft::network::Peers;
 use crate::raft::network::cluster_keys::ClusterKeys;
 use crate::raft::replica::Replica;
 use crate::server::members::join_token;
@@ -33,9 +34,14 @@ pub struct KeyService {
 
 /// What a member needs to deliver its key.
 #[derive(Clone)]
-pub struct KeySource {
-    pub replica: Replica,
-    pub pod: Option<Arc<Pod>>,
+pub enum KeySource {
+    Running {
+        replica: Replica,
+        pod: Option<Arc<Pod>>,
+    },
+    /// A member that repairs itself cannot read its state, so it relies on the members that its key lists. The
+    /// only intact copy may be on one that has an older key.
+    Repairing(Arc<Peers>),
 }
 
 impl KeyService {
@@ -82,7 +88,11 @@ impl cluster_keys_server::ClusterKeys for KeyService {
 
 impl KeySource {
     async fn deliver(&self, keys: &ClusterKeys, request: KeyRequest) -> Result<(), Status> {
-        let cluster_id = self.replica.identity().cluster_id();
+        let peers: &Peers = match self {
+            KeySource::Running { replica, .. } => replica.peers(),
+            KeySource::Repairing(peers) => peers,
+        };
+        let cluster_id = peers.identity().cluster_id();
         let is_for_sender = |key: &Arc<ClusterKey>| {
             key.record().cluster_id == cluster_id && [0, cluster_id].contains(&request.cluster_id)
         };
@@ -93,7 +103,6 @@ impl KeySource {
             nonce: request.nonce.clone(),
             key: Some(key.record().clone()),
         };
-        let peers = self.replica.peers();
         let deliveries = urls
             .iter()
             .map(|url| Box::pin(peers.deliver_key(keys, url, delivery.clone())));
@@ -105,7 +114,10 @@ impl KeySource {
             "check that the members can reach that URL, also with TLS".to_string()
         } else {
             let name = &request.name;
-            format!("if this member has moved, run `pontoon member update {name} --peer-urls {own}` as root")
+            format!(
+                "if this member has moved, run `pontoon member update {name} --peer-urls {own}` as root. Without a \
+                 quorum, {COPY_KEY}"
+            )
         };
         let (urls, error) = (urls.join(","), root_cause(&error));
         Err(Status::permission_denied(format!(
@@ -115,16 +127,18 @@ impl KeySource {
 
     /// The URLs to which the key may be sent. There is at least one.
     async fn permitted_urls(&self, key: &ClusterKey, request: &KeyRequest) -> Result<Vec<String>, Status> {
-        let token = join_token::verify(key, &request.join_token, self.replica.journal().now() / 1000);
+        let KeySource::Running { replica, pod } = self else {
+            let urls = policy::delivery_urls(&key.record().members, request);
+            return Some(urls)
+                .filter(|urls| !urls.is_empty() && request.member_id != 0)
+                .ok_or_else(|| Status::unavailable(REPAIRING));
+        };
+        let token = join_token::verify(key, &request.join_token, replica.journal().now() / 1000);
         let mut urls = match token {
             Ok(()) => request.peer_urls.clone(),
-            Err(_) => policy::delivery_urls(&stored_members(&self.replica, Some(key)), request),
+            Err(_) => policy::delivery_urls(&stored_members(replica, Some(key)), request),
         };
-        if let Some(pod) = self
-            .pod
-            .as_ref()
-            .filter(|_| urls.is_empty() && request.member_id == 0)
-        {
+        if let Some(pod) = pod.as_ref().filter(|_| urls.is_empty() && request.member_id == 0) {
             urls = pod
                 .urls_within_size(&request.name)
                 .await

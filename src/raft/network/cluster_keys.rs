@@ -23,6 +23,8 @@ use super::{ChannelKind, Peers, with_timeout};
 
 /// The number of keys that a member accepts at once. More than two occur only if several members create one.
 const MAX_KEYS: usize = 4;
+/// How many earlier keys a new one can prove that it replaces.
+const MAX_LINEAGE: usize = 256;
 /// The timeout of a call that needs a new connection.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a request for the key, which allows for deliveries to URLs that do not respond.
@@ -72,6 +74,8 @@ pub struct ClusterKeys {
     is_unsaved: tokio::sync::Mutex<bool>,
     /// The nonce of the request in progress, and the key that was delivered for it.
     awaited: Mutex<Option<peer::KeyDelivery>>,
+    /// The URL of the last peer that announced this cluster, but is not in this member's state.
+    unknown_peer: Mutex<Option<String>>,
     is_check_requested: AtomicBool,
     check_requested: Notify,
     open_port: Mutex<Option<String>>,
@@ -85,6 +89,7 @@ impl ClusterKeys {
             save,
             is_unsaved: Default::default(),
             awaited: Mutex::default(),
+            unknown_peer: Mutex::default(),
             is_check_requested: AtomicBool::default(),
             check_requested: Notify::new(),
             open_port: Mutex::default(),
@@ -114,6 +119,34 @@ impl ClusterKeys {
             has_earlier_keys: trust.keys.len() > 1,
             is_closed: trust.is_closed,
         }
+    }
+
+    /// The lineage for a key that replaces those of this member.
+    pub fn lineage_of_successor(&self) -> Vec<Bytes> {
+        let mut lineage = Vec::new();
+        for key in self.keyring.trust().keys {
+            let missing = Vec::from_iter(key.lineage_of_successor().filter(|code| !lineage.contains(code)));
+            lineage.extend(missing);
+        }
+        lineage.truncate(MAX_LINEAGE);
+        lineage
+    }
+
+    /// Whether a key from an unknown URL is acceptable. A member that is open and has no key trusts every peer.
+    fn accepts_from_anywhere(&self, key: &peer::ClusterKey) -> bool {
+        let trust = self.keyring.trust();
+        trust
+            .keys
+            .first()
+            .map_or(!trust.is_closed, |own| own.is_replaced_by(key))
+    }
+
+    pub fn record_unknown_peer(&self, url: &str) {
+        *self.unknown_peer.lock() = Some(url.to_string());
+    }
+
+    pub fn take_unknown_peer(&self) -> Option<String> {
+        self.unknown_peer.lock().take()
     }
 
     /// Makes `key` the newest one, unless there is a newer one. The earlier keys remain valid.
@@ -221,6 +254,34 @@ impl Peers {
         url: &str,
         request: peer::KeyRequest,
     ) -> Result<(), Status> {
+        let key = self.request_key(keys, url, request).await?;
+        keys.add(ClusterKey::new(key)?).await;
+        Ok(())
+    }
+
+    /// Like [`Peers::fetch_key`], for a URL that anybody may have named. The key must prove its origin instead.
+    pub async fn fetch_successor(
+        &self,
+        keys: &ClusterKeys,
+        url: &str,
+        request: peer::KeyRequest,
+    ) -> Result<(), Status> {
+        let key = self.request_key(keys, url, request).await?;
+        if !keys.accepts_from_anywhere(&key) {
+            return Err(Status::permission_denied(
+                "its key does not replace that of this member",
+            ));
+        }
+        keys.add(ClusterKey::new(key)?).await;
+        Ok(())
+    }
+
+    async fn request_key(
+        &self,
+        keys: &ClusterKeys,
+        url: &str,
+        request: peer::KeyRequest,
+    ) -> Result<peer::ClusterKey, Status> {
         let nonce = Bytes::from(rand::random::<[u8; 16]>().to_vec());
         *keys.awaited.lock() = Some(peer::KeyDelivery {
             nonce: nonce.clone(),
@@ -234,8 +295,7 @@ impl Peers {
             reply?;
             return Err(Status::internal("the member delivered no key of this cluster"));
         };
-        keys.add(ClusterKey::new(key)?).await;
-        Ok(())
+        Ok(key)
     }
 
     /// Sends a key to whichever process is at `url`.
@@ -275,5 +335,38 @@ impl Peers {
     fn new_channel(&self, keys: &ClusterKeys, url: &str, security: Security) -> Result<PeerChannel, Status> {
         let channel = self.channel_at(url, ChannelKind::Public)?;
         Ok(channel.duplicate_with_keyring(Some((keys.keyring.clone(), security))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn holder(keys: &[&peer::ClusterKey], is_closed: bool) -> ClusterKeys {
+        let key = |record: &&peer::ClusterKey| Arc::new(ClusterKey::new((*record).clone()).unwrap());
+        let keys = keys.iter().map(key).collect();
+        let keyring = Keyring::new(Trust { keys, is_closed }, false, false);
+        ClusterKeys::new(keyring, false, Arc::new(|_| Ok(())))
+    }
+
+    fn successor(keys: &[&peer::ClusterKey]) -> peer::ClusterKey {
+        let record = peer::ClusterKey {
+            lineage: holder(keys, true).lineage_of_successor(),
+            ..Default::default()
+        };
+        ClusterKey::generate(record).unwrap().record().clone()
+    }
+
+    #[test]
+    fn unknown_peer_can_replace_only_a_key_that_it_has_held() {
+        let first = successor(&[]);
+        let second = successor(&[&first]);
+        let third = successor(&[&second]);
+        let [of_outsider, of_removed_member] = [successor(&[]), successor(&[&first])];
+        assert!(holder(&[&first], true).accepts_from_anywhere(&third));
+        assert!(!holder(&[&first], true).accepts_from_anywhere(&of_outsider));
+        assert!(!holder(&[&second, &first], true).accepts_from_anywhere(&of_removed_member));
+        assert!(!holder(&[], true).accepts_from_anywhere(&third));
+        assert!(holder(&[], false).accepts_from_anywhere(&third));
     }
 }

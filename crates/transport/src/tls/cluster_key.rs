@@ -10,6 +10,7 @@
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer;
 use ring::hmac;
 use rustls::client::Resumption;
@@ -60,6 +61,18 @@ impl ClusterKey {
     /// A public fingerprint. Never 0.
     pub fn id(&self) -> u64 {
         self.id
+    }
+
+    /// The lineage for a key that replaces this one.
+    pub fn lineage_of_successor(&self) -> impl Iterator<Item = Bytes> {
+        let own = Bytes::copy_from_slice(&self.sign("successor").to_be_bytes());
+        [own].into_iter().chain(self.record.lineage.iter().cloned())
+    }
+
+    /// Whether the creator of `later` held this key, or one that has replaced it.
+    pub fn is_replaced_by(&self, later: &peer::ClusterKey) -> bool {
+        let own = self.lineage_of_successor().next();
+        own.is_some_and(|own| later.lineage.contains(&own))
     }
 
     /// A message authentication code, which only holders of the key can compute.

@@ -199,3 +199,51 @@ async fn open_peer_port_is_reported_with_the_member_that_holds_the_level() {
     })
     .await;
 }
+
+/// With no key, and with an earlier one.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn member_that_was_down_forms_a_quorum_with_peers_that_have_moved() {
+    for has_key in [false, true] {
+        let mut cluster = Cluster::start_with(3, &["--bcrypt-cost=4"]).await;
+        if has_key {
+            enable(&cluster, 0).await;
+        }
+        cluster.kill(2);
+        if has_key {
+            put_value(&cluster, 0).await;
+            change_key(&cluster, 0).await;
+            change_key(&cluster, 0).await;
+        } else {
+            cluster.await_serving(0).await;
+            enable(&cluster, 0).await;
+            put_value(&cluster, 0).await;
+        }
+        assert!(cluster.terminate(0).await.success());
+        cluster.kill(1);
+        cluster.relocate(0).await;
+        cluster.spawn(0);
+        cluster.spawn(2);
+        await_protected(&cluster, 2).await;
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn moved_member_with_an_earlier_key_restores_the_quorum_with_a_copy_of_the_key() {
+    let mut cluster = start(3).await;
+    cluster.kill(2);
+    put_value(&cluster, 0).await;
+    change_key(&cluster, 0).await;
+    cluster.kill(1);
+    cluster.relocate(2).await;
+    cluster.spawn(2);
+    cluster
+        .await_logged(2, "replace member/pontoon/cluster-keys")
+        .await;
+    cluster.kill(2);
+    let [from, to] = [0, 2].map(|member| cluster.members[member].own_path("cluster-keys"));
+    std::fs::copy(from, to).unwrap();
+    cluster.spawn(2);
+    await_protected(&cluster, 2).await;
+}

@@ -119,3 +119,25 @@ async fn takeover_from_etcd_with_authentication_closes_the_peer_port() {
     }
     assert!(!capture.contains(VALUE));
 }
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn damaged_member_repairs_itself_from_one_that_has_an_older_key() {
+    let mut cluster = start(3).await;
+    let value = b"the value that n1 loses";
+    root(&cluster, 0).put(put_request(b"lost", value)).await.unwrap();
+    put_value(&cluster, 2).await;
+    assert!(cluster.terminate(2).await.success());
+    await_value(&cluster, 0).await;
+    change_key(&cluster, 0).await;
+    (0..2).for_each(|member| cluster.kill(member));
+    let own = cluster.members[0].own_path("");
+    flip_bit_of(&files_below(&own.join("wal"), "wal"), value).unwrap();
+    std::fs::remove_dir_all(own.join("state")).unwrap();
+
+    cluster.spawn(2);
+    cluster.spawn(0);
+    await_protected(&cluster, 0).await;
+    let found = root(&cluster, 0).get("lost").await.unwrap().unwrap();
+    assert_eq!(found.value, &value[..]);
+}
