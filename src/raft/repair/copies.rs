@@ -81,6 +81,7 @@ impl repair_server::Repair for RepairService {
             source.entries(request.from, before)
         });
         Ok(Response::new(peer::FetchEntriesReply {
+            member_id: self.identity.member_id(),
             entries: entries.await?,
         }))
     }

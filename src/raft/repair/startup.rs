@@ -103,7 +103,7 @@ impl StartupRepair {
                 is_overdue: Instant::now() >= deadline,
             };
             match decide_remote(&round, outlook) {
-                RemoteStep::TryCopies => round.copies = Some(self.copy(&peers, members).await?),
+                RemoteStep::TryCopies => round.copies = Some(self.copy(&peers, members, options).await?),
                 RemoteStep::TrySnapshot => {
                     let need = self.with_files(|files| files.need()).await?;
                     round.snapshot = match fetcher.fetch(&Vec::from_iter(members.keys()), need).await {
@@ -134,9 +134,9 @@ impl StartupRepair {
         }
     }
 
-    async fn copy(&self, peers: &Peers, members: &Members) -> io::Result<Copies> {
+    async fn copy(&self, peers: &Peers, members: &Members, options: &Options) -> io::Result<Copies> {
         let versions = self.copy_versions(peers, members).await?;
-        let entries = self.copy_entries(peers, members).await?;
+        let entries = self.copy_entries(peers, members, options).await?;
         let Some(source) = versions.or(entries) else {
             return Ok(Copies::Nothing);
         };
@@ -189,6 +189,7 @@ impl StartupRepair {
         &self,
         peers: &Peers,
         members: &'m Members,
+        options: &Options,
     ) -> io::Result<Option<RepairSource>> {
         let Some((from, before)) = self.with_files(|files| files.wanted_entries()).await? else {
             return Ok(None);
@@ -201,10 +202,15 @@ impl StartupRepair {
             let Some(reply) = reply.ok().filter(|reply| !reply.entries.is_empty()) else {
                 continue;
             };
-            if self
-                .with_files(move |files| files.offer_entries(from, reply.entries))
-                .await??
-            {
+            let (sources, source) = (SourceFiles::of(options), reply.member_id);
+            let offer = move |files: &mut Files| {
+                // First, so that no crash leaves the copy without its source.
+                if source != 0 {
+                    sources.add(source)?;
+                }
+                files.offer_entries(from, reply.entries)
+            };
+            if self.with_files(offer).await?? {
                 return Ok(Some(RepairSource::Peer(name.clone())));
             }
         }

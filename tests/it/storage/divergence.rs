@@ -362,6 +362,37 @@ async fn voter_that_copied_a_wrong_entry_does_not_outvote_the_healthy_member() {
 
 #[test(multi_thread)]
 #[ignore = "slow"]
+async fn voter_that_repaired_its_log_with_a_wrong_entry_does_not_outvote_the_healthy_member() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.client(0).put("account", GOOD).await.unwrap();
+    cluster.client(0).put("later", "v").await.unwrap();
+    for member in 0..3 {
+        assert_serves_good_value(&cluster, member).await;
+    }
+    for member in 0..2 {
+        assert!(cluster.terminate(member).await.success());
+    }
+    edit_value(&mut cluster, 2).await;
+    let segments = crate::support::files::files_below(&cluster.members[1].own_path("wal"), "wal");
+    let bytes = std::fs::read(&segments[0]).unwrap();
+    let at = bytes
+        .windows(GOOD.len())
+        .position(|it| it == GOOD.as_bytes())
+        .unwrap();
+    let damaged = [&bytes[..at - 20], &[0; 40], &bytes[at + 20..]].concat();
+    std::fs::write(&segments[0], damaged).unwrap();
+    std::fs::remove_dir_all(cluster.members[1].own_path("state")).unwrap();
+    cluster.spawn(2);
+    cluster.restart(1).await;
+    assert_eq!(cluster.client(1).get("account").await.unwrap().unwrap(), BAD);
+
+    cluster.spawn(0);
+    cluster.await_logged(0, "copied from n3").await;
+    assert!(!cluster.members[0].log().contains(OUTVOTED));
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
 async fn voter_that_caught_up_counts_again_once_all_voters_have_agreed() {
     let mut cluster = Cluster::start(3).await;
     assert!(cluster.terminate(1).await.success());
