@@ -659,7 +659,8 @@ async fn control_characters_are_escaped_on_a_terminal() {
         );
     }
     let data = run("script", "-qec", "get a --prefix");
-    assert!(data.contains(NAME), "{data:?}");
+    assert!(data.contains(r"a\x1b]0;title\x07\u{9b}"), "{data:?}");
+    assert!(piped("get a --prefix").contains(NAME));
 }
 
 #[test(multi_thread)]
