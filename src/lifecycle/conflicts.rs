@@ -110,16 +110,17 @@ impl ConflictMonitor {
     /// Waits until this member may begin to serve.
     pub async fn wait_until_clear(&mut self) {
         let mut reporter = StartupReporter::new(&self.config.status);
-        let wait = match self.former_peers {
-            Some(_) => self.config.founding_wait,
-            None => self.config.founding_wait.min(RESTART_WAIT),
+        let end = match self.former_peers {
+            // It cannot yield later, so one failed request must not decide.
+            Some(_) => Instant::now() + self.config.founding_wait.max(RESTART_WAIT),
+            None => self.started_at + self.config.founding_wait.min(RESTART_WAIT),
         };
         while self.standing().may_yield() {
             self.send_requests();
             while let Some(response) = self.requests.next().await {
                 self.record(response);
             }
-            let remaining = wait.saturating_sub(self.started_at.elapsed());
+            let remaining = end.saturating_duration_since(Instant::now());
             match self.conclude() {
                 Conflict::Yield(problem) => {
                     reporter.report(&problem);
