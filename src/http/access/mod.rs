@@ -86,9 +86,10 @@ impl Access<'_> {
     pub fn check<B>(&self, request: &Request<B>) -> Result<Grant, Refusal> {
         check_whitelist(self.options, request)?;
         let Some(origin) = request.headers().get(header::ORIGIN) else {
-            return Ok(match !is_read_only(request) || self.is_host_known(request) {
-                true => Grant::Everything,
-                false => Grant::NoAnonymousKeys,
+            return Ok(if !is_read_only(request) || self.is_host_known(request) {
+                Grant::Everything
+            } else {
+                Grant::NoAnonymousKeys
             });
         };
         // A rebound site still has its own origin, so a listed one is safe under any host.
@@ -171,9 +172,10 @@ pub(super) fn check_whitelist<B>(options: &HttpOptions, request: &Request<B>) ->
     }
     let host = Host::of(request);
     let allows = |allowed: &String| allowed == "*" || host.as_ref() == Some(&Host::new(allowed));
-    match options.hosts.iter().any(allows) {
-        true => Ok(()),
-        false => Err(Refusal::UnlistedHost),
+    if options.hosts.iter().any(allows) {
+        Ok(())
+    } else {
+        Err(Refusal::UnlistedHost)
     }
 }
 

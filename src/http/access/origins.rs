@@ -38,9 +38,10 @@ impl Origin {
     /// that keep the `Host` header.
     pub fn is_target_of<B>(&self, request: &Request<B>) -> bool {
         // A proxy may have terminated TLS. In the other direction, the page's server is not authenticated.
-        let scheme = match self.is_https || is_encrypted(request) {
-            true => "https",
-            false => "http",
+        let scheme = if self.is_https || is_encrypted(request) {
+            "https"
+        } else {
+            "http"
         };
         let target = authority_of(request).and_then(|it| Origin::of_url(&format!("{scheme}://{it}")));
         target.as_ref() == Some(self)

@@ -175,8 +175,8 @@ async fn recovered_member_waits_for_its_old_quorum_to_stop_and_then_both_alert()
 async fn members_that_are_each_recovered_do_not_all_serve() {
     let mut cluster = Cluster::start(3).await;
     (0..3).for_each(|member| cluster.kill(member));
-    for member in 0..2 {
-        assert!(recover(&cluster.members[member].data_dir(), &[]).status.success());
+    for member in &cluster.members[..2] {
+        assert!(recover(&member.data_dir(), &[]).status.success());
     }
     cluster.restart(0).await;
     cluster.spawn(1);

@@ -105,8 +105,8 @@ async fn members_that_lost_their_keys_stay_closed_and_agree_on_a_new_one() {
     await_value(&cluster, 2).await;
     (0..3).for_each(|member| cluster.kill(member));
     std::fs::remove_file(cluster.members[0].own_path("cluster-keys")).unwrap();
-    for member in 1..3 {
-        std::fs::write(cluster.members[member].own_path("cluster-keys"), "damaged").unwrap();
+    for member in &cluster.members[1..] {
+        std::fs::write(member.own_path("cluster-keys"), "damaged").unwrap();
     }
     // Each creates a key of its own, as two leaders could.
     for member in 0..3 {

@@ -286,9 +286,10 @@ async fn peer_port_serves_etcds_member_list_and_version() {
     )
     .await;
     let members = root(&cluster, 0).members(true).await.unwrap().members;
-    let expected = members.iter().map(|listed| match listed.is_learner {
-        true => json!({"id": listed.id, "peerURLs": [added], "isLearner": true}),
-        false => {
+    let expected = members.iter().map(|listed| {
+        if listed.is_learner {
+            json!({"id": listed.id, "peerURLs": [added], "isLearner": true})
+        } else {
             json!({"id": listed.id, "peerURLs": [member.peer_url], "name": "n1", "clientURLs": [member.client_url]})
         }
     });
