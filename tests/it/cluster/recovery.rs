@@ -6,9 +6,11 @@ use std::process::Output;
 
 use pontoon::pb::etcdserverpb::MemberRemoveRequest;
 use pontoon::pb::etcdserverpb::cluster_client::ClusterClient;
+use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::support::cli::recover;
 use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::files::files_below;
 use crate::support::memory::memory_dir;
 use crate::support::process::wait_for;
 use crate::support::rpc::{Request, Response, channel, everything};
@@ -216,25 +218,33 @@ fn recover_rejects_a_directory_without_a_member() {
 #[ignore = "needs root"]
 async fn recovery_needs_no_second_copy_on_a_nearly_full_volume() {
     let mut cluster = Cluster::prepare(1, &[]).await;
-    cluster.limit_disk(0, 256);
+    // These values stay below the size at which this volume gets a snapshot, so all of them are replayed.
+    cluster.limit_disk(0, 1024);
     cluster.restart(0).await;
     let value = "v".repeat(1 << 20);
-    for number in 0..20 {
+    for number in 0..24 {
         cluster
             .client(0)
             .put(&format!("key {number}"), &value)
             .await
             .unwrap();
     }
+    wait_for(PATIENCE, "the applied state to be on disk", || async {
+        let files = files_below(&cluster.members[0].own_path("state"), "values");
+        let sizes = files.iter().filter_map(|file| Some(file.metadata().ok()?.len()));
+        (sizes.sum::<u64>() >= 24 << 20).then_some(())
+    })
+    .await;
     assert!(cluster.terminate(0).await.success());
     let dir = cluster.members[0].data_dir();
-    let free = pontoon::internals::free_bytes(&dir).unwrap() as usize;
-    std::fs::write(dir.join("filler"), vec![1; free - (8 << 20)]).unwrap();
+    let free = pontoon::internals::free_bytes(&dir).unwrap();
+    let filler = std::fs::File::create(dir.join("filler")).unwrap();
+    fallocate(filler, FallocateFlags::empty(), 0, free - (16 << 20)).unwrap();
 
     let backup = cluster.dir().join("history.db");
     let done = recover(&dir, &["--backup", backup.to_str().unwrap()]);
     assert!(done.status.success(), "{}", text(&done));
     std::fs::remove_file(dir.join("filler")).unwrap();
     cluster.restart(0).await;
-    assert_eq!(cluster.client(0).get("key 19").await.unwrap(), Some(value));
+    assert_eq!(cluster.client(0).get("key 23").await.unwrap(), Some(value));
 }
