@@ -92,18 +92,20 @@ async fn stored_digest_survives_compaction_defragmentation_and_kills() {
 /// A release without the digest changes the tree, and writes a history id of its own.
 #[test]
 #[ignore = "gate"]
-async fn state_of_an_older_release_is_used_and_gets_a_digest() {
+async fn state_of_an_older_release_is_rebuilt_and_gets_a_digest() {
     let mut cluster = Cluster::start(1).await;
     cluster.client(0).put("k", "v").await.unwrap();
     lose_entry(&mut cluster, b"\xffdigest").await;
     for id in files_below(&cluster.members[0].data_dir(), "id") {
         std::fs::rename(&id, id.with_file_name("0123456789abcdef.id")).unwrap();
     }
-    let used = engine(&cluster);
+    let old = engine(&cluster);
     cluster.restart(0).await;
+    let rebuilt = engine(&cluster);
+    assert_ne!(rebuilt, old);
     cluster.kill(0);
     cluster.restart(0).await;
-    assert_eq!(engine(&cluster), used);
+    assert_eq!(engine(&cluster), rebuilt);
 
     lose_entry(&mut cluster, &keys::blocks().start).await;
     cluster.restart(0).await;
