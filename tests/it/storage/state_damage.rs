@@ -103,8 +103,7 @@ async fn state_of_an_older_release_is_rebuilt_and_gets_a_digest() {
     cluster.restart(0).await;
     let rebuilt = engine(&cluster);
     assert_ne!(rebuilt, old);
-    cluster.kill(0);
-    cluster.restart(0).await;
+    restart(&mut cluster).await;
     assert_eq!(engine(&cluster), rebuilt);
 
     lose_entry(&mut cluster, &keys::blocks().start).await;
