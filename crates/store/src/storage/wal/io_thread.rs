@@ -159,7 +159,7 @@ impl IoThread {
             self.closing = request == Some(Request::Close);
             self.commit(shared, jobs)?;
             match request {
-                None => {}
+                None => self.preallocate_if_due()?,
                 Some(Request::Retire(number)) => self.retire(shared, number)?,
                 Some(Request::Close) => return self.close(shared),
             }
@@ -293,9 +293,6 @@ impl IoThread {
         if let Some((index, _, location)) = batch.locations.last() {
             self.vote_file.set_end(EntriesEnd::of(*index, location));
         }
-        if !self.spare.is_started() && self.tail.at.offset > self.tail.size / 2 {
-            self.preallocate()?;
-        }
         if batch.purges {
             self.drop_purged(shared)
         } else {
@@ -381,7 +378,10 @@ impl IoThread {
         create_zero_filled(&*self.fs, &path, needed.max(self.options.segment_bytes), zeros)
     }
 
-    fn preallocate(&mut self) -> io::Result<()> {
+    fn preallocate_if_due(&mut self) -> io::Result<()> {
+        if self.spare.is_started() || self.tail.at.offset <= self.tail.size / 2 {
+            return Ok(());
+        }
         let fs = self.fs.clone();
         let path = self.dir.join(SPARE_FILE);
         let size = self.options.segment_bytes;
