@@ -82,6 +82,9 @@ pub struct MemberStatus {
     /// Seconds since it last cleared its own NOSPACE alarm in this run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nospace_cleared_s: Option<u64>,
+    /// Why it does not count as having disk space.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_shortage: Option<DiskShortage>,
     /// A recent restore of data that was unexpectedly old.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub old_restore: Option<String>,
@@ -164,6 +167,19 @@ pub fn reported_problems<'a>(statuses: impl Iterator<Item = &'a MemberStatus>) -
             .or_insert(described);
     }
     problems.into_values().collect()
+}
+
+/// Why a member does not count as having disk space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DiskShortage {
+    /// It refuses entries, and falls behind.
+    Full,
+    /// It cannot catch up, because the leader's snapshot does not fit.
+    NoRoomForSnapshot,
+    /// It has no room for new data.
+    #[serde(other)]
+    Low,
 }
 
 /// The machine resources and settings that the server reports.

@@ -2,8 +2,8 @@
 
 use bytesize::ByteSize;
 
-use super::{Check, ClusterHealth, Finding, Reports};
-use crate::status::member::MemberStatus;
+use super::{Check, ClusterHealth, Finding, Reports, names};
+use crate::status::member::{DiskShortage, MemberStatus};
 
 /// The share of the quota, and of the memory for the index, from which a member is short of space.
 pub const MAX_USED_PERCENT: u64 = 80;
@@ -27,6 +27,7 @@ pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
             health.findings.push(finding.about(member.id));
         }
     }
+    health.findings.extend(quorum_without_space(reports));
     let usage = reports.each(|status| {
         let free = ByteSize(status.resources.free_disk?);
         Some(format!(
@@ -40,9 +41,27 @@ pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
         .extend(usage.map(|usage| Finding::ok(Check::Space, usage)));
 }
 
+/// Reports the voters that are short of disk space, if the others are no majority.
+fn quorum_without_space(reports: Reports<'_>) -> Option<Finding> {
+    let voters = reports.0.iter().filter(|member| member.voter).count();
+    let short = reports
+        .running()
+        .filter(|(member, status)| member.voter && status.disk_shortage.is_some());
+    let count = short.clone().count();
+    (count > 0 && 2 * (voters - count) <= voters).then(|| {
+        let names = names(short.map(|(member, _)| member));
+        Finding::fail(
+            Check::Space,
+            format!("writes are refused, because no majority has disk space: it is low on {names}"),
+            "free space on those disks, or delete keys and compact (see pontoon explain no-space)",
+        )
+    })
+}
+
 /// Whether deleting keys would relieve this member.
 pub fn is_short_of_space(status: &MemberStatus) -> bool {
     status.alarms.iter().any(|alarm| alarm == "NOSPACE")
+        || status.disk_shortage.is_some()
         || quota(status).is_some()
         || memory(status).is_some()
         || status.resources.free_disk.is_some_and(|free| free < status.bytes)
@@ -64,9 +83,25 @@ fn quota(status: &MemberStatus) -> Option<Finding> {
 }
 
 fn disk(status: &MemberStatus) -> Option<Finding> {
-    let free = ByteSize(status.resources.free_disk.filter(|free| *free < MIN_FREE_DISK)?);
+    let free = ByteSize(status.resources.free_disk?);
+    let consequence = match status.disk_shortage {
+        None if free.0 >= MIN_FREE_DISK => return None,
+        None => "",
+        Some(DiskShortage::Low) => ", which is too little for new data",
+        Some(DiskShortage::Full) => ", so the member falls behind",
+        Some(DiskShortage::NoRoomForSnapshot) => {
+            ", which is too little for the snapshot that the member needs"
+        }
+    };
     let next = "free disk space, or compact (--auto-compaction-retention)";
-    Some(Finding::warn(Check::Space, format!("the disk has {free} left"), next).with_compaction_warning())
+    Some(
+        Finding::warn(
+            Check::Space,
+            format!("the disk has {free} left{consequence}"),
+            next,
+        )
+        .with_compaction_warning(),
+    )
 }
 
 fn certificate(status: &MemberStatus) -> Option<Finding> {

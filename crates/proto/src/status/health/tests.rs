@@ -103,6 +103,28 @@ fn each_reported_problem_gives_one_finding() {
 }
 
 #[test]
+fn majority_without_disk_space_fails_with_its_members_and_causes() {
+    let short = |cause| json!({"disk_shortage": cause, "free_disk": 2 * GIB});
+    assert_eq!(
+        problems(&cluster(short("full"))),
+        ["warn space: n3: the disk has 2.0 GiB left, so the member falls behind"]
+    );
+    let members = [
+        voter(1, json!({})),
+        voter(2, short("no-room-for-snapshot")),
+        voter(3, short("low")),
+    ];
+    let found = problems(&members).join("\n");
+    for expected in [
+        "fail space: writes are refused, because no majority has disk space: it is low on n2, n3",
+        "n2: the disk has 2.0 GiB left, which is too little for the snapshot",
+        "n3: the disk has 2.0 GiB left, which is too little for new data",
+    ] {
+        assert!(found.contains(expected), "{found}");
+    }
+}
+
+#[test]
 fn released_fields_repeat_the_alarms_and_warnings() {
     let health = assess(&cluster(json!({"alarms": ["NOSPACE"], "bytes": 90 * GIB})));
     assert_eq!(health.alarms, ["NOSPACE: writes are refused"]);
