@@ -49,7 +49,7 @@ pub fn set_state_aside(dir: &Path, reserve: u64) -> io::Result<()> {
         return Ok(());
     }
     remove_dir(&kept)?;
-    if free_bytes(dir)? >= 2 * size(&state)? + reserve {
+    if free_bytes(dir).unwrap_or(u64::MAX) >= 2 * size(&state)? + reserve {
         rename_dir(&state, &kept)?;
         tracing::warn!(dir = %kept.display(), "kept the diverged state for diagnosis");
     } else {

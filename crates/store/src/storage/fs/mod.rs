@@ -131,9 +131,12 @@ impl io::Seek for PacedWriter<'_> {
     }
 }
 
-/// Bytes available to this process on the file system of `path`.
+/// Bytes available to this process on the file system of `path`. Fails if it has no size, like `ramfs`.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(path)?;
+    if stat.f_blocks == 0 {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
