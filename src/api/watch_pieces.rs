@@ -79,7 +79,7 @@ async fn add_stored(
     let measured = if events.first() < view.compacted() {
         Err(Error::Compacted.into())
     } else {
-        let pin = Pin::new(reader.clone(), view, Revision::end_of(events.first() - 1));
+        let pin = Pin::new(server, view, Revision::end_of(events.first() - 1));
         measure(
             server,
             ticket.account(),

@@ -32,6 +32,7 @@ use super::{cluster_key, peer_port};
 use crate::config::OnDivergence;
 use crate::journal::Event;
 use crate::port::listen::bind::Socket;
+use crate::raft::disk_space::{Usage, Use};
 use crate::raft::network::Peers;
 use crate::raft::open::{OpenError, Options};
 use crate::raft::repair::{
@@ -220,9 +221,12 @@ impl Opener<'_> {
         let what = divergence.what.clone();
         journal.record(Event::Mismatch { what: what.clone() });
         let repaired = self.repair(&options, Some(divergence), &what).await?;
-        diverged::set_state_aside(self.data_dir.path(), options.engines.budget.log_floor())
-            .and_then(|()| diverged::clear(self.data_dir.path()))
-            .context("cannot move the diverged state aside")?;
+        diverged::set_state_aside(
+            self.data_dir.path(),
+            options.disk.policy.floor(&Usage::default(), Use::Load),
+        )
+        .and_then(|()| diverged::clear(self.data_dir.path()))
+        .context("cannot move the diverged state aside")?;
         let replica = Replica::open(options).await?;
         replica.metrics().agreement.record_repair();
         if let Repaired::From(source) = repaired {

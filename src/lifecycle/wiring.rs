@@ -21,6 +21,7 @@ use crate::metrics::Metrics;
 use crate::port::listen::bind::Socket;
 use crate::port::listen::certificates::Certificates;
 use crate::raft::Timing;
+use crate::raft::disk_space::{DiskConfig, Policy};
 use crate::raft::identity::Identity;
 use crate::raft::network::Peers;
 use crate::raft::open::Options;
@@ -136,6 +137,15 @@ fn replica_options(
             budget,
             sizes: environment.store.sizes,
         },
+        disk: DiskConfig {
+            fs: environment.fs.clone(),
+            data_dir: data_dir.path().to_path_buf(),
+            wal_dir: data_dir.join("wal"),
+            policy: Policy {
+                budget,
+                reserve: config.disk_reserve_bytes.unwrap_or(budget.reserve()),
+            },
+        },
         wal: WalOptions {
             segment_bytes: budget.segment_bytes,
             ..environment.wal.clone()
@@ -223,13 +233,11 @@ fn disk_budget(config: &Config, data_dir: &DataDir, environment: &Environment) -
 }
 
 fn quota_config(config: &Config, data_dir: &DataDir, environment: &Environment) -> QuotaConfig {
-    let default_reserve = disk_budget(config, data_dir, environment).reserve();
     QuotaConfig {
         fs: environment.fs.clone(),
         quota: config.quota_bytes,
         memory: environment.memory.clone(),
         auto_recover: config.auto_recover_space,
-        reserve: config.disk_reserve_bytes.unwrap_or(default_reserve),
         data_dir: data_dir.path().to_path_buf(),
     }
 }

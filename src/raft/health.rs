@@ -101,6 +101,11 @@ impl Health {
         self.machine.lock().report(Instant::now())
     }
 
+    /// The health report of `peer`, unless it is stale.
+    pub(super) fn peer_report(&self, peer: u64) -> Option<HealthReport> {
+        self.machine.lock().peer_report(Instant::now(), peer).cloned()
+    }
+
     /// Reads the link to `peer`. Returns `None` if this member does not probe it.
     pub fn link<T>(&self, peer: u64, read: impl FnOnce(&Link) -> T) -> Option<T> {
         self.machine.lock().link(peer).map(read)
@@ -108,8 +113,17 @@ impl Health {
 
     /// Waits until the link to `peer` meets a condition.
     pub(super) async fn wait_for_link(&self, peer: u64, is_met: impl Fn(&Link) -> bool) {
+        self.wait_until(|| self.link(peer, &is_met) == Some(true)).await;
+    }
+
+    /// Waits until this member reports a low disk.
+    pub(super) async fn wait_for_low_disk(&self) {
+        self.wait_until(|| self.report().disk_is_low).await;
+    }
+
+    async fn wait_until(&self, is_met: impl Fn() -> bool) {
         let mut polled = self.polled.subscribe();
-        while self.link(peer, &is_met) != Some(true) {
+        while !is_met() {
             // `self` holds the sender, so this cannot fail.
             let _ = polled.changed().await;
         }

@@ -18,7 +18,8 @@ use tokio::sync::{Notify, watch};
 use crate::metrics::Metrics;
 use crate::raft::apply::defragmenter::{DefragmentError, Defragmenter};
 use crate::raft::apply::state_machine::rewrite_snapshot;
-use crate::raft::disk_space::{DiskSpace, Headroom};
+use crate::raft::disk_space::policy::CurrentSnapshot;
+use crate::raft::disk_space::{Disk, DiskSpace, PeerDisks};
 use crate::raft::leadership::Link;
 use crate::raft::log::purge::{self, Constraints};
 use crate::raft::network::Peers;
@@ -45,7 +46,8 @@ pub struct Housekeeping {
     pub(super) defragmenter: Defragmenter,
     pub(super) peers: Arc<Peers>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) headroom: Arc<Headroom>,
+    pub(super) disk: Arc<Disk>,
+    pub(super) peer_disks: Arc<PeerDisks>,
     pub(super) budget: DiskBudget,
     /// See [`Housekeeping::reclaim_disk_space`].
     pub(super) reclaim: Notify,
@@ -71,7 +73,7 @@ impl Housekeeping {
         let mut policy = SnapshotPolicy::new(snapshot_count, self.budget);
         loop {
             let request = tokio::time::timeout_at(tick::next(POLL_INTERVAL), self.reclaim.notified());
-            let is_disk_low = request.await.is_ok() || self.headroom.disk_space() != DiskSpace::Enough;
+            let is_disk_low = request.await.is_ok() || self.disk.is_low();
             let metrics = self.raft.metrics().borrow_watched().clone();
             metrics.running_state?;
             let current = self.snapshots.current();
@@ -81,7 +83,7 @@ impl Housekeeping {
                 snapshot: current.as_ref().and_then(|current| current.meta.last_log_id),
                 size: current.map_or(0, |current| current.snapshot.size()),
                 stale: self.snapshots.stale_bytes(),
-                is_urgent: is_disk_low && self.would_snapshot_free_space(),
+                is_urgent: self.is_snapshot_urgent(),
             };
             // A new snapshot needs a new entry, which an idle cluster does not write and a full disk refuses.
             if policy.is_due(&seen) && !self.rewrite_snapshot().await {
@@ -132,7 +134,13 @@ impl Housekeeping {
         else {
             return false;
         };
-        let written = rewrite_snapshot(&self.raft, self.snapshots.clone(), current.meta).await;
+        let written = rewrite_snapshot(
+            &self.raft,
+            self.snapshots.clone(),
+            self.disk.clone(),
+            current.meta,
+        )
+        .await;
         if let Some(Err(error)) = &written {
             tracing::warn!(%error, "failed to release the value files that only the snapshot needs");
         }
@@ -141,8 +149,7 @@ impl Housekeeping {
 
     /// During a repair, the current snapshot may have the only copy of a version.
     fn can_take_snapshot(&self) -> bool {
-        let (total, exclusive) = self.reader.snapshot_bytes();
-        !self.reader.store().is_repairing() && self.snapshots.has_space(total, exclusive)
+        !self.reader.store().is_repairing() && self.disk.has_room_for_snapshot()
     }
 
     /// Returns unused space of the engine to the file system. The member keeps serving.
@@ -179,17 +186,16 @@ impl Housekeeping {
         // purge.
         let is_purge_pending =
             wal.entry_bytes() > 3 * self.budget.segment_bytes && wal.state().first < self.snapshot_index();
-        is_purge_pending || wal.has_purged_segments() || self.would_snapshot_free_space()
+        is_purge_pending || wal.has_purged_segments() || self.is_snapshot_urgent()
     }
 
-    /// Runs garbage collection at full speed. Returns whether there is garbage and enough space to collect
-    /// it.
+    /// Runs garbage collection at full speed. Returns whether there is garbage.
     pub fn reclaim_garbage(&self) -> bool {
-        let can_reclaim = self.reader.has_garbage() && self.defragmenter.can_collect_garbage();
-        if can_reclaim {
+        let has_garbage = self.reader.has_garbage();
+        if has_garbage {
             self.reader.request_gc(GcPace::Full);
         }
-        can_reclaim
+        has_garbage
     }
 
     /// The last entry in the current snapshot; 0 without one.
@@ -197,13 +203,15 @@ impl Housekeeping {
         self.snapshots.last_log_id().map_or(0, |log_id| log_id.index)
     }
 
-    /// Whether a snapshot would free more than a segment, and can be taken.
-    fn would_snapshot_free_space(&self) -> bool {
-        let segment = self.budget.segment_bytes;
-        let applied = *self.applied.borrow();
-        let (kept_from, _) = self.wal.newest(u64::MAX, segment);
-        let frees_log = self.snapshot_index() + 1 < kept_from.min(applied);
-        (frees_log || self.snapshots.stale_bytes() > segment) && self.can_take_snapshot()
+    /// Whether the disk needs the space that a snapshot would free, and one can be taken.
+    fn is_snapshot_urgent(&self) -> bool {
+        let current = || CurrentSnapshot {
+            is_outdated: *self.applied.borrow() > self.snapshot_index(),
+            stale_bytes: self.snapshots.stale_bytes(),
+            file_bytes: self.snapshots.current().map_or(0, |it| it.snapshot.file_bytes()),
+        };
+        let policy = self.disk.policy();
+        policy.is_snapshot_urgent(&self.disk.usage(), self.disk.is_low(), current) && self.can_take_snapshot()
     }
 
     /// The lowest index after which a member that is catching up needs this member's log.
@@ -237,10 +245,10 @@ impl Housekeeping {
 
     /// Whether a follower can retain entries for another member without falling behind itself.
     async fn can_spare_space(&self) -> bool {
-        match self.headroom.disk_space() {
+        match self.disk.level() {
             DiskSpace::Enough | DiskSpace::Low => true,
             // If a burst has filled the other disks too, this member is about to accept data again.
-            DiskSpace::Critical => !self.headroom.others_have_disk_space().await,
+            DiskSpace::Critical => !self.peer_disks.others_have_disk_space().await,
             DiskSpace::Full => false,
         }
     }

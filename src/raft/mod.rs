@@ -24,7 +24,7 @@
 //! | [`read_index`] | linearizable reads |
 //! | [`membership`] | membership changes, one at a time |
 //! | [`view`] | the leader, membership and log positions that openraft reports |
-//! | [`disk_space`] | the free disk space on this member and its peers |
+//! | [`disk_space`] | decides what may use the free disk space |
 //! | [`housekeeping`] | takes snapshots and purges the log |
 //! | [`open`] | recovers the log and the applied state from disk |
 //! | [`repair`] | finds and repairs damaged or diverged data |

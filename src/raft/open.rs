@@ -48,6 +48,7 @@ use crate::raft::apply::defragmenter::{Defragmenter, numbered_engines};
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
 use crate::raft::apply::state_machine::{FeatureLevelSink, LeaseSink, TokenSink};
 use crate::raft::capacity::{OwnPool, Pools};
+use crate::raft::disk_space::{Disk, DiskConfig, Usage, Use};
 use crate::raft::entry::is_later_vote;
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::identity::Identity;
@@ -67,6 +68,7 @@ pub struct Options {
     pub snapshot_dir: PathBuf,
     /// The engines that hold the applied state.
     pub engines: EngineDirs,
+    pub disk: DiskConfig,
     /// Sizes of the log.
     pub wal: WalOptions,
     /// Sizes of the store's caches.
@@ -184,7 +186,7 @@ fn recover_state(options: &Options, wal: Wal) -> Result<Recovered, OpenError> {
     if let Some(at) = &snapshot_at {
         log.reconcile_with_snapshot(at)?;
     }
-    let defragmenter = Defragmenter::new(options.engines.clone(), numbered_engines(options.engines.clone()));
+    let defragmenter = Defragmenter::new(numbered_engines(options.engines.clone()));
     let (state, applied_meta) = open_state(options, &log, &snapshots, &defragmenter)?;
     Ok(Recovered {
         wal,
@@ -247,7 +249,7 @@ pub(super) fn wal_options(options: &Options) -> WalOptions {
 pub(crate) fn open_state(
     options: &Options,
     log: &LogStore,
-    snapshots: &SnapshotStore,
+    snapshots: &Arc<SnapshotStore>,
     defragmenter: &Defragmenter,
 ) -> Result<(State, AppliedMeta), OpenError> {
     let damage = match open_existing(options, log, snapshots)? {
@@ -270,28 +272,35 @@ pub(crate) fn open_state(
 /// Rebuilds the state, and removes all earlier engines.
 fn replace_state(
     options: &Options,
-    snapshots: &SnapshotStore,
+    snapshots: &Arc<SnapshotStore>,
     defragmenter: &Defragmenter,
 ) -> Result<(State, AppliedMeta), OpenError> {
     // Keep the old engines in case the snapshot turns out to be damaged, unless the new engine needs their
     // space.
     let old = options.engines.numbers()?;
-    let remove_old = || old.iter().try_for_each(|number| options.engines.remove(*number));
-    match rebuild(defragmenter, snapshots, options.store.clone()) {
-        Ok(rebuilt) => {
-            remove_old()?;
-            Ok(rebuilt)
-        }
-        Err(damaged @ OpenError::Damaged(_)) => Err(damaged),
-        Err(error) => {
-            snapshots.verify_values().map_err(snapshot_error)?;
-            tracing::warn!(%error, "rebuild failed: removing the old applied state and retrying");
-            for number in options.engines.numbers()? {
-                options.engines.remove(number)?;
+    if old.is_empty() || has_room_to_rebuild(options, snapshots) {
+        match rebuild(defragmenter, snapshots, options.store.clone()) {
+            Ok(rebuilt) => {
+                old.iter()
+                    .try_for_each(|number| options.engines.remove(*number))?;
+                return Ok(rebuilt);
             }
-            rebuild(defragmenter, snapshots, options.store.clone())
+            Err(damaged @ OpenError::Damaged(_)) => return Err(damaged),
+            Err(error) => tracing::warn!(%error, "rebuild failed: retrying without the old applied state"),
         }
     }
+    snapshots.verify_values().map_err(snapshot_error)?;
+    for number in options.engines.numbers()? {
+        options.engines.remove(number)?;
+    }
+    rebuild(defragmenter, snapshots, options.store.clone())
+}
+
+fn has_room_to_rebuild(options: &Options, snapshots: &Arc<SnapshotStore>) -> bool {
+    let file = snapshots.current().map(|current| current.snapshot);
+    let bytes = |usage: &Usage| file.map_or(0, |file| usage.loaded_bytes(file.size(), file.file_bytes()));
+    let disk = Disk::new(options.disk.clone(), snapshots.clone(), None);
+    disk.check(Use::Load, bytes).is_ok()
 }
 
 /// The applied state that a start finds.

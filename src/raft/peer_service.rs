@@ -19,7 +19,6 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::network::{MAX_MESSAGE, wire_vote};
-use crate::raft::disk_space::DiskSpace;
 use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::fatal_error::stopping;
 use crate::raft::identity::{Contact, Identity};
@@ -328,7 +327,7 @@ impl Peer for PeerService {
             })
             .map(move |request| {
                 replica.record_leader_contact(request.vote);
-                let room = replica.headroom().reserve_room_for(&request.entries);
+                let room = replica.disk().reserve_entries(&request.entries);
                 let replica = replica.clone();
                 async move {
                     let Some(_room) = room else {
@@ -388,7 +387,7 @@ impl Peer for PeerService {
         Ok(Response::new(peer::ConfirmVoteReply {
             padding,
             vote: vote.as_ref().map(to_wire_vote),
-            disk_is_low: self.replica.headroom().disk_space() != DiskSpace::Enough,
+            disk_is_low: self.replica.disk().is_low(),
         }))
     }
 

@@ -30,7 +30,7 @@ use pontoon_store::state::{Options, State, TokenChange};
 use pontoon_store::storage::Sizes;
 use pontoon_store::storage::fs::{Fs, SimFs};
 use pontoon_store::storage::wal::{Wal, WalOptions};
-use pontoon_store::storage::{Engine, EngineDirs, MemoryEngine};
+use pontoon_store::storage::{Engine, MemoryEngine};
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
@@ -38,6 +38,7 @@ use self::cluster::Cluster;
 use super::apply::applied_meta::AppliedMeta;
 use super::apply::defragmenter::Defragmenter;
 use super::apply::state_machine::{StateMachine, StateMachineContext};
+use super::disk_space::DiskConfig;
 use super::entry::new_log_id;
 use super::fatal_error::FatalErrorSignal;
 use super::log::log_store::LogStore;
@@ -58,7 +59,7 @@ fn memory() -> Arc<dyn Engine> {
 
 /// Opens engines in memory.
 fn defragmenter() -> Defragmenter {
-    Defragmenter::new(EngineDirs::small("/nowhere".into()), Arc::new(|| Ok(memory())))
+    Defragmenter::new(Arc::new(|| Ok(memory())))
 }
 
 pub(super) fn empty_log() -> LogStore {
@@ -75,6 +76,7 @@ fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
         stage_bytes: 32 << 20,
         log: empty_log(),
         snapshots,
+        disk: DiskConfig::unlimited(),
         defragmenter: defragmenter(),
         options: Options::small(),
         applied: watch::channel(0).0,
@@ -267,7 +269,7 @@ async fn preloaded_snapshot_is_installed_without_reloading() {
         Ok(memory())
     };
     let context = StateMachineContext {
-        defragmenter: Defragmenter::new(EngineDirs::small("/nowhere".into()), Arc::new(fresh_engine)),
+        defragmenter: Defragmenter::new(Arc::new(fresh_engine)),
         ..context(snapshots.clone())
     };
     let (state, _) = State::open(memory(), Options::small()).unwrap();

@@ -130,6 +130,7 @@ impl StatusReporter {
                 .nospace_cleared
                 .load_full()
                 .map(|at| at.elapsed().as_secs()),
+            disk_shortage: self.replica.disk().shortage(),
             old_restore: reader.restore_warning(journal.now() as i64),
             archives: self.archives.all(),
             footprint: reader.footprint(),

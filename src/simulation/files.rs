@@ -152,8 +152,7 @@ pub fn check_log_after_snapshot(replica: &Replica, record: &Record) -> Result<()
         return Ok(());
     };
     let first = replica.view().progress().first;
-    let may_have_been_full =
-        replica.wal().bytes_written() > replica.headroom().disk_budget().max_log_bytes(0);
+    let may_have_been_full = replica.wal().bytes_written() > replica.disk().policy().budget.max_log_bytes(0);
     let is_retained_for = replica
         .membership_status()
         .nodes

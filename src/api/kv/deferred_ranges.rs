@@ -207,7 +207,7 @@ impl<'a> PendingReads<'a> {
                 read => return read.map(|memory| (Vec::new(), Some(memory))),
             }
         }
-        let pin = Pin::new(server.reader().clone(), self.pinned, oldest);
+        let pin = Pin::new(server, self.pinned, oldest);
         let cursor = |read: &PendingRead<'_>| RangeCursor::new(read.request.clone(), read.upto, read.count);
         let mut cursors = Vec::from_iter(self.reads.iter().map(cursor));
         let memory = sort(server, ticket, &pin, &mut cursors).await?;

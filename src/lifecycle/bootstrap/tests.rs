@@ -20,6 +20,7 @@ use super::steps::{describe_wait, rejoin};
 use super::*;
 use crate::lifecycle::decision::{Data, Decision, Survey, Wait, decide};
 use crate::raft::Timing;
+use crate::raft::disk_space::DiskConfig;
 use crate::raft::identity::Identity;
 use crate::raft::open::Options;
 use crate::raft::peer_service::{LeaseClock, MembershipRequest, PeerInfo, PeerService};
@@ -85,6 +86,7 @@ async fn member_without_cluster(
         has_log: false,
         snapshot_dir: dir.join(name).join("snapshots"),
         engines: EngineDirs::small(dir.join(name).join("state")),
+        disk: DiskConfig::unlimited(),
         wal: WalOptions::default(),
         store: pontoon_store::state::Options::small(),
         purge_limits: Default::default(),

@@ -51,6 +51,7 @@ use super::digests::Digests;
 use super::persist_thread::PersistThread;
 use crate::journal::Journal;
 use crate::metrics::Metrics;
+use crate::raft::disk_space::{Disk, DiskConfig};
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::proposals::forwarded::ForwardedProposals;
@@ -81,6 +82,7 @@ pub struct StateMachineContext {
     /// The source of deferred entries.
     pub log: LogStore,
     pub snapshots: Arc<SnapshotStore>,
+    pub disk: DiskConfig,
     /// Defragments, and opens engines for installed snapshots.
     pub defragmenter: Defragmenter,
     pub options: pontoon_store::state::Options,
@@ -184,6 +186,7 @@ pub(super) struct Applier {
     /// When the next command first needed a damaged version.
     blocked_since: Option<Instant>,
     persist_thread: PersistThread,
+    disk: Arc<Disk>,
     context: StateMachineContext,
 }
 
@@ -212,7 +215,12 @@ impl Drop for Applier {
 
 impl Applier {
     /// Creates the applier and starts the persist thread.
-    pub fn new(state: State, applied_meta: AppliedMeta, context: StateMachineContext) -> Self {
+    pub fn new(
+        state: State,
+        applied_meta: AppliedMeta,
+        disk: Arc<Disk>,
+        context: StateMachineContext,
+    ) -> Self {
         context
             .applied
             .send_replace(applied_meta.applied.map_or(0, |log_id| log_id.index));
@@ -222,7 +230,7 @@ impl Applier {
         if let Some(applied) = applied_meta.applied {
             context.digests.record(applied.index, state.digest());
         }
-        let persist_thread = start_persist_thread(&state, &context);
+        let persist_thread = start_persist_thread(&state, &disk, &context);
         Applier {
             state,
             applied_meta,
@@ -233,6 +241,7 @@ impl Applier {
             feature_level: 0,
             blocked_since: None,
             persist_thread,
+            disk,
             context,
         }
     }
@@ -501,7 +510,7 @@ impl Applier {
     pub fn replace(&mut self, state: State, applied_meta: AppliedMeta) -> State {
         // The snapshot contains everything that the old state has not persisted.
         self.persist_thread.abandon();
-        self.persist_thread = start_persist_thread(&state, &self.context);
+        self.persist_thread = start_persist_thread(&state, &self.disk, &self.context);
         let old = self.state.replace(state);
         if let Some(applied) = applied_meta.applied {
             self.context.digests.record(applied.index, self.state.digest());
@@ -523,10 +532,11 @@ impl Applier {
     }
 }
 
-fn start_persist_thread(state: &State, context: &StateMachineContext) -> PersistThread {
+fn start_persist_thread(state: &State, disk: &Arc<Disk>, context: &StateMachineContext) -> PersistThread {
     PersistThread::start(
         state.persister(),
         context.defragmenter.clone(),
+        disk.clone(),
         context.failure.clone(),
         context.metrics.clone(),
     )

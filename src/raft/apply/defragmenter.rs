@@ -16,6 +16,8 @@ use pontoon_store::state::{DefragResult, Persister};
 use pontoon_store::storage::{Engine, EngineDirs};
 use tokio::sync::{Notify, oneshot, watch};
 
+use crate::raft::disk_space::{Disk, NoRoom, Use, policy};
+
 /// Why the state was not defragmented. Nothing has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DefragmentError {
@@ -40,7 +42,6 @@ pub type FreshEngine = Arc<dyn Fn() -> io::Result<Arc<dyn Engine>> + Send + Sync
 /// Opens engines, and holds pending defragmentation requests. Clones share the requests.
 #[derive(Clone)]
 pub struct Defragmenter {
-    dirs: EngineDirs,
     fresh_engine: FreshEngine,
     /// Requests that arrive during a defragmentation share its result, which empties the list.
     waiting: Arc<Mutex<Vec<oneshot::Sender<DefragmentResult>>>>,
@@ -49,10 +50,8 @@ pub struct Defragmenter {
 }
 
 impl Defragmenter {
-    /// `fresh_engine` opens engines in `dirs`.
-    pub fn new(dirs: EngineDirs, fresh_engine: FreshEngine) -> Defragmenter {
+    pub fn new(fresh_engine: FreshEngine) -> Defragmenter {
         Defragmenter {
-            dirs,
             fresh_engine,
             waiting: Arc::default(),
             requested: Arc::default(),
@@ -93,7 +92,19 @@ impl Defragmenter {
     }
 
     /// Copies one slice, if a defragmentation is requested. Returns whether there is more to copy.
-    pub(super) fn step(&self, persister: &Persister) -> Result<bool, pontoon_store::storage::Error> {
+    pub(super) fn step(
+        &self,
+        persister: &Persister,
+        disk: &Disk,
+    ) -> Result<bool, pontoon_store::storage::Error> {
+        if !persister.is_defragmenting() && !self.is_requested() {
+            return Ok(false);
+        }
+        if let Err(NoRoom { needed, free }) = check_room(persister, disk) {
+            persister.abort_defragmentation();
+            self.respond(Err(DefragmentError::NoRoom { needed, free }));
+            return Ok(false);
+        }
         if persister.is_defragmenting() {
             let step = persister.defragment_step();
             if step.as_ref().is_err_and(|error| error.is_repairable()) {
@@ -112,36 +123,10 @@ impl Defragmenter {
             }
             return Ok(true);
         }
-        if self.waiting.lock().is_empty() {
-            return Ok(false);
-        }
-        if let Some(refusal) = self.refusal(persister) {
-            self.respond(Err(refusal));
-            return Ok(false);
-        }
         let engine = self.fresh_engine()?;
         tracing::info!("defragmenting the applied state");
         persister.defragment(engine)?;
         Ok(true)
-    }
-
-    /// sled cannot recover from a full disk, so the copy is not started if it might fill the disk.
-    fn refusal(&self, persister: &Persister) -> Option<DefragmentError> {
-        // An engine adds overhead to its contents.
-        let needed = 2 * persister.store().logical_bytes() + self.dirs.budget.gc_floor();
-        let free = self.free_bytes()?;
-        (free < needed).then_some(DefragmentError::NoRoom { needed, free })
-    }
-
-    /// Whether the disk has room for the data that garbage collection copies. Returns true if the free space
-    /// is unknown.
-    pub fn can_collect_garbage(&self) -> bool {
-        self.free_bytes()
-            .is_none_or(|free| free >= self.dirs.budget.gc_floor())
-    }
-
-    fn free_bytes(&self) -> Option<u64> {
-        self.dirs.fs.free_bytes(&self.dirs.dir).ok()
     }
 
     fn respond(&self, result: DefragmentResult) {
@@ -150,6 +135,17 @@ impl Defragmenter {
             let _ = waiting.send(result);
         }
     }
+}
+
+/// sled cannot recover from a full disk. So the whole copy must fit when it starts, and it is aborted if other
+/// writes take the space meanwhile.
+fn check_room(persister: &Persister, disk: &Disk) -> Result<(), NoRoom> {
+    let bytes = if persister.is_defragmenting() {
+        0
+    } else {
+        policy::defragmentation_bytes(persister.store().usage())
+    };
+    disk.check(Use::Copy, |_| bytes)
 }
 
 /// Opens each engine under the next number. No number is used twice, even if a snapshot is loaded during a

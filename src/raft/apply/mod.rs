@@ -18,6 +18,7 @@
 //! | [`snapshot_loader`] | loads a received snapshot alongside the state in use |
 //! | [`change_feed`] | the changes of each batch, for the watch hub |
 //! | [`persist_thread`] | commits to the engine, collects garbage, defragments |
+//! | `collector` | the steps of garbage collection, within the free disk space |
 //! | [`defragmenter`] | copies the state into a fresh engine |
 //! | [`background_throttle`] | slows garbage collection on a busy member |
 //! | [`apply_latency`] | counts and logs slow batches |
@@ -27,6 +28,7 @@ mod applier;
 pub mod apply_latency;
 pub mod background_throttle;
 pub mod change_feed;
+mod collector;
 pub mod defragmenter;
 pub mod digests;
 mod entry_loader;

@@ -14,16 +14,16 @@ use pontoon_store::threads::{Thread, timeout};
 use tokio::sync::Notify;
 
 use super::background_throttle::BackgroundThrottle;
+use super::collector::Collector;
 use super::defragmenter::Defragmenter;
 use crate::metrics::Metrics;
+use crate::raft::disk_space::Disk;
 use crate::raft::fatal_error::FatalErrorSignal;
 
 /// Pause between two commits, so that one transaction covers many entries.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// The longest sleep. Garbage can also become collectable without a notification, as when a disk has space again.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of keys that one slice of garbage collection visits.
-const GC_SLICE: usize = 16_000;
 /// The longest that a garbage collection is deferred, so that deleted secrets do not stay in the store.
 const MAX_GC_DELAY: Duration = Duration::from_hours(24);
 
@@ -40,6 +40,7 @@ impl PersistThread {
     pub fn start(
         persister: Persister,
         defragmenter: Defragmenter,
+        disk: Arc<Disk>,
         failure: FatalErrorSignal,
         metrics: Arc<Metrics>,
     ) -> Self {
@@ -50,7 +51,7 @@ impl PersistThread {
             let wake = wake.clone();
             let failure = failure.clone();
             Thread::start("save", async move {
-                if let Err(error) = run(&persister, &defragmenter, &metrics, &wake).await {
+                if let Err(error) = run(&persister, &defragmenter, &disk, &metrics, &wake).await {
                     report(&failure, &error);
                 }
             })
@@ -103,11 +104,13 @@ fn report(failure: &FatalErrorSignal, error: &storage::Error) {
 async fn run(
     persister: &Persister,
     defragmenter: &Defragmenter,
+    disk: &Arc<Disk>,
     metrics: &Metrics,
     wake: &Notify,
 ) -> storage::Result<()> {
     let mut throttle = BackgroundThrottle::new();
     let store = persister.store();
+    let collector = Collector { persister, disk };
     let (mut gc_revision, mut collected_at) = (store.gc_revision(), Instant::now());
     loop {
         let began = Instant::now();
@@ -116,23 +119,26 @@ async fn run(
         } else if began - collected_at > MAX_GC_DELAY {
             store.request_gc(GcPace::Gentle);
         }
+        // No other task requests this while the log is replayed.
+        if disk.is_low() && store.has_garbage() {
+            store.request_gc(GcPace::Full);
+        }
 
         let has_saved = persister.save()?;
         if has_saved {
             metrics.backend_commits.observe(began.elapsed());
         }
         persister.repair_step()?;
-        let can_collect = defragmenter.can_collect_garbage();
-        if has_saved && can_collect {
+        if has_saved {
             // Bypass the throttle, so that collection keeps up with steady writes.
-            persister.collect_garbage()?;
+            collector.collect_files()?;
         }
 
         // A client is waiting for the defragmentation, so it takes priority over garbage collection.
-        let is_defragmenting = (can_collect && collect_before_defragmenting(persister, defragmenter)?)
-            || defragmenter.step(persister)?;
-        let may_collect = !is_defragmenting && can_collect && throttle.remaining_pause().is_zero();
-        if is_defragmenting || (may_collect && collect_garbage_slice(persister, metrics, &mut throttle)?) {
+        let is_defragmenting =
+            collect_before_defragmenting(collector, defragmenter)? || defragmenter.step(persister, disk)?;
+        let may_collect = !is_defragmenting && throttle.remaining_pause().is_zero();
+        if is_defragmenting || (may_collect && collect_garbage_slice(collector, metrics, &mut throttle)?) {
             // Yield, so that the thread can be stopped here.
             tokio::task::yield_now().await;
             continue;
@@ -143,7 +149,8 @@ async fn run(
             || !throttle.remaining_pause().is_zero()
             || defragmenter.is_requested()
             || store.is_repairing()
-            || store.is_gc_pending();
+            || store.is_gc_pending()
+            || disk.is_low();
         if !has_work {
             tokio::select! {
                 biased;
@@ -164,27 +171,27 @@ async fn run(
 
 /// One slice of the collection that precedes a defragmentation, which would otherwise copy compacted versions.
 /// Returns whether there is more.
-fn collect_before_defragmenting(persister: &Persister, defragmenter: &Defragmenter) -> storage::Result<bool> {
+fn collect_before_defragmenting(
+    collector: Collector<'_>,
+    defragmenter: &Defragmenter,
+) -> storage::Result<bool> {
+    let persister = collector.persister;
     if !defragmenter.is_requested() || persister.is_defragmenting() {
         return Ok(false);
     }
     persister.store().request_gc(GcPace::Gentle);
-    persister.collect_garbage()?;
-    persister.gc_step(GC_SLICE)
+    collector.collect_versions()
 }
 
 /// One slice of garbage collection. Returns whether there is more.
 fn collect_garbage_slice(
-    persister: &Persister,
+    collector: Collector<'_>,
     metrics: &Metrics,
     throttle: &mut BackgroundThrottle,
 ) -> storage::Result<bool> {
     let began = Instant::now();
-    // Collect both versions and engine files. Otherwise the engine would keep growing until a long collection
-    // ends.
-    let versions = persister.gc_step(GC_SLICE)?;
-    let files = persister.collect_garbage()?;
-    let more = versions || files;
+    let persister = collector.persister;
+    let more = collector.collect_slice()?;
     metrics.versions_reclaimed.add(persister.take_reclaimed());
     if more {
         throttle.record_slice(began.elapsed(), persister.take_gc_pace())

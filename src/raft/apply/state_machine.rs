@@ -39,6 +39,7 @@ use super::entry_loader::EntryLoader;
 use super::snapshot_loader::SnapshotLoader;
 use crate::journal::{Event, Journal};
 use crate::metrics::Metrics;
+use crate::raft::disk_space::{Contents, Disk, Reservation};
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::deferred::placeholders;
 use crate::raft::log::log_store::LogStore;
@@ -77,6 +78,7 @@ pub struct StateMachine {
     log: LogStore,
     /// Turns an installed snapshot into a state.
     loader: SnapshotLoader,
+    disk: Arc<Disk>,
     snapshots: Arc<SnapshotStore>,
     metrics: Arc<Metrics>,
     journal: Arc<Journal>,
@@ -89,6 +91,16 @@ impl StateMachine {
         let batches = context.stage_bytes / (2 * MAX_BATCH_BYTES);
         let (tasks, queue) = mpsc::channel(batches.max(1));
         let failure = context.failure.clone();
+        let contents = Contents {
+            log: context.log.clone(),
+            reader: state.reader(),
+            applied: context.applied.subscribe(),
+        };
+        let disk = Arc::new(Disk::new(
+            context.disk.clone(),
+            context.snapshots.clone(),
+            Some(contents),
+        ));
         let machine = StateMachine {
             tasks,
             unfinished: Arc::default(),
@@ -96,10 +108,11 @@ impl StateMachine {
             reader: state.reader(),
             log: context.log.clone(),
             loader: SnapshotLoader::new(context.defragmenter.clone(), context.options.clone()),
+            disk: disk.clone(),
             snapshots: context.snapshots.clone(),
             metrics: context.metrics.clone(),
             journal: context.journal.clone(),
-            applier: Arc::new(Mutex::new(Applier::new(state, applied_meta, context))),
+            applier: Arc::new(Mutex::new(Applier::new(state, applied_meta, disk, context))),
         };
         let applier = machine.applier.clone();
         let unfinished = machine.unfinished.clone();
@@ -133,6 +146,10 @@ impl StateMachine {
     /// Loads snapshots that are about to be installed.
     pub fn loader(&self) -> SnapshotLoader {
         self.loader.clone()
+    }
+
+    pub fn disk(&self) -> Arc<Disk> {
+        self.disk.clone()
     }
 
     /// Reads the published state. Stays valid when a snapshot is installed.
@@ -287,27 +304,29 @@ impl RaftStateMachine<Types> for StateMachine {
         if !force && self.reader.store().is_repairing() {
             return None;
         }
-        let reader = self.reader.clone();
-        let snapshots = self.snapshots.clone();
-        let space = threads::spawn_blocking(move || {
-            let (total, exclusive) = reader.snapshot_bytes();
-            (total, exclusive, snapshots.has_space(total, exclusive))
+        let mut builder = self.get_snapshot_builder().await;
+        let disk = self.disk.clone();
+        let reserved = threads::spawn_blocking(move || {
+            let source = builder.source.as_ref();
+            builder.reservation = source.and_then(|(source, _)| disk.reserve_snapshot(source));
+            builder
         });
-        let (total, exclusive, has_space) = space.await.ok()?;
-        if force || has_space {
-            return Some(SnapshotBuilder {
-                fallback: self.snapshots.current().filter(|_| !force),
-                ..self.get_snapshot_builder().await
-            });
+        let builder = reserved.await.ok()?;
+        if !force && builder.reservation.is_none() {
+            tracing::warn!("{SKIPPED_SNAPSHOT}");
+            return None;
         }
-        tracing::warn!(total, exclusive, "{SKIPPED_SNAPSHOT}");
-        None
+        Some(SnapshotBuilder {
+            fallback: self.snapshots.current().filter(|_| !force),
+            ..builder
+        })
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let source = self.run_on_apply_thread(|applier| (applier.snapshot(), applier.applied_meta().clone()));
         SnapshotBuilder {
             source: source.await.ok(),
+            reservation: None,
             fallback: None,
             reader: self.reader.clone(),
             snapshots: self.snapshots.clone(),
@@ -352,6 +371,7 @@ impl RaftStateMachine<Types> for StateMachine {
 pub struct SnapshotBuilder {
     /// `None` once it is used, or if the apply thread has stopped.
     source: Option<(SnapshotSource, AppliedMeta)>,
+    reservation: Option<Reservation>,
     /// The result if the disk fills up. openraft stops at an error, but ignores a snapshot that it already has.
     fallback: Option<Snapshot>,
     reader: Reader,
@@ -371,10 +391,13 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         };
         let snapshots = self.snapshots.clone();
         let started_at = Instant::now();
-        let need = self.fallback.as_ref().map_or(Need::Required, |_| Need::Optional);
-        let built = threads::spawn_blocking(move || snapshots.build(meta, source, need))
-            .await
-            .map_err(io::Error::other)?;
+        let reservation = self.reservation.take();
+        let has_fallback = self.fallback.is_some();
+        let build = move || {
+            let optional = reservation.as_ref().filter(|_| has_fallback);
+            snapshots.build(meta, source, optional.map_or(Need::Required, Need::Optional))
+        };
+        let built = threads::spawn_blocking(build).await.map_err(io::Error::other)?;
         if let Err(error) = &built
             && is_disk_full(error)
             && let Some(fallback) = self.fallback.take()
@@ -407,18 +430,23 @@ pub async fn backup(raft: &Raft) -> Option<(SnapshotSource, Option<LogId>)> {
 }
 
 /// Writes the current snapshot, whose metadata is `meta`, again from the state. openraft takes no snapshot
-/// without a new entry. Returns `None` if one has been applied, or if Raft has stopped.
+/// without a new entry. Returns `None` if one has been applied, if the disk has no room, or if Raft has stopped.
 pub async fn rewrite_snapshot(
     raft: &Raft,
     snapshots: Arc<SnapshotStore>,
+    disk: Arc<Disk>,
     meta: SnapshotMeta,
 ) -> Option<io::Result<()>> {
     let (source, last) = backup(raft).await?;
     if last != meta.last_log_id {
         return None;
     }
-    let written = threads::spawn_blocking(move || snapshots.rewrite(&meta, source));
-    written.await.ok()
+    let written = threads::spawn_blocking(move || {
+        let reservation = disk.reserve_snapshot(&source)?;
+        let written = snapshots.rewrite(&meta, source, Need::Optional(&reservation));
+        (!written.as_ref().is_err_and(is_disk_full)).then_some(written)
+    });
+    written.await.ok()?
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use openraft::raft::VoteResponse;
-use pontoon_proto::pb::pontoon::peer::{HealthReport, LinkReport};
+use pontoon_proto::pb::pontoon::peer::{DiskReport, HealthReport, LinkReport};
 use tokio::time::Instant;
 
 pub use self::availability::{Leader, State};
@@ -94,6 +94,7 @@ pub struct Local {
     /// Since when new entries have waited for room in the log's backlog, without progress.
     pub log_blocked_since: Option<Instant>,
     pub disk_is_low: bool,
+    pub disk: DiskReport,
     pub priority: i32,
 }
 
@@ -424,6 +425,7 @@ impl Machine {
             commit_wait_ms: self.lags.commit.as_millis() as u64,
             committed: self.local.committed,
             disk_is_low: self.local.disk_is_low,
+            disk: Some(self.local.disk),
             is_busy: false,
             is_receiving: self.lags.is_receiving,
             is_leader,
@@ -437,7 +439,7 @@ impl Machine {
     }
 
     /// The current report of `peer`.
-    fn peer_report(&self, now: Instant, peer: u64) -> Option<&HealthReport> {
+    pub fn peer_report(&self, now: Instant, peer: u64) -> Option<&HealthReport> {
         Some(self.links.get(&peer)?.peer_report(now)?.1)
     }
 

@@ -136,6 +136,10 @@ impl LogStore {
         &self.backlog
     }
 
+    pub fn wal(&self) -> &Wal {
+        &self.wal
+    }
+
     /// The latest vote of this run. openraft's metrics show a vote only once it is durable.
     pub fn vote_write(&self) -> Option<VoteWrite> {
         *self.vote_write.borrow()

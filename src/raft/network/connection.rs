@@ -112,7 +112,12 @@ impl PeerConnection {
         if health.link(self.target, Link::is_down) == Some(true) {
             tracing::info!(to = %self.node.name, "delayed a snapshot for an unreachable member");
             let responds = health.wait_for_link(self.target, |link| !link.is_down());
-            let _ = timeout(MAX_SNAPSHOT_DELAY, responds).await;
+            tokio::select! {
+                biased;
+                _ = timeout(MAX_SNAPSHOT_DELAY, responds) => {}
+                // The open files would keep the space that garbage collection frees meanwhile.
+                () = health.wait_for_low_disk() => return Err(Status::unavailable("it is unreachable")),
+            }
         }
         let began = Instant::now();
         let bytes = snapshot.snapshot.size();

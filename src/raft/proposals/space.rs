@@ -1,4 +1,5 @@
-//! Charges each write against the leader's quota, disk and memory, whichever member received it.
+//! Charges each write against the leader's quota, disk and memory, and against the disks of a quorum, whichever
+//! member received it.
 //!
 //! Measuring sizes costs system calls, so it is done periodically. A write's estimated growth is *pending* from
 //! its admission until the first measurement that starts after it has finished.
@@ -33,12 +34,22 @@ pub struct Room {
     pub slack: u64,
 }
 
+/// The disk space that a voter has reported.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PeerRoom {
+    pub room: Room,
+    /// The size of the leader's entries that the report does not include.
+    pub unreported: u64,
+}
+
 /// One measurement.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Space {
     pub quota: Room,
     pub disk: Room,
     pub memory: Room,
+    /// An entry that no quorum has room for would block the deletes after it.
+    pub quorum_disk: PeerRoom,
     /// The entries in the log that are not applied. They include writes whose clients have given up.
     pub unapplied: u64,
 }
@@ -71,7 +82,21 @@ impl Room {
     }
 }
 
+impl PeerRoom {
+    pub const EXHAUSTED: PeerRoom = PeerRoom {
+        room: Room { left: 0, slack: 0 },
+        unreported: 0,
+    };
+
+    /// Orders voters by their remaining room.
+    pub fn rank(&self) -> impl Ord + use<> {
+        let left = self.room.left.saturating_sub(DISK_COPIES * self.unreported);
+        (left, !self.room.is_exhausted())
+    }
+}
+
 impl Space {
+    /// Whether this member has reached a limit of its own.
     pub fn is_exhausted(&self) -> bool {
         [self.quota, self.disk, self.memory]
             .into_iter()
@@ -89,7 +114,12 @@ impl Space {
         let disk = self
             .disk
             .shortage(DISK_COPIES * stored, DISK_COPIES * write.stored);
-        quota.max(disk).max(memory)
+        let PeerRoom { room, unreported } = self.quorum_disk;
+        let quorum_disk = room.shortage(
+            DISK_COPIES * (pending.stored + unreported),
+            DISK_COPIES * write.stored,
+        );
+        quota.max(disk).max(quorum_disk).max(memory)
     }
 }
 
@@ -192,7 +222,16 @@ mod tests {
                 memory: room,
                 ..Space::default()
             };
-            for (space, copies) in [(quota(left), 1), (disk, DISK_COPIES), (memory, 1)] {
+            let quorum = Space {
+                quorum_disk: PeerRoom { room, unreported: 0 },
+                ..Space::default()
+            };
+            for (space, copies) in [
+                (quota(left), 1),
+                (disk, DISK_COPIES),
+                (quorum, DISK_COPIES),
+                (memory, 1),
+            ] {
                 let refusal = |count| Some((count, space.shortage(bytes(count * size), bytes(size))?));
                 let (admitted, shortage) = (0..).find_map(refusal).unwrap();
                 assert!(admitted * size * copies <= left + 2);

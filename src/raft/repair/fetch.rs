@@ -10,6 +10,7 @@ use tonic::Status;
 use super::agreement::{BUILD, Divergence};
 use super::decision::Need;
 use crate::raft::Snapshot;
+use crate::raft::disk_space::{Disk, DiskConfig};
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::snapshot::SnapshotStore;
 use crate::tasks::erased;
@@ -21,6 +22,7 @@ pub(super) const BUILD_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Fetcher<'a> {
     peers: &'a Peers,
     snapshots: Arc<SnapshotStore>,
+    disk: Disk,
     divergence: Option<&'a Divergence>,
     /// The lowest last index that a confirmed leader has reported. A later one may never be applied in time.
     leader_end: Option<u64>,
@@ -30,10 +32,12 @@ impl<'a> Fetcher<'a> {
     pub(super) fn new(
         peers: &'a Peers,
         snapshots: Arc<SnapshotStore>,
+        disk: DiskConfig,
         divergence: Option<&'a Divergence>,
     ) -> Self {
         Fetcher {
             peers,
+            disk: Disk::new(disk, snapshots.clone(), None),
             snapshots,
             divergence,
             leader_end: None,
@@ -118,7 +122,10 @@ impl<'a> Fetcher<'a> {
         if head.last.is_none_or(|last| last.index < min_index) {
             return Err(Status::failed_precondition("its snapshot is too old"));
         }
-        let snapshot = self.snapshots.receive(&head, first, &mut chunks).await?;
+        let snapshot = self
+            .snapshots
+            .receive(&self.disk, &head, first, &mut chunks)
+            .await?;
         debug_assert!(
             need.is_met_by(snapshot.meta.last_log_id),
             "the snapshot must cover every entry that this member may have acknowledged and lost"

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pontoon_store::state::Reader;
 use pontoon_store::storage::wal::{Wal, WalError};
 use pontoon_store::threads;
 use tokio::sync::watch;
@@ -16,6 +15,7 @@ use super::RepairSource;
 use crate::journal::{Event, Journal};
 use crate::metrics::Metrics;
 use crate::raft::Raft;
+use crate::raft::disk_space::Disk;
 use crate::raft::housekeeping::Housekeeping;
 use crate::raft::snapshot::SnapshotStore;
 
@@ -30,7 +30,7 @@ pub struct LogScrubber {
     pub(in crate::raft) raft: Raft,
     pub(in crate::raft) wal: Wal,
     pub(in crate::raft) snapshots: Arc<SnapshotStore>,
-    pub(in crate::raft) reader: Reader,
+    pub(in crate::raft) disk: Arc<Disk>,
     pub(in crate::raft) applied: watch::Receiver<u64>,
     pub(in crate::raft) metrics: Arc<Metrics>,
     pub(in crate::raft) journal: Arc<Journal>,
@@ -91,11 +91,10 @@ impl LogScrubber {
             let Some(last) = wal.last_index_up_to(segment) else {
                 return;
             };
-            let (total, exclusive) = self.reader.snapshot_bytes();
             // A trigger fails only if Raft has stopped. The member then shuts down, and aborts this task.
             let covered = self.snapshots.last_log_id();
             if covered.is_none_or(|covered| covered.index < last) {
-                if *self.applied.borrow() >= last && self.snapshots.has_space(total, exclusive) {
+                if *self.applied.borrow() >= last && self.disk.has_room_for_snapshot() {
                     let _ = self.raft.trigger().snapshot().await;
                 }
                 continue;

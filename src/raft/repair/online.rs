@@ -34,6 +34,7 @@ use super::decision::online::{
 use crate::journal::{Event, Journal};
 use crate::raft::Raft;
 use crate::raft::apply::state_machine::rewrite_snapshot;
+use crate::raft::disk_space::Disk;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::Peers;
 use crate::raft::snapshot::SnapshotStore;
@@ -59,6 +60,7 @@ pub struct OnlineRepair {
     pub(in crate::raft) wal: Wal,
     pub(in crate::raft) log: LogStore,
     pub(in crate::raft) snapshots: Arc<SnapshotStore>,
+    pub(in crate::raft) disk: Arc<Disk>,
     pub(in crate::raft) reader: Reader,
     pub(in crate::raft) applied: watch::Receiver<u64>,
     pub(in crate::raft) peers: Arc<Peers>,
@@ -211,15 +213,15 @@ impl OnlineRepair {
                     .last_log_id
                     .is_none_or(|last| *self.applied.borrow() > last.index),
             });
-            let (total, exclusive) = self.reader.snapshot_bytes();
             match step {
                 SnapshotStep::Finish => break,
-                SnapshotStep::Take if self.snapshots.has_space(total, exclusive) => {
+                SnapshotStep::Take if self.disk.has_room_for_snapshot() => {
                     // An error means that Raft has stopped, which ends the loop.
                     let _ = self.raft.trigger().snapshot().await;
                 }
-                SnapshotStep::Rewrite if self.snapshots.has_space(total, exclusive) => {
-                    let written = rewrite_snapshot(&self.raft, self.snapshots.clone(), old.clone());
+                SnapshotStep::Rewrite if self.disk.has_room_for_snapshot() => {
+                    let written =
+                        rewrite_snapshot(&self.raft, self.snapshots.clone(), self.disk.clone(), old.clone());
                     if let Some(written) = written.await {
                         let has_new_damage = self.reader.store().is_repairing();
                         return if has_new_damage { Ok(()) } else { written };

@@ -53,8 +53,7 @@ impl OnlineRepair {
             if let Some(current) = self.snapshots.current().filter(covers) {
                 return Ok(current);
             }
-            let (total, exclusive) = self.reader.snapshot_bytes();
-            if !self.snapshots.has_space(total, exclusive) {
+            if !self.disk.has_room_for_snapshot() {
                 return Err(Status::resource_exhausted("its disk has no room for a snapshot"));
             }
             // The trigger is ignored while a snapshot is in progress.

@@ -93,7 +93,7 @@ impl StartupRepair {
     ) -> Result<Repaired, RepairError> {
         let peers = options.peers();
         let snapshots = self.with_files(|files| files.snapshots.clone()).await?;
-        let mut fetcher = Fetcher::new(&peers, snapshots, divergence);
+        let mut fetcher = Fetcher::new(&peers, snapshots, options.disk.clone(), divergence);
         let patience = FETCH_TIMEOUT + 5 * options.timing.patience();
         let mut deadline = Instant::now() + patience;
         let mut round = Round::default();

@@ -17,7 +17,7 @@
 //! | type | |
 //! |---|---|
 //! | [`Proposals`], [`ReadIndexBatcher`] | append commands, and confirm reads, on the leader |
-//! | [`Headroom`] | tracks the free disk space on this member and its peers |
+//! | [`Disk`], [`PeerDisks`] | track the free disk space on this member and its peers |
 //! | [`Agreement`] | compares the contents of members |
 //! | [`RollbackGuard`] | stops this member if it or the voters were restored from an older copy |
 //! | [`DuplicateGuard`] | keeps a copy of a running member out of the cluster |
@@ -63,7 +63,7 @@ pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
 use super::apply::state_machine::backup;
 use super::capacity::Capacity;
-use super::disk_space::Headroom;
+use super::disk_space::{Disk, PeerDisks};
 use super::fatal_error::FatalErrorSignal;
 use super::health::Health;
 use super::housekeeping::Housekeeping;
@@ -149,9 +149,13 @@ impl Replica {
         &self.inner.handles.capacity
     }
 
-    /// The free disk space for new entries.
-    pub fn headroom(&self) -> &Arc<Headroom> {
-        &self.inner.parts.headroom
+    /// The disk space of this member.
+    pub fn disk(&self) -> &Arc<Disk> {
+        &self.inner.handles.disk
+    }
+
+    pub fn peer_disks(&self) -> &PeerDisks {
+        &self.inner.parts.peer_disks
     }
 
     /// Compares this member's state with that of the others.

@@ -69,6 +69,7 @@ async fn assemble(
     let context = StateMachineContext {
         log: log.clone(),
         snapshots: snapshots.clone(),
+        disk: options.disk.clone(),
         defragmenter: defragmenter.clone(),
         options: options.store.clone(),
         stage_bytes: options.stage_bytes,
@@ -90,6 +91,9 @@ async fn assemble(
     let forwarded_proposals = context.forwarded_proposals.clone();
     let state_machine = StateMachine::new(state, applied_meta, context);
     let loader = state_machine.loader();
+    let disk = state_machine.disk();
+    // The leader may send entries as soon as Raft has started.
+    disk.measure();
     let peers = Arc::new(options.peers());
     let raft = start_raft(options, state_machine, log.clone(), &reader, &peers).await?;
     let capacity = Capacity::new(
@@ -104,6 +108,7 @@ async fn assemble(
         wal,
         log,
         snapshots,
+        disk,
         reader,
         applied,
         capacity: Arc::new(capacity),

@@ -18,7 +18,7 @@ use crate::raft::apply::defragmenter::Defragmenter;
 use crate::raft::apply::digests::Digests;
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
 use crate::raft::capacity::Capacity;
-use crate::raft::disk_space::Headroom;
+use crate::raft::disk_space::{Disk, PeerDisks};
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::housekeeping::Housekeeping;
 use crate::raft::identity::Identity;
@@ -41,6 +41,7 @@ pub(super) struct Handles {
     pub wal: Wal,
     pub log: LogStore,
     pub snapshots: Arc<SnapshotStore>,
+    pub disk: Arc<Disk>,
     pub reader: Reader,
     pub applied: watch::Receiver<u64>,
     pub capacity: Arc<Capacity>,
@@ -54,7 +55,7 @@ pub(super) struct Handles {
 pub(super) struct Parts {
     pub proposals: Proposals,
     pub read_indexes: ReadIndexBatcher,
-    pub headroom: Arc<Headroom>,
+    pub peer_disks: Arc<PeerDisks>,
     pub agreement: Arc<Agreement>,
     pub rollback: Arc<RollbackGuard>,
     pub duplicates: Arc<DuplicateGuard>,
@@ -81,6 +82,7 @@ impl Parts {
             wal,
             log,
             snapshots,
+            disk,
             reader,
             applied,
             capacity,
@@ -106,19 +108,16 @@ impl Parts {
             applied: applied.clone(),
             batcher: batcher.clone(),
             space: Default::default(),
+            disk: disk.clone(),
             metrics: metrics.clone(),
             timing,
         };
-        let headroom = Arc::new(Headroom {
+        let peer_disks = Arc::new(PeerDisks {
             raft: raft.clone(),
-            wal: wal.clone(),
             log: log.clone(),
-            applied: applied.clone(),
+            disk: disk.clone(),
             peers: peers.clone(),
             timing,
-            budget,
-            level: Default::default(),
-            free: Default::default(),
         });
         let agreement = Arc::new(Agreement {
             provenance: Provenance::open(options, log.clone(), digests.clone()),
@@ -153,7 +152,8 @@ impl Parts {
             defragmenter,
             metrics: metrics.clone(),
             peers: peers.clone(),
-            headroom: headroom.clone(),
+            disk: disk.clone(),
+            peer_disks: peer_disks.clone(),
             budget,
             released: tokio::sync::watch::Sender::default(),
             reclaim: Default::default(),
@@ -164,6 +164,7 @@ impl Parts {
             wal: wal.clone(),
             log: log.clone(),
             snapshots: snapshots.clone(),
+            disk: disk.clone(),
             reader: reader.clone(),
             applied: applied.clone(),
             peers: peers.clone(),
@@ -174,7 +175,7 @@ impl Parts {
             raft: raft.clone(),
             wal: wal.clone(),
             snapshots: snapshots.clone(),
-            reader: reader.clone(),
+            disk: disk.clone(),
             applied: applied.clone(),
             metrics: metrics.clone(),
             journal: journal.clone(),
@@ -190,6 +191,7 @@ impl Parts {
             raft: raft.clone(),
             log: log.clone(),
             snapshots: snapshots.clone(),
+            disk: disk.clone(),
             loader,
             reader: reader.clone(),
             applied: applied.clone(),
@@ -215,7 +217,7 @@ impl Parts {
         Parts {
             proposals,
             read_indexes,
-            headroom,
+            peer_disks,
             agreement,
             rollback,
             duplicates,

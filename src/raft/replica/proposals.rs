@@ -7,6 +7,7 @@ use pontoon_proto::pb::pontoon::peer;
 use tokio::sync::watch;
 
 use crate::metrics::Metrics;
+use crate::raft::disk_space::{Disk, Reservation};
 use crate::raft::entry::leader_id;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::proposals::batcher::{Allowance, ProposalBatcher, await_entry, await_outcome};
@@ -23,6 +24,7 @@ pub struct Proposals {
     pub(super) applied: watch::Receiver<u64>,
     pub(super) batcher: ProposalBatcher,
     pub(super) space: SpaceLedger,
+    pub(super) disk: Arc<Disk>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) timing: Timing,
 }
@@ -36,6 +38,7 @@ impl Proposals {
     /// Proposes an encoded command and waits until it is applied locally. Fails on a follower.
     pub async fn propose(&self, command: Bytes) -> Result<CommandResult, ProposeError> {
         self.admit().await?;
+        let _room = self.reserve_disk(&command)?;
         // Forwarded commands also specify the leader, and openraft only batches commands that specify the
         // same one.
         let leader = self.view.leader_id();
@@ -46,9 +49,14 @@ impl Proposals {
     /// Like `propose`, for a [large command](crate::raft::capacity). Fails while another one is not applied yet.
     pub async fn propose_large(&self, command: Bytes) -> Result<CommandResult, ProposeError> {
         self.admit().await?;
+        let _room = self.reserve_disk(&command)?;
         let leader = self.view.leader_id();
         let applied = *self.applied.borrow();
         await_outcome(self.batcher.enqueue_large(None, leader, command, applied).await?).await
+    }
+
+    fn reserve_disk(&self, command: &Bytes) -> Result<Option<Reservation>, ProposeError> {
+        self.disk.reserve_command(command).map_err(ProposeError::NoSpace)
     }
 
     /// Waits until the log has room. A leader that has lost its quorum refuses proposals, so that they can be
@@ -109,7 +117,11 @@ impl Proposals {
                 stored: stored.into(),
                 memory: memory.into(),
             };
-            proposed.push(match self.space.charge(growth) {
+            let charge = match self.space.charge(growth) {
+                Ok(charge) if is_leader => self.disk.reserve_command(&command).map(|room| (charge, room)),
+                charge => charge.map(|charge| (charge, None)),
+            };
+            proposed.push(match charge {
                 Ok(charge) if large.contains(&position) => {
                     let applied = *self.applied.borrow();
                     let result = Box::pin(batcher.enqueue_large(stream, leader, command, applied)).await;

@@ -20,13 +20,14 @@ use pontoon_store::threads;
 use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::rollback::RollbackGuard;
 use crate::journal::{Event, Id, Journal};
 use crate::metrics::Metrics;
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
 use crate::raft::capacity::Capacity;
+use crate::raft::disk_space::Disk;
 use crate::raft::entry::from_wire_log_id;
 use crate::raft::fatal_error::{FatalErrorSignal, stopping};
 use crate::raft::log::log_store::LogStore;
@@ -40,6 +41,7 @@ pub struct SnapshotInstaller {
     pub(super) raft: Raft,
     pub(super) log: LogStore,
     pub(super) snapshots: Arc<SnapshotStore>,
+    pub(super) disk: Arc<Disk>,
     pub(super) loader: SnapshotLoader,
     pub(super) reader: Reader,
     pub(super) applied: watch::Receiver<u64>,
@@ -88,7 +90,12 @@ impl SnapshotInstaller {
         mut rest: Streaming<SnapshotChunk>,
     ) -> Result<Vote, Status> {
         let began = Instant::now();
-        let received = self.snapshots.receive(&head, first, &mut rest).await;
+        let received = self.snapshots.receive(&self.disk, &head, first, &mut rest).await;
+        if let (Err(refusal), Some(last)) = (&received, head.last)
+            && refusal.code() == Code::ResourceExhausted
+        {
+            self.disk.record_refused_snapshot(last.index);
+        }
         self.record_snapshot_received(
             leader.leader_id.node_id,
             &head,

@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep_until};
 use super::{Replica, next_change, probes};
 use crate::journal::transitions::{Observation, Transitions};
 use crate::journal::{self, Id};
-use crate::raft::disk_space::DiskSpace;
 use crate::raft::leadership::{Action, Event, Leader, Local};
 use crate::raft::view::role;
 use crate::raft::{LogId, StoredMembership};
@@ -145,7 +144,8 @@ impl Replica {
             large_frames: traffic.map_or(0, |traffic| traffic.large_request_frames.get()),
             log_lag: self.log().backlog().lag(),
             log_blocked_since: self.log().backlog().blocked_since(),
-            disk_is_low: self.headroom().disk_space() != DiskSpace::Enough,
+            disk_is_low: self.disk().is_low(),
+            disk: self.disk().report(),
             priority: self.leader_priority(),
         }
     }

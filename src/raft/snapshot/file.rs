@@ -33,6 +33,7 @@ pub struct SnapshotFile {
     pub(super) path: PathBuf,
     /// The size of the snapshot with all records inline, as it is sent to a peer.
     size: u64,
+    file_bytes: u64,
     /// Links to the value files that hold its records, by number.
     pub(super) value_files: Arc<BTreeMap<u32, PathBuf>>,
     /// Removes the file while it is temporary.
@@ -85,6 +86,11 @@ impl SnapshotFile {
     /// Bytes of the snapshot with all records inline.
     pub fn size(&self) -> u64 {
         self.size
+    }
+
+    /// The size of its own file, without the value files.
+    pub fn file_bytes(&self) -> u64 {
+        self.file_bytes
     }
 
     /// The size of the value files that have no other hard link.
@@ -256,7 +262,8 @@ pub fn verify(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
 pub(super) fn open_despite_damage(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
     let mut frames = FrameReader::open(fs.clone(), path)?;
     let damage = DamageNote::default();
-    let progress = Progress::start("verifying a snapshot", fs.open(path)?.length()?);
+    let file_bytes = fs.open(path)?.length()?;
+    let progress = Progress::start("verifying a snapshot", file_bytes);
     while let Some(frame) = frames.next_frame()? {
         match frame {
             Frame::Inline(record) => progress.advance(record.len()),
@@ -274,6 +281,7 @@ pub(super) fn open_despite_damage(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<S
         fs: fs.clone(),
         path: path.to_path_buf(),
         size: frames.inline_size,
+        file_bytes,
         value_files: Arc::new(value_files.collect()),
         temp_file: None,
         loaded: Arc::default(),

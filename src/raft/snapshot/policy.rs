@@ -9,7 +9,7 @@
 //! * the last snapshot retains that many bytes on disk that the state no longer uses; or
 //! * the log has grown by [`MAX_LOG_GROWTH`]; or
 //! * `--snapshot-count` is set, and that many entries were applied since the last snapshot; or
-//! * disk space is low, and a snapshot would free a segment's worth of log or stale bytes.
+//! * the disk [needs the space](crate::raft::disk_space::policy) that a snapshot would free.
 //!
 //! If a snapshot is skipped because the disk is too full, the next attempt waits until the threshold is
 //! reached again, instead of following half a second later.
@@ -40,7 +40,7 @@ pub struct Observation {
     pub size: u64,
     /// Bytes of value files that only the current snapshot links.
     pub stale: u64,
-    /// Disk space is low, and a snapshot would free some.
+    /// The disk needs the space that a snapshot would free.
     pub is_urgent: bool,
 }
 

@@ -10,6 +10,7 @@ use tonic::{Status, Streaming};
 use super::draft::Draft;
 use super::format::{Decoded, FrameDecoder};
 use super::store::SnapshotStore;
+use crate::raft::disk_space::{Disk, Usage, Use};
 use crate::raft::entry::{decode_stored_membership, from_wire_log_id};
 use crate::raft::{Snapshot, SnapshotMeta};
 
@@ -27,9 +28,11 @@ impl SnapshotStore {
         ))
     }
 
-    /// Receives the remaining chunks. When this returns the snapshot is durable, but not current.
+    /// Receives the remaining chunks. When this returns the snapshot is durable, but not current. Fails with
+    /// `ResourceExhausted` if the snapshot and its state would fill the disk.
     pub async fn receive(
         &self,
+        disk: &Disk,
         head: &SnapshotHead,
         first: SnapshotChunk,
         chunks: &mut Streaming<SnapshotChunk>,
@@ -38,10 +41,10 @@ impl SnapshotStore {
             last_log_id: head.last.map(from_wire_log_id),
             last_membership: decode_stored_membership(head.membership.clone()).map_err(data_loss)?,
         };
-        self.check_room(head.size)
-            .map_err(|error| Status::resource_exhausted(error.to_string()))?;
+        check_room(disk, head.size, |usage| usage.received_bytes(head.size))?;
         let mut transfer = Transfer {
             store: self,
+            disk,
             meta,
             size: head.size,
             received: 0,
@@ -56,6 +59,7 @@ impl SnapshotStore {
 
 struct Transfer<'a> {
     store: &'a SnapshotStore,
+    disk: &'a Disk,
     meta: SnapshotMeta,
     size: u64,
     received: u64,
@@ -91,6 +95,7 @@ impl Transfer<'_> {
         if chunk.offset != offset || self.received > self.size {
             return Err(Status::invalid_argument("snapshot chunks are out of order"));
         }
+        check_room(self.disk, self.size, |_| chunk.data.len() as u64)?;
         self.decoder.push(&chunk.data);
         while let Some(decoded) = self.decoder.next_frame().map_err(data_loss)? {
             match (decoded, &mut self.draft) {
@@ -108,13 +113,21 @@ impl Transfer<'_> {
         let Transfer { received, size, .. } = self;
         match self.draft {
             Some(draft) if received == size && self.decoder.is_complete() => {
-                draft.finish().map_err(disk_error)
+                let stored = draft.finish().map_err(disk_error)?;
+                let file_bytes = stored.snapshot.file_bytes();
+                check_room(self.disk, size, |usage| usage.loaded_bytes(size, file_bytes))?;
+                Ok(stored)
             }
             _ => Err(Status::data_loss(format!(
                 "the snapshot stream ended after {received} of {size} bytes"
             ))),
         }
     }
+}
+
+fn check_room(disk: &Disk, size: u64, bytes: impl FnOnce(&Usage) -> u64) -> Result<(), Status> {
+    let refuse = |why| Status::resource_exhausted(format!("no room for a snapshot of {size} bytes: {why}"));
+    disk.check(Use::Load, bytes).map_err(refuse)
 }
 
 fn data_loss(error: io::Error) -> Status {

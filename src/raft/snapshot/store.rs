@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use super::loaded::LoadedState;
 use super::names::{
     SNAPSHOT_EXTENSION, TEMP_EXTENSION, ValueFileNumbers, file_name, parse_file_name, parse_value_file_name,
 };
+use crate::raft::disk_space::{Reservation, Use};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 
 /// This member's snapshots. At most one is current; the others are being written or received.
@@ -33,10 +34,6 @@ pub struct SnapshotStore {
     adopt_lock: Mutex<()>,
     /// Makes the names of temporary files unique.
     next_temp: AtomicU64,
-    /// See [`SnapshotStore::leave_free`].
-    promised: AtomicU64,
-    /// See [`SnapshotStore::lacked_room`].
-    lacked_room: AtomicBool,
     numbers: ValueFileNumbers,
     /// The records of the current snapshot that the scrubber has yet to read. Its open files would keep their
     /// disk space, so it ends when the snapshot is replaced.
@@ -46,11 +43,11 @@ pub struct SnapshotStore {
 type Records = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 
 /// Whether this member can continue without a new snapshot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need {
+#[derive(Clone, Copy)]
+pub enum Need<'a> {
     Required,
-    /// Clients keep writing meanwhile, so the snapshot fails with `StorageFull` before it takes the log's space.
-    Optional,
+    /// If the reserved space disappears, the snapshot fails with `StorageFull` before it takes the log's.
+    Optional(&'a Reservation),
 }
 
 /// The information that can be recovered from a damaged snapshot.
@@ -161,15 +158,13 @@ impl SnapshotStore {
             has_hard_links: OnceLock::new(),
             current: Mutex::new(current),
             adopt_lock: Mutex::default(),
-            promised: AtomicU64::new(0),
-            lacked_room: AtomicBool::new(false),
             next_temp: AtomicU64::default(),
             unscrubbed: Mutex::default(),
             numbers: ValueFileNumbers::after(last_number.unwrap_or(0)),
         }
     }
 
-    /// Sets the budget that determines how much disk space to keep free.
+    /// Sets the budget that determines the size of value files.
     pub fn with_budget(self, budget: DiskBudget) -> Self {
         SnapshotStore { budget, ..self }
     }
@@ -203,7 +198,7 @@ impl SnapshotStore {
 
     /// Writes a snapshot and makes it current. If the current snapshot is at least as new, returns that
     /// instead.
-    pub fn build(&self, meta: SnapshotMeta, source: SnapshotSource, need: Need) -> io::Result<Snapshot> {
+    pub fn build(&self, meta: SnapshotMeta, source: SnapshotSource, need: Need<'_>) -> io::Result<Snapshot> {
         if let Some(current) = self.current().filter(|_| self.is_current(&meta)) {
             return Ok(current);
         }
@@ -212,8 +207,8 @@ impl SnapshotStore {
     }
 
     /// Writes the current snapshot again, from a state at the same entry. Does nothing if it has been replaced.
-    pub fn rewrite(&self, meta: &SnapshotMeta, source: SnapshotSource) -> io::Result<()> {
-        let written = self.write_linked(meta, source, Need::Required)?;
+    pub fn rewrite(&self, meta: &SnapshotMeta, source: SnapshotSource, need: Need<'_>) -> io::Result<()> {
+        let written = self.write_linked(meta, source, need)?;
         let _one_at_a_time = self.adopt_lock.lock();
         if self.last_log_id() == meta.last_log_id {
             self.replace_current(written, meta)?;
@@ -233,7 +228,7 @@ impl SnapshotStore {
         &self,
         meta: &SnapshotMeta,
         source: SnapshotSource,
-        need: Need,
+        need: Need<'_>,
     ) -> io::Result<SnapshotFile> {
         if self
             .fs
@@ -244,7 +239,10 @@ impl SnapshotStore {
         }
         let format = Format::for_level(feature_level::of_snapshot(&source));
         let mut draft = self.draft(format, meta.clone())?;
-        draft.link(&source, || need == Need::Required || self.has_space(0, 0))?;
+        draft.link(&source, || match need {
+            Need::Required => true,
+            Need::Optional(reservation) => reservation.is_above_floor(Use::Snapshot),
+        })?;
         Ok(draft.finish()?.snapshot)
     }
 
@@ -275,23 +273,6 @@ impl SnapshotStore {
         }
     }
 
-    /// Records the disk space that accepted entries still need. A snapshot can be skipped, but they cannot.
-    pub fn leave_free(&self, bytes: u64) {
-        self.promised.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Whether the disk has space for a snapshot and for the log to keep growing. The snapshot takes
-    /// `exclusive` bytes if value files can be hard-linked, and `total` bytes otherwise. Returns true if the
-    /// free space is unknown.
-    pub fn has_space(&self, total: u64, exclusive: u64) -> bool {
-        let Ok(free) = self.fs.free_bytes(&self.dir) else {
-            return true;
-        };
-        let free = free.saturating_sub(self.promised.load(Ordering::Relaxed));
-        let has = |bytes: u64| free >= bytes.saturating_add(self.budget.segment_bytes);
-        has(total) || (has(exclusive) && self.has_hard_links())
-    }
-
     /// The bytes that a new snapshot would free: value files that the current snapshot links but the state
     /// has removed.
     pub fn stale_bytes(&self) -> u64 {
@@ -305,7 +286,8 @@ impl SnapshotStore {
         }
     }
 
-    fn has_hard_links(&self) -> bool {
+    /// Whether a snapshot can share the value files of the state.
+    pub fn has_hard_links(&self) -> bool {
         if let Some(known) = self.has_hard_links.get() {
             return *known;
         }
@@ -331,28 +313,6 @@ impl SnapshotStore {
     /// Opens and verifies a snapshot file in another directory.
     pub fn open_file(&self, path: &Path) -> io::Result<SnapshotFile> {
         Ok(verify(&self.fs, path)?.snapshot)
-    }
-
-    /// Rejects a snapshot from a peer that would fill the disk.
-    pub(super) fn check_room(&self, size: u64) -> io::Result<()> {
-        // The new state shares the snapshot's value files, and needs only its tree.
-        let state = if self.has_hard_links() { size / 8 } else { size };
-        let needed = size.saturating_add(state).saturating_add(self.budget.log_floor());
-        let checked = match self.fs.free_bytes(&self.dir) {
-            Ok(free) if free < needed => Err(io::Error::other(format!(
-                "no room for a snapshot of {size} bytes: it needs {needed} bytes of disk space, and {free} \
-                 are free"
-            ))),
-            // If the free space is unknown, it is not checked.
-            _ => Ok(()),
-        };
-        self.lacked_room.store(checked.is_err(), Ordering::Relaxed);
-        checked
-    }
-
-    /// Whether the last snapshot that a peer sent was rejected for lack of disk space.
-    pub fn lacked_room(&self) -> bool {
-        self.lacked_room.load(Ordering::Relaxed)
     }
 
     /// Makes a snapshot current after it has become this member's state. Its file is copied if it is in
@@ -425,29 +385,5 @@ impl SnapshotStore {
             }
         }
         Ok(snapshot)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use pontoon_store::storage::fs::{RealFs, SimFs};
-
-    use super::*;
-
-    #[test]
-    fn has_space_checks_free_space_and_defaults_to_true() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = SnapshotStore::open(Arc::new(RealFs), dir.path()).unwrap();
-        assert!(store.has_space(0, 0));
-        assert!(!store.has_space(u64::MAX, u64::MAX));
-        assert!(
-            store.has_space(u64::MAX, 0),
-            "with hard links only the exclusive bytes count"
-        );
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-        store.leave_free(u64::MAX);
-        assert!(!store.has_space(0, 0));
-        let nowhere = SnapshotStore::open(Arc::new(SimFs::default()), Path::new("/s")).unwrap();
-        assert!(nowhere.has_space(u64::MAX, u64::MAX));
     }
 }

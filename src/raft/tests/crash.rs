@@ -289,7 +289,7 @@ fn snapshot_of_one_entry_is_replaced_atomically() {
         store.mark_installed(&received, &meta).unwrap();
         fs.mark(1);
     }
-    store.rewrite(&meta, state.snapshot()).unwrap();
+    store.rewrite(&meta, state.snapshot(), Need::Required).unwrap();
     assert_eq!(
         fs.list(&dir).unwrap().len(),
         2,

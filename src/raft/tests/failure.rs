@@ -22,6 +22,7 @@ use tokio::runtime::{Handle, Runtime};
 
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::state_machine::{StateMachine, StateMachineContext};
+use crate::raft::disk_space::DiskConfig;
 use crate::raft::entry::new_log_id;
 use crate::raft::fatal_error::{FatalErrorSignal, watch_core};
 use crate::raft::identity::Identity;
@@ -45,6 +46,7 @@ async fn single_member_on(consensus: Handle, dir: &Path) -> Replica {
         has_log: false,
         snapshot_dir: "/snapshots".into(),
         engines: EngineDirs::small(dir.join("state")),
+        disk: DiskConfig::unlimited(),
         wal: WalOptions::default(),
         store: pontoon_store::state::Options::small(),
         purge_limits: Default::default(),

@@ -4,7 +4,7 @@
 //! One thread reads the next chunk and another hashes the last one, while the client receives it.
 //!
 //! A slow client can keep space in use that the member would have freed. Its backup is
-//! [canceled](must_cancel) if the member needs that space.
+//! [canceled](must_release) if the member needs that space.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use pontoon_archive::backup::{BackupStream, Origin};
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{Parent, RestoreDetails};
-use pontoon_store::mvcc::{Placeholder, Retained};
+use pontoon_store::mvcc::Placeholder;
 use pontoon_store::storage::Error as StorageError;
 use pontoon_store::threads;
 use sha2::{Digest, Sha256};
@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::damaged_versions::DamagedVersions;
-use crate::raft::disk_space::DiskSpace;
+use crate::raft::disk_space::policy::{SlowReader, must_release};
 use crate::raft::replica::Replica;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
@@ -33,25 +33,6 @@ use crate::tasks::erased;
 /// The maximum number of concurrent backups. Further requests are rejected.
 const MAX_CONCURRENT_BACKUPS: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// What this member is short of.
-#[derive(Clone, Copy)]
-struct Shortage {
-    of_disk: bool,
-    /// Of disk space, quota or memory.
-    of_anything: bool,
-}
-
-/// Whether to cancel a backup that has `retained` space for this long.
-fn must_cancel(retained: Retained, held_for: Duration, shortage: Shortage) -> bool {
-    let limit_seconds = match retained {
-        // Versions keep accumulating. NOSPACE waits only a few seconds for their collection.
-        Retained::Versions if shortage.of_anything => 1,
-        Retained::Files if shortage.of_disk => 10,
-        Retained::Versions | Retained::Files => 12 * 3600,
-    };
-    held_for.as_secs() >= limit_seconds
-}
 
 /// Creates backups, with limited concurrency.
 #[derive(Clone)]
@@ -167,11 +148,8 @@ impl Backups {
                 continue;
             };
             let held_for = held_since.get_or_insert_with(Instant::now).elapsed();
-            let shortage = Shortage {
-                of_disk: self.replica.headroom().disk_space() != DiskSpace::Enough,
-                of_anything: self.quota_guard.shortage().is_some(),
-            };
-            if must_cancel(retained, held_for, shortage) {
+            let shortage = self.quota_guard.shortage_for_readers();
+            if must_release(SlowReader::Backup(retained), held_for, shortage) {
                 tracing::warn!(
                     ?held_for,
                     "canceled a slow backup that held back garbage collection"

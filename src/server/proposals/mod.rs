@@ -169,7 +169,7 @@ impl Server {
             let bytes = estimate.loaded_bytes + estimate.loaded_bytes.min(ReadSize::Long.max_bytes());
             Box::pin(credentials.ticket.reserve_response(bytes)).await?;
         }
-        self.quota_guard.check_read_replica(growth(estimate))?;
+        self.quota_guard.check_growth(growth(estimate))?;
         let writer = Some(Writer {
             account,
             estimate,
@@ -323,7 +323,9 @@ impl Proposer {
                     let is_late = began.elapsed() + LAST_ATTEMPT >= self.limits.timeout;
                     match shortage {
                         Shortage::Busy if proposal.is_large => return Err(Error::TooManyRequests),
-                        _ if self.has_no_space() => return Err(Error::NoSpace),
+                        _ if proposal.growth != Growth::default() && self.has_no_space() => {
+                            return Err(Error::NoSpace);
+                        }
                         Shortage::Busy | Shortage::Full if !is_late => {}
                         Shortage::Busy => return Err(Error::TooManyRequests),
                         Shortage::Full | Shortage::TooLarge => return Err(Error::NoSpace),

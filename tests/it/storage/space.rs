@@ -461,6 +461,51 @@ async fn follower_keeps_space_for_its_unapplied_entries() {
     assert!(cluster.terminate(follower).await.success());
 }
 
+/// The followers cannot even log an alarm.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn writes_are_refused_while_no_quorum_has_space() {
+    let (disks, cluster) = start_on_volumes(3, "128m").await;
+    let leader = cluster.leader().await;
+    let followers = [1, 2].map(|offset| (leader + offset) % 3);
+    let fillers = followers.map(|member| fill_volume(&disks[member], 1));
+    for member in followers {
+        cluster.await_logged(member, "the disk is full").await;
+    }
+    for member in 0..3 {
+        wait_for(2 * PATIENCE, "a refusal for lack of space", || async {
+            let refused = cluster.client(member).put("refused", "v").await.unwrap_err();
+            (refused.code() == Code::ResourceExhausted).then_some(())
+        })
+        .await;
+    }
+    fillers
+        .iter()
+        .for_each(|filler| std::fs::remove_file(filler).unwrap());
+    await_writes(&cluster, leader).await;
+    assert_eq!(cluster.client(leader).get("refused").await.unwrap(), None);
+}
+
+/// The tombstones are as large as the keys, and far larger than the reserve.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn volume_full_of_long_keys_has_room_to_delete_them() {
+    let (_disks, cluster) = start_on_volumes(1, "128m").await;
+    let mut client = cluster.client(0);
+    let mut written = 0;
+    let refused = loop {
+        match client.put(&format!("key/{written:030000}"), "").await {
+            Ok(_) => written += 1,
+            Err(error) => break error,
+        }
+    };
+    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+    assert!(written > 1000, "only {written} keys fit");
+    let revision = delete(&cluster, "key/", "key0").await;
+    client.compact(revision).await.unwrap();
+    await_writes(&cluster, 0).await;
+}
+
 #[test(multi_thread)]
 async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
     let mut cluster = Cluster::start(3).await;

@@ -10,7 +10,7 @@ use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use pontoon_store::mvcc::{Options, Retained, Store, Version, snapshot_records};
-use pontoon_store::storage::{MemoryEngine, keys, open_small_engine};
+use pontoon_store::storage::{GcEffort, MemoryEngine, keys, open_small_engine};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -138,7 +138,9 @@ fn backup_is_unaffected_by_writes_and_garbage_collection() {
         write.finish();
         store.publish(Bytes::from_static(b"mark"));
         persister.save().unwrap();
-        while persister.gc_step(10).unwrap() | persister.collect_garbage().unwrap() {}
+        while persister.gc_step(10).unwrap() | persister.collect_garbage(GcEffort::Normal, u64::MAX).unwrap()
+        {
+        }
         assert_eq!(stream.retained(&store), Some(retained));
         assert_eq!(store.gc_revision() == revision, retained == Retained::Files);
 

@@ -104,6 +104,11 @@ impl Persister {
         self.defrag.lock().is_some()
     }
 
+    /// Removes the copy, and keeps the old engine.
+    pub fn abort_defragmentation(&self) {
+        *self.defrag.lock() = None;
+    }
+
     /// Copies one slice. After the last slice, the copy replaces the old engine.
     pub fn defragment_step(&self) -> Result<Option<DefragResult>> {
         let mut defrag = self.defrag.lock();

@@ -72,7 +72,7 @@ impl Store {
     /// The number of deleted keys that a compaction and a garbage collection would remove from the index.
     pub fn reclaimable_keys(&self) -> u64 {
         let inner = self.read();
-        ((inner.index.len() - inner.live_keys) as u64).saturating_sub(inner.compacted_tombstones.count)
+        ((inner.index.len() - inner.live_keys.count) as u64).saturating_sub(inner.compacted_tombstones.count)
     }
 }
 

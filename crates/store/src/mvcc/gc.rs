@@ -26,7 +26,7 @@ use super::versions::block::{self, Block};
 use super::versions::entry::Entry;
 use super::view::KEYS_PER_LOCK;
 use super::{Inner, Persister, Revision, Store};
-use crate::storage::{Batch, Error, GcScope, Result, Sizes};
+use crate::storage::{Batch, Error, GcEffort, GcScope, Result, Sizes};
 
 /// How much garbage collection may slow down other work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,15 +109,20 @@ impl Store {
         self.wake_persister();
     }
 
-    /// Sets [`GcScope::is_eager`].
+    /// Raises the effort of every collection to [`GcEffort::Eager`], or ends that.
     pub fn set_eager_gc(&self, is_eager: bool) {
         self.is_gc_eager.store(is_eager, Ordering::Relaxed);
     }
 
     fn gc_scope(&self) -> GcScope {
+        let effort = if self.is_gc_eager.load(Ordering::Relaxed) {
+            GcEffort::Eager
+        } else {
+            GcEffort::Normal
+        };
         GcScope {
-            is_eager: self.is_gc_eager.load(Ordering::Relaxed),
-            is_rewriting: false,
+            effort,
+            ..GcScope::default()
         }
     }
 
@@ -144,6 +149,11 @@ impl Persister {
     /// Collects garbage for about `keys` keys. Returns `true` if there is more to do. A damaged block pauses
     /// the collection until it is repaired, and an export until it ends.
     pub fn gc_step(&self, keys: usize) -> Result<bool> {
+        self.gc_step_within(keys, u64::MAX)
+    }
+
+    /// Like [`Persister::gc_step`], but also pauses at a block whose rewrite would exceed `room` bytes.
+    pub fn gc_step_within(&self, keys: usize, room: u64) -> Result<bool> {
         let Some(_no_export) = self.store.rewrite_gate.try_write() else {
             return Ok(false);
         };
@@ -155,7 +165,7 @@ impl Persister {
                 Some(GcTask::Survey(survey)) => self.gc_survey(survey, slice),
                 Some(GcTask::Index(pass)) => Some(self.gc_index(pass, slice)),
                 Some(GcTask::Blocks(pass)) => {
-                    let (task, is_blocked) = self.gc_blocks(pass)?;
+                    let (task, is_blocked) = self.gc_blocks(pass, room)?;
                     *gc = task;
                     return Ok(gc.is_some() && !is_blocked);
                 }
@@ -168,16 +178,21 @@ impl Persister {
         Ok(gc.is_some())
     }
 
-    /// Reclaims some of the engine's disk space that deleted data occupies. Returns `true` if there may be
-    /// more to reclaim.
-    pub fn collect_garbage(&self) -> Result<bool> {
+    /// Whether a collection has blocks left to rewrite.
+    pub fn is_rewriting_blocks(&self) -> bool {
+        matches!(*self.gc.lock(), Some(GcTask::Blocks(_)))
+    }
+
+    /// Reclaims some of the engine's disk space that deleted data occupies, and writes at most `room` bytes.
+    /// Returns `true` if there may be more to reclaim.
+    pub fn collect_garbage(&self, effort: GcEffort, room: u64) -> Result<bool> {
         let Some(_no_export) = self.store.rewrite_gate.try_write() else {
             return Ok(false);
         };
-        let is_rewriting = matches!(*self.gc.lock(), Some(GcTask::Blocks(_)));
         match self.store.engine().collect_garbage(GcScope {
-            is_rewriting,
-            ..self.store.gc_scope()
+            effort: effort.max(self.store.gc_scope().effort),
+            is_rewriting: effort < GcEffort::Exhaustive && self.is_rewriting_blocks(),
+            room,
         }) {
             Err(Error::DamagedBlock(_) | Error::UnreadableBlock(_)) => Ok(false),
             collected => collected,
@@ -302,13 +317,14 @@ impl Persister {
         self.store.lock().compacted_tombstones = tombstones;
     }
 
-    /// Returns the remaining work, and whether it begins with a damaged block.
-    fn gc_blocks(&self, pass: BlockPass) -> Result<(Option<GcTask>, bool)> {
+    /// Returns the remaining work, and whether it begins with a block that is damaged or does not fit.
+    fn gc_blocks(&self, pass: BlockPass, room: u64) -> Result<(Option<GcTask>, bool)> {
         let removed = &pass.removed;
         let mut next = pass.next;
         let mut is_blocked = false;
         let mut batch = Batch::default();
         let mut freed = 0;
+        let mut written = 0;
         for _ in 0..BLOCKS_PER_STEP {
             let Some(revision) = removed.get(next) else { break };
             let at = block_at(&*self.store.engine(), *revision);
@@ -322,16 +338,25 @@ impl Persister {
                 continue;
             };
             let (retained, last, bytes) = split_block(&Block::parse(bytes)?, removed)?;
-            freed += bytes;
             if retained.is_empty() {
-                batch.delete(key)
+                batch.delete(key);
             } else {
-                batch.put(key, block::encode(&retained))
+                let block = block::encode(&retained);
+                written += block.len();
+                if written as u64 > room {
+                    is_blocked = true;
+                    break;
+                }
+                batch.put(key, block);
             }
+            freed += bytes;
             // Skip all versions up to the end of this block, and always advance by at least one.
             next = removed
                 .partition_point(|revision| *revision <= last)
                 .max(next + 1);
+            if written >= self.store.sizes().gc_step_bytes {
+                break;
+            }
         }
         // A view that was opened since the index pass must not need the removed versions either.
         assert!(
@@ -479,6 +504,21 @@ mod tests {
             store.compact();
             assert_eq!(store.collect(), 2 * u64::from(count));
         }
+    }
+
+    #[test]
+    fn rewrite_of_blocks_waits_for_room() {
+        let store = Large::new();
+        store.delete("00000", "02001");
+        store.put(20_000..20_001, 1);
+        store.compact();
+        let before = store.0.store.logical_bytes();
+        while store.0.gc_step_within(100, 0).unwrap() {}
+        assert!(store.0.is_rewriting_blocks());
+        let freed = before - store.0.store.logical_bytes();
+        assert!(freed > 1_990_000, "dead blocks need no room: {freed}");
+        while store.0.gc_step_within(100, 10_000).unwrap() {}
+        assert!(!store.0.is_rewriting_blocks());
     }
 
     #[test]

@@ -32,6 +32,7 @@
 //! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
 //! | `gc_survey` | whether a garbage collection is worth its cost |
 //! | `footprint` | an estimate of the memory that grows with the data |
+//! | `disk_needs` | the disk space that a snapshot and a delete of all keys take |
 //! | `digest`, `hash` | a running checksum of the current state; the checksum of all versions |
 //! | [`repair`] | finds damaged blocks, and restores their versions from copies |
 //! | `snapshot` | export and restore of the whole store as a stream of records |
@@ -43,6 +44,7 @@ mod caches;
 mod changes;
 mod defrag;
 mod digest;
+mod disk_needs;
 mod event_pieces;
 mod footprint;
 mod frozen;
@@ -88,6 +90,8 @@ pub use self::changes::{Changes, Interest, StoredEvent, has_previous};
 pub use self::defrag::DefragResult;
 pub use self::digest::DIGEST_VERSION;
 use self::digest::Terms;
+use self::disk_needs::LiveKeys;
+pub use self::disk_needs::{DiskNeeds, STAMPED_TOMBSTONE_BYTES};
 use self::event_pieces::PieceCache;
 pub use self::event_pieces::{EVENTS_FIELD, EventPiece, EventSelection};
 use self::footprint::CompactedTombstones;
@@ -230,8 +234,8 @@ struct Inner {
     lease_keys: LeaseKeyIndex,
     /// Whether a command has released the lock after it changed a key, and has not ended yet.
     has_unfinished_command: bool,
-    /// The number of keys that currently exist. Also derived from the index.
-    live_keys: usize,
+    /// Also derived from the index.
+    live_keys: LiveKeys,
     /// Derived from the index and the records.
     terms: Terms,
     recent: RecentVersions,
@@ -258,6 +262,8 @@ struct Inner {
     records: BTreeMap<Bytes, Bytes>,
     /// The footprint of `records`.
     record_bytes: usize,
+    /// The size of the values of `records`.
+    stored_record_bytes: usize,
     /// Records changed since the last publish. They are kept apart from `unsaved_records`, which are
     /// published but not persisted, because a save must contain exactly one published state. Otherwise,
     /// replaying "revoke lease 7" on a state that has lost the lease but not its keys would leave the keys in
@@ -285,7 +291,7 @@ impl Inner {
             index: Index::new(sizes),
             lease_keys: LeaseKeyIndex::default(),
             has_unfinished_command: false,
-            live_keys: 0,
+            live_keys: LiveKeys::default(),
             terms: Terms::default(),
             recent: RecentVersions::new(sizes),
             saved: Revision::default(),
@@ -301,6 +307,7 @@ impl Inner {
             compacted_tombstones: CompactedTombstones::default(),
             records: BTreeMap::new(),
             record_bytes: 0,
+            stored_record_bytes: 0,
             unpublished_records: BTreeMap::new(),
             unsaved_records: BTreeMap::new(),
             published: PublishedState {
@@ -336,7 +343,8 @@ impl Inner {
             }
             None => Some(KeyVersions::new(make(None))),
         });
-        self.live_keys = self.live_keys + usize::from(after.is_some()) - usize::from(before.is_some());
+        self.live_keys
+            .update(key.len(), before.is_some(), after.is_some());
         self.terms.replace_version(before.as_ref(), after.as_ref());
         before
     }
@@ -344,8 +352,10 @@ impl Inner {
     /// Sets or removes a record, and returns its previous value.
     fn set_record(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
         let key_len = key.len();
+        self.stored_record_bytes += value.as_ref().map_or(0, Bytes::len);
         self.record_bytes += footprint::of_record(key_len, value.as_ref());
         let before = write::set_entry(&mut self.records, key, value);
+        self.stored_record_bytes -= before.as_ref().map_or(0, Bytes::len);
         self.record_bytes -= footprint::of_record(key_len, before.as_ref());
         before
     }
@@ -460,7 +470,7 @@ impl Store {
 
     /// The number of keys that currently exist.
     pub fn key_count(&self) -> usize {
-        self.read().live_keys
+        self.read().live_keys.count
     }
 
     /// Returns an unversioned record.

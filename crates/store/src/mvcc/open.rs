@@ -15,7 +15,6 @@ use parking_lot::{Mutex, RwLock};
 use super::digest::Terms;
 use super::event_pieces::PieceCache;
 use super::index::builder::IndexBuilder;
-use super::index::key_versions::KeyVersions;
 use super::lease_index::LeaseKeyIndex;
 use super::persist::decode_store_meta;
 use super::stored_versions::StoredVersions;
@@ -137,12 +136,10 @@ impl Indexer {
         };
         inner.index = self.builder.build();
         inner.lease_keys = LeaseKeyIndex::from_index(&inner.index);
-        let exists = |versions: &KeyVersions| versions.at(i64::MAX).is_some();
-        inner.live_keys = inner
-            .index
-            .iter()
-            .filter(|(_, versions)| exists(versions))
-            .count();
+        for (key, versions) in inner.index.iter() {
+            let exists = versions.at(i64::MAX).is_some();
+            inner.live_keys.update(key.len(), false, exists);
+        }
         for range in keys::records() {
             for pair in engine.scan(range) {
                 let (key, value) = pair?;

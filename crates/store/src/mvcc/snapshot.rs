@@ -95,6 +95,11 @@ impl SnapshotSource {
         self.published.compacted
     }
 
+    /// The size of the versions that the snapshot has inline, because the engine does not have them yet.
+    pub fn unsaved_bytes(&self) -> u64 {
+        self.unsaved.iter().map(|slot| slot.size() as u64).sum()
+    }
+
     /// Makes this the snapshot of a store that has skipped to `revision`, and is compacted there.
     #[must_use]
     pub fn skipped_to(mut self, revision: i64) -> SnapshotSource {

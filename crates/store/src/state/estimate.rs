@@ -16,7 +16,7 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::Reader;
 use super::check::{put_cost, quota_cost};
-use crate::mvcc::{ATTACHMENT_BYTES, KeyRange, RECORD_BYTES, Versions};
+use crate::mvcc::{ATTACHMENT_BYTES, KeyRange, RECORD_BYTES, STAMPED_TOMBSTONE_BYTES, Versions};
 use crate::storage::keys;
 
 /// Counting stops after this many keys in the ranges of one command, which takes a few milliseconds.
@@ -31,8 +31,6 @@ const SMALL_VALUE_BYTES: usize = 1 << 10;
 /// A user or role exists as a record and in decoded form, both before and after its change. Its name is
 /// also in the record's key.
 const AUTH_COPIES: usize = 5;
-/// A stored tombstone with a typical stamp, and the part of its key that the request does not show.
-const TOMBSTONE_BYTES: u64 = 80;
 /// The average footprint of a version, without its key.
 const VERSION_FOOTPRINT: u64 = 95;
 
@@ -53,7 +51,7 @@ pub struct Estimate {
 
 impl Estimate {
     fn of_tombstones(count: u64, key_bytes: usize) -> Estimate {
-        let bytes = count * (TOMBSTONE_BYTES + key_bytes as u64);
+        let bytes = count * (STAMPED_TOMBSTONE_BYTES + key_bytes as u64);
         Estimate {
             stored_bytes: bytes,
             tombstone_bytes: bytes,
@@ -88,6 +86,11 @@ impl Reader {
         let mut estimator = Estimator::new(self, QUICK_LOADS);
         let estimate = estimator.command(op);
         (estimator.loads <= QUICK_LOADS).then_some(estimate)
+    }
+
+    /// Like [`estimate`](Self::estimate), but never reads the disk, so copied and loaded values count as empty.
+    pub fn estimate_from_index(&self, op: &Op) -> Estimate {
+        Estimator::new(self, 0).command(op)
     }
 }
 

@@ -90,9 +90,9 @@ pub use self::range::{ReadError, range_upto};
 pub use self::reader::Reader;
 pub use self::txn::{defers_prev_kvs, has_deferred_prev_kvs};
 pub use crate::mvcc::{
-    Changes, DIGEST_VERSION, DefragResult, GcPace, Options, Persister, ReadBudget, Revision, SLICE_BYTES,
-    SnapshotRecord, SnapshotSource, Store, StoredRecord, UsageScan, Version, Versions, View, WriteBudget,
-    repair, snapshot_records, stored_block, with_raft_meta, without_checksums,
+    Changes, DIGEST_VERSION, DefragResult, DiskNeeds, GcPace, Options, Persister, ReadBudget, Retained,
+    Revision, SLICE_BYTES, SnapshotRecord, SnapshotSource, Store, StoredRecord, UsageScan, Version, Versions,
+    View, WriteBudget, repair, snapshot_records, stored_block, with_raft_meta, without_checksums,
 };
 use crate::storage::{self, Engine, ValuePointer};
 

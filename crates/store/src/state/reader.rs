@@ -264,15 +264,6 @@ impl Reader {
         self.current.load().logical_bytes().min(self.size())
     }
 
-    /// Upper bounds for a snapshot: its size, and the part of it that is copied rather than hard-linked.
-    pub fn snapshot_bytes(&self) -> (u64, u64) {
-        let all = self.logical_size();
-        (
-            all,
-            all.min(self.size().saturating_sub(self.current.load().linkable_bytes())),
-        )
-    }
-
     /// Bytes applied but not persisted yet.
     pub fn unsaved_bytes(&self) -> u64 {
         self.current.load().unsaved_bytes() as u64

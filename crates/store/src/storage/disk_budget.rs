@@ -3,19 +3,11 @@
 //! All sizes are multiples of the log's segment size, which is 16 MiB on a volume of 2 GiB or more, and 1/128
 //! of the volume otherwise. A small volume therefore has the same fraction available for data as a 2 GiB
 //! volume.
-//!
-//! ```text
-//!   free space, in segments
-//!   16   the reserve: writes that add data are refused
-//!    3   garbage collection pauses until a snapshot has released what it freed
-//!    2   the floor: the log rejects all entries
-//!    1   no snapshot is taken
-//! ```
 
 const MIN_SEGMENT_BYTES: u64 = 1 << 20;
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 const SEGMENTS_PER_VOLUME: u64 = 128;
-/// The newest value file is never garbage-collected, so it must be a small fraction of the quota.
+/// The newest value file is normally not garbage-collected, so it must be a small fraction of the quota.
 const VALUE_FILES_PER_QUOTA: u64 = 16;
 const MIN_VALUE_FILE_BYTES: u64 = 64 << 10;
 
@@ -48,17 +40,6 @@ impl DiskBudget {
     /// The default of `--disk-reserve-bytes`.
     pub fn reserve(&self) -> u64 {
         16 * self.segment_bytes
-    }
-
-    /// Free space that garbage collection needs, because it copies live values before removing their file.
-    pub fn gc_floor(&self) -> u64 {
-        3 * self.segment_bytes
-    }
-
-    /// Free space that the log needs to accept entries: room for its next segment, and for a snapshot that
-    /// allows it to be purged.
-    pub fn log_floor(&self) -> u64 {
-        2 * self.segment_bytes
     }
 
     /// An upper bound for the disk space of an entry in the log. A segment's end stays unused if the next

@@ -143,14 +143,40 @@ pub struct LinkTargets<'a> {
 /// Receives each key and value of [`Engine::export_linked`].
 pub type ExportVisitor<'a> = &'a mut dyn FnMut(Bytes, ExportedValue) -> Result<()>;
 
+/// How much of a value file must be dead before it is collected.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum GcEffort {
+    /// Half.
+    #[default]
+    Normal,
+    /// A tenth.
+    Eager,
+    /// One part in 64. From this effort on, the newest file is collected too.
+    Thorough,
+    /// Any part.
+    Exhaustive,
+}
+
 /// Selects the value files that are worth collecting.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub struct GcScope {
-    /// Space is short, so a file qualifies when a tenth of it is dead instead of half.
-    pub is_eager: bool,
+    pub effort: GcEffort,
     /// Blocks are being rewritten. One file's worth of garbage is left for later, because the rest of the
     /// current file is about to die, and moving it would be wasted.
     pub is_rewriting: bool,
+    /// The disk space for moved values. A file that is only partly moved frees nothing, so all of its live
+    /// values must fit.
+    pub room: u64,
+}
+
+impl Default for GcScope {
+    fn default() -> Self {
+        GcScope {
+            effort: GcEffort::Normal,
+            is_rewriting: false,
+            room: u64::MAX,
+        }
+    }
 }
 
 /// The contents of an engine's files, in bytes.
@@ -532,8 +558,8 @@ mod tests {
         assert!(!engine.collect_garbage(GcScope::default()).unwrap());
 
         let eager = GcScope {
-            is_eager: true,
-            is_rewriting: false,
+            effort: GcEffort::Eager,
+            ..GcScope::default()
         };
         while engine.collect_garbage(eager).unwrap() {}
         let after = engine.usage();
@@ -542,5 +568,48 @@ mod tests {
         engine.flush().unwrap();
         drop(engine);
         assert_eq!(open_small_engine(dir.path()).unwrap().usage(), after);
+    }
+
+    #[test]
+    fn collection_moves_only_files_that_fit_the_room() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open_small_engine(dir.path()).unwrap();
+        fill(&*engine, b'k', 200, 100);
+        let mut batch = Batch::default();
+        (0..200)
+            .filter(|number| *number < 100 || number % 4 > 0)
+            .for_each(|number| batch.delete(vec![b'k', number].into()));
+        engine.commit(batch).unwrap();
+        let dead_after = |room| {
+            let scope = GcScope {
+                room,
+                ..GcScope::default()
+            };
+            while engine.collect_garbage(scope).unwrap() {}
+            engine.usage().dead_values
+        };
+        let before = engine.usage().dead_values;
+        let without_room = dead_after(0);
+        assert!(without_room < before - 9000, "dead files need no room");
+        assert!(dead_after(1000) < without_room - 6000);
+    }
+
+    #[test]
+    fn thorough_collection_reclaims_the_newest_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open_small_engine(dir.path()).unwrap();
+        fill(&*engine, b'k', 10, 100);
+        let mut batch = Batch::default();
+        batch.delete(vec![b'k', 9].into());
+        engine.commit(batch).unwrap();
+        for (effort, dead) in [(GcEffort::Eager, 110), (GcEffort::Thorough, 0)] {
+            let scope = GcScope {
+                effort,
+                ..GcScope::default()
+            };
+            while engine.collect_garbage(scope).unwrap() {}
+            assert_eq!(engine.usage().dead_values, dead);
+        }
+        assert_eq!(pairs_of(&*engine).len(), 9);
     }
 }

@@ -18,7 +18,7 @@ pub struct Sizes {
     pub(crate) readahead_bytes: usize,
     /// Tree entries that one step of the value log's garbage collection visits.
     pub(crate) gc_step_entries: usize,
-    /// Bytes that one such step moves.
+    /// Bytes that one such step moves, and that one step of the rewrite of blocks writes.
     pub(crate) gc_step_bytes: usize,
     /// A store with fewer bytes is collected after every compaction.
     pub(crate) gc_deferring_bytes: u64,

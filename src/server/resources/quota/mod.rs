@@ -9,16 +9,13 @@
 //! written. Garbage collection shrinks the value files, and defragmentation shrinks sled's files. Dead values
 //! are not [counted](policy::counted_bytes), and as in etcd, neither are the log and the snapshot.
 //!
-//! **The disk.** A member stops if a log write hits a full disk. It therefore acts earlier, when the free
-//! space, minus pending writes, falls below `--disk-reserve-bytes`. The reserve is the space that deletes,
-//! compactions and defragmentation need in order to free more.
+//! **The disk** is low when it has no [room for writes](crate::raft::disk_space::policy).
 //!
 //! * As long as the other members can commit entries without this one, one small disk does not stop writes. A
-//!   leader transfers its leadership, and a member with only half of the reserve left accepts no entries that
-//!   add data. It catches up once there is space.
-//! * Otherwise the alarm is raised, which stops new data at its source. The member then accepts all entries
-//!   down to a hard floor ([`DiskBudget`](pontoon_store::storage::DiskBudget)), because a put that is already in the
-//!   log must not block the deletes after it.
+//!   leader transfers its leadership, and a follower eventually refuses entries that add data. It catches up
+//!   once there is space.
+//! * Otherwise the alarm is raised, which stops new data at its source. A quorum may be too full even for the
+//!   alarm's entry, so each member also rejects writes while the voters' reports show no quorum with space.
 //!
 //! **Only a voter raises the alarm.** A read replica that is short of space reports itself as not ready, and
 //! while it exceeds its quota it rejects writes that add data.
@@ -51,7 +48,8 @@ use self::own_alarm::OwnAlarm;
 use self::recovery::Recovery;
 use super::memory::MemoryLimit;
 use crate::journal::event::TransferReason;
-use crate::raft::disk_space::DiskSpace;
+use crate::raft::disk_space::Use;
+use crate::raft::disk_space::policy::Shortage;
 use crate::raft::proposals::space::{Growth, Room, Space};
 use crate::raft::replica::Replica;
 use crate::server::proposals::Proposer;
@@ -70,11 +68,8 @@ pub struct QuotaConfig {
     /// `--quota-backend-bytes`. `None` means no quota.
     pub quota: Option<u64>,
     pub memory: MemoryLimit,
-    /// `--disk-reserve-bytes`. 0 disables the check of free disk space.
-    pub reserve: u64,
     /// `--auto-recover-space`.
     pub auto_recover: bool,
-    /// The file system to check.
     pub fs: Arc<dyn Fs>,
     /// The data directory.
     pub data_dir: PathBuf,
@@ -106,8 +101,8 @@ struct Inner {
     limits: QuotaConfig,
     /// This member is a read replica, and exceeds its quota or its memory.
     refuses_writes: AtomicBool,
-    /// Disk space is low, and the other members cannot commit without this one.
-    is_needed: AtomicBool,
+    /// No quorum has had disk space for longer than the alarm waits.
+    is_quorum_full: AtomicBool,
 }
 
 impl QuotaGuard {
@@ -125,7 +120,7 @@ impl QuotaGuard {
                 barrier,
                 limits,
                 refuses_writes: AtomicBool::new(false),
-                is_needed: AtomicBool::new(false),
+                is_quorum_full: AtomicBool::new(false),
             }),
         };
         guard.refresh();
@@ -144,16 +139,27 @@ impl QuotaGuard {
             Some("its data exceeds --quota-backend-bytes")
         } else if space.memory.is_exhausted() {
             Some("its index is too large for its memory")
-        } else if self.inner.replica.headroom().disk_space() != DiskSpace::Enough {
+        } else if self.inner.replica.disk().is_low() {
             Some("its disk is nearly full")
         } else {
             None
         }
     }
 
-    /// Rejects a write that adds data, if this member is a read replica without space for it.
-    pub fn check_read_replica(&self, growth: Growth) -> Result<(), Error> {
-        if growth.stored > 0 && self.inner.refuses_writes.load(Ordering::Relaxed) {
+    /// The shortages that slow readers must yield to.
+    pub fn shortage_for_readers(&self) -> Shortage {
+        Shortage {
+            of_disk: self.inner.replica.disk().is_low(),
+            of_anything: self.shortage().is_some(),
+        }
+    }
+
+    /// Rejects a write that adds data, if there is no space for it although no alarm may be active.
+    pub fn check_growth(&self, growth: Growth) -> Result<(), Error> {
+        let inner = &*self.inner;
+        let refuses =
+            inner.refuses_writes.load(Ordering::Relaxed) || inner.is_quorum_full.load(Ordering::Relaxed);
+        if growth.stored > 0 && refuses {
             return Err(Error::NoSpace);
         }
         Ok(())
@@ -186,14 +192,14 @@ impl QuotaGuard {
     fn request_space(&self) -> bool {
         let replica = &self.inner.replica;
         let has_garbage = replica.housekeeping().reclaim_garbage();
-        (replica.headroom().disk_space() != DiskSpace::Enough && replica.housekeeping().reclaim_disk_space())
-            || has_garbage
+        (replica.disk().is_low() && replica.housekeeping().reclaim_disk_space()) || has_garbage
     }
 
     /// Measures the sizes periodically, and more often while writes wait for space. Frees space while disk
     /// space is low. Runs until it is aborted.
     pub async fn measure(self) {
         let inner = &*self.inner;
+        let mut quorum_had_room_at = Instant::now();
         loop {
             if tokio::time::timeout_at(
                 tick::next(REFRESH_INTERVAL),
@@ -204,12 +210,16 @@ impl QuotaGuard {
             {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            self.refresh();
-            let is_low = inner.replica.headroom().disk_space() != DiskSpace::Enough;
+            if !self.refresh().quorum_disk.room.is_exhausted() {
+                quorum_had_room_at = Instant::now();
+            }
+            let is_quorum_full = quorum_had_room_at.elapsed() > MAX_WAIT + REFRESH_INTERVAL;
+            inner.is_quorum_full.store(is_quorum_full, Ordering::Relaxed);
+            let is_low = inner.replica.disk().is_low();
             let is_needed = is_low
                 && !inner.replica.is_read_replica()
-                && !inner.replica.headroom().others_have_disk_space().await;
-            inner.is_needed.store(is_needed, Ordering::Relaxed);
+                && !inner.replica.peer_disks().others_have_disk_space().await;
+            inner.replica.disk().set_needed(is_needed);
             if is_low {
                 self.request_space();
             }
@@ -235,8 +245,7 @@ impl QuotaGuard {
         let mut recovery = Recovery::new(replica.clone(), limits);
         loop {
             tick::wait(REFRESH_INTERVAL).await;
-            let is_needed = self.inner.is_needed.load(Ordering::Relaxed);
-            recovery.step(&mut alarm, is_needed).await;
+            recovery.step(&mut alarm).await;
             if replica.proposals().space().space().is_exhausted() {
                 self.make_room(&mut alarm).await;
             }
@@ -248,14 +257,15 @@ impl QuotaGuard {
         let Inner { replica, limits, .. } = &*self.inner;
         let space = replica.proposals().space().settle(|| {
             // The stages of a write are measured in order, so that it may count twice, but is never missed.
-            let appending = replica.headroom().appending_bytes();
-            let unapplied = replica.headroom().unapplied_bytes();
+            let disk = replica.disk();
+            let unapplied = disk.unapplied_bytes();
             Space {
                 quota: limits.quota.map_or_else(Room::default, |quota| {
                     policy::room(self.counted_bytes(quota), quota)
                 }),
                 memory: policy::room(replica.reader().quota_footprint(), limits.index_limit()),
-                disk: self.measure_disk(appending + unapplied).unwrap_or_default(),
+                disk: disk.policy().write_room(&disk.measure()),
+                quorum_disk: replica.peer_disks().quorum_room(),
                 unapplied,
             }
         });
@@ -275,60 +285,6 @@ impl QuotaGuard {
         policy::counted_bytes(size, reader.store().usage().dead_values, quota)
     }
 
-    /// Returns the space above the reserve, or `None` if it is unknown or not checked. `accepted` is the size of
-    /// the entries that are not applied yet.
-    fn measure_disk(&self, accepted: u64) -> Option<Room> {
-        let inner = &*self.inner;
-        if inner.limits.reserve == 0 {
-            return None;
-        }
-        let unsaved = inner.replica.reader().unsaved_bytes();
-        let free = inner.limits.free_bytes().ok()?;
-        inner.replica.snapshots().leave_free(accepted + unsaved);
-        let half = inner.limits.reserve / 2;
-        let floor = half.min(inner.replica.headroom().disk_budget().log_floor());
-        // The member accepts entries that add data down to this much free space.
-        let data_floor = if inner.is_needed.load(Ordering::Relaxed) {
-            floor
-        } else {
-            half
-        };
-        let space = match free.saturating_sub(unsaved) {
-            left if left < floor => DiskSpace::Full,
-            left if left < data_floor => DiskSpace::Critical,
-            left if left <= inner.limits.reserve => DiskSpace::Low,
-            _ => DiskSpace::Enough,
-        };
-        // A burst may pass that level, or the member would lag without ever reporting a full disk. It stops
-        // well above the hard floor, because snapshots also take space.
-        let burst_floor = data_floor.midpoint(floor);
-        let headroom = free.saturating_sub(accepted + unsaved + burst_floor);
-        if inner.replica.headroom().set_disk_space(space, headroom) != space {
-            self.log_disk_space(space, free);
-        }
-        Some(Room {
-            left: free.saturating_sub(inner.limits.reserve + unsaved),
-            slack: inner.limits.reserve / 3,
-        })
-    }
-
-    fn log_disk_space(&self, space: DiskSpace, free_bytes: u64) {
-        let data_dir = self.inner.limits.data_dir.display();
-        let reserve_bytes = self.inner.limits.reserve;
-        match space {
-            DiskSpace::Enough => tracing::info!(%data_dir, free_bytes, "the disk has free space again"),
-            DiskSpace::Low => {
-                tracing::warn!(%data_dir, free_bytes, reserve_bytes, "the disk is nearly full: free some space");
-            }
-            DiskSpace::Critical | DiskSpace::Full => tracing::warn!(
-                %data_dir,
-                free_bytes,
-                reserve_bytes,
-                "the disk is full: this member falls behind until space is freed"
-            ),
-        }
-    }
-
     /// Raises NOSPACE for this member, unless the alarm is already active or the only problem is this
     /// member's own disk. If that fails, the next round retries.
     async fn raise_alarm(&self, alarm: &mut OwnAlarm) {
@@ -339,7 +295,7 @@ impl QuotaGuard {
             return;
         }
         let is_only_disk = !space.quota.is_exhausted() && !space.memory.is_exhausted();
-        if is_only_disk && replica.headroom().others_have_disk_space().await {
+        if is_only_disk && replica.peer_disks().others_have_disk_space().await {
             replica.transfers().step_down(TransferReason::LowDisk).await;
             return;
         }
@@ -363,7 +319,7 @@ impl QuotaGuard {
         } else {
             tracing::warn!(
                 free_bytes = limits.free_bytes().unwrap_or(0),
-                reserve_bytes = limits.reserve,
+                reserve_bytes = replica.disk().policy().floor(&replica.disk().usage(), Use::Write),
                 "the disk is nearly full: raising NOSPACE; free some space (see pontoon explain no-space)"
             );
         }

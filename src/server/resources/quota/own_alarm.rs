@@ -28,7 +28,6 @@ use tokio::time::Instant;
 
 use super::policy::Ownership;
 use crate::journal::Event;
-use crate::raft::disk_space::DiskSpace;
 use crate::raft::replica::Replica;
 use crate::raft::{Entry, EntryPayload};
 use crate::server::proposals::Proposer;
@@ -129,8 +128,7 @@ impl OwnAlarm {
     }
 
     fn may_lack_room_to_catch_up(&self) -> bool {
-        let is_low = self.replica.headroom().disk_space() != DiskSpace::Enough;
-        !self.replica.is_leader() && (is_low || self.replica.snapshots().lacked_room())
+        !self.replica.is_leader() && self.replica.disk().is_low()
     }
 
     fn record(&self, what: &str) {

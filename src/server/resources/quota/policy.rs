@@ -3,7 +3,7 @@
 //! | condition | action |
 //! |---|---|
 //! | above 75% of the quota or of the memory for the index, or the disk is low | collect all garbage |
-//! | above 90%, and sled holds the waste | defragment |
+//! | above 90% or the disk is low, and sled holds the waste | defragment |
 //! | below 90% for ten seconds, and a quorum or this member has its disk reserve | clear its own alarm |
 //! | behind the leader for ten seconds, for lack of disk space | clear its own alarm |
 //!
@@ -65,6 +65,8 @@ pub(super) struct Measurement {
     pub is_disk_low: bool,
     /// The disk is low, and the other members cannot commit without this one.
     pub is_needed: bool,
+    /// A defragmentation fits on the disk, and would free some of it.
+    pub would_defragmentation_help_disk: bool,
 }
 
 impl Measurement {
@@ -122,11 +124,12 @@ impl Policy {
     ) -> bool {
         let may_repeat =
             |(at, tree): (Instant, u64)| now - at >= DEFRAG_INTERVAL || space.usage.tree < SHRUNK.of(tree);
-        let starts = space.is_nearly_full()
-            && space.is_fragmented()
-            && are_others_healthy
-            && !space.is_disk_low
-            && self.defragmented.is_none_or(may_repeat);
+        let would_help = if space.is_disk_low {
+            space.would_defragmentation_help_disk
+        } else {
+            space.is_nearly_full() && space.is_fragmented()
+        };
+        let starts = would_help && are_others_healthy && self.defragmented.is_none_or(may_repeat);
         if starts {
             self.defragmented = Some((now, space.usage.tree));
         }
@@ -248,6 +251,21 @@ mod tests {
     fn dead_values_are_discounted_up_to_a_quarter_of_the_quota() {
         assert_eq!(counted_bytes(1050, 200, 1000), 850);
         assert_eq!(counted_bytes(1300, 900, 1000), 1050);
+    }
+
+    #[test]
+    fn low_disk_is_defragmented_only_if_that_helps() {
+        for helps in [false, true] {
+            let low = Measurement {
+                is_disk_low: true,
+                would_defragmentation_help_disk: helps,
+                ..space(0)
+            };
+            assert_eq!(
+                Policy::default().starts_defragmentation(&low, true, Instant::now()),
+                helps
+            );
+        }
     }
 
     #[test]

@@ -9,7 +9,6 @@ use super::QuotaConfig;
 use super::own_alarm::OwnAlarm;
 use super::policy::{EAGER_PERCENT, Measurement, Policy};
 use crate::journal::Event;
-use crate::raft::disk_space::DiskSpace;
 use crate::raft::leadership::Link;
 use crate::raft::replica::Replica;
 use crate::server::resources::memory::MemoryLimit;
@@ -41,12 +40,11 @@ impl Recovery {
         }
     }
 
-    /// `is_needed` means that the disk is low, and the other members cannot commit without this one.
-    pub async fn step(&mut self, alarm: &mut OwnAlarm, is_needed: bool) {
+    pub async fn step(&mut self, alarm: &mut OwnAlarm) {
         // Without a quorum, nothing is known about the alarm. The next step retries.
         let ownership = alarm.ownership().await;
         // An unknown size is no evidence that the data fits.
-        let Some(space) = self.measure(is_needed) else {
+        let Some(space) = self.measure() else {
             return;
         };
         if space.is_short() {
@@ -71,19 +69,28 @@ impl Recovery {
         }
     }
 
-    fn measure(&self, is_needed: bool) -> Option<Measurement> {
+    fn measure(&self) -> Option<Measurement> {
         let store = self.replica.reader().store();
         let on_disk = store.size_on_disk().ok()?;
+        let usage = store.usage();
+        let tree_files = on_disk.saturating_sub(store.linkable_bytes());
+        let disk = self.replica.disk();
+        let disk_usage = disk.usage();
         Some(Measurement {
             quota: self.quota,
             size: (on_disk + store.unsaved_bytes() as u64)
                 .saturating_sub(store.compacted_tombstones().stored_bytes),
-            usage: store.usage(),
-            tree_files: on_disk.saturating_sub(store.linkable_bytes()),
+            usage,
+            tree_files,
             index_percent: 100 * self.replica.reader().quota_footprint()
                 / self.memory.plan().index_limit().max(1),
-            is_disk_low: self.replica.headroom().disk_space() != DiskSpace::Enough,
-            is_needed,
+            is_disk_low: disk.is_low(),
+            is_needed: disk_usage.is_needed,
+            would_defragmentation_help_disk: disk.policy().would_defragmentation_help(
+                &disk_usage,
+                usage,
+                tree_files,
+            ),
         })
     }
 

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::mvcc::{EncodedStamp, KeyRange, Options, Persister, Store, Versions, View, Write};
-use crate::storage::open_small_engine;
+use crate::storage::{GcEffort, open_small_engine};
 
 /// A store on sled that caches nothing.
 struct Member {
@@ -64,7 +64,9 @@ impl Member {
         }
         for _ in 0..4 {
             self.persister.gc_step(30).unwrap();
-            self.persister.collect_garbage().unwrap();
+            self.persister
+                .collect_garbage(GcEffort::Normal, u64::MAX)
+                .unwrap();
             self.persister.defragment_step().unwrap();
         }
     }

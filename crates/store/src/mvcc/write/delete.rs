@@ -108,7 +108,7 @@ impl Write<'_> {
                 let revision = Revision { main, sub: self.sub };
                 self.sub += 1;
                 versions.push(VersionMeta::tombstone(revision));
-                inner.live_keys -= 1;
+                inner.live_keys.update(key.len(), true, false);
                 inner.terms.replace_version(Some(&before), None);
                 if before.lease != 0 {
                     inner.lease_keys.reattach(&Key::from(&key[..]), before.lease, 0);

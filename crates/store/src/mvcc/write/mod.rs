@@ -327,7 +327,8 @@ impl Inner {
         let lease_before = before.map_or(0, |meta| meta.lease);
         self.lease_keys
             .reattach(&Key::from(&key[..]), *lease, lease_before);
-        self.live_keys = self.live_keys + usize::from(before.is_some()) - usize::from(!version.tombstone);
+        self.live_keys
+            .update(key.len(), !version.tombstone, before.is_some());
         self.bytes -= (key.len() + value.len()) as u64;
     }
 }

@@ -299,6 +299,13 @@ impl Wal {
         self.shared.lock().newest_segments(max_bytes)
     }
 
+    /// The used bytes of the segments that have entries after `index`.
+    pub fn segment_bytes_after(&self, index: u64) -> u64 {
+        let log = self.shared.lock();
+        let later = log.extents.values().filter(|extent| extent.last_index > index);
+        later.map(|extent| extent.end).sum()
+    }
+
     /// Whether purged segments still take disk space. They are removed in the background.
     pub fn has_purged_segments(&self) -> bool {
         let index = self.shared.lock();

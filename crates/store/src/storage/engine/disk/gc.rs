@@ -25,9 +25,12 @@ impl DiskEngine {
             let (file, next) = self.values.gc_candidate(scope)?;
             Some(GcCursor { file, next })
         };
-        let Some(GcCursor { file, next }) = gc.take().or_else(begin) else {
+        // A file that has stopped fitting must not hold up the removal of dead ones.
+        let fits = |cursor: &GcCursor| self.values.live_bytes(cursor.file) <= scope.room;
+        let Some(GcCursor { file, next }) = gc.take().filter(fits).or_else(begin) else {
             return Ok(false);
         };
+        self.values.stop_appending_to(file)?;
         if self.values.has_live(file)
             && let Some(next) = self.move_values(file, next)?
             && self.values.has_live(file)

@@ -12,7 +12,7 @@
 //! anywhere else in a file is harmless.
 //!
 //! **Garbage collection.** A value without a pointer in the tree is dead. A file is collected when more than
-//! half of it is dead (a tenth while space is short), or when it is very small ([`ValueLog::gc_candidate`]).
+//! half of it is dead ([less](GcEffort) while space is short), or when it is very small.
 //!
 //! **Snapshots** hard-link the files ([`ValueLog::link`]) and can read them indefinitely, because written
 //! data never changes.
@@ -37,7 +37,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, length};
 use crate::storage::fs::{File, Fs, is_damage};
-use crate::storage::{DamagedBlock, Error, GcScope, LinkTargets, Pair, Result, Sizes, Usage, keys};
+use crate::storage::{DamagedBlock, Error, GcEffort, GcScope, LinkTargets, Pair, Result, Sizes, Usage, keys};
 
 /// A write that crosses a multiple of this offset syncs the file. Correctness does not depend on it. A
 /// snapshot syncs whole files, and a large backlog of unsynced data would then delay the syncs of the Raft
@@ -66,6 +66,10 @@ impl ValueFile {
             live: 0,
             first_key: keys::END,
         })
+    }
+
+    fn dead(&self) -> u64 {
+        self.length.saturating_sub(self.live)
     }
 }
 
@@ -176,7 +180,7 @@ impl ValueLog {
             if is_full || records.len() >= self.sizes.value_write_bytes || pointers.len() == pairs.len() {
                 self.write(file, at, &records)?;
                 records.clear();
-                // Rotate immediately, because the newest file is never collected.
+                // Rotate immediately, because the newest file is normally not collected.
                 if is_full {
                     self.start_file()?;
                 }
@@ -320,7 +324,12 @@ impl ValueLog {
 
     /// Whether the tree has a pointer into a file.
     pub(crate) fn has_live(&self, number: u32) -> bool {
-        self.files().get(&number).is_some_and(|file| file.live > 0)
+        self.live_bytes(number) > 0
+    }
+
+    /// The size of the records in a file that the tree points to.
+    pub(crate) fn live_bytes(&self, number: u32) -> u64 {
+        self.files().get(&number).map_or(0, |file| file.live)
     }
 
     pub(crate) fn size(&self) -> u64 {
@@ -331,39 +340,53 @@ impl ValueLog {
         let mut usage = Usage::default();
         for file in self.files().values() {
             usage.live_values += file.live;
-            usage.dead_values += file.length.saturating_sub(file.live);
+            usage.dead_values += file.dead();
         }
         usage
     }
 
-    /// Returns the files that are worth collecting. This excludes the newest file, which is still being
-    /// appended to.
+    /// Returns the files that are worth collecting.
     fn gc_candidates<'a>(
         &self,
         files: &'a Files,
         scope: GcScope,
     ) -> impl Iterator<Item = (&'a u32, &'a ValueFile)> {
-        let small = self.file_bytes / SMALL_FILE_RATIO;
-        let closed = files.iter().take(files.len() - 1);
-        let live_tenths = if scope.is_eager { 9 } else { 5 };
-        closed.filter(move |(_, file)| 10 * file.live < live_tenths * file.length || file.length < small)
+        let full = self.file_bytes;
+        let newest = files.keys().next_back();
+        let dead_parts = match scope.effort {
+            GcEffort::Normal => 2,
+            GcEffort::Eager => 10,
+            GcEffort::Thorough => 64,
+            GcEffort::Exhaustive => u64::MAX,
+        };
+        files.iter().filter(move |(number, file)| {
+            let weighted_dead = file.dead().saturating_mul(dead_parts);
+            let is_worthwhile = if Some(*number) == newest {
+                scope.effort >= GcEffort::Thorough && weighted_dead > full
+            } else {
+                weighted_dead > file.length || file.length < full / SMALL_FILE_RATIO
+            };
+            is_worthwhile && file.live <= scope.room
+        })
     }
 
-    /// Returns the file that is cheapest to collect, and the first key that may have a pointer into it.
+    /// Returns the file that frees the most for each moved byte, and the first key that may have a pointer into
+    /// it.
     pub(crate) fn gc_candidate(&self, scope: GcScope) -> Option<(u32, Bytes)> {
         let can_wait = scope.is_rewriting && self.garbage(scope) <= self.file_bytes;
         let files = self.files();
+        let cost = |file: &ValueFile| (file.live << 16).div_ceil(file.dead() + 1);
         let (number, file) = self
             .gc_candidates(&files, scope)
-            .min_by_key(|(_, file)| file.live)?;
+            .min_by_key(|(_, file)| cost(file))?;
         (file.live == 0 || !can_wait).then(|| (*number, file.first_key.clone()))
     }
 
     /// Bytes of dead records in the files that are worth collecting.
     pub(crate) fn garbage(&self, scope: GcScope) -> u64 {
         let files = self.files();
-        let dead = |(_, file): (&u32, &ValueFile)| file.length.saturating_sub(file.live);
-        self.gc_candidates(&files, scope).map(dead).sum()
+        let candidates = self.gc_candidates(&files, scope);
+        candidates.map(|(_, file)| file.dead()).sum()
     }
 
     /// Removes a file that has no live values. Reads in progress are not affected.
