@@ -13,12 +13,12 @@ pub(super) fn write(page: &mut MetricsText, server: &Server) {
     );
     page.gauge(
         "pontoon_memory_state_bytes",
-        "Estimated memory of the index and the leases.",
+        "Estimated memory of the index, leases, users and roles.",
         server.reader().footprint(),
     );
     page.gauge(
         "pontoon_memory_state_limit_bytes",
-        "Memory of the index and the leases at which NOSPACE is raised.",
+        "Memory of the index, leases, users and roles at which NOSPACE is raised.",
         plan.index_limit(),
     );
     page.counter(

@@ -3,6 +3,8 @@
 //! It covers the index, the locations of versions, the keys of leases, and the unversioned records, but not
 //! the caches, which have their own limits. Each structure keeps a running total. The footprint depends on
 //! how far a member has collected garbage, so it must never affect the result of a command.
+//!
+//! [`Reader::footprint`](crate::state::Reader::footprint) adds the decoded users and roles.
 
 use std::sync::atomic::Ordering;
 
@@ -20,11 +22,14 @@ pub const RECORD_BYTES: usize = 512;
 /// [`RECORD_BYTES`] includes a key of this size.
 const SMALL_RECORD_KEY_BYTES: usize = 16;
 
-/// The footprint of a record. Users and roles are also held in decoded form. Their keys contain their names,
-/// and the engine keeps further copies of those in its index.
+/// The footprint of a record. The keys of users and roles contain their names, and the engine keeps further copies
+/// of those in its index.
+pub fn record_footprint(key_len: usize, value_len: usize) -> usize {
+    RECORD_BYTES + 3 * key_len.saturating_sub(SMALL_RECORD_KEY_BYTES) + 2 * value_len
+}
+
 pub(super) fn of_record(key_len: usize, value: Option<&Bytes>) -> usize {
-    let key_bytes = 3 * key_len.saturating_sub(SMALL_RECORD_KEY_BYTES);
-    value.map_or(0, |value| RECORD_BYTES + key_bytes + 2 * value.len())
+    value.map_or(0, |value| record_footprint(key_len, value.len()))
 }
 
 /// The tombstones at the compacted revision, as the last garbage collection found them.

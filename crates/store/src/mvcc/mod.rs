@@ -95,7 +95,7 @@ pub use self::disk_needs::{DiskNeeds, STAMPED_TOMBSTONE_BYTES};
 use self::event_pieces::PieceCache;
 pub use self::event_pieces::{EVENTS_FIELD, EventPiece, EventSelection};
 use self::footprint::CompactedTombstones;
-pub use self::footprint::RECORD_BYTES;
+pub use self::footprint::{RECORD_BYTES, record_footprint};
 pub use self::frozen::{FrozenStore, Retained};
 pub use self::gc::GcPace;
 use self::index::Index;

@@ -7,16 +7,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::compare::CompareTarget;
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use pontoon_proto::pb::pontoon::command::AuthChange;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::command::Op;
+use prost::Message;
 
 use super::Reader;
 use super::check::{put_cost, quota_cost};
-use crate::mvcc::{ATTACHMENT_BYTES, KeyRange, RECORD_BYTES, STAMPED_TOMBSTONE_BYTES, Versions};
+use crate::mvcc::{ATTACHMENT_BYTES, KeyRange, RECORD_BYTES, STAMPED_TOMBSTONE_BYTES, Versions, record_footprint};
 use crate::storage::keys;
 
 /// Counting stops after this many keys in the ranges of one command, which takes a few milliseconds.
@@ -127,6 +129,11 @@ impl<'a> Estimator<'a> {
                 ..Estimate::default()
             },
             Op::Auth(AuthChange { change: Some(change) }) => self.auth(change),
+            // A client can raise an alarm for any ID.
+            Op::Alarm(request) if request.action() == AlarmAction::Activate => Estimate {
+                footprint: record_footprint(0, request.encoded_len()) as u64,
+                ..Estimate::default()
+            },
             _ => Estimate::default(),
         }
     }
@@ -218,16 +225,19 @@ impl<'a> Estimator<'a> {
 
     /// Users and roles are exempt from the quota, as in etcd, but take memory.
     fn auth(&self, change: &Change) -> Estimate {
+        let Some(decoded) = self.reader.auth().growth(change) else {
+            return Estimate::default();
+        };
         let rewritten = match change {
-            Change::UserAdd(_) | Change::RoleAdd(_) | Change::UserAddKey(_) => None,
+            Change::UserAddKey(add) => Some(keys::user(&add.user)),
             Change::UserGrantRole(grant) => Some(keys::user(&grant.user)),
             Change::RoleGrantPermission(grant) => Some(keys::role(&grant.name)),
-            _ => return Estimate::default(),
+            _ => None,
         };
         let record = rewritten.and_then(|key| self.reader.store().record(&key));
         let bytes = change.encoded_len() + record.map_or(0, |record| record.len());
         Estimate {
-            footprint: (RECORD_BYTES + AUTH_COPIES * bytes) as u64,
+            footprint: (RECORD_BYTES + AUTH_COPIES * bytes + decoded) as u64,
             ..Estimate::default()
         }
     }

@@ -1,4 +1,4 @@
-//! Key sets represented as merged intervals. They hold the keys that a user's roles allow, and the keys that
+//! Key sets represented as merged intervals. They hold the keys that a role allows, and the keys that
 //! a transaction deletes.
 //!
 //! ```text
@@ -49,16 +49,6 @@ impl Intervals {
             std::mem::swap(self, &mut other);
         }
         other.0.into_iter().for_each(|interval| self.insert(interval));
-    }
-
-    /// Whether the set contains a whole interval. Intervals are merged, so a single interval must contain it.
-    pub fn covers(&self, (start, end): &Interval) -> bool {
-        match (self.last_starting_at(start), end) {
-            (None, _) => false,
-            (Some((_, None)), _) => true,
-            (Some((_, Some(_))), None) => false,
-            (Some((_, Some(until))), Some(end)) => end <= until,
-        }
     }
 
     /// The parts of an interval that are in the set, in order.
@@ -119,6 +109,12 @@ mod tests {
             &Bytes::from_static(key.as_bytes()),
             &Bytes::from_static(range_end.as_bytes()),
         )
+    }
+
+    impl Intervals {
+        fn covers(&self, interval: &Interval) -> bool {
+            self.within(interval) == std::slice::from_ref(interval)
+        }
     }
 
     fn union<const N: usize>(intervals: [Interval; N]) -> Intervals {

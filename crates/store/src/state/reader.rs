@@ -233,9 +233,10 @@ impl Reader {
         self.unsaved_bytes() + self.size_on_disk()
     }
 
-    /// An estimate of the memory that keys, versions and leases take, without the caches. Takes no lock.
+    /// An estimate of the memory that keys, versions, leases, users and roles take, without the caches. Takes no
+    /// lock.
     pub fn footprint(&self) -> u64 {
-        self.current.load().footprint()
+        self.current.load().footprint() + self.auth.load().footprint()
     }
 
     /// The part of [`size`](Self::size) that counts toward NOSPACE. It excludes the tombstones at the compacted

@@ -8,9 +8,11 @@
 //!
 //! Users and roles are stored in etcd's format (`authpb`), so backups can contain them unchanged.
 //!
-//! [`permit`] authorizes commands, [`login`] manages credentials, and `intervals` merges the key ranges of
-//! several roles.
+//! [`permit`] authorizes commands, [`grants`] combines the key ranges of several roles, [`login`] manages
+//! credentials, and [`footprint`] estimates the memory.
 
+mod footprint;
+mod grants;
 mod login;
 mod permit;
 #[cfg(test)]
@@ -35,8 +37,8 @@ use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::{AuthChange, AuthStatus};
 use prost::Message;
 
+use self::grants::MergedRole;
 use super::feature_level::{self, RECOVERY_LEVEL};
-use super::intervals::{Intervals, interval};
 use super::outcome::ApplyError;
 use crate::mvcc::{Store, Versions, Write};
 pub use crate::storage::keys::MAX_NAME_BYTES;
@@ -60,19 +62,11 @@ pub struct Auth {
     changed_revision: i64,
     changed_ms: i64,
     users: ByName<User>,
-    roles: ByName<Role>,
-    /// The merged permissions of each user's roles.
-    merged: ByName<MergedPermissions>,
+    roles: ByName<MergedRole>,
     /// The first auth revision at which each user had the current credentials; see [`validity`].
     valid_from: ByName<u64>,
-}
-
-/// The keys that a user may read and write.
-#[derive(Debug, Clone, Default)]
-struct MergedPermissions {
-    everything: bool,
-    read: Intervals,
-    write: Intervals,
+    /// The running total of [`Auth::footprint`].
+    footprint: usize,
 }
 
 /// Prints the same output for the same contents. The maps' own `Debug` output includes their tree shape,
@@ -85,8 +79,8 @@ impl fmt::Debug for Auth {
             .field("changed", &(self.changed_revision, self.changed_ms))
             .field("users", &Vec::from_iter(&self.users))
             .field("roles", &Vec::from_iter(&self.roles))
-            .field("merged", &Vec::from_iter(&self.merged))
             .field("valid_from", &Vec::from_iter(&self.valid_from))
+            .field("footprint", &self.footprint)
             .finish()
     }
 }
@@ -100,8 +94,8 @@ impl Default for Auth {
             changed_ms: 0,
             users: ByName::default(),
             roles: ByName::default(),
-            merged: ByName::default(),
             valid_from: ByName::default(),
+            footprint: 0,
         }
     }
 }
@@ -118,10 +112,8 @@ impl Auth {
             auth.changed_revision = status.changed_revision;
             auth.changed_ms = status.changed_ms;
         }
-        auth.users = decode_all(store.records(keys::users()), |user: &User| &user.name);
-        auth.roles = decode_all(store.records(keys::roles()), |role: &Role| &role.name);
-        let names: Vec<String> = auth.users.keys().cloned().collect();
-        names.iter().for_each(|name| auth.merge_permissions(name));
+        decode_all(store.records(keys::users())).for_each(|user| auth.insert_user(user));
+        decode_all(store.records(keys::roles())).for_each(|role| auth.insert_role(role));
         auth.load_valid_from(store)?;
         Ok(auth)
     }
@@ -140,7 +132,7 @@ impl Auth {
     pub(super) fn export(&self) -> AuthState {
         AuthState {
             users: self.users.values().cloned().collect(),
-            roles: self.roles.values().cloned().collect(),
+            roles: self.roles.values().map(|role| role.record.clone()).collect(),
             ..self.summary()
         }
     }
@@ -181,40 +173,14 @@ impl Auth {
         };
         match self.roles.get(name) {
             Some(_) if name == ROOT => Ok(vec![everything()]),
-            Some(role) => Ok(role.key_permission.clone()),
+            Some(role) => Ok(role.record.key_permission.clone()),
             None => Err(Error::RoleNotFound),
         }
     }
 
     fn is_root(&self, name: &str) -> bool {
-        self.merged.get(name).is_some_and(|merged| merged.everything)
-    }
-
-    /// Recomputes the merged permissions of a user.
-    fn merge_permissions(&mut self, name: &str) {
-        let Some(user) = self.users.get(name) else {
-            self.merged.remove_mut(name);
-            return;
-        };
-        let permissions = || {
-            user.roles
-                .iter()
-                .filter_map(|role| self.roles.get(role))
-                .flat_map(|role| &role.key_permission)
-        };
-        let of = |access: Type| -> Intervals {
-            let kinds = [access as i32, Type::Readwrite as i32];
-            let merged = permissions().filter(|permission| kinds.contains(&permission.perm_type));
-            merged
-                .map(|permission| interval(&permission.key, &permission.range_end))
-                .collect()
-        };
-        let merged = MergedPermissions {
-            everything: user.roles.iter().any(|role| role == ROOT),
-            read: of(Type::Read),
-            write: of(Type::Write),
-        };
-        self.merged.insert_mut(name.to_string(), merged);
+        self.user(name)
+            .is_ok_and(|roles| roles.iter().any(|role| role == ROOT))
     }
 
     /// Changes users or roles, or enables or disables authentication. A rejected change has no effect.
@@ -294,12 +260,12 @@ impl Auth {
         }
         let user = self.copy_of_user(name)?;
         self.users.remove_mut(name);
+        self.footprint -= footprint::of_user(&user);
         for key in &user.public_keys {
             login::forget_key_login(write, name, key);
         }
         write.set_record(keys::user(name), None);
         self.forget_revision_of(write, name);
-        self.merge_permissions(name);
         self.increment_revision(write);
         Ok(())
     }
@@ -371,9 +337,8 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(Error::InvalidAuthManagement);
         }
-        if !self.roles.remove_mut(name) {
-            return Err(Error::RoleNotFound);
-        }
+        self.footprint -= footprint::of_role(&self.roles.get(name).ok_or(Error::RoleNotFound)?.record);
+        self.roles.remove_mut(name);
         write.set_record(keys::role(name), None);
         for mut user in self.users_of(name) {
             user.roles.retain(|role| role != name);
@@ -433,7 +398,8 @@ impl Auth {
     }
 
     fn copy_of_role(&self, name: &str) -> Result<Role, Error> {
-        self.roles.get(name).cloned().ok_or(Error::RoleNotFound)
+        let role = self.roles.get(name).ok_or(Error::RoleNotFound)?;
+        Ok(role.record.clone())
     }
 
     fn users_of(&self, role: &str) -> Vec<User> {
@@ -442,19 +408,28 @@ impl Auth {
     }
 
     fn put_user(&mut self, write: &mut Write<'_>, user: User) {
+        self.insert_user(store_record(write, keys::user(&text(&user.name)), &user));
+    }
+
+    fn insert_user(&mut self, user: User) {
         let name = text(&user.name);
-        let user = store_record(write, keys::user(&name), &user);
-        self.users.insert_mut(name.clone(), user);
-        self.merge_permissions(&name);
+        self.footprint += footprint::of_user(&user);
+        self.footprint -= self.users.get(&name).map_or(0, footprint::of_user);
+        self.users.insert_mut(name, user);
     }
 
     fn put_role(&mut self, write: &mut Write<'_>, role: Role) {
+        self.insert_role(store_record(write, keys::role(&text(&role.name)), &role));
+    }
+
+    fn insert_role(&mut self, role: Role) {
         let name = text(&role.name);
-        let role = store_record(write, keys::role(&name), &role);
-        self.roles.insert_mut(name.clone(), role);
-        for user in self.users_of(&name) {
-            self.merge_permissions(&text(&user.name));
-        }
+        self.footprint += footprint::of_role(&role);
+        self.footprint -= self
+            .roles
+            .get(&name)
+            .map_or(0, |old| footprint::of_role(&old.record));
+        self.roles.insert_mut(name, MergedRole::new(role));
     }
 
     fn increment_revision(&mut self, write: &mut Write<'_>) {
@@ -481,9 +456,8 @@ fn store_record<T: Message + Default>(write: &mut Write<'_>, key: Bytes, record:
     T::decode(encoded).expect("an encoded record must decode")
 }
 
-fn decode_all<T: Message + Default>(records: Vec<(Bytes, Bytes)>, name: impl Fn(&T) -> &Bytes) -> ByName<T> {
-    let messages = records.into_iter().filter_map(|(_, value)| T::decode(value).ok());
-    messages.map(|record| (text(name(&record)), record)).collect()
+fn decode_all<T: Message + Default>(records: Vec<(Bytes, Bytes)>) -> impl Iterator<Item = T> {
+    records.into_iter().filter_map(|(_, value)| T::decode(value).ok())
 }
 
 /// Converts a name from bytes, as stored in records, to a string, as used in requests.

@@ -7,9 +7,10 @@ use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeReque
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::prefix_end;
 
-use super::{Auth, MergedPermissions};
+use super::Auth;
+use super::grants::Grants;
 use crate::mvcc::KeyRange;
-use crate::state::intervals::interval;
+use crate::state::intervals::{Intervals, interval};
 
 /// The identity that a request runs as.
 #[derive(Debug, Clone, Copy)]
@@ -106,11 +107,13 @@ impl Auth {
         range_end: &Bytes,
     ) -> Result<(), Error> {
         self.permit_user(principal)?;
-        if !self.enabled || principal.system {
+        if !self.enabled || principal.system || self.is_root(principal.user) {
             return Ok(());
         }
-        let merged = self.merged.get(principal.user).ok_or(Error::PermissionDenied)?;
-        if merged.allows(access, key, range_end) {
+        if self
+            .grants(principal.user, access)
+            .covers(&interval(key, range_end))
+        {
             Ok(())
         } else {
             Err(Error::PermissionDenied)
@@ -124,10 +127,11 @@ impl Auth {
             Err(Error::PermissionDenied) => {}
             whole => return whole.map(|()| vec![KeyRange::new(prefix, &end)]),
         }
-        let merged = self.merged.get(principal.user).ok_or(Error::PermissionDenied)?;
         // No key is empty. Starting at the first key keeps a bound from being a zero byte, which means no bound.
         let start = prefix.clone().max(Bytes::from_static(&[0]));
-        let parts = merged.read.within(&interval(&start, &end));
+        let parts = self
+            .grants(principal.user, Access::Read)
+            .within(&interval(&start, &end));
         if parts.is_empty() {
             return Err(Error::PermissionDenied);
         }
@@ -204,10 +208,10 @@ impl Auth {
         if !self.enabled || principal.system || self.is_root(principal.user) {
             return Ok(());
         }
-        let merged = self.merged.get(principal.user).ok_or(Error::PermissionDenied)?;
+        let writable = self.grants(principal.user, Access::Write);
         let mut next = lease_keys(lease, &[]);
         while let Some(key) = next {
-            let end = merged.write.end_of_interval_with(&key);
+            let end = writable.end_of_interval_with(&key);
             let end = end.ok_or(Error::PermissionDenied)?;
             next = end.as_ref().and_then(|end| lease_keys(lease, end));
         }
@@ -235,14 +239,13 @@ impl Auth {
             Ok(())
         }
     }
-}
 
-impl MergedPermissions {
-    fn allows(&self, access: Access, key: &Bytes, range_end: &Bytes) -> bool {
-        let keys = match access {
-            Access::Read => &self.read,
-            Access::Write => &self.write,
-        };
-        self.everything || keys.covers(&interval(key, range_end))
+    fn grants<'a>(
+        &'a self,
+        user: &str,
+        access: Access,
+    ) -> Grants<impl Iterator<Item = &'a Intervals> + Clone + use<'a>> {
+        let roles = self.user(user).unwrap_or_default().iter();
+        Grants(roles.filter_map(move |name| Some(self.roles.get(name)?.keys(access))))
     }
 }

@@ -280,3 +280,62 @@ fn lease_check_looks_up_one_key_per_permitted_interval() {
     );
     assert_eq!(check("root", &["a", "c"]), (Ok(()), 0));
 }
+
+#[test]
+fn footprint_counts_a_shared_role_once_and_no_change_exceeds_its_estimate() {
+    let engine = Arc::new(MemoryEngine::default());
+    let (state, _) = State::open(engine.clone(), Options::small()).unwrap();
+    let mut fixture = Fixture { state, index: 0 };
+    let raise = crate::state::feature_level::raise_command(crate::state::USER_REVISION_LEVEL);
+    fixture.apply(Header::default(), raise).unwrap();
+    fixture.role("first").unwrap();
+    let reader = fixture.state.reader();
+    let mut grow = |change: Change| {
+        let op = Op::Auth(AuthChange { change: Some(change) });
+        let before = reader.footprint();
+        let estimate = reader.estimate(&op).footprint;
+        fixture.apply(Header::default(), op.clone()).unwrap();
+        let growth = reader.footprint() - before;
+        assert!(
+            (1..=estimate).contains(&growth),
+            "{growth} of {estimate} for {op:?}"
+        );
+        growth
+    };
+    let (user, role) = (|| "u".repeat(1000), || "shared".to_string());
+    grow(Change::RoleAdd(AuthRoleAddRequest { name: role() }));
+    for number in 0..100 {
+        let perm = Some(Permission {
+            key: format!("key {number}").into(),
+            ..Permission::default()
+        });
+        let grant = AuthRoleGrantPermissionRequest { name: role(), perm };
+        assert!(grow(Change::RoleGrantPermission(grant)) > 2 * size_of::<Permission>() as u64);
+    }
+    grow(Change::UserAdd(AuthUserAddRequest {
+        name: user(),
+        ..Default::default()
+    }));
+    let grant = AuthUserGrantRoleRequest {
+        user: user(),
+        role: role(),
+    };
+    assert!(grow(Change::UserGrantRole(grant)) < 200);
+    let key = Some(PublicKey {
+        blob: "blob".into(),
+        comment: String::new(),
+    });
+    grow(Change::UserAddKey(UserKey { user: user(), key }));
+
+    fixture.state.persister().save().unwrap();
+    let (reopened, _) = State::open(engine, Options::small()).unwrap();
+    assert_eq!(reopened.reader().footprint(), reader.footprint());
+    for role in [role(), "first".to_string()] {
+        fixture
+            .change(Change::RoleDelete(AuthRoleDeleteRequest { role }))
+            .unwrap();
+    }
+    let delete = AuthUserDeleteRequest { name: user() };
+    fixture.change(Change::UserDelete(delete)).unwrap();
+    assert_eq!(reader.auth().footprint(), 0);
+}
