@@ -47,7 +47,8 @@ pub async fn start(
     peer_sockets: &[Socket],
     environment: &Environment,
 ) -> anyhow::Result<Components> {
-    let tokens = Arc::new(TokenStore::new(config.auth_token_ttl));
+    let token_bytes = environment.memory.plan().token_bytes();
+    let tokens = Arc::new(TokenStore::new(config.auth_token_ttl, token_bytes));
     let lease_clock = Arc::new(LeaseClockHandle::default());
     let journal = Arc::new(Journal::default());
     journal.set_member_names([(data_dir.member_id()?, config.name.clone())]);

@@ -18,24 +18,23 @@ pub mod jwt;
 pub mod key_login;
 pub mod restored;
 pub mod root_password;
+mod tokens;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use parking_lot::Mutex;
 use pontoon_proto::error::Error;
 use pontoon_proto::login_proof::LoginProof;
 use pontoon_proto::pb::pontoon::command::Authenticate;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_store::state::Reader;
 use pontoon_store::state::auth::{Auth, Principal};
-use pontoon_store::state::{Reader, TokenChange};
 use pontoon_store::threads;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use self::jwt::{Claims, Jwt};
+pub use self::tokens::TokenStore;
 use super::credentials::{Caller, Credentials, VerifiedUser};
 use super::proposals::{OnBehalfOf, Proposer};
 use crate::admission::{Account, Admission, Resource};
@@ -46,63 +45,6 @@ use crate::traces::{Phase, phase};
 const SECRET_LETTERS: usize = 16;
 /// The maximum number of login attempts. A login is retried if users change concurrently.
 const MAX_LOGIN_ATTEMPTS: usize = 5;
-/// Expired tokens are removed whenever the store has grown by this many.
-const TOKENS_PER_EXPIRY_SCAN: usize = 1024;
-
-/// The simple tokens held by this member.
-pub struct TokenStore {
-    tokens: Mutex<BTreeMap<String, HeldToken>>,
-    /// A token expires after being unused for this long.
-    ttl: Duration,
-}
-
-struct HeldToken {
-    user: String,
-    until: Instant,
-}
-
-impl TokenStore {
-    /// An empty store.
-    pub fn new(ttl: Duration) -> Self {
-        TokenStore {
-            tokens: Mutex::default(),
-            ttl,
-        }
-    }
-
-    /// Applies a token change from the log.
-    pub fn apply(&self, change: TokenChange) {
-        let mut tokens = self.tokens.lock();
-        match change {
-            TokenChange::Granted(granted) => {
-                let now = Instant::now();
-                if tokens.len() % TOKENS_PER_EXPIRY_SCAN == TOKENS_PER_EXPIRY_SCAN - 1 {
-                    tokens.retain(|_, token| token.until > now);
-                }
-                let token = HeldToken {
-                    user: granted.user,
-                    until: now + self.ttl,
-                };
-                tokens.insert(granted.token, token);
-            }
-            TokenChange::Revoked(user) => tokens.retain(|_, token| token.user != user),
-            TokenChange::AllRevoked => tokens.clear(),
-        }
-    }
-
-    /// Returns the user of a token, and extends the token's expiry.
-    fn user(&self, token: &str) -> Option<String> {
-        let now = Instant::now();
-        let mut tokens = self.tokens.lock();
-        let found = tokens.get_mut(token)?;
-        if found.until <= now {
-            tokens.remove(token);
-            return None;
-        }
-        found.until = now + self.ttl;
-        Some(found.user.clone())
-    }
-}
 
 /// The authentication settings.
 #[derive(Debug, Clone, Copy)]
@@ -374,42 +316,11 @@ fn random_secret() -> String {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_proto::pb::pontoon::command::Authenticated;
-
     use super::*;
-
-    fn granted(user: &str, token: &str) -> TokenChange {
-        TokenChange::Granted(Authenticated {
-            user: user.to_string(),
-            token: token.to_string(),
-        })
-    }
 
     #[test]
     fn password_hashing_scales_with_the_cores() {
         assert_eq!([1, 2, 4, 16].map(concurrent_hashes), [2, 2, 3, 12]);
-    }
-
-    #[test]
-    fn a_token_is_valid_until_it_is_revoked() {
-        let tokens = TokenStore::new(Duration::from_secs(300));
-        tokens.apply(granted("alice", "a.1"));
-        tokens.apply(granted("alice", "b.2"));
-        tokens.apply(granted("bob", "c.3"));
-        assert_eq!(tokens.user("a.1").as_deref(), Some("alice"));
-        assert_eq!(tokens.user("x.1"), None);
-        tokens.apply(TokenChange::Revoked("alice".to_string()));
-        assert_eq!([tokens.user("a.1"), tokens.user("b.2")], [None, None]);
-        assert_eq!(tokens.user("c.3").as_deref(), Some("bob"));
-        tokens.apply(TokenChange::AllRevoked);
-        assert_eq!(tokens.user("c.3"), None);
-    }
-
-    #[test]
-    fn an_unused_token_expires() {
-        let tokens = TokenStore::new(Duration::ZERO);
-        tokens.apply(granted("alice", "a.1"));
-        assert_eq!(tokens.user("a.1"), None);
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The margin is for the allocator and the page cache. The buffers are the process itself, the log's backlog,
-//! unpersisted versions, the change feed, and snapshots that are being written. The pool has no fixed shares:
+//! unpersisted versions, the change feed, auth tokens, and snapshots that are being written. The pool has no fixed shares:
 //! memory that the state's [footprint](pontoon_store::state::Reader::footprint) does not take is available to requests.
 //! That is the worst case. Requests also get the memory that the other users do not take
 //! ([`Budget`](crate::admission::Budget)).
@@ -16,6 +16,10 @@ use crate::fraction::Fraction;
 
 const MIB: u64 = 1 << 20;
 
+/// The smallest supported limit. Below it, a few copies of the largest entries can get a member killed.
+pub const SUPPORTED_LIMIT: u64 = 128 * MIB;
+/// The memory of an idle member without data.
+pub const PROCESS_BYTES: u64 = 16 * MIB;
 /// The default size of the caches.
 const DEFAULT_CACHE_BYTES: u64 = 128 * MIB;
 /// The buffers are rarely all full, so a small member reserves less than this.
@@ -37,6 +41,8 @@ const MAX_BUFFERS: Fraction = Fraction(3, 16);
 /// A member that catches up fills all three stages. They take half the share of the buffers, because it also
 /// holds the entries that it is receiving, reading and writing.
 const MAX_STAGE: Fraction = Fraction(1, 32);
+/// Enough for 10,000 tokens with a limit of 128 MiB.
+const MAX_TOKENS: Fraction = Fraction(1, 64);
 /// Caches allocate only as they fill, so oversized ones must not leave a small store without memory.
 const MIN_POOL: Fraction = Fraction(1, 4);
 /// The share of the pool for the footprint. Deletes use the rest until a compaction.
@@ -70,6 +76,11 @@ impl MemoryPlan {
     /// The bytes that may wait at each stage of a write: for the log, for apply and for the engine.
     pub fn stage_bytes(&self) -> usize {
         MAX_STAGE_BYTES.min(MAX_STAGE.of(self.limit)) as usize
+    }
+
+    /// The memory for simple auth tokens.
+    pub fn token_bytes(&self) -> usize {
+        usize::try_from(MAX_TOKENS.of(self.limit)).unwrap_or(usize::MAX)
     }
 
     /// The size of all caches together.
