@@ -34,7 +34,7 @@ const NO_EFFECT: u64 = 1;
 /// The share of the free memory that a large command may use. Requests are granted up to half of that memory, so
 /// the largest entry may take a part of the memory limit's margin.
 const MAX_EFFECT: Fraction = Fraction(3, 5);
-/// Releasing a state below this share of the pool would not help to load a snapshot.
+/// A state up to this share of the pool leaves room to load the largest snapshot.
 const SMALL_STATE: Fraction = Fraction(1, 8);
 /// The number of deleted keys that may await a compaction after the pool is exhausted.
 const MAX_OVERDRAWN_KEYS: u64 = 100_000;
@@ -47,27 +47,19 @@ pub type Pools = BTreeMap<u64, u64>;
 pub struct Capacity {
     reader: Reader,
     pool: OwnPool,
-    peers: Mutex<BTreeMap<u64, Report>>,
+    peers: Mutex<Pools>,
     voter_pools: watch::Sender<Pools>,
     /// The smallest of `voter_pools`.
     smallest_pool: AtomicU64,
 }
 
-struct Report {
-    pool: u64,
-    footprint: u64,
-}
-
 impl Capacity {
     /// `voter_pools` are those of the other voters, as this member's previous run stored them.
     pub fn new(reader: Reader, pool: OwnPool, voter_pools: Pools) -> Capacity {
-        let reports = voter_pools
-            .iter()
-            .map(|(id, &pool)| (*id, Report { pool, footprint: 0 }));
         Capacity {
             reader,
             pool,
-            peers: Mutex::new(reports.collect()),
+            peers: Mutex::new(voter_pools.clone()),
             smallest_pool: smallest(&voter_pools).into(),
             voter_pools: watch::Sender::new(voter_pools),
         }
@@ -91,9 +83,7 @@ impl Capacity {
     }
 
     pub fn record(&self, peer: u64, reply: &ProbeReply) {
-        let pool = reply.memory_pool;
-        let footprint = reply.footprint;
-        self.peers.lock().insert(peer, Report { pool, footprint });
+        self.peers.lock().insert(peer, reply.memory_pool);
         // A member with more memory than its peer would defer the collection that allows deletes again.
         if self.max_effect() == NO_EFFECT {
             self.reader.request_gc(GcPace::Quick);
@@ -109,7 +99,7 @@ impl Capacity {
         }
         let mut peers = self.peers.lock();
         peers.retain(|id, _| members.contains(id));
-        let pools = peers.iter().map(|(id, report)| (*id, report.pool));
+        let pools = peers.iter().map(|(id, pool)| (*id, *pool));
         let pools = pools.filter(|(id, _)| voter_sets.iter().any(|set| set.contains(id)));
         if !pools
             .clone()
@@ -121,10 +111,11 @@ impl Capacity {
         }
     }
 
-    /// Whether this member must release its state before it loads a snapshot from `sender`.
-    pub fn must_release_state(&self, sender: u64) -> bool {
-        let reported = self.peers.lock().get(&sender).map(|report| report.footprint);
-        must_release_state(self.pool(), self.reader.footprint(), reported.unwrap_or(0))
+    /// Whether this member must release its state before it loads a snapshot.
+    ///
+    /// The snapshot's footprint is unknown until it is loaded. The sender's is no bound, because the snapshot is older.
+    pub fn must_release_state(&self) -> bool {
+        self.reader.footprint() > SMALL_STATE.of(self.pool())
     }
 }
 
@@ -142,11 +133,6 @@ fn max_effect(room: u64, reclaimable_keys: impl FnOnce() -> u64) -> u64 {
     MIN_EFFECT.max(MAX_EFFECT.of(room))
 }
 
-/// The snapshot is older than the sender's state, so it may also be as large as the receiver's.
-fn must_release_state(pool: u64, own: u64, senders: u64) -> bool {
-    own > SMALL_STATE.of(pool) && own.saturating_add(own.max(senders)) > pool
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,13 +142,5 @@ mod tests {
         assert_eq!(max_effect(100 << 20, || u64::MAX), 60 << 20);
         assert_eq!(max_effect(0, || MAX_OVERDRAWN_KEYS), MIN_EFFECT);
         assert_eq!(max_effect(0, || MAX_OVERDRAWN_KEYS + 1), NO_EFFECT);
-    }
-
-    #[test]
-    fn state_is_released_only_if_that_makes_room_for_the_snapshot() {
-        assert!(!must_release_state(100, 40, 60));
-        assert!(must_release_state(100, 40, 70));
-        assert!(must_release_state(100, 60, 0));
-        assert!(!must_release_state(100, 1, 200));
     }
 }

@@ -6,7 +6,7 @@
 //! Once the snapshot has arrived, the task continues even if the connection ends. The leader's next attempt
 //! waits for it, instead of filling the disk and the memory with another copy of the state.
 //!
-//! If the memory cannot hold both states, the member stores the snapshot and restarts from it. To Raft, that is a
+//! If the memory might not hold both states, the member stores the snapshot and restarts from it. To Raft, that is a
 //! crash in the middle of an install.
 
 use std::sync::Arc;
@@ -108,7 +108,7 @@ impl SnapshotInstaller {
         let applied = *self.applied.borrow();
         self.provenance
             .record_snapshot(leader.leader_id.node_id, applied, last);
-        if self.capacity.must_release_state(leader.leader_id.node_id) {
+        if self.capacity.must_release_state() {
             return self.install_by_restart(leader, received).await;
         }
         let loader = &self.loader;

@@ -24,7 +24,7 @@ use super::versions::encoded_range_cache;
 use super::versions::entry::Placeholder;
 use super::{Inner, Options, PublishedState, Store};
 use crate::progress::Progress;
-use crate::storage::{Engine, Error, Result, ValuePointer, keys};
+use crate::storage::{Engine, Error, Result, Sizes, ValuePointer, keys};
 
 impl Store {
     /// Opens the store in `engine`. Also returns Raft's metadata, if any state was persisted.
@@ -81,7 +81,7 @@ impl Indexer {
         Indexer {
             stored: StoredVersions::new(engine),
             inner: Inner::new(&options.sizes),
-            builder: IndexBuilder::new(&options.sizes),
+            builder: IndexBuilder::new(&builder_sizes(&options)),
             options,
         }
     }
@@ -148,6 +148,15 @@ impl Indexer {
         }
         inner.terms = Terms::of(&inner);
         Ok(Store::from_parts(inner, self.stored, self.options))
+    }
+}
+
+/// A run of the index builder takes about twice its size. It borrows that from the cache, which is still empty.
+fn builder_sizes(options: &Options) -> Sizes {
+    let longest = options.sizes.index_run_bytes;
+    Sizes {
+        index_run_bytes: (options.cache_bytes / 2).clamp(longest / 8, longest),
+        ..options.sizes
     }
 }
 

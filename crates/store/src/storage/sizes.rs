@@ -26,7 +26,7 @@ pub struct Sizes {
     pub(crate) leaf_keys: usize,
     /// Leaves that a count visits each time it takes the store's lock.
     pub(crate) leaves_per_lock: usize,
-    /// The memory for one sorted run while the index is built.
+    /// The most memory for one sorted run while the index is built.
     pub(crate) index_run_bytes: usize,
     /// Keys that share this many eight-byte words are sorted by comparing whole keys, which bounds recursion.
     pub(crate) index_sort_words: usize,

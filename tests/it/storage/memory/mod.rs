@@ -2,6 +2,7 @@
 
 mod cgroup;
 mod reads;
+mod sweep;
 
 use std::ops::Range;
 use std::time::Duration;
