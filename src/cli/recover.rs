@@ -25,6 +25,9 @@ pub struct Args {
     /// Report what would be done and what would be lost, without changing anything
     #[arg(long)]
     dry_run: bool,
+    /// Omit the damaged versions whose keys are lost too. Those keys silently return to an earlier state
+    #[arg(long)]
+    skip_damaged: bool,
     /// The file for the backup of the history [default: before-recovery-CLUSTER.db, inside the data
     /// directory]
     #[arg(long, value_name = "FILE")]
@@ -32,7 +35,12 @@ pub struct Args {
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let report = force_new_cluster::recover(Path::new(&args.data_dir), args.dry_run, args.backup.as_deref())?;
+    let report = force_new_cluster::recover(
+        Path::new(&args.data_dir),
+        args.dry_run,
+        args.skip_damaged,
+        args.backup.as_deref(),
+    )?;
     super::print(summary(&report))
 }
 
@@ -95,9 +103,13 @@ fn summary(report: &Report) -> String {
         });
     }
     if let Some(damage) = &report.unusable_snapshot {
-        lines.push(format!(
-            "damage:       {damage}; the recovery fails unless the applied state is intact"
-        ));
+        lines.push(match (&damage.skippable, report.new_cluster_id) {
+            (Some(revisions), Some(_)) => format!(
+                "skipped:      damaged versions in revisions {revisions}, so their keys have an earlier state: {}",
+                damage.what
+            ),
+            _ => format!("damage:       {damage}; the recovery fails unless the applied state is intact"),
+        });
     }
     if let Some(divergence) = &report.divergence {
         lines.push(format!(

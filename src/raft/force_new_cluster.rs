@@ -24,14 +24,15 @@
 //! which clients can distinguish by the cluster id. For this reason the recovery is never automatic.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
+use std::{fmt, io};
 
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
+use pontoon_store::state::repair::unidentified_in_snapshot;
 use pontoon_store::storage::EngineDirs;
-use pontoon_store::storage::fs::Fs;
+use pontoon_store::storage::fs::{Fs, unless_damaged};
 use pontoon_store::storage::wal::{Part, Salvage, Wal, WalError, WalOptions};
 
 use super::entry::{encode_vote, new_log_id};
@@ -122,9 +123,27 @@ pub fn inspect(storage: &MemberStorage) -> Result<LogSummary, OpenError> {
     }
 }
 
-/// Describes damage to the snapshot that a recovery cannot repair without the applied state or another
-/// member.
-pub fn unusable_snapshot(storage: &MemberStorage) -> Result<Option<String>, OpenError> {
+/// Damage to the snapshot that a recovery cannot repair without the applied state or another member.
+pub struct UnusableSnapshot {
+    /// The file, and what is wrong with it.
+    pub what: String,
+    /// The revisions in which `--skip-damaged` omits versions, or `None` if that would not help.
+    pub skippable: Option<String>,
+}
+
+impl fmt::Display for UnusableSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.what)?;
+        self.skippable.as_ref().map_or(Ok(()), |revisions| {
+            write!(
+                f,
+                " (`pontoon recover --skip-damaged` omits the damaged versions, in revisions {revisions})"
+            )
+        })
+    }
+}
+
+pub fn unusable_snapshot(storage: &MemberStorage) -> Result<Option<UnusableSnapshot>, OpenError> {
     let snapshots = SnapshotStore::open(storage.fs.clone(), &storage.snapshot_dir)?;
     let (Err(damage), Some(current)) = (snapshots.verify_values(), snapshots.current()) else {
         return Ok(None);
@@ -132,7 +151,23 @@ pub fn unusable_snapshot(storage: &MemberStorage) -> Result<Option<String>, Open
     let wal = Wal::open(storage.fs.clone(), &storage.wal_dir, storage.wal_options())?;
     let can_start = wal.prefix_at(0).is_some() || would_restore_any(&current.snapshot, None)?;
     wal.close()?;
-    Ok((!can_start).then(|| damage.to_string()))
+    if can_start {
+        return Ok(None);
+    }
+    let unidentified = unless_damaged(
+        current
+            .snapshot
+            .stored_records()
+            .and_then(unidentified_in_snapshot),
+    )?;
+    let skippable = unidentified.flatten().map(|ranges| {
+        let texts = ranges
+            .iter()
+            .map(|range| format!("{} to {}", range.start(), range.end()));
+        Vec::from_iter(texts).join(", ")
+    });
+    let what = damage.to_string();
+    Ok(Some(UnusableSnapshot { what, skippable }))
 }
 
 /// Whether the whole snapshot is intact, or there is none.

@@ -171,7 +171,8 @@ fn next_parent(old: Option<Parent>, cluster_id: u64, revision: i64) -> Parent {
 }
 
 /// Loads the state at which the replay starts. As in a repair, a complete log replaces a damaged snapshot,
-/// and otherwise its damaged versions become placeholders.
+/// and otherwise its damaged versions become placeholders. Those without a key are omitted: a recovery with such
+/// damage begins only with `--skip-damaged`.
 fn load_snapshot(
     snapshots: &SnapshotStore,
     wal: &Wal,
@@ -186,7 +187,7 @@ fn load_snapshot(
         }
         Some(file) if wal.prefix_at(0).is_none() => {
             UnopenedStore::from_snapshot(engine, file.value_files(), file.stored_records()?)
-                .and_then(UnopenedStore::finish)
+                .and_then(UnopenedStore::finish_skipping)
                 .and_then(|engine| State::open(engine, options))
         }
         _ => State::open(engine, options),

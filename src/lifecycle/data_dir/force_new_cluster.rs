@@ -29,8 +29,8 @@ use super::skip_revisions::{self, SkippedRevisions};
 use super::{DataDir, Recovery, aside, diverged, history_id, running_marker};
 use crate::config::{Config, Dialect};
 use crate::raft::force_new_cluster::{
-    LogSummary, MemberStorage, force_single_voter, inspect, is_snapshot_intact, snapshot_state,
-    unusable_snapshot,
+    LogSummary, MemberStorage, UnusableSnapshot, force_single_voter, inspect, is_snapshot_intact,
+    snapshot_state, unusable_snapshot,
 };
 
 const CANNOT_RECOVER: &str = "cannot recover from this member's log";
@@ -52,8 +52,9 @@ pub struct Report {
     pub divergence: Option<String>,
     /// Whether the applied state may stand in for damaged files. A power loss rules that out.
     pub is_state_trusted: bool,
-    /// After a dry run, damage that makes the recovery fail unless the applied state is intact.
-    pub unusable_snapshot: Option<String>,
+    /// After a dry run, damage that makes the recovery fail unless the applied state is intact. After a
+    /// recovery, the damage that it skipped.
+    pub unusable_snapshot: Option<UnusableSnapshot>,
     /// A summary of the member's log.
     pub findings: LogSummary,
     /// `None` after a dry run.
@@ -62,7 +63,12 @@ pub struct Report {
 
 /// `pontoon recover`: turns a stopped member into a new cluster. With `dry_run` it changes nothing. `backup`
 /// receives the history, instead of a file in the member's directory.
-pub fn recover(path: &Path, dry_run: bool, backup: Option<&Path>) -> anyhow::Result<Report> {
+pub fn recover(
+    path: &Path,
+    dry_run: bool,
+    skip_damaged: bool,
+    backup: Option<&Path>,
+) -> anyhow::Result<Report> {
     let data_dir = DataDir::open_offline(path, dry_run)?;
     backup.map_or(Ok(()), |file| check_backup_path(file, data_dir.path()))?;
     let dir = newest_data(&data_dir)?;
@@ -83,7 +89,10 @@ pub fn recover(path: &Path, dry_run: bool, backup: Option<&Path>) -> anyhow::Res
         if is_state_trusted {
             preserve_state(&dir)?;
         }
-        let cluster_id = begin(&data_dir, true)?;
+        if skip_damaged {
+            unusable = unusable_snapshot(&disk(&dir, Arc::new(ReadOnlyFs))?).context(CANNOT_RECOVER)?;
+        }
+        let cluster_id = begin(&data_dir, true, skip_damaged)?;
         aside::finish_recovery(path)?;
         let findings = evict_others(&data_dir)?;
         let skipped = renumber(&data_dir, backup)?;
@@ -165,7 +174,7 @@ pub fn run_at_start(data_dir: &DataDir, config: &Config) -> anyhow::Result<()> {
             if data_dir.trust_state() {
                 preserve_state(data_dir.path())?;
             }
-            let cluster_id = begin(data_dir, recovery == Recovery::Begun)?;
+            let cluster_id = begin(data_dir, recovery == Recovery::Begun, false)?;
             let findings = evict_others(data_dir)?;
             if recovery == Recovery::Begun || config.dialect == Dialect::Pontoon {
                 let SkippedRevisions { from, to, backup } = renumber(data_dir, None)?;
@@ -191,7 +200,7 @@ pub fn run_at_start(data_dir: &DataDir, config: &Config) -> anyhow::Result<()> {
 }
 
 /// Takes the first step, and returns the new cluster id. The log must be closed.
-pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
+pub fn begin(data_dir: &DataDir, allow_removed: bool, skip_damaged: bool) -> anyhow::Result<u64> {
     let dir = newest_data(data_dir)?;
     let disk = disk(&dir, Arc::new(ReadOnlyFs))?;
     // Before changing anything, reject a log that is unreadable or has no membership.
@@ -206,7 +215,9 @@ pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
          recover`"
     );
     // With a new cluster id, no other member could repair this one any more.
-    if let Some(damage) = unusable_snapshot(&disk).context(CANNOT_RECOVER)? {
+    if let Some(damage) = unusable_snapshot(&disk).context(CANNOT_RECOVER)?
+        && !(skip_damaged && damage.skippable.is_some())
+    {
         anyhow::bail!(
             "{damage}; this member could not start alone: recover another member, or restore a backup"
         );

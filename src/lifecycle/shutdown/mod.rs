@@ -127,7 +127,7 @@ async fn close(
             tracing::warn!("found the recovered cluster: the next start sets this data aside and joins it");
         }
         ShutdownReason::Recover => {
-            force_new_cluster::begin(data_dir, true).context("--recover")?;
+            force_new_cluster::begin(data_dir, true, false).context("--recover")?;
             tracing::warn!("began the recovery, which the next start finishes");
         }
         ShutdownReason::Signal | ShutdownReason::Damaged(_) => {}

@@ -43,6 +43,7 @@ use crate::raft::disk_space::{Contents, Disk, Reservation};
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::deferred::placeholders;
 use crate::raft::log::log_store::LogStore;
+use crate::raft::repair::is_damaged_version;
 use crate::raft::snapshot::{Need, SnapshotFile, SnapshotStore};
 use crate::raft::{LogId, Raft, Snapshot, SnapshotMeta, StoredMembership, Types};
 
@@ -406,9 +407,16 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             return Ok(fallback);
         }
         if let Err(error) = &built
-            && ReadFailure::of(error) != ReadFailure::Other
+            && is_damaged_version(error)
+            && let Some(fallback) = self.fallback.take()
         {
-            // For example, a value file is truncated. The error stops Raft, so only a restart can repair that.
+            // The repair takes the next snapshot.
+            return Ok(fallback);
+        }
+        if let Err(error) = &built
+            && (ReadFailure::of(error) != ReadFailure::Other || is_damaged_version(error))
+        {
+            // The error stops Raft, so only a restart can repair the damage.
             self.reader.store().require_restart(error.to_string());
         }
         self.metrics.snapshots_taken.observe(started_at.elapsed());

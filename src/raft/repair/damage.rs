@@ -1,6 +1,9 @@
 //! Collects the damage that reads and comparisons have found on a running member.
 
+use std::io;
 use std::time::Duration;
+
+use pontoon_store::storage;
 
 use super::OnlineRepair;
 use crate::tasks::tick;
@@ -24,6 +27,12 @@ pub enum DamageKind {
     Log,
     /// All files are intact, but the state differs from that of the majority.
     Divergence,
+}
+
+/// Whether work on the state failed at a version that a running member repairs.
+pub fn is_damaged_version(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    cause.is_some_and(storage::Error::is_repairable)
 }
 
 impl OnlineRepair {

@@ -57,6 +57,7 @@ use pontoon_proto::message;
 
 pub use self::agreement::{Agreement, BUILD, Divergence, Provenance};
 pub use self::copies::RepairService;
+pub(super) use self::damage::is_damaged_version;
 pub use self::damage::{Damage, DamageKind};
 pub(super) use self::damaged_state::would_restore_any;
 pub(super) use self::log_scrub::LogScrubber;

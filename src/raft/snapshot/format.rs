@@ -353,14 +353,12 @@ pub struct ValueFile {
     /// The path of the link in the snapshot's directory.
     pub path: PathBuf,
     file: Box<dyn File>,
-    length: u64,
 }
 
 impl ValueFile {
     fn open(fs: &dyn Fs, path: PathBuf) -> io::Result<ValueFile> {
         let file = fs.open(&path).map_err(|error| in_file(&path, &error))?;
-        let length = file.length()?;
-        Ok(ValueFile { path, file, length })
+        Ok(ValueFile { path, file })
     }
 }
 
@@ -537,10 +535,8 @@ impl FrameReader {
         let parsed = parsed.and_then(|(kind, pointer)| Some((*kind, ValuePointer::decode(pointer)?)));
         let (kind, pointer) =
             parsed.ok_or_else(|| self.corrupt_here("a linked record has no valid pointer"))?;
-        let linked = self.value_file(pointer.file())?;
-        if pointer.end() > linked.length {
-            return Err(corrupt(&format!("{} is truncated", linked.path.display())));
-        }
+        // The file must exist. If it is truncated, only the reads of the lost records fail.
+        self.value_file(pointer.file())?;
         Ok(Frame::Linked(kind, pointer))
     }
 

@@ -16,4 +16,5 @@ mod repair;
 mod rollback;
 mod space;
 mod state_damage;
+mod truncated_values;
 pub mod version_damage;

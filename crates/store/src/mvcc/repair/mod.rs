@@ -20,6 +20,7 @@
 //! | `rewrite` | the repair of an open store |
 //! | `unreadable` | blocks that the disk does not return, which is not damage |
 //! | `unopened` | the repair of a store that has no index, because the damage keeps it from opening |
+//! | `unidentified` | the damaged versions of such a store whose keys are lost too |
 //! | `copies` | reads versions for the repair of another member |
 //!
 //! This module has no network and no clock. `raft/repair/` fetches the copies.
@@ -29,6 +30,7 @@ mod rewrite;
 mod salvage;
 #[cfg(test)]
 mod tests;
+mod unidentified;
 mod unopened;
 mod unreadable;
 
@@ -37,6 +39,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 pub use self::copies::{Span, decode_copies, encode_copies};
+pub use self::unidentified::unidentified_in_snapshot;
 pub use self::unopened::{UnopenedStore, damaged_in_snapshot};
 use self::unreadable::UnreadableBlocks;
 use super::versions::entry::Placeholder;

@@ -2,7 +2,7 @@
 //!
 //! The index is built from the blocks, so nothing lists the versions that a damaged block had. Its neighbors
 //! bound their revisions, and its checksum is stored separately. That is enough to build the original block again
-//! from copies. Without copies, the store can be opened only if the damage is limited to values.
+//! from copies. Without copies, the store can be opened in full only if the damage is limited to values.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -175,10 +175,22 @@ impl UnopenedStore {
 
     /// Writes the repaired blocks, with placeholders for the values that no copy has restored. Nothing is
     /// changed if that is not enough to open the store.
-    pub fn finish(mut self) -> Result<Arc<dyn Engine>> {
+    pub fn finish(self) -> Result<Arc<dyn Engine>> {
+        self.finish_with(|block| Err(Error::Corrupt(block.what)))
+    }
+
+    /// Like `finish`, but omits the damaged versions whose keys are [unknown](super::unidentified_in_snapshot).
+    pub fn finish_skipping(self) -> Result<Arc<dyn Engine>> {
+        self.finish_with(|block| Ok(intact_versions(&block.remains).map(Entry::Intact).collect()))
+    }
+
+    /// `salvage` returns the entries of a block whose damage reaches beyond its values.
+    fn finish_with(mut self, salvage: fn(DamagedBlock) -> Result<Vec<Entry>>) -> Result<Arc<dyn Engine>> {
         for block in self.gaps.into_iter().flat_map(|gap| gap.blocks) {
-            let entries = with_placeholders(&block.remains).ok_or(Error::Corrupt(block.what))?;
-            put_block(&mut self.repairs, block::encode(&entries))?;
+            let entries = with_placeholders(&block.remains).map_or_else(|| salvage(block), Ok)?;
+            if !entries.is_empty() {
+                put_block(&mut self.repairs, block::encode(&entries))?;
+            }
         }
         self.engine.commit(self.repairs)?;
         Ok(self.engine)

@@ -59,18 +59,21 @@ impl ValuePointer {
         self.verify(file.read_at(self.start(), self.length as usize)?)
     }
 
-    /// Describes the block at this position after a read has found it damaged.
+    /// Describes the block at this position after a read has found it damaged. Zeros replace the part that a truncated
+    /// file has lost, so that the rest can be parsed.
     pub fn damaged_block(&self, file: &dyn File, key: Bytes, what: String) -> io::Result<DamagedBlock> {
-        let remains = match file.length()?.min(self.end()).checked_sub(self.start()) {
+        let found = match file.length()?.min(self.end()).checked_sub(self.start()) {
             Some(length) => file.read_at(self.start(), length as usize)?,
             None => Bytes::new(),
         };
+        let mut remains = Vec::from(found);
+        remains.resize(self.length as usize, 0);
         Ok(DamagedBlock {
             key,
             what,
             length: self.length as usize,
             crc: self.crc,
-            remains,
+            remains: remains.into(),
         })
     }
 

@@ -14,7 +14,8 @@
 
 mod gc;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -287,20 +288,27 @@ impl Engine for DiskEngine {
         targets: &LinkTargets<'_>,
         visit: ExportVisitor<'_>,
     ) -> Result<()> {
-        let mut numbers = BTreeSet::new();
+        let mut lengths = BTreeMap::new();
         for pair in self.tree.scan(range) {
             let (key, stored) = self.record_damage(pair)?;
             let value = match Stored::parse(&stored)? {
                 Stored::Inline(value) => ExportedValue::Inline(value),
                 Stored::Pointer(pointer) => {
-                    numbers.insert(pointer.file());
+                    let length = match lengths.entry(pointer.file()) {
+                        Entry::Occupied(known) => *known.get(),
+                        Entry::Vacant(new) => *new.insert(self.values.length_on_disk(pointer.file())?),
+                    };
+                    // The snapshot would replace the log, which may have the last copy of a truncated value.
+                    if pointer.end() > length {
+                        self.record_damage(self.read_value(&key, stored, &mut ReadAhead::default()))?;
+                    }
                     ExportedValue::Linked(pointer)
                 }
             };
             visit(key, value)?;
         }
         let link = |number| self.values.link(number, targets);
-        let files = numbers.into_iter().map(link).collect::<Result<Vec<_>>>()?;
+        let files = lengths.into_keys().map(link).collect::<Result<Vec<_>>>()?;
         // The snapshot replaces the log, so these values must survive a power loss.
         for file in files {
             self.values.sync_file(&*file)?;

@@ -159,6 +159,11 @@ impl ValueLog {
         files.get(&number).map(|file| (file.file.clone(), file.length))
     }
 
+    /// The actual length of a file, which is less than what was written if the file is truncated.
+    pub(crate) fn length_on_disk(&self, number: u32) -> io::Result<u64> {
+        self.file(number).map_or(Ok(0), |(file, _)| file.length())
+    }
+
     /// Builds the error for a corrupt file.
     pub(crate) fn damaged(&self, number: u32, what: impl Display) -> Error {
         Error::Corrupt(format!("{}: {what}", self.path(number).display()))
