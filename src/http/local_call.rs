@@ -65,11 +65,12 @@ impl Field {
     }
 }
 
+/// Each request message has its length prefix, as [`frame`] returns it.
 pub(super) async fn call(
     mut grpc: Grpc,
     long_work: LongWork,
     method: PathAndQuery,
-    request: tonic::Request<impl Stream<Item: Message> + Send + 'static>,
+    request: tonic::Request<impl Stream<Item = Result<Bytes, Status>> + Send + 'static>,
 ) -> Result<Responses, Status> {
     let (metadata, extensions, messages) = request.into_parts();
     let ticket: Ticket = extensions.get().cloned().unwrap_or_default();
@@ -78,9 +79,9 @@ pub(super) async fn call(
         if number > 0 {
             tokio::task::yield_now().await;
         }
-        message
+        message.map(Frame::data)
     });
-    let mut request = http::Request::new(Body::new(StreamBody::new(messages.map(frame))));
+    let mut request = http::Request::new(Body::new(StreamBody::new(messages)));
     *request.method_mut() = Method::POST;
     *request.uri_mut() = method.into();
     *request.headers_mut() = metadata.into_headers();
@@ -100,11 +101,11 @@ pub(super) async fn call(
     })
 }
 
-fn frame(message: impl Message) -> Result<Frame<Bytes>, Status> {
+pub(super) fn frame(message: impl Message) -> Result<Bytes, Status> {
     let mut framed = vec![0; PREFIX_LEN];
     message.encode_raw(&mut framed);
     write_length_prefix(&mut framed)?;
-    Ok(Frame::data(framed.into()))
+    Ok(framed.into())
 }
 
 fn check_status(headers: &HeaderMap) -> Result<(), Status> {

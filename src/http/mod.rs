@@ -51,7 +51,7 @@ use crate::grpc::request_body::{Messages, RequestBody};
 use crate::grpc::{CountedBody, Grpc, ResponseFuture};
 use crate::server::Server;
 
-/// The text of an upload, its parsed JSON and the decoded message exist at the same time.
+/// The text of an upload, its gRPC message and the service's copy of that exist at the same time.
 const UPLOAD_COPIES: u64 = 3;
 
 /// The HTTP endpoints of a client port or of a metrics port.

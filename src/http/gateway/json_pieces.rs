@@ -6,21 +6,16 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes, BytesMut};
-use pontoon_proto::error::Error;
 use pontoon_store::state::ReadSize;
-use prost_reflect::{DynamicMessage, FieldDescriptor, MessageDescriptor};
+use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use tonic::Status;
 
-use super::protobuf_json::{decode, from_json, to_json};
-use crate::admission::{Account, Demand, Need};
+use super::json_request::from_json;
+use super::protobuf_json::{decode, to_json};
+use crate::admission::Account;
 use crate::api;
 use crate::http::local_call::{Converter, Field, Responses, SHORT_BYTES};
 use crate::server::runtimes::LongWork;
-
-/// The memory of a parsed JSON value, whose text can be as short as `{}`.
-const PARSED_VALUE_BYTES: usize = 128;
-/// The further memory of an object, with its first field: a map, and a node of the message's B-tree.
-const PARSED_OBJECT_BYTES: usize = 768;
 
 /// The responses of a call as JSON.
 pub struct JsonResponses {
@@ -77,32 +72,22 @@ impl JsonResponses {
     }
 }
 
-/// Parses the request in `text`. A large request is parsed off the connection's task, in its client's turn.
+/// Converts a request to a gRPC message. A large one is converted off the connection's task, in its client's turn.
 pub async fn parse_request(
     long_work: &LongWork,
     account: &Account,
     of: &MessageDescriptor,
     text: Bytes,
-) -> Result<DynamicMessage, Status> {
+) -> Result<Bytes, Status> {
     if text.len() <= SHORT_BYTES {
         return from_json(of, &text);
     }
-    let count = |wanted: u8| text.iter().filter(|byte| **byte == wanted).count();
-    // An empty object has no colon.
-    let objects = count(b'{').min(count(b':'));
-    let parsed = count(b',') * PARSED_VALUE_BYTES + objects * PARSED_OBJECT_BYTES;
-    let needed = parsed.saturating_sub(text.len()) as u64;
-    if needed > account.max_memory() {
-        return Err(api::status(Error::RequestTooLarge));
-    }
-    let memory = account
-        .memory(Demand::new(Need::Finishing, needed))
-        .await
-        .map_err(api::status)?;
     let of = of.clone();
-    let parse = async move { (from_json(&of, &text), memory) };
-    let parsed = long_work.read(account, ReadSize::Long, parse).await;
-    parsed.map_err(api::status)?.0
+    let parse = async move { from_json(&of, &text) };
+    long_work
+        .read(account, ReadSize::Long, parse)
+        .await
+        .map_err(api::status)?
 }
 
 /// Converts one message. The elements of a list must be adjacent in its encoding.

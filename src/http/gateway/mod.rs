@@ -15,8 +15,8 @@
 //! JSON objects in the body. The end of the body half-closes the stream: a watch continues, a keep-alive
 //! ends. An error before the first response determines the HTTP status; a later one is sent as a line.
 
-pub mod json_fields;
 pub mod json_pieces;
+mod json_request;
 mod metered_socket;
 pub mod protobuf_json;
 pub mod websocket;
@@ -35,7 +35,7 @@ use http_body_util::{BodyExt, Full};
 use pontoon_proto::label;
 use pontoon_proto::message;
 use pontoon_proto::pb;
-use prost_reflect::{DynamicMessage, ExtensionDescriptor, MessageDescriptor, MethodDescriptor, Value};
+use prost_reflect::{ExtensionDescriptor, MessageDescriptor, MethodDescriptor, Value};
 use serde_json::json;
 use tonic::body::Body;
 use tonic::metadata::{MetadataKey, MetadataMap, MetadataValue};
@@ -82,7 +82,8 @@ pub struct Gateway {
     limit: usize,
 }
 
-pub type Requests = Pin<Box<dyn Stream<Item = DynamicMessage> + Send>>;
+/// gRPC messages, each with its length prefix.
+pub type Requests = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
 impl Gateway {
     /// Creates a gateway in front of `grpc`.
@@ -143,7 +144,7 @@ impl Gateway {
         head: &Parts,
         requests: Requests,
     ) -> Result<Response<Body>, Status> {
-        let request = grpc_request(head, requests);
+        let request = grpc_request(head, requests.map(Ok));
         let responses = local_call::call(
             self.grpc.clone(),
             self.long_work.clone(),

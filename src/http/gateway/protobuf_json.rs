@@ -12,27 +12,7 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
-use serde::de::DeserializeSeed;
 use tonic::Status;
-
-use super::json_fields::KnownFields;
-
-/// Parses the first JSON value in `text`. An empty text is the empty message.
-pub fn from_json(of: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
-    let text = text.trim_ascii();
-    if text.is_empty() || text.starts_with(b"null") {
-        return Ok(DynamicMessage::new(of.clone()));
-    }
-    // Text after the first value is ignored, as in etcd.
-    let mut reader = serde_json::Deserializer::from_slice(text);
-    let value = KnownFields(of)
-        .deserialize(&mut reader)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let mut track = serde_path_to_error::Track::new();
-    let fields = serde_path_to_error::Deserializer::new(value, &mut track);
-    DynamicMessage::deserialize(of.clone(), fields)
-        .map_err(|error| Status::invalid_argument(format!("{}: {error}", track.path())))
-}
 
 /// Formats a message as JSON.
 pub fn to_json(message: &DynamicMessage) -> Result<Vec<u8>, Status> {
@@ -111,8 +91,14 @@ impl JsonObjectSplitter {
 #[cfg(test)]
 mod tests {
     use pontoon_proto::pb;
+    use pontoon_transport::grpc_frame::PREFIX_LEN;
 
     use super::*;
+    use crate::http::gateway::json_request;
+
+    fn from_json(of: &MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
+        decode(of, json_request::from_json(of, text)?.slice(PREFIX_LEN..))
+    }
 
     fn message(name: &str) -> MessageDescriptor {
         pb::REFLECTION.get_message_by_name(name).unwrap()
@@ -144,6 +130,21 @@ mod tests {
                 range,
                 r#"{"key":null,"unknown":{"deep":[1]}, "serializable":true}"#,
                 r#"{"serializable":true}"#,
+            ),
+            (
+                range,
+                r#"{"key":"-_8","range_end":"+/8="}"#,
+                r#"{"key":"+/8=","range_end":"+/8="}"#,
+            ),
+            (
+                "etcdserverpb.WatchCreateRequest",
+                r#"{"filters":["NOPUT",1]}"#,
+                r#"{"filters":["NOPUT","NODELETE"]}"#,
+            ),
+            (
+                "etcdserverpb.TxnRequest",
+                r#"{"failure":[{},{"requestTxn":{"success":[{"request_put":{"key":"YQ=="}}]}}],"compare":null}"#,
+                r#"{"failure":[{},{"request_txn":{"success":[{"request_put":{"key":"YQ=="}}]}}]}"#,
             ),
             (range, "  ", "{}"),
             (range, "null", "{}"),
@@ -219,8 +220,20 @@ mod tests {
             (
                 "TxnRequest",
                 r#"{"failure":[{"request_put":{"key":"","key":""}}]}"#,
-                "duplicate field \"key\"",
+                "failure[0].request_put: duplicate field \"key\"",
             ),
+            (
+                "TxnRequest",
+                r#"{"success":[{},{"request_put":{},"request_txn":null,"request_range":{}}]}"#,
+                "success[1]: multiple fields provided for oneof",
+            ),
+            (
+                "Compare",
+                r#"{"version":0,"value":""}"#,
+                "multiple fields provided for oneof",
+            ),
+            ("TxnRequest", r#"{"success":{}}"#, "success: invalid type"),
+            ("RangeRequest", r#"{"limit":[1]}"#, "limit: invalid type"),
         ] {
             let of = message(&format!("etcdserverpb.{name}"));
             let error = from_json(&of, json.as_bytes()).expect_err(json);

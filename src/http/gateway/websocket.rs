@@ -17,7 +17,6 @@ use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
 use pontoon_proto::message::body_too_large;
 use pontoon_transport::upgrade::AfterUpgrade;
-use prost_reflect::DynamicMessage;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -151,7 +150,7 @@ async fn receive(
     route: &Route,
     ticket: &Ticket,
     messages: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
-    requests: mpsc::Sender<DynamicMessage>,
+    requests: mpsc::Sender<Bytes>,
 ) -> Result<(), Status> {
     while let Some(message) = messages.next().await {
         let text = match message {
@@ -178,7 +177,7 @@ async fn send(
     gateway: &Gateway,
     route: &Route,
     head: &Parts,
-    received: mpsc::Receiver<DynamicMessage>,
+    received: mpsc::Receiver<Bytes>,
     responses: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
 ) -> Result<(), tungstenite::Error> {
     let requests = stream::unfold(received, |mut received| async move {

@@ -134,6 +134,7 @@ impl KvEndpoint {
         request: tonic::Request<impl Stream<Item: Message> + Send + 'static>,
     ) -> Result<Responses, Status> {
         let method = PathAndQuery::from_static(method);
+        let request = request.map(|messages| futures::StreamExt::map(messages, local_call::frame));
         let call = local_call::call(self.grpc.clone(), self.long_work.clone(), method, request);
         let mut responses = call.await?;
         let first = responses.next_message().await?;

@@ -22,9 +22,13 @@ async fn start() -> Cluster {
 }
 
 fn assert_within_limit(cluster: &Cluster) {
+    assert_peak_below(cluster, LIMIT_BYTES);
+}
+
+fn assert_peak_below(cluster: &Cluster, limit: u64) {
     let peak = cluster.members[0].peak_anonymous_bytes().unwrap();
     println!("anonymous memory peaked at {} MiB", peak >> 20);
-    assert!(peak < LIMIT_BYTES * MAX_PERCENT / 100);
+    assert!(peak < limit * MAX_PERCENT / 100);
 }
 
 #[test(multi_thread)]
@@ -46,13 +50,18 @@ async fn bursts_of_json_puts_with_a_length_stay_within_memory() {
 
 #[test(multi_thread)]
 #[ignore = "timing"]
-async fn json_transaction_that_fits_is_accepted() {
-    let cluster = start().await;
-    let put = |number: usize| json!({"request_put": {"key": format!("{number:08}"), "value": "dg=="}});
-    let txn = json!({"success": Vec::from_iter((0..20_000).map(put))});
-    let answer = http::post(&cluster.members[0].client_url, "/v3/kv/txn", &txn.to_string()).await;
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    assert_within_limit(&cluster);
+async fn json_transactions_that_fit_are_accepted() {
+    for (limit_mib, sizes) in [(64, &[26_000, 20_000][..]), (128, &[40_000; 4])] {
+        let limit = format!("--memory-limit={limit_mib}MiB");
+        let cluster = unconfined(1, &[&limit, "--max-txn-ops=100000"]).await;
+        for size in sizes {
+            let put = |number| json!({"request_put": {"key": format!("{number:08}"), "value": "dg=="}});
+            let txn = json!({"success": Vec::from_iter((0..*size).map(put))});
+            let answer = http::post(&cluster.members[0].client_url, "/v3/kv/txn", &txn.to_string()).await;
+            assert_eq!(answer.status, 200, "{size} at {limit_mib} MiB: {}", answer.text());
+        }
+        assert_peak_below(&cluster, limit_mib << 20);
+    }
 }
 
 #[test(multi_thread)]
