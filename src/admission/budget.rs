@@ -45,6 +45,8 @@ pub struct Budget {
     pub caches: u64,
     /// What applying one entry may take.
     pub entry: u64,
+    /// What the process and its state take even without clients and caches.
+    pub fixed: u64,
 }
 
 /// The memory of requests that their clients are still sending.
@@ -61,9 +63,18 @@ impl Budget {
         self.limit / 100 * percent
     }
 
-    /// The largest demand that can be granted.
+    /// The largest demand that can be granted. A larger one would wait in vain, even on an idle member.
     pub(super) fn max_demand(&self) -> u64 {
-        (self.planned + self.caches).min(self.percent(SAFE_PERCENT))
+        let idle_pool = self.target().saturating_sub(self.fixed);
+        (self.planned + self.caches)
+            .min(self.percent(SAFE_PERCENT))
+            .min(idle_pool.max(self.percent(MIN_POOL_PERCENT)))
+    }
+
+    /// The used memory above which demands wait.
+    fn target(&self) -> u64 {
+        self.percent(WAIT_PERCENT)
+            .min(self.limit.saturating_sub(self.entry))
     }
 
     /// How much the process may grow between two measurements.
@@ -83,9 +94,7 @@ impl Budget {
             return Limits::of(self.planned.min(UNLIMITED));
         };
         let used = resident + granted.promised;
-        let target = self
-            .percent(WAIT_PERCENT)
-            .min(self.limit.saturating_sub(self.entry));
+        let target = self.target();
         let is_exhausted = resident + uploads.arriving > self.percent(SAFE_PERCENT)
             && used > self.percent(EXHAUSTED_PERCENT);
         let (minimum, slack) = if is_exhausted {
@@ -141,6 +150,7 @@ mod tests {
         planned: 300,
         caches: 250,
         entry: 100,
+        fixed: 0,
     };
 
     fn limits(resident: u64, shared: u64, promised: u64) -> Limits {
@@ -175,6 +185,14 @@ mod tests {
             let limits = limits(resident, shared, 0);
             assert!(limits.shared >= shared + 60 && limits.slack == UNLIMITED);
             assert_eq!(BUDGET.cache_percent(100, limits.shared - shared, limits), 100);
+        }
+    }
+
+    #[test]
+    fn largest_demand_fits_on_an_idle_member() {
+        for fixed in 0..=820 {
+            let budget = Budget { fixed, ..BUDGET };
+            assert!(budget.max_demand() <= limits(fixed, 0, 0).shared, "{fixed}");
         }
     }
 

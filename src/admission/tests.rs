@@ -270,6 +270,7 @@ struct TestMemory;
 impl MemorySource for TestMemory {
     fn budget(&self) -> Budget {
         Budget {
+            fixed: 0,
             limit: 100 * MB,
             planned: 30 * MB,
             caches: 25 * MB,

@@ -79,8 +79,11 @@ impl Ticket {
         self.0.request.lock().try_add(demand)
     }
 
-    /// Waits for memory for the request. See [`Account::memory`].
+    /// Waits for memory for the request. See [`Account::memory`]. Fails at once if it can never fit.
     pub async fn add(&self, demand: Demand) -> Result<(), Error> {
+        if self.exceeds_memory(demand.cost) {
+            return Err(Error::RequestTooLarge);
+        }
         let permit = self.account().memory(demand).await?;
         self.0.request.lock().merge(permit);
         Ok(())
@@ -151,13 +154,19 @@ impl Ticket {
 
     /// Waits for memory that the request needs in order to finish.
     pub async fn reserve(&self, bytes: u64) -> Result<Permit, Error> {
-        if bytes > self.account().max_memory() {
+        if self.exceeds_memory(bytes) {
             return Err(Error::ResponseExceedsMemory);
         }
         // Large requests could fill the pool before any of them has the memory to finish.
         let is_large = self.0.request.lock().amount() > SMALL_COST;
         let need = if is_large { Need::Finishing } else { Need::Request };
         self.account().memory(Demand::new(need, bytes)).await
+    }
+
+    /// Whether the request could not get `bytes` more even if it were the only one.
+    fn exceeds_memory(&self, bytes: u64) -> bool {
+        let held = self.0.request.lock().amount();
+        held + bytes > self.account().max_memory()
     }
 
     /// Waits for the memory of the next message of a stream. The caller encodes the message, and then

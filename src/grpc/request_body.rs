@@ -63,7 +63,7 @@ pub struct RequestBody {
     /// Set while the client has yet to send the rest of a message.
     transfer: Option<Transfer>,
     wait: Option<Box<Wait>>,
-    is_refused: bool,
+    refusal: Option<Error>,
 }
 
 enum Source {
@@ -108,7 +108,7 @@ impl RequestBody {
             scanner: Scanner::default(),
             transfer: None,
             wait: None,
-            is_refused: false,
+            refusal: None,
         })
     }
 
@@ -143,7 +143,9 @@ impl RequestBody {
             return data;
         }
         if is_large && !is_step {
-            demand = self.grow_to(self.messages.max_bytes, demand.cost);
+            // The upload may be much smaller, so the guess must not make it too large for the memory.
+            let affordable = self.ticket.account().max_memory() / (2 * self.messages.copies);
+            demand = self.grow_to(affordable, demand.cost);
         }
         let parked = head + self.max_unread(data.is_some()) + data.as_ref().map_or(0, Bytes::len) as u64;
         let ticket = self.ticket.clone();
@@ -231,19 +233,19 @@ impl RequestBody {
     /// Finishes any wait, and returns the data that was held back.
     fn poll_admitted(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         if let Some(wait) = &mut self.wait {
-            self.is_refused = ready!(wait.memory.as_mut().poll(cx)).is_err();
+            self.refusal = ready!(wait.memory.as_mut().poll(cx)).err();
         }
         let data = self.wait.take().and_then(|wait| wait.data);
-        if !self.is_refused {
+        let Some(refusal) = self.refusal else {
             self.settle();
             return Poll::Ready(Ok(data));
-        }
+        };
         while (1..=self.messages.max_bytes).contains(&self.scanner.left)
             && let Some(Ok(frame)) = ready!(self.poll_client(cx))
         {
             self.scanner.skip(frame.data_ref().map_or(0, Bytes::len));
         }
-        Poll::Ready(Err(status(Error::TooManyRequests)))
+        Poll::Ready(Err(status(refusal)))
     }
 
     #[inline]
@@ -277,7 +279,7 @@ impl Body for RequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
-            if (self.wait.is_some() || self.is_refused)
+            if (self.wait.is_some() || self.refusal.is_some())
                 && let Some(data) = ready!(self.poll_admitted(cx))?
             {
                 return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -323,7 +325,7 @@ impl Body for RequestBody {
     fn is_end_stream(&self) -> bool {
         self.head_bytes == 0
             && self.wait.is_none()
-            && !self.is_refused
+            && self.refusal.is_none()
             && matches!(&self.body, Source::Direct(body) if body.is_end_stream())
     }
 

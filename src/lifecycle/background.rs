@@ -15,7 +15,7 @@ use crate::admission::{Budget, MemorySource};
 use crate::config::Config;
 use crate::server::maintenance::corruption::{Check, Checker, DIGEST_INTERVAL};
 use crate::server::maintenance::{compactor, feature_level, orphaned_alarms};
-use crate::server::resources::memory;
+use crate::server::resources::{memory, memory_plan};
 use crate::server::{Server, activity};
 use crate::tasks::{erased, tick};
 
@@ -131,6 +131,7 @@ impl MemorySource for Server {
             planned: plan.request_bytes(footprint),
             caches: plan.cache_bytes(),
             entry: plan.entry_bytes(footprint),
+            fixed: memory_plan::PROCESS_BYTES + footprint,
         }
     }
 

@@ -6,7 +6,8 @@ use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::{
-    AuthRoleAddRequest, AuthRoleGrantPermissionRequest, PutRequest, RequestOp, TxnRequest,
+    AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    PutRequest, RequestOp, TxnRequest,
 };
 use prost::Message;
 use socket2::SockRef;
@@ -262,6 +263,46 @@ async fn roles_cannot_outgrow_the_memory() {
 }
 
 #[test(multi_thread)]
+#[ignore = "slow"]
+async fn shared_role_takes_no_memory_for_each_user() {
+    let mut cluster = small_member(0).await;
+    let mut auth = AuthClient::new(channel(&cluster.members[0].client_url));
+    let shared = || "shared".to_string();
+    auth.role_add(AuthRoleAddRequest { name: shared() })
+        .await
+        .unwrap();
+    for name in (0..1000).map(|number| number.to_string()) {
+        auth.role_add(AuthRoleAddRequest { name: name.clone() })
+            .await
+            .unwrap();
+        let add = AuthUserAddRequest {
+            name: name.clone(),
+            ..AuthUserAddRequest::default()
+        };
+        auth.user_add(add).await.unwrap();
+        // No two users have the same roles.
+        for role in [name.clone(), shared()] {
+            let user = name.clone();
+            auth.user_grant_role(AuthUserGrantRoleRequest { user, role })
+                .await
+                .unwrap();
+        }
+    }
+    for number in 0..500 {
+        let perm = Some(Permission {
+            key: format!("key {number}").into(),
+            ..Permission::default()
+        });
+        let grant = AuthRoleGrantPermissionRequest { name: shared(), perm };
+        auth.role_grant_permission(grant).await.unwrap();
+    }
+    assert_peak_within_limit(&cluster);
+    cluster.kill(0);
+    cluster.restart(0).await;
+    assert_peak_within_limit(&cluster);
+}
+
+#[test(multi_thread)]
 #[ignore = "timing"]
 async fn http_watchers_all_get_an_event_that_does_not_fit_for_all_at_once() {
     let cluster = small_member(0).await;
@@ -410,21 +451,47 @@ async fn metrics_port_bounds_unread_scrapes_and_keeps_no_idle_connections() {
 
 #[test(multi_thread)]
 #[ignore = "gate"]
-async fn json_with_too_many_values_is_refused_before_it_is_parsed() {
+async fn json_with_too_many_operations_is_refused_within_memory() {
     let cluster = small_member(0).await;
-    // Each list would take at least 50 MiB.
+    // Each list would take at least 50 MiB as a tree.
     for (op, count) in [
         ("{},", 500_000),
         (r#"{"request_put":{"key":"aw==","value":"dg=="}},"#, 30_000),
-        (r#"{"request_txn":{}},"#, 60_000),
         (r#"{"request_txn":{"success":[{}]}},"#, 32_000),
     ] {
         let txn = format!(r#"{{"success":[{}{{}}]}}"#, op.repeat(count));
         let refused = http::post(&cluster.members[0].client_url, "/v3/kv/txn", &txn).await;
         assert!(
-            refused.text().contains("request is too large"),
+            refused.text().contains("too many operations"),
             "{op} {}",
             refused.text()
         );
     }
+    assert_peak_within_limit(&cluster);
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn request_that_can_never_fit_is_refused_without_a_wait() {
+    let flags = ["--max-request-bytes=32MiB", "--max-txn-ops=1000000"];
+    let cluster = Cluster::start_with(1, &[SMALL_MEMORY, &flags].concat()).await;
+    cluster.await_logged(0, "below 128 MiB is not supported").await;
+    let refused = cluster
+        .client(0)
+        .put("k", &"v".repeat(20 * MIB))
+        .await
+        .unwrap_err();
+    assert_eq!(refused.message(), "etcdserver: request is too large");
+    // These need more than an idle member has free, but less than its limit.
+    let txn = format!(
+        r#"{{"success":[{}{{}}]}}"#,
+        "{},".repeat(10 * MIB / size_of::<RequestOp>())
+    );
+    let refused = http::post(&cluster.members[0].client_url, "/v3/kv/txn", &txn).await;
+    assert!(
+        refused.text().contains("request is too large"),
+        "{}",
+        refused.text()
+    );
+    assert_eq!(cluster.metric(0, WAITS).await, 0);
 }

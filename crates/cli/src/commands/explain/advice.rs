@@ -34,8 +34,9 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "Use one of the sort orders and targets listed by pontoon get --help.",
         ),
         Error::RequestTooLarge => (
-            "A value or a transaction is larger than 1.5 MiB.",
-            "Split the request, store large values elsewhere, or raise --max-request-bytes on each member.",
+            "A value or a transaction is larger than 1.5 MiB, or can never fit in the member's memory.",
+            "Split the request, store large values elsewhere, or raise --max-request-bytes or --memory-limit on each \
+             member.",
         ),
         Error::UserEmpty => (
             "Authentication is enabled and the request has no token, or a user was added with an empty name.",
