@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytesize::ByteSize;
 
 use crate::server::resources::memory::{self, MemoryLimit};
+use crate::server::resources::memory_plan::SUPPORTED_LIMIT;
 
 /// Above this share of the limit, freed memory is returned at once. mimalloc would keep it until thousands of further
 /// allocations, so a few dozen large entries could fill a small member while it replays its log.
@@ -24,6 +25,14 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Starts a thread that runs until the process exits. A task could be stalled by the work that it must report.
 /// `is_fixed` means that `--memory-limit` is set.
 pub fn start(limit: MemoryLimit, is_fixed: bool) -> io::Result<()> {
+    let bytes = limit.plan().limit();
+    if bytes < SUPPORTED_LIMIT {
+        tracing::warn!(
+            limit = %ByteSize(bytes),
+            "a memory limit below 128 MiB is not supported: this member may be killed while it starts or catches \
+             up; raise --memory-limit, or the limit of its container"
+        );
+    }
     let thread = std::thread::Builder::new().name("memory".to_string());
     thread.spawn(move || watch(&limit, is_fixed)).map(drop)
 }

@@ -475,7 +475,7 @@ pub const SETTINGS: &[Setting] = &[
         "memory-limit",
         Size,
         "",
-        "Memory that the member may use, at least 64 MiB. Requests wait or are refused to stay within it \
+        "Memory that the member may use; 128 MiB and more is supported. Requests wait or are refused to stay within it \
          [default: the cgroup's memory limit, or else the physical memory]",
     ),
     served(
