@@ -259,18 +259,30 @@ impl ConflictMonitor {
                 || me.are_urls_guessed && *name == me.name;
             // This member may have joined the sender's cluster since.
             if is_own_url && announcement.cluster_id != self.replica.identity().cluster_id() {
+                let overlap = if announcement.is_anonymous && !self.is_unused() {
+                    Overlap::Unverified
+                } else {
+                    listed_as(&announcement.expected, &me.name)
+                };
                 outsiders.push(Outsider {
                     cluster: announcement.cluster_id,
                     name: announcement.name,
                     url: announcement.url,
                     has_quorum: announcement.has_quorum,
-                    overlap: listed_as(&announcement.expected, &me.name),
+                    overlap,
                 });
             }
         }
         let recent = self.found.values().filter(|(_, at)| at.elapsed() < EVIDENCE_TTL);
         outsiders.extend(recent.map(|(outsider, _)| outsider.clone()));
         outsiders
+    }
+
+    /// Whether only the settings have closed the peer port, and no key was ever written. That is the state after a
+    /// lost disk, and the former peers have no credentials for it. A false announcement denies no data to anybody.
+    fn is_unused(&self) -> bool {
+        let keys = self.replica.identity().cluster_keys();
+        keys.is_some_and(|keys| keys.are_required()) && self.replica.reader().revision() <= 1
     }
 
     fn conclude(&self) -> Conflict {

@@ -31,6 +31,8 @@ pub struct Announcement {
     pub has_quorum: bool,
     /// The member that the sender expected here.
     pub expected: Listing,
+    /// The peer port is closed, and the sender had no credentials.
+    pub is_anonymous: bool,
 }
 
 /// The conclusion about other clusters.
@@ -57,7 +59,7 @@ pub struct OtherClusters {
 
 impl OtherClusters {
     /// Records a request from another cluster, if it is an announcement.
-    pub fn record(&self, request: &IdentifyRequest) {
+    pub fn record(&self, request: &IdentifyRequest, is_anonymous: bool) {
         let Some(expected) = &request.expected else {
             return;
         };
@@ -70,6 +72,7 @@ impl OtherClusters {
             url: request.peer_urls.first().cloned().unwrap_or_default(),
             has_quorum: request.has_quorum,
             expected: expected.clone(),
+            is_anonymous,
         };
         let key = (request.cluster_id, request.has_quorum);
         let mut announcements = self.announcements.lock();
@@ -147,12 +150,13 @@ mod tests {
     #[test(start_paused)]
     async fn announcements_are_bounded_and_expire() {
         let others = OtherClusters::default();
-        others.record(&IdentifyRequest {
+        let oversized = IdentifyRequest {
             name: "n".repeat(MAX_ANNOUNCEMENT_BYTES),
             ..announcement(1, true)
-        });
+        };
+        others.record(&oversized, false);
         assert_eq!(others.announcements(), []);
-        (1..100).for_each(|cluster| others.record(&announcement(cluster, true)));
+        (1..100).for_each(|cluster| others.record(&announcement(cluster, true), false));
         assert_eq!(others.announcements().len(), MAX_ANNOUNCEMENTS);
         tokio::time::advance(EVIDENCE_TTL).await;
         assert_eq!(others.announcements(), []);
@@ -161,8 +165,8 @@ mod tests {
     #[test]
     fn sender_without_a_quorum_does_not_hide_the_majority() {
         let others = OtherClusters::default();
-        others.record(&announcement(1, true));
-        others.record(&announcement(1, false));
+        others.record(&announcement(1, true), false);
+        others.record(&announcement(1, false), false);
         assert!(others.announcements().iter().any(|it| it.has_quorum));
     }
 }

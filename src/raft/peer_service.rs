@@ -262,7 +262,7 @@ impl Peer for PeerService {
                 member_id: request.member_id,
                 name: request.name.clone(),
             });
-            self.identity.other_clusters().record(&request);
+            self.identity.other_clusters().record(&request, is_outsider);
         }
         // Members that do not share a cluster id yet recognize each other by the token.
         if !is_ours && request.token != self.info.token {

@@ -39,6 +39,8 @@ pub enum Overlap {
     ConfiguredPeer,
     /// Its member responds at the peer URL of a member of this cluster.
     AtMemberUrl,
+    /// It claims to list this member, but anybody can make that claim, and this store is protected.
+    Unverified,
 }
 
 /// A member of another cluster.
@@ -70,7 +72,7 @@ pub fn resolve(me: Standing, outsiders: &[Outsider]) -> Resolution<'_> {
             && match other.overlap {
                 Overlap::ListsThisMember | Overlap::ConfiguredPeer => me.may_yield(),
                 Overlap::ListsThisUrl => me.is_newly_recovered,
-                Overlap::AtMemberUrl => false,
+                Overlap::AtMemberUrl | Overlap::Unverified => false,
             }
     };
     if let Some(other) = outsiders.iter().find(prevails) {
@@ -125,6 +127,7 @@ impl Outsider {
             Overlap::ListsThisUrl => "lists this member's peer URL",
             Overlap::ConfiguredPeer => "is in this member's --initial-cluster or --join",
             Overlap::AtMemberUrl => "responds at the peer URL of a member of this cluster",
+            Overlap::Unverified => "claims without credentials that it lists this member's peer URL",
         };
         format!("another cluster, {:x} ({name} at {url}), {overlap}", self.cluster)
     }
@@ -167,6 +170,7 @@ mod tests {
             (Overlap::ListsThisUrl, ["alert", "alert", "yield", "yield"]),
             (Overlap::ConfiguredPeer, ["alert", "yield", "yield", "yield"]),
             (Overlap::AtMemberUrl, ["alert"; 4]),
+            (Overlap::Unverified, ["alert"; 4]),
         ] {
             let outsiders = [false, true].map(|has_quorum| outsider(overlap, has_quorum));
             let minority = &outsiders[..1];

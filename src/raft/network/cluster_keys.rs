@@ -100,6 +100,11 @@ impl ClusterKeys {
         &self.keyring
     }
 
+    /// Whether the settings make clients authenticate, so that even an empty store needs a key.
+    pub fn are_required(&self) -> bool {
+        self.is_required
+    }
+
     /// Whether clients need credentials, so that peers must need them too.
     pub fn are_needed(&self, reader: &Reader) -> bool {
         self.is_required || reader.is_auth_enabled()

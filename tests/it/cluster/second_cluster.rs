@@ -4,6 +4,7 @@ use std::process::Command;
 
 use tonic::Code;
 
+use super::cluster_key::password_flag;
 use crate::support::cli::{pontoon, recover};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http;
@@ -236,4 +237,20 @@ async fn empty_member_that_guesses_its_url_yields() {
     cluster.await_serving(0).await;
     (1..3).for_each(|member| cluster.spawn(member));
     await_refusal(&cluster, 0, "lists this member").await;
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn empty_member_with_a_root_password_yields() {
+    let mut cluster = grow_from_one().await;
+    (0..3).for_each(|member| cluster.kill(member));
+    cluster.wipe(0);
+    cluster.set_bootstrap_flags(0, &[&password_flag(&cluster), "--bcrypt-cost=4"]);
+    cluster.spawn(0);
+    wait_for(PATIENCE, "the second start", || async {
+        (cluster.members[0].log().matches("ready to serve").count() == 2).then_some(())
+    })
+    .await;
+    (1..3).for_each(|member| cluster.spawn(member));
+    await_refusal(&cluster, 0, "lists this member's name and peer URL").await;
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http_body_util::{BodyExt, Full};
 use pontoon::pb::pontoon::peer::cluster_keys_client::ClusterKeysClient;
-use pontoon::pb::pontoon::peer::{IdentifyRequest, KeyDelivery, KeyRequest, ProbeRequest};
+use pontoon::pb::pontoon::peer::{IdentifyRequest, KeyDelivery, KeyRequest, Listing, ProbeRequest};
 use pontoon::pb::{REFLECTION, path};
 use serde_json::json;
 use tonic::Status;
@@ -309,4 +309,30 @@ async fn peer_port_serves_etcds_member_list_and_version() {
     );
     assert_eq!(from_page.await.status, 403);
     assert_eq!(http::post(url, "/members", "").await.status, 505);
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn anonymous_announcement_does_not_stop_a_single_member() {
+    let cluster = start(1).await;
+    await_protected(&cluster, 0).await;
+    let member = &cluster.members[0];
+    let announcement = IdentifyRequest {
+        cluster_id: 7,
+        has_quorum: true,
+        token: cluster.token.clone(),
+        expected: Some(Listing {
+            name: member.name.clone(),
+            peer_url: member.peer_url.clone(),
+        }),
+        ..Default::default()
+    };
+    wait_for(PATIENCE, "the alert", || async {
+        let mut peer = peer_client(peer_channel(&cluster, 0, None));
+        peer.identify(announcement.clone()).await.unwrap();
+        (cluster.figure(0, "pontoon_other_cluster").await == Some(1)).then_some(())
+    })
+    .await;
+    assert_eq!(http::get(&member.client_url, "/readyz").await.status, 200);
+    assert_eq!(root(&cluster, 0).get("key").await.unwrap().unwrap().value, VALUE);
 }
