@@ -7,6 +7,9 @@
 //! * A member without peers *queries* those in its settings, and after a recovery also its former ones.
 //!
 //! A cluster whose members are all connected sends neither.
+//!
+//! A read replica joins whichever cluster runs at its `--join`, so it does not keep a lone voter from yielding. It
+//! queries that voter instead, and yields with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::bootstrap::{BootstrapConfig, StartupReporter};
 use super::data_dir::DataDir;
 use super::decision::conflict::{Outsider, Overlap, Resolution, Standing, resolve};
+use crate::raft::Role;
 use crate::raft::other_clusters::{Conflict, EVIDENCE_TTL};
 use crate::raft::replica::Replica;
 use crate::server::members::addresses::fetch_peer_urls;
@@ -44,10 +48,19 @@ enum Target {
     Configured { recovered_from: Option<u64> },
     /// A member of the cluster that this one was recovered from.
     Former,
+    /// The voter of this read replica.
+    LoneVoter,
+}
+
+/// The evidence in a response.
+enum Finding {
+    Outsider(Outsider),
+    /// A member of this cluster yields, for this reason.
+    Yielding(String),
 }
 
 /// A URL, and the outcome of a request to it: `None` without a response.
-type Response = (String, Option<Option<Outsider>>);
+type Response = (String, Option<Option<Finding>>);
 
 /// Checks one member for conflicts with other clusters.
 pub(super) struct ConflictMonitor {
@@ -61,8 +74,8 @@ pub(super) struct ConflictMonitor {
     /// At most one for each URL, so that a silent URL delays no other.
     requests: FuturesUnordered<BoxFuture<'static, Response>>,
     pending_urls: BTreeSet<String>,
-    /// The members of other clusters that have responded, by URL.
-    found: BTreeMap<String, (Outsider, Instant)>,
+    /// By URL.
+    found: BTreeMap<String, (Finding, Instant)>,
     warnings: LogLimit<WARNING_SECONDS>,
     is_yielding: bool,
 }
@@ -98,7 +111,7 @@ impl ConflictMonitor {
             warnings: LogLimit::default(),
             is_yielding: false,
         };
-        if monitor.standing().may_yield() {
+        if monitor.may_yield() {
             replica
                 .identity()
                 .other_clusters()
@@ -115,7 +128,7 @@ impl ConflictMonitor {
             Some(_) => Instant::now() + self.config.founding_wait.max(RESTART_WAIT),
             None => self.started_at + self.config.founding_wait.min(RESTART_WAIT),
         };
-        while self.standing().may_yield() {
+        while self.may_yield() {
             self.send_requests();
             while let Some(response) = self.requests.next().await {
                 self.record(response);
@@ -150,15 +163,39 @@ impl ConflictMonitor {
         }
     }
 
-    fn standing(&self) -> Standing {
-        let me = self.replica.identity().member_id();
+    /// The members that are not read replicas.
+    fn full_members(&self) -> Vec<u64> {
+        let nodes = self.replica.membership_status().nodes.into_iter();
+        let full = nodes.filter(|(_, node)| node.role != Role::ReadReplica);
+        full.map(|(id, _)| id).collect()
+    }
+
+    /// The voter, if the cluster never had another member than it and the current read replicas.
+    fn lone_voter(&self) -> Option<u64> {
+        let [voter] = self.full_members()[..] else {
+            return None;
+        };
+        let nodes = self.replica.membership_status().nodes;
         let reader = self.replica.reader();
         // In this order, because a member's record becomes a removal. The log may be ahead of both.
-        let is_alone = self.replica.membership_status().nodes.keys().eq([&me])
-            && reader.members().iter().all(|record| record.id == me)
+        let is_alone = reader.members().iter().all(|record| nodes.contains_key(&record.id))
             && !reader.has_removed_members();
+        is_alone.then_some(voter)
+    }
+
+    /// The lone voter, if this member is its read replica.
+    fn voter_to_follow(&self) -> Option<u64> {
+        let me = self.replica.identity().member_id();
+        self.lone_voter().filter(|voter| *voter != me)
+    }
+
+    fn may_yield(&self) -> bool {
+        self.standing().may_yield() || self.voter_to_follow().is_some()
+    }
+
+    fn standing(&self) -> Standing {
         Standing {
-            is_alone,
+            is_alone: self.lone_voter() == Some(self.replica.identity().member_id()),
             is_newly_recovered: self.former_peers.is_some(),
             is_yielding: self.is_yielding,
         }
@@ -167,12 +204,17 @@ impl ConflictMonitor {
     fn targets(&self) -> BTreeMap<String, Target> {
         let mut targets = BTreeMap::new();
         let members = self.replica.membership_status().nodes;
-        if members.len() == 1 {
+        if self.full_members() == [self.replica.identity().member_id()] {
             let former = self.former_peers.iter().flatten();
             targets.extend(former.map(|url| (url.clone(), Target::Former)));
             let recovered_from = self.recovered_from;
             let configured = self.configured_peers.iter();
             targets.extend(configured.map(|url| (url.clone(), Target::Configured { recovered_from })));
+        }
+        if let Some(voter) = self.voter_to_follow() {
+            let records = self.replica.reader().members().into_iter();
+            let urls = records.filter(|record| record.id == voter).flat_map(|record| record.peer_urls);
+            targets.extend(urls.map(|url| (url, Target::LoneVoter)));
         }
         let health = self.replica.health();
         for id in members.into_keys() {
@@ -200,7 +242,7 @@ impl ConflictMonitor {
                 let replica = self.replica.clone();
                 let response = async move {
                     let reply = identify(&replica, &url, &request, is_client_url_possible).await;
-                    let found = reply.map(|reply| to_outsider(&replica, &request, &url, &target, reply));
+                    let found = reply.map(|reply| to_finding(&replica, &request, &url, &target, reply));
                     (url, found)
                 };
                 self.requests.push(response.boxed());
@@ -217,8 +259,16 @@ impl ConflictMonitor {
             peer_urls: me.advertised_urls(&self.replica),
             ..IdentifyRequest::default()
         };
-        let Target::Member(name) = target else {
-            return query;
+        let name = match target {
+            Target::Member(name) => name,
+            Target::Configured { .. } | Target::Former => return query,
+            // The cluster id stands in for the token, which a replica of an earlier release may lack.
+            Target::LoneVoter => {
+                return IdentifyRequest {
+                    cluster_id: identity.cluster_id(),
+                    ..query
+                };
+            }
         };
         IdentifyRequest {
             cluster_id: identity.cluster_id(),
@@ -236,8 +286,8 @@ impl ConflictMonitor {
     fn record(&mut self, (url, outcome): Response) {
         self.pending_urls.remove(&url);
         match outcome {
-            Some(Some(outsider)) => {
-                self.found.insert(url, (outsider, Instant::now()));
+            Some(Some(finding)) => {
+                self.found.insert(url, (finding, Instant::now()));
             }
             Some(None) => {
                 self.found.remove(&url);
@@ -273,9 +323,16 @@ impl ConflictMonitor {
                 });
             }
         }
-        let recent = self.found.values().filter(|(_, at)| at.elapsed() < EVIDENCE_TTL);
-        outsiders.extend(recent.map(|(outsider, _)| outsider.clone()));
+        outsiders.extend(self.findings().filter_map(|finding| match finding {
+            Finding::Outsider(outsider) => Some(outsider.clone()),
+            Finding::Yielding(_) => None,
+        }));
         outsiders
+    }
+
+    fn findings(&self) -> impl Iterator<Item = &Finding> {
+        let recent = self.found.values().filter(|(_, at)| at.elapsed() < EVIDENCE_TTL);
+        recent.map(|(finding, _)| finding)
     }
 
     /// Whether only the settings have closed the peer port, and no key was ever written. That is the state after a
@@ -286,6 +343,13 @@ impl ConflictMonitor {
     }
 
     fn conclude(&self) -> Conflict {
+        for finding in self.findings() {
+            if let Finding::Yielding(reason) = finding
+                && self.voter_to_follow().is_some()
+            {
+                return Conflict::Yield(format!("the voter of this read replica reports: {reason}"));
+            }
+        }
         let (standing, outsiders) = (self.standing(), self.outsiders());
         match resolve(standing, &outsiders) {
             Resolution::Serve => Conflict::None,
@@ -311,7 +375,7 @@ impl ConflictMonitor {
         if was_yielding && !self.is_yielding {
             tracing::info!("stopped refusing clients, because no other cluster conflicts with this one");
         }
-        let may_yield = self.standing().may_yield();
+        let may_yield = self.may_yield();
         self.replica
             .identity()
             .other_clusters()
@@ -339,31 +403,34 @@ async fn identify(
     }
 }
 
-/// Classifies the sender of `reply`. Returns `None` unless it belongs to a cluster that overlaps with this one.
-fn to_outsider(
+/// Classifies the sender of `reply`. Returns `None` unless it yields, or its cluster overlaps with this one.
+fn to_finding(
     replica: &Replica,
     request: &IdentifyRequest,
     url: &str,
     target: &Target,
     reply: IdentifyReply,
-) -> Option<Outsider> {
-    if reply.cluster_id == 0 || reply.cluster_id == replica.identity().cluster_id() {
+) -> Option<Finding> {
+    if reply.cluster_id == 0 {
         return None;
+    }
+    if reply.cluster_id == replica.identity().cluster_id() {
+        return (!reply.yield_reason.is_empty()).then_some(Finding::Yielding(reply.yield_reason));
     }
     let listed = reply.sender.map(|listing| listed_as(&listing, &request.name));
     let overlap = match target {
-        Target::Member(_) => Overlap::AtMemberUrl,
+        Target::Member(_) | Target::LoneVoter => Overlap::AtMemberUrl,
         Target::Configured { recovered_from } if *recovered_from == Some(reply.cluster_id) => listed?,
         Target::Configured { .. } => listed.unwrap_or(Overlap::ConfiguredPeer),
         Target::Former => listed?,
     };
-    Some(Outsider {
+    Some(Finding::Outsider(Outsider {
         cluster: reply.cluster_id,
         name: reply.name,
         url: url.to_string(),
         has_quorum: !reply.lacks_quorum,
         overlap,
-    })
+    }))
 }
 
 fn listed_as(listing: &Listing, own_name: &str) -> Overlap {

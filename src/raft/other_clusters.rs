@@ -118,6 +118,14 @@ impl OtherClusters {
         }
     }
 
+    /// Why this member yields, if it does.
+    pub fn yield_reason(&self) -> Option<String> {
+        match &*self.conflict.borrow() {
+            Conflict::Yield(text) => Some(text.clone()),
+            Conflict::None | Conflict::Unchecked | Conflict::Alert(_) => None,
+        }
+    }
+
     /// Waits until this member yields, and returns the reason. Never returns once the member has stopped.
     pub fn wait_for_yield(&self) -> impl Future<Output = String> + use<> {
         let mut conflict = self.conflict.subscribe();

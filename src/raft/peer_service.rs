@@ -91,6 +91,7 @@ impl PeerInfo {
             voter_sets: voter_sets.map(|ids| peer::VoterSet { ids }).collect(),
             peer_urls: Vec::new(),
             sender: None,
+            yield_reason: identity.other_clusters().yield_reason().unwrap_or_default(),
         }
     }
 

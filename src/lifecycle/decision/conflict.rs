@@ -4,8 +4,8 @@
 //! kept serving, clients would get different answers to linearizable reads. A member *yields*, and refuses clients,
 //! only if that cannot stop the original cluster:
 //!
-//! * It is the only member that its cluster ever had. It has probably lost its disk, or run once before it was
-//!   configured for a cluster.
+//! * It is the only member that its cluster ever had, apart from read replicas. It has probably lost its disk, or
+//!   run once before it was configured for a cluster.
 //! * It was recovered, and has not served since, so no client has used its cluster yet.
 //!
 //! Any other member has shared acknowledged writes with peers or replaced them on purpose. Only the operator can
@@ -14,7 +14,7 @@
 /// The past of this member and its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
-    /// It never had another member.
+    /// It never had another member, apart from its current read replicas.
     pub is_alone: bool,
     /// A recovery created it, and it has not served since.
     pub is_newly_recovered: bool,

@@ -254,3 +254,17 @@ async fn empty_member_with_a_root_password_yields() {
     (1..3).for_each(|member| cluster.spawn(member));
     await_refusal(&cluster, 0, "lists this member's name and peer URL").await;
 }
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn empty_member_yields_together_with_its_read_replica() {
+    let mut cluster = restart_first_member_empty().await;
+    let replica = cluster.add_read_replica(&[]).await;
+    (1..3).for_each(|member| cluster.spawn(member));
+    for member in [0, replica] {
+        await_refusal(&cluster, member, "lists this member's name and peer URL").await;
+    }
+    (1..3).for_each(|member| cluster.kill(member));
+    cluster.await_serving(0).await;
+    assert_eq!(read(&cluster, replica).await, None);
+}
