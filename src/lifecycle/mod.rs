@@ -271,6 +271,9 @@ async fn find_cluster(
         let reason = "it is joining a cluster";
         let _serving =
             peer_port::serve_while_starting(Routes::default(), peers.identity(), None, peer_sockets, reason)?;
+        if bootstrap.existing_only && bootstrap.restored.is_some() {
+            return Err(bootstrap::refuse_to_join(&bootstrap, &peers).await);
+        }
         bootstrap::join_existing(data_dir, &bootstrap, &peers).await?;
     }
     Ok(bootstrap)

@@ -324,7 +324,7 @@ pub fn bootstrap_config(
         .restore_origin()
         .filter(|_| data_dir.cluster_id().ok() == Some(0))
     {
-        check_restored(&origin, &peer_info, existing_only, restored.is_some())?;
+        check_restored(&origin, &peer_info, restored.is_some())?;
     }
     Ok(BootstrapConfig {
         peer_info,
@@ -348,17 +348,10 @@ pub fn bootstrap_config(
 fn check_restored(
     origin: &RestoreOrigin,
     me: &PeerInfo,
-    existing_only: bool,
     has_snapshot: bool,
 ) -> anyhow::Result<()> {
     if !has_snapshot {
         bail!("--data-dir was restored from a backup, but restored.snapshot is gone: restore it again");
-    }
-    if existing_only {
-        bail!(
-            "--data-dir was restored for a new cluster: start it without --join and --initial-cluster-state \
-             existing, or join with a new directory"
-        );
     }
     let is_for = |restored: &str, given: &str| restored.is_empty() || restored == given;
     if !is_for(&origin.initial_cluster, &me.initial_cluster) || !is_for(&origin.token, &me.token) {

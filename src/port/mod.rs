@@ -17,7 +17,7 @@ mod exposure;
 pub mod listen;
 mod response_body;
 mod service;
-mod startup;
+pub mod startup;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -115,7 +115,7 @@ impl Ports {
     ) -> Ports {
         let addresses: Vec<String> = clients.iter().map(|socket| socket.listener.address()).collect();
         let client_sockets = exposure::describe(&clients, &config.client_tls);
-        let for_clients = StartupResponder::for_clients(config.http.clone(), status.clone());
+        let for_clients = StartupResponder::for_clients(config.http.clone(), status.clone()).with_peer_urls(&config.initial_advertise_peer_urls);
         let for_metrics = StartupResponder::for_metrics(config.http.clone(), status.clone());
         let serving = for_clients.clone();
         let begin = async move {

@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response};
 use hyper::body::Incoming;
 use hyper::service::Service;
 use pontoon_proto::error::Error;
@@ -29,6 +29,8 @@ use crate::server::StartupStatus;
 const MAX_WAIT: Duration = Duration::from_secs(10);
 /// How long before its deadline a request is rejected, so that the response arrives in time.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(300);
+/// Has the member's peer URL in a gRPC refusal, for a member whose `--join` is a client URL.
+pub const PEER_URL_HEADER: &str = "pontoon-peer-url";
 /// Methods that report the state of a member.
 const STATUS_METHODS: [&str; 2] = [
     "/etcdserverpb.Maintenance/Status",
@@ -42,6 +44,7 @@ pub struct StartupResponder {
     options: Arc<HttpOptions>,
     status: StartupStatus,
     is_for_clients: bool,
+    peer_url: Option<HeaderValue>,
     /// The service that takes over once the member is ready.
     port: Arc<SetOnce<PortService>>,
 }
@@ -53,7 +56,16 @@ impl StartupResponder {
             options: Arc::new(options),
             status,
             is_for_clients: true,
+            peer_url: None,
             port: Arc::default(),
+        }
+    }
+
+    /// Sets the value of [`PEER_URL_HEADER`] to the first of these URLs.
+    pub fn with_peer_urls(self, urls: &[String]) -> Self {
+        StartupResponder {
+            peer_url: urls.first().and_then(|url| url.parse().ok()),
+            ..self
         }
     }
 
@@ -98,7 +110,11 @@ impl StartupResponder {
     fn startup_response(&self, request: &Request<Incoming>) -> Response<Body> {
         let reason = self.status.describe();
         if is_grpc(request) {
-            return Status::unavailable(format!("{}: {reason}", Error::NotInCluster)).into_http();
+            let mut refusal = Status::unavailable(format!("{}: {reason}", Error::NotInCluster)).into_http();
+            if let Some(url) = &self.peer_url {
+                refusal.headers_mut().insert(PEER_URL_HEADER, url.clone());
+            }
+            return refusal;
         }
         starting_response(&self.options, request, &reason)
     }

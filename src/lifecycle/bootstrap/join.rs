@@ -8,6 +8,7 @@ use pontoon_transport::root_cause::root_cause;
 use tonic::{Code, Status};
 
 use super::config::BootstrapConfig;
+use super::hold_back::hold_back_empty_members;
 use super::status::StartupReporter;
 use crate::lifecycle::data_dir::DataDir;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
@@ -27,6 +28,9 @@ pub async fn join_existing(
     let request = join_request(config, data_dir.member_id()?, false);
     let mut reporter = StartupReporter::new(&config.status);
     loop {
+        if config.archive.is_some() {
+            hold_back_empty_members(config, peers).await;
+        }
         match request_membership(peers, config, &request).await {
             Ok(joined) => {
                 tracing::info!(

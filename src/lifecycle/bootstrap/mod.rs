@@ -5,7 +5,8 @@
 //! opened, the process requests admission from the members at the configured addresses. It receives its
 //! member id and the cluster id, and persists both before doing anything else. It is admitted as the member
 //! that `member add` registered at its URL, as the replacement for a member of the same name whose disk was
-//! lost, or, with `--join`, as a new member (see `server::members`).
+//! lost, or, with `--join`, as a new member (see `server::members`). If it has data to restore, it keeps those
+//! members from starting empty ([`hold_back`]).
 //!
 //! **Any other member** ([`steps`]) opens Raft, queries every address in `--initial-cluster` ([`survey`]),
 //! and acts on the result of [`decision`](super::decision), until it is in a cluster.
@@ -49,6 +50,7 @@ pub mod address;
 mod config;
 pub mod dns_discovery;
 mod from_archive;
+mod hold_back;
 mod join;
 mod new_cluster;
 mod status;
@@ -59,6 +61,7 @@ mod takeover;
 mod tests;
 
 pub use self::config::BootstrapConfig;
+pub use self::hold_back::refuse_to_join;
 pub use self::join::join_existing;
 pub use self::status::StartupReporter;
 pub use self::steps::{Outcome, QuietPeriod, join_or_bootstrap, own_data};

@@ -357,13 +357,13 @@ async fn damaged_files_and_used_directories_are_rejected() {
     let used = cluster.members[0].data_dir();
     let stderr = fails(&["snapshot", "restore", text(&file), "--data-dir", text(&used)]);
     assert!(stderr.contains("is not empty"), "{stderr}");
-    // A restored directory with `--join`, or that is only partly restored, fails startup.
+    // A restored directory that may only join, or that is only partly restored, fails startup.
     cluster.kill(0);
     cluster.wipe(0);
     restore(&cluster, [0], &file, &[]);
     let startup_error = |cluster: &Cluster| {
-        let join = format!("--join={}", cluster.members[0].listen_peer_url);
-        let output = cluster.command(0).arg(join).output().unwrap();
+        let mut command = cluster.command(0);
+        let output = command.arg("--initial-cluster-state=existing").output().unwrap();
         assert!(!output.status.success());
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
@@ -408,4 +408,40 @@ async fn restore_that_stray_files_stop_starts_no_empty_cluster() {
     let revision = cluster.status(0).await.header.unwrap().revision;
     let status = cluster.pontoon(0, &["snapshot", "status", text(&file)]).await;
     assert!(status.contains(&revision.to_string()), "{status}");
+}
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn restored_member_with_join_keeps_the_first_member_from_starting_empty() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.client(0).put("k", "saved").await.unwrap();
+    let file = cluster.dir().join("backup");
+    save(&cluster.members[0].client_url, &file);
+    cluster.kill(0);
+    let second = cluster.one_more().await;
+    restore(&cluster, [second], &file, &[]);
+    cluster.set_flags(&["--founding-wait", "3s"]);
+    let first = &cluster.members[0];
+    for (round, url) in [first.client_url.clone(), first.peer_url.clone()].iter().enumerate() {
+        (0..2).for_each(|member| cluster.kill(member));
+        cluster.wipe(0);
+        cluster.set_bootstrap_flags(second, &["--join", url]);
+        [second, 0].into_iter().for_each(|member| cluster.spawn(member));
+        wait_for(PATIENCE, url, || async {
+            let log = cluster.members[0].log();
+            assert_eq!(log.matches("bootstrapping a new cluster").count(), 1);
+            (log.matches("according to its running member n2").count() > round).then_some(())
+        })
+        .await;
+    }
+
+    // With the backup on the first member too, the second one has nothing to protect.
+    cluster.kill(0);
+    cluster.kill(second);
+    cluster.wipe(0);
+    restore(&cluster, [0], &file, &[]);
+    [second, 0].into_iter().for_each(|member| cluster.spawn(member));
+    assert!(!cluster.ends(second).await.success());
+    cluster.await_serving(0).await;
+    assert_eq!(cluster.client(0).get("k").await.unwrap().unwrap(), "saved");
 }
