@@ -10,6 +10,7 @@ mod archive;
 mod docs;
 mod entry_point;
 mod etcdutl;
+mod failed_restore;
 mod faulty_disk;
 mod guesses;
 mod help;
@@ -85,7 +86,12 @@ pub fn run() -> ExitCode {
     }
     let invocation = match parse(std::env::args_os().collect()) {
         Ok(invocation) => invocation,
-        Err(error) => return report_usage(&error).map_or_else(|error| commands::report(&error), Into::into),
+        Err(error) => {
+            if error.use_stderr() && Program::current() != Program::Etcd {
+                failed_restore::mark_after_usage_error(&invoked_command(), std::env::args_os().skip(1));
+            }
+            return report_usage(&error).map_or_else(|error| commands::report(&error), Into::into);
+        }
     };
     #[cfg(target_os = "linux")]
     match invocation {

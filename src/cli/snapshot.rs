@@ -22,9 +22,10 @@ use pontoon_store::storage::fs::PacedWriter;
 use serde_json::Value;
 use tonic::Code;
 
+use super::failed_restore;
 use super::partial_file::PartialFile;
 use crate::config;
-use crate::lifecycle::data_dir::restore::{Restore, UnfinishedRestore};
+use crate::lifecycle::data_dir::restore::Restore;
 
 /// Timeout for the next message of the stream. The wait for the stream itself has none, because the member
 /// reads its whole store first.
@@ -351,17 +352,10 @@ fn print(format: OutputFormat, columns: &[Column]) -> Result<(), CommandError> {
 fn restore(args: RestoreArgs) -> Result<(), CommandError> {
     let name = args.name.clone();
     let is_etcds = Program::current().is_etcds();
-    let ending = if is_etcds { "etcd" } else { "pontoon" };
     let path = |dir: &Option<String>| dir.as_ref().filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let data_dir = path(&args.data_dir).unwrap_or_else(|| format!("{name}.{ending}").into());
+    let data_dir = path(&args.data_dir).unwrap_or_else(|| failed_restore::default_dir(&name));
     let wal_dir = path(&args.wal_dir);
-    let initial_cluster = check_restore_args(&args).inspect_err(|_| {
-        // This restore has failed too, so its member must not start empty. The first error is the one to
-        // report.
-        if !is_etcds {
-            let _ = UnfinishedRestore::begin(&data_dir, wal_dir.as_deref());
-        }
-    })?;
+    let initial_cluster = check_restore_args(&args).inspect_err(|_| failed_restore::mark(&data_dir, wal_dir.as_deref()))?;
     let bump_revision = args.bump_revision.or(is_etcds.then_some(0));
     let restore = Restore {
         file: args.file,

@@ -1,6 +1,8 @@
 //! `pontoon snapshot restore`.
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use super::{
@@ -10,7 +12,7 @@ use super::{
 use crate::overload::connection::Dialer;
 use crate::overload::dataset::Dataset;
 use crate::support::cli::pontoon;
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::memory::memory_dir;
 use crate::support::power::PoweredCluster;
@@ -444,4 +446,22 @@ async fn restored_member_with_join_keeps_the_first_member_from_starting_empty() 
     assert!(!cluster.ends(second).await.success());
     cluster.await_serving(0).await;
     assert_eq!(cluster.client(0).get("k").await.unwrap().unwrap(), "saved");
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn restore_with_wrong_arguments_starts_no_empty_cluster() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    let data_dir = cluster.members[0].data_dir();
+    for program in ["pontoon", "etcdutl", "etcdctl"] {
+        for args in ["backup --mark-compacted", "backup --bump-revision=many", "backup --unknown", "--name=n1"] {
+            let mut command = Command::new(BINARY);
+            command.arg0(program).args(["snapshot", "restore", "--data-dir", text(&data_dir)]);
+            assert!(!command.args(args.split(' ')).output().unwrap().status.success());
+            assert!(cluster.members[0].own_path("restoring").exists(), "{program} {args}");
+            cluster.spawn(0);
+            assert!(!cluster.ends(0).await.success());
+            cluster.wipe(0);
+        }
+    }
 }
