@@ -317,7 +317,7 @@ messages! {
         different_backups(backups) =
             "the members were "
             ["restored from different backups"]
-            " ({backups}): restore the same file, in the same way, for each";
+            " ({backups}): restore the same file, with the same --bump-revision or none, for each";
         etcd_members_differ(name: &str, revision, other: &str, other_revision, fix) =
             ["etcd's members have inconsistent data"]
             " ({name:?} at revision {revision}, {other:?} at revision {other_revision}): {fix}";

@@ -88,6 +88,7 @@ pub enum Recovery {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreOrigin {
     /// SHA-256 of the restored state, which members compare to check that they restored the same backup.
+    /// It has the prefix `skip-` if the cluster skips to a new revision.
     pub hash: String,
     /// The cluster that the backup was restored for. Empty means any cluster.
     pub initial_cluster: String,

@@ -71,8 +71,11 @@ impl Restore {
             wal_dir::link(root, dir, wal)?;
         }
         let write = || -> anyhow::Result<()> {
+            // A bump changes the state, but a skip takes effect only at the bootstrap. The members must agree on
+            // that too, or the one that bootstraps could reuse revisions that another was restored to skip.
+            let skips = if summary.floor.is_some() { "skip-" } else { "" };
             let origin = RestoreOrigin {
-                hash: write_state(&backup, summary, dir)?,
+                hash: format!("{skips}{}", write_state(&backup, summary, dir)?),
                 initial_cluster: self.initial_cluster.clone(),
                 token: self.token.clone(),
             };

@@ -237,3 +237,21 @@ async fn revisions_increase_although_the_clock_is_behind() {
         seen = assert_continues_above(&cluster, seen).await;
     }
 }
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn members_with_different_bumps_start_no_cluster() {
+    let mut cluster = Cluster::start(2).await;
+    let file = cluster.dir().join("backup");
+    save(&cluster.members[0].client_url, &file);
+    let seen = cluster.client(0).put("k", "lost").await.unwrap();
+    (0..2).for_each(|member| cluster.kill(member));
+    (0..2).for_each(|member| cluster.wipe(member));
+    restore(&cluster, [0], &file, UNCHANGED);
+    restore(&cluster, [1], &file, &[]);
+    (0..2).for_each(|member| cluster.spawn(member));
+    cluster.await_logged(0, "with the same --bump-revision").await;
+
+    replace_with(&mut cluster, &file).await;
+    assert_continues_above(&cluster, seen).await;
+}
