@@ -212,6 +212,12 @@ impl Timeline {
         is_ahead.then_some(marked)
     }
 
+    /// The damage of the newest mark. An earlier one, or none, then stands in for it and can hide a missing end.
+    pub(super) fn damaged_mark(&self) -> Option<&Damage> {
+        let path = self.id.mark(*self.sessions.last()?);
+        self.damaged_records.iter().find(|damage| damage.path() == path)
+    }
+
     /// The bases that have parts but no manifest.
     pub(super) fn unfinished_bases(&self) -> Vec<BaseName> {
         let mut bases: Vec<BaseName> = self.base_files.keys().map(|file| file.base).collect();

@@ -194,3 +194,15 @@ async fn file_with_another_key_is_not_mistaken_for_a_wrong_key() {
         "{output:?}"
     );
 }
+
+#[test]
+#[ignore = "gate"]
+async fn damaged_mark_does_not_hide_a_missing_end() {
+    let (_cluster, archive) = three_segments().await;
+    std::fs::remove_file(archive.files("changes").pop().unwrap()).unwrap();
+    let mark = &archive.files("records")[0];
+    flip_bit(mark, std::fs::metadata(mark).unwrap().len() / 2);
+    let error = archive.extract_fails(&[]).await;
+    assert!(error.contains("mark-1 is damaged") && error.contains("--rev 3"), "{error}");
+    assert_eq!(pairs_in(&archive.extract(&["--rev", "3"]).await)[0].value, "2");
+}

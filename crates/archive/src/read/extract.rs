@@ -182,9 +182,17 @@ fn unusable_file(error: &anyhow::Error) -> Option<String> {
 }
 
 impl TimelineReader<'_> {
-    /// Fails if the newest changes are known to be missing, as only the operator may accept their loss.
+    /// Fails if the newest changes are missing or may be, as only the operator may accept their loss.
     fn check_end(&self, request: &Request<'_>) -> Result<()> {
-        let Some(marked) = self.timeline.missing_end() else {
+        let problem = if let Some(marked) = self.timeline.missing_end() {
+            format!(
+                "the newest changes, up to revision {}, are missing: put back {} and the files before it",
+                marked.last,
+                marked.path(self.timeline.id)
+            )
+        } else if let Some(damage) = self.timeline.damaged_mark() {
+            format!("the newest changes may be missing, because the record of the archive's end is unreadable ({damage}): put back that file")
+        } else {
             return Ok(());
         };
         let alternative = self.coverage.periods().pop().map(|period| {
@@ -194,12 +202,7 @@ impl TimelineReader<'_> {
             };
             format!(", or accept their loss with {option}")
         });
-        bail!(
-            "the newest changes, up to revision {}, are missing: put back {} and the files before it{}",
-            marked.last,
-            marked.path(self.timeline.id),
-            alternative.unwrap_or_default()
-        )
+        bail!("{problem}{}", alternative.unwrap_or_default())
     }
 
     fn extract(&self, request: &Request<'_>) -> Result<Extracted> {
