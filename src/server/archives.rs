@@ -19,6 +19,9 @@ const NEVER_MS: u64 = 1 << 52;
 #[derive(Debug, Default)]
 pub struct Archives {
     entries: Mutex<BTreeMap<String, Entry>>,
+    /// The locations that have held an archive, also of the cluster that this one was restored from. Those have no
+    /// entry, because a clone must not raise alerts for the archive of its original.
+    used: Mutex<BTreeSet<String>>,
     /// Wakes the task that stores the locations.
     pub recorded: Notify,
     /// When this run began to accept reports, in milliseconds since the Unix epoch.
@@ -30,8 +33,6 @@ struct Entry {
     reported: Option<Instant>,
     revision: i64,
     report: ArchiveReport,
-    /// Whether the location has ever held an archive.
-    has_files: bool,
 }
 
 impl Archives {
@@ -43,8 +44,10 @@ impl Archives {
             .take(MAX_LOCATION_CHARS)
             .collect();
         let mut all = self.entries.lock();
+        let mut used = self.used.lock();
         self.recorded.notify_one();
         if report.is_retired {
+            used.remove(&location);
             all.remove(&location);
             return;
         }
@@ -52,9 +55,12 @@ impl Archives {
             let oldest = all.iter().min_by_key(|(_, entry)| entry.reported);
             let oldest = oldest.map(|(location, _)| location.clone()).unwrap_or_default();
             all.remove(&oldest);
+            used.remove(&oldest);
+        }
+        if revision > 0 || report.has_files {
+            used.insert(location.clone());
         }
         let entry = all.entry(location).or_default();
-        entry.has_files |= revision > 0 || report.has_files;
         if revision > 0 || report.refused_id != 0 {
             entry.reported = Some(Instant::now());
             entry.revision = revision;
@@ -72,9 +78,12 @@ impl Archives {
 
     /// The locations that have held an archive. They outlive a restart too.
     pub fn locations_with_files(&self) -> BTreeSet<String> {
-        let all = self.entries.lock();
-        let with_files = all.iter().filter(|(_, entry)| entry.has_files);
-        with_files.map(|(location, _)| location.clone()).collect()
+        self.used.lock().clone()
+    }
+
+    /// Adds to [`Archives::locations_with_files`], without registering the locations.
+    pub fn add_used(&self, locations: impl IntoIterator<Item = String>) {
+        self.used.lock().extend(locations);
     }
 
     pub fn all(&self) -> Vec<ArchiveStatus> {

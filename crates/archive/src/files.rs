@@ -28,6 +28,8 @@ pub struct Unreadable(pub String);
 #[derive(Clone)]
 pub struct Archive {
     storage: Arc<dyn Storage>,
+    /// The [`reported_name`](storage::reported_name) of its location, if it was opened by one.
+    pub(super) name: Option<String>,
     key: Option<Key>,
     retries: Option<Arc<Retries>>,
 }
@@ -44,6 +46,7 @@ impl Archive {
     /// Prepares access to a directory or to `s3://BUCKET/PREFIX`, without reading from it.
     pub fn open(location: &str, key_file: Option<&Path>, instance_credentials: bool) -> Result<Archive> {
         Ok(Archive {
+            name: Some(storage::reported_name(location)),
             key: key_file.map(Key::read).transpose()?,
             ..Archive::unencrypted(storage::open(location, instance_credentials)?)
         })
@@ -52,6 +55,7 @@ impl Archive {
     pub fn unencrypted(storage: Arc<dyn Storage>) -> Archive {
         Archive {
             storage,
+            name: None,
             key: None,
             retries: None,
         }

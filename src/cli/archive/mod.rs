@@ -17,6 +17,7 @@ use pontoon_archive::names::Selector;
 use pontoon_archive::read::Reader;
 use pontoon_archive::run::cluster::{Endpoints, register};
 use pontoon_archive::run::{Archiver, Settings};
+use pontoon_archive::storage::reported_name;
 use pontoon_cli::commands::ArchiveOptions;
 use pontoon_cli::terminal::context::{Context, Wait};
 use pontoon_cli::terminal::error::{CommandError, Exit};
@@ -97,14 +98,6 @@ pub async fn run(global: &GlobalOptions, command: Command) -> Result<(), Command
         Command::Verify(args) => verify::run(context, args).await,
         Command::Extract(args) => extract::run(context, args).await,
         Command::Retire { location } => retire::run(context, reported_name(&location)).await,
-    }
-}
-
-/// The name under which the members list a location.
-fn reported_name(location: &str) -> String {
-    match std::path::absolute(location) {
-        Ok(path) if !location.contains("://") => path.display().to_string(),
-        _ => location.to_string(),
     }
 }
 

@@ -47,10 +47,7 @@ async fn retire(member: &Client, cluster: u64, location: &str) -> Result<(u64, b
         ..ArchiveReport::default()
     };
     send_report(member, cluster, Some(report)).await?;
-    Ok((
-        before.member_id,
-        before
-            .start
-            .is_some_and(|start| start.locations.contains_key(location)),
-    ))
+    let start = before.start.unwrap_or_default();
+    let mut listed = start.locations.keys().chain(&start.locations_with_files);
+    Ok((before.member_id, listed.any(|listed| listed == location)))
 }

@@ -1,7 +1,7 @@
 //! `archives.json`: the locations that archivers have registered, so that a restart does not hide a dead one.
 //!
-//! `archives-used.json` lists those that have held an archive. It is a separate file because releases before
-//! 0.7.0 accept only numbers in the first one.
+//! `archives-used.json` lists the locations that have held an archive. It is a separate file because releases
+//! before 0.7.0 accept only numbers in the first one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,12 +18,17 @@ pub(super) const FILE: &str = "archives.json";
 pub(super) const USED_FILE: &str = "archives-used.json";
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Loads the files in the member's directory, and returns the task that keeps them up to date.
-pub fn load(dir: &Path, archives: Arc<Archives>) -> impl Future<Output = ()> + use<> {
+/// Loads the files in the member's directory, and returns the task that keeps them up to date. `inherited` are the
+/// used locations of the cluster that this one was restored from.
+pub fn load(dir: &Path, archives: Arc<Archives>, inherited: Vec<String>) -> impl Future<Output = ()> + use<> {
     let used: BTreeSet<String> = read(dir, USED_FILE);
+    archives.add_used(used.clone());
+    // Only once, so that a location stays retired.
+    if !dir.join(USED_FILE).exists() {
+        archives.add_used(inherited);
+    }
     for (location, refused_id) in read::<BTreeMap<String, i64>>(dir, FILE) {
         let report = ArchiveReport {
-            has_files: used.contains(&location),
             location,
             refused_id,
             ..ArchiveReport::default()
@@ -71,6 +76,7 @@ mod tests {
         drop(load(
             &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures"),
             archives.clone(),
+            vec!["/retired".to_string()],
         ));
         let found = Vec::from_iter(archives.all().into_iter().map(|it| (it.location, it.refused)));
         assert_eq!(

@@ -177,7 +177,10 @@ fn hash_records(records: impl Iterator<Item = io::Result<Bytes>>) -> io::Result<
     let mut hash = Sha256::new();
     for record in records {
         let record = state::without_checksums(&record?).map_err(io::Error::other)?;
-        let record = state::with_parent(record, |parent| parent.details = None);
+        let record = state::with_parent(record, |parent| {
+            parent.details = None;
+            parent.archive_locations.clear();
+        });
         hash.update((record.len() as u64).to_le_bytes());
         hash.update(record);
     }

@@ -26,6 +26,7 @@ use tokio::time::{Instant, timeout};
 use super::damaged_versions::DamagedVersions;
 use crate::raft::disk_space::policy::{SlowReader, must_release};
 use crate::raft::replica::Replica;
+use crate::server::archives::Archives;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
 use crate::tasks::erased;
@@ -42,6 +43,7 @@ pub struct Backups {
     measuring: Arc<Mutex<()>>,
     replica: Replica,
     quota_guard: QuotaGuard,
+    archives: Arc<Archives>,
 }
 
 /// Why a backup failed.
@@ -61,12 +63,13 @@ pub enum BackupError {
 type SharedStream = Arc<Mutex<Option<BackupStream>>>;
 
 impl Backups {
-    pub fn new(replica: Replica, quota_guard: QuotaGuard) -> Self {
+    pub fn new(replica: Replica, quota_guard: QuotaGuard, archives: Arc<Archives>) -> Self {
         Backups {
             slots: Arc::new(Semaphore::new(MAX_CONCURRENT_BACKUPS)),
             measuring: Arc::default(),
             replica,
             quota_guard,
+            archives,
         }
     }
 
@@ -93,6 +96,7 @@ impl Backups {
                     data_ms: self.replica.journal().now() as i64,
                     ..RestoreDetails::default()
                 }),
+                archive_locations: self.archives.locations_with_files().into_iter().collect(),
                 ..Parent::default()
             }),
             term: applied.map_or(0, |log_id| log_id.leader_id.term),

@@ -65,7 +65,9 @@ async fn archiver_does_not_start_over_below_a_lost_mount() {
     assert!(cluster.terminate(0).await.success());
     unmount();
     cluster.restart(0).await;
-    for location in [archive.location.clone(), format!("{}/", archive.location)] {
+    let link = format!("{}-link", archive.location);
+    std::os::unix::fs::symlink("archive", &link).unwrap();
+    for location in [archive.location.clone(), format!("{}/", archive.location), link] {
         let error = fails(archive.pontoon(&["archive", "run", &location])).await;
         assert!(error.contains("has vanished"), "{error}");
     }
@@ -169,4 +171,29 @@ async fn archiver_that_stored_nothing_is_reported_across_restarts_until_it_is_re
             .await
             .contains("no member lists")
     );
+}
+
+#[test]
+#[ignore = "slow"]
+async fn archiver_of_a_restored_cluster_does_not_start_over_below_a_lost_mount() {
+    let (mut cluster, archive, archiver) = archived_member(&[]).await;
+    let revision = cluster.client(0).put("k", "v").await.unwrap();
+    await_metric(&cluster, &format!("pontoon_archived_revision {revision}")).await;
+    archiver.terminate().await;
+    let saved = archive.dir.join("saved.db");
+    succeeds(archive.pontoon(&["snapshot", "save", text(&saved)])).await;
+    let extracted = archive.extract(&[]).await;
+    std::fs::rename(&archive.location, archive.dir.join("unmounted")).unwrap();
+    for file in [saved, extracted] {
+        destroy(&mut cluster);
+        restore(&mut cluster, &file).await;
+        cluster.await_ready().await;
+        // A clone must not raise alerts for the archive of its original.
+        assert!(!archive.doctor().await.contains(&archive.location));
+        let error = fails(archive.command("run", &[])).await;
+        assert!(error.contains("has vanished"), "{error}");
+    }
+    succeeds(archive.command("retire", &[])).await;
+    let _archiver = archive.start(&[]);
+    archive.await_revision(revision).await;
 }

@@ -262,7 +262,12 @@ impl TimelineReader<'_> {
             Target::Time(requested) => requested,
         };
         let is_requested = request.target != Target::Latest;
+        let of_base = base.source(name.revision).map_err(damaged)?.unwrap_or_default();
+        // The first base may be older than the members' record of its own location.
+        let mut locations = BTreeSet::from_iter(of_base.archive_locations);
+        locations.extend(self.reader.archive.name.clone());
         let source = Parent {
+            archive_locations: locations.into_iter().collect(),
             cluster_id: id.cluster.0,
             timeline: id.number,
             revision,

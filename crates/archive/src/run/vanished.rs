@@ -2,15 +2,22 @@
 //!
 //! Such a location looks new. An archiver that started over in it would report a healthy archive, while it
 //! wrote to the wrong disk and the real archive fell behind. So the members record each location that has
-//! held an archive, until it is retired.
+//! held an archive, until it is retired. Backups and extracts carry that record to a restored cluster.
+
+use std::collections::BTreeSet;
+use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use pontoon_store::threads;
 
 use super::Archiver;
 use super::cluster::report_to_all;
 use super::ids::list_ids;
 use crate::location::timeline_ids;
 use crate::names::{BaseFile, ClusterId};
+
+/// Ends the resolution of a loop of symlinks. Linux has the same limit.
+const MAX_LINKS: usize = 40;
 
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -25,12 +32,10 @@ pub(super) async fn check(archiver: &Archiver, cluster: ClusterId) -> Result<()>
     // The members are queried first, so that an archive that another archiver creates meanwhile is found.
     let starts = report_to_all(&*archiver.cluster, cluster.0, None).await;
     ensure!(!starts.is_empty(), "no member responded");
-    // As paths, `dir` and `dir/` are equal.
-    let mut used = starts.iter().flat_map(|start| &start.locations_with_files);
-    let had_files = used.any(|used| std::path::Path::new(used) == std::path::Path::new(&archiver.location));
-    if !had_files {
+    let used = starts.into_iter().flat_map(|start| start.locations_with_files);
+    let Some(used) = find_name(used.collect(), archiver.location.clone()).await? else {
         return Ok(());
-    }
+    };
     let archive = &archiver.archive;
     for timeline in timeline_ids(archive).await? {
         let bases = archive
@@ -40,5 +45,37 @@ pub(super) async fn check(archiver: &Archiver, cluster: ClusterId) -> Result<()>
             return Ok(());
         }
     }
-    Err(Vanished(archiver.location.clone()).into())
+    Err(Vanished(used).into())
+}
+
+/// Returns the name in `used` that stands for `location`.
+async fn find_name(used: BTreeSet<String>, location: String) -> Result<Option<String>> {
+    // As paths, `prefix` and `prefix/` are equal.
+    let same = used.iter().find(|name| Path::new(name) == Path::new(&location));
+    if same.is_some() || !Path::new(&location).is_absolute() {
+        return Ok(same.cloned());
+    }
+    let find = move || {
+        let directory = resolve(Path::new(&location), MAX_LINKS);
+        let mut paths = used.into_iter().filter(|name| Path::new(name).is_absolute());
+        paths.find(|name| resolve(Path::new(name), MAX_LINKS) == directory)
+    };
+    Ok(threads::spawn_blocking(find).await?)
+}
+
+/// Follows symlinks. Unlike `canonicalize`, it also works if the directory is missing, as below a lost mount.
+fn resolve(path: &Path, max_links: usize) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+            continue;
+        }
+        let next = resolved.join(component);
+        resolved = match std::fs::read_link(&next) {
+            Ok(target) if max_links > 0 => resolve(&resolved.join(target), max_links - 1),
+            _ => next,
+        };
+    }
+    resolved
 }

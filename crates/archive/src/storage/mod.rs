@@ -43,6 +43,14 @@ pub trait Storage: Send + Sync {
     }
 }
 
+/// The name under which the members list a location.
+pub fn reported_name(location: &str) -> String {
+    match std::path::absolute(location) {
+        Ok(path) if !location.contains("://") => path.display().to_string(),
+        _ => location.to_string(),
+    }
+}
+
 /// Opens a directory or `s3://BUCKET/PREFIX`. With `instance_credentials`, a bucket may get its credentials
 /// from the instance metadata service.
 #[cfg_attr(not(feature = "s3"), expect(unused_variables))]
