@@ -269,8 +269,8 @@ pub const SETTINGS: &[Setting] = &[
         "restore-discard",
         Text,
         "",
-        "ID of the archive's newest cluster. Confirms a restore to an earlier point that was already restored, \
-         which discards that cluster's writes",
+        "ID of the archive's newest cluster. Confirms a restore that discards that cluster: to an earlier point \
+         that was already restored, or without a majority of its voters in `initial-cluster`",
     ),
     served(
         "restore-instance-credentials",

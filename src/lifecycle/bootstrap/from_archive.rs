@@ -5,10 +5,14 @@
 //!
 //! Nobody watches this restore. A time or a cluster that was set for an earlier one would discard every write
 //! since, so that needs a confirmation. It names the cluster to discard, and so cannot apply a second time.
+//!
+//! The same goes for a member that lost only its own disk, and whose settings do not name its stopped peers. Its
+//! restored cluster would be archived as their successor, and be their rival once they return.
 
 use std::path::PathBuf;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
+use pontoon_archive::backup::etcd_members::EtcdMember;
 use pontoon_archive::files::READ_PATIENCE;
 use pontoon_archive::location::Location;
 use pontoon_archive::names::{Selector, TimelineId};
@@ -17,11 +21,12 @@ use pontoon_archive::timeline::Timeline;
 use pontoon_archive::{Archive, format_time, now_ms};
 use pontoon_store::threads;
 
+use super::config::BootstrapConfig;
 use crate::config::ArchiveSource;
 use crate::lifecycle::data_dir::DataDir;
 
 /// Extracts the archive into the data directory, and returns the file with the initial state.
-pub(super) async fn extract(source: &ArchiveSource, data_dir: &DataDir) -> anyhow::Result<PathBuf> {
+pub(super) async fn extract(source: &ArchiveSource, config: &BootstrapConfig, data_dir: &DataDir) -> anyhow::Result<PathBuf> {
     let archive = Archive::open(
         &source.location,
         source.key_file.as_deref(),
@@ -50,7 +55,8 @@ pub(super) async fn extract(source: &ArchiveSource, data_dir: &DataDir) -> anyho
             restore_at: Some(&source.at_text),
             now_ms: now_ms(),
         })?;
-        check_descendants(&location, extracted.timeline, source)?;
+        let unqueried = unqueried_quorum(&extracted.members, config);
+        check_discarded(&location, extracted.timeline, source, unqueried)?;
         let backup = spool.join("restored.db");
         Output::new(&backup)?.publish(&extracted.database)?;
         let state = data_dir.prepare_restore(&backup, location.newest_revision().unwrap_or(0))?;
@@ -69,10 +75,31 @@ pub(super) async fn extract(source: &ArchiveSource, data_dir: &DataDir) -> anyho
     })
 }
 
-fn check_descendants(
+/// The names of the archived cluster's voters that this member has not queried, if it was one of that cluster's
+/// members and they can form a quorum without it. A pod has checked every volume.
+fn unqueried_quorum(members: &[EtcdMember], config: &BootstrapConfig) -> Option<String> {
+    let me = &config.peer_info;
+    let has_url = |member: &EtcdMember, urls: &[String]| member.peer_urls.iter().any(|url| urls.contains(url));
+    let is_me = |member: &EtcdMember| {
+        has_url(member, &me.peer_urls) || me.are_urls_guessed && member.name == me.name
+    };
+    let is_queried = |member: &EtcdMember| {
+        let mut initial = config.members.iter();
+        is_me(member) || initial.any(|(name, urls)| *name == member.name || has_url(member, urls))
+    };
+    let voters = members.iter().filter(|member| !member.is_learner);
+    let others = voters.clone().filter(|member| !is_queried(member));
+    let names = Vec::from_iter(others.map(|member| member.name.as_str()));
+    let may_return = config.pod.is_none() && members.iter().any(is_me) && 2 * names.len() > voters.count();
+    may_return.then(|| names.join(", "))
+}
+
+/// Fails if the restore may discard a cluster, unless the operator has confirmed that.
+fn check_discarded(
     location: &Location,
     restored: TimelineId,
     source: &ArchiveSource,
+    unqueried_quorum: Option<String>,
 ) -> anyhow::Result<()> {
     let Some(restored) = location.get(restored) else {
         return Ok(());
@@ -82,6 +109,9 @@ fn check_descendants(
         .family(restored.family)
         .filter(|timeline| !is_rival(timeline));
     let newest = family.clone().next_back().unwrap_or(restored).id.cluster;
+    if source.discard == Some(newest.0) {
+        return Ok(());
+    }
     // A time such as `15m` selects another point at every start.
     let has_same_setting = |timeline: &Timeline| {
         let origin = timeline.origin.as_ref();
@@ -89,10 +119,17 @@ fn check_descendants(
     };
     let is_repeated = newest != restored.id.cluster || family.clone().any(has_same_setting);
     ensure!(
-        !is_repeated || source.discard == Some(newest.0),
+        !is_repeated,
         "the store was already restored, and continued as cluster {newest}: remove --restore-at and \
          --restore-cluster to restore its newest data, or confirm the loss of its writes with --restore-discard \
          {newest}"
     );
+    if let Some(names) = unqueried_quorum {
+        bail!(
+            "cluster {newest} also has the voters {names}, which are not in --initial-cluster and may only be \
+             stopped: start them, and start this member with --join. If their data is lost too, confirm that with \
+             --restore-discard {newest}"
+        );
+    }
     Ok(())
 }

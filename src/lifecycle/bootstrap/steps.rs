@@ -121,7 +121,7 @@ impl Startup<'_> {
             .as_ref()
             .context("--restore-from is not set")?;
         self.reporter.report("restoring the archive");
-        let state = from_archive::extract(source, self.data_dir).await;
+        let state = from_archive::extract(source, self.config, self.data_dir).await;
         let advice = match self.config.pod {
             // A rolling update waits for the last pod, which waits for this one.
             Some(_) => " (after you correct the chart's restore values, delete the pods)",

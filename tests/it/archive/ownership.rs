@@ -163,3 +163,28 @@ async fn recovered_clone_stays_refused_after_a_restart() {
         clone.restart(0).await;
     }
 }
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn first_member_does_not_restore_alongside_its_stopped_peers() {
+    let mut cluster = Cluster::start(1).await;
+    let url = cluster.members[0].client_url.clone();
+    for _ in 0..2 {
+        let member = cluster.one_more().await;
+        cluster.set_bootstrap_flags(member, &["--join", &url]);
+        cluster.restart(member).await;
+    }
+    let archive = Archive::of(&cluster);
+    put_and_archive(&cluster, &archive, "archived").await;
+    let id = archive.status().await["cluster_id"].as_str().unwrap().to_string();
+    (0..3).for_each(|member| cluster.kill(member));
+    cluster.wipe(0);
+    cluster.set_flags(&["--restore-from", &archive.location]);
+    cluster.spawn(0);
+    assert!(!cluster.ends(0).await.success());
+    assert!(cluster.members[0].log().contains(&format!("--restore-discard {id}")));
+
+    cluster.set_flags(&["--restore-from", &archive.location, "--restore-discard", &id]);
+    cluster.restart(0).await;
+    assert_eq!(cluster.client(0).get("k").await.unwrap().unwrap(), "archived");
+}

@@ -93,6 +93,11 @@ fn from_database(database: &Backup) -> io::Result<Option<BTreeMap<u64, EtcdMembe
     if !meta.iter().any(|(key, _)| key == "storageVersion") {
         return Ok(None);
     }
+    listed_in(database).map(Some)
+}
+
+/// The `members` bucket, which is current in Pontoon's backups.
+pub fn listed_in(database: &Backup) -> io::Result<BTreeMap<u64, EtcdMember>> {
     let member = |pair: io::Result<(Bytes, Bytes)>| {
         let json: MemberJson = serde_json::from_slice(&pair?.1)?;
         let member = EtcdMember {
@@ -102,11 +107,7 @@ fn from_database(database: &Backup) -> io::Result<Option<BTreeMap<u64, EtcdMembe
         };
         Ok((json.id, member))
     };
-    database
-        .pairs(MEMBERS)?
-        .map(member)
-        .collect::<io::Result<_>>()
-        .map(Some)
+    database.pairs(MEMBERS)?.map(member).collect()
 }
 
 fn parse_snapshot(bytes: Bytes) -> io::Result<BTreeMap<u64, EtcdMember>> {

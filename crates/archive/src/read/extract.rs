@@ -18,6 +18,7 @@ use super::output::{Kept, write_database};
 use super::users::{self, Users};
 use super::{Reader, Target, TimelineReader};
 use crate::backup::Backup;
+use crate::backup::etcd_members::{self, EtcdMember};
 use crate::damage::Damage;
 use crate::files::Unreadable;
 use crate::fingerprint::revision_of;
@@ -47,6 +48,8 @@ pub struct Extracted {
     pub data_ms: i64,
     pub keys: usize,
     pub users: Users,
+    /// The cluster's members at the time of the base.
+    pub members: Vec<EtcdMember>,
     /// The errors of the files that were not needed in the end.
     pub damage: Vec<String>,
     /// Whether a rollback that the archive could not detect may have discarded the revision.
@@ -288,6 +291,7 @@ impl TimelineReader<'_> {
             data_ms,
             keys: live.len(),
             users,
+            members: etcd_members::listed_in(&base).map_err(damaged)?.into_values().collect(),
             damage: Vec::new(),
             is_unproven: false,
         })
