@@ -5,7 +5,7 @@ use clap::{ValueEnum, value_parser};
 /// The limit for clients, connections and watchers.
 const MAX_COUNT: u64 = 100_000;
 /// `txn` and `kubernetes` keep eight bytes for each key.
-const MAX_KEYS: u64 = 1_000_000_000;
+pub(super) const MAX_KEYS: u64 = 1_000_000_000;
 
 const HELP: &str = "\
 Each client has one request in flight. With --rate, operations start on a fixed schedule, whether or not \

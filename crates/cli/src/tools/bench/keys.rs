@@ -10,6 +10,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_distr::{Distribution as _, Zipf};
 
+use super::args::MAX_KEYS;
+
 /// The number of different values.
 const POOL_BYTES: usize = 64 << 10;
 /// A prime larger than any key space. Multiplying by it, modulo the size of the space, permutes the keys.
@@ -46,6 +48,16 @@ impl KeySpace {
         let key = self.key(number);
         let (prefix, digits) = key.split_at(self.prefix.len());
         [prefix, directory.as_bytes(), digits].concat().into()
+    }
+
+    /// The numbers below this count as a benchmark's, also those of an earlier run with more keys. Only a long run
+    /// of leading zeros distinguishes them from a user's keys, such as `/bench/1` or `/bench/2024-results`.
+    pub fn reserved_size(&self) -> u64 {
+        if self.digits >= 2 * MAX_KEYS.to_string().len() {
+            MAX_KEYS
+        } else {
+            self.size
+        }
     }
 
     pub fn prefix(&self) -> Bytes {

@@ -23,7 +23,7 @@ impl<'a> OtherKeys<'a> {
     /// Fails if the store has such a key.
     pub async fn watch(client: &'a Client, space: &KeySpace) -> Result<OtherKeys<'a>, CommandError> {
         let mut watchers = Vec::new();
-        for (key, range_end) in ranges_around(&space.prefix()) {
+        for (key, range_end) in ranges_around(space) {
             let request = WatchCreateRequest {
                 key: key.clone(),
                 range_end: range_end.clone(),
@@ -48,13 +48,12 @@ impl<'a> OtherKeys<'a> {
 }
 
 /// The ranges before, between and after the numbered objects and the numbered Events.
-fn ranges_around(prefix: &[u8]) -> [(Bytes, Bytes); 3] {
-    let key = |suffix: &str| Bytes::from([prefix, suffix.as_bytes()].concat());
-    // A colon follows the digits in ASCII.
+fn ranges_around(space: &KeySpace) -> [(Bytes, Bytes); 3] {
+    let end = space.reserved_size();
     [
-        (Bytes::from_static(b"\0"), key("0")),
-        (key(":"), key("events/0")),
-        (key("events/:"), OPEN_END),
+        (Bytes::from_static(b"\0"), space.key(0)),
+        (space.key(end), space.key_in("events/", 0)),
+        (space.key_in("events/", end), OPEN_END),
     ]
 }
 
