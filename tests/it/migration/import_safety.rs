@@ -168,3 +168,37 @@ async fn import_from_pontoon_with_authentication_needs_it_at_the_target() {
 async fn import_from_etcd_with_authentication_needs_it_at_the_target() {
     check_authentication_is_required(Etcd::start(&Etcd::binary()).await).await;
 }
+
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn resumed_import_ends_no_lease_that_a_client_may_renew() {
+    let (old, cluster) = (pontoon_as_etcd().await, Cluster::start(1).await);
+    let (source, target, import) = sides(&old, &cluster);
+    let grant = || source.ok("lease grant 600").out.split(' ').nth(1).unwrap().to_string();
+    let [early, late, keyless, alive] = [grant(), grant(), grant(), grant()];
+    for (key, lease) in [("early", &early), ("late", &late), ("x", &alive), ("y", &alive)] {
+        source.ok(&format!("put {key} v --lease {lease}"));
+    }
+    target.ok(&import);
+
+    // One lease ends before the resume, and two while it follows. An ordinary delete is still copied.
+    source.ok(&format!("lease revoke {early}"));
+    source.ok("del x");
+    let log = cluster.dir().join("import.log");
+    let line = format!("import --from {} --resume", source.endpoint);
+    let mut import = spawn_logged(&mut target.command(&line), &log);
+    wait_for(PATIENCE, "the import to catch up", || async {
+        tail(&log).contains("caught up").then_some(())
+    })
+    .await;
+    source.ok(&format!("lease revoke {late}"));
+    source.ok(&format!("lease revoke {keyless}"));
+    source.ok("del y");
+    signal(&import, "INT");
+    let status = tokio::time::timeout(PATIENCE, await_exit(&mut import)).await;
+    kill_and_reap(&mut import);
+    assert!(status.unwrap().success(), "{}", tail(&log));
+    assert_eq!(target.ok("get c --from-key").out, "early\nv\nlate\nv\n");
+    assert_has(&target.ok("lease list").out, "found 4 leases");
+    assert_has(&tail(&log), "kept 2 keys");
+}

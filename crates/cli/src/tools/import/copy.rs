@@ -13,6 +13,7 @@ use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use tokio::time::Instant;
 
+use super::inherited::InheritedKeys;
 use super::migration::{Migration, REPORT_INTERVAL};
 use super::ownership::foreign_write;
 use super::writer::Writer;
@@ -46,6 +47,7 @@ impl Migration {
         let mut target = read_prefix(&self.target, Bytes::new()).await?;
         let ownership = self.ownership_after(self.owns_after).await?;
         let mut writer = Writer::new(self);
+        *self.inherited.lock() = InheritedKeys::default();
         let mut leased = Vec::new();
         let mut progress = Progress {
             copied: 0,
@@ -57,7 +59,10 @@ impl Migration {
                 break;
             };
             match (source.take(&key).await?, target.take(&key).await?) {
-                (Some(kv), existing) if kv.lease != 0 => leased.push(LeasedKey::new(&kv, existing.as_ref())),
+                (Some(kv), existing) if kv.lease != 0 => {
+                    self.track_inherited(&kv);
+                    leased.push(LeasedKey::new(&kv, existing.as_ref()));
+                }
                 (Some(kv), existing) => {
                     if !existing.is_some_and(|existing| is_same(&kv, &existing)) {
                         writer.push(vec![Change::Put(kv)]).await?;
@@ -65,7 +70,9 @@ impl Migration {
                     progress.advance(source.count());
                 }
                 (None, Some(extra)) if ownership.is_own(extra.mod_revision) => {
-                    writer.push(vec![Change::Delete(key)]).await?;
+                    if !self.spares(&key, extra.lease).await? {
+                        writer.push(vec![Change::Delete(key)]).await?;
+                    }
                 }
                 (None, _) if self.is_shared => {}
                 (None, _) => return Err(foreign_write(&key).into()),

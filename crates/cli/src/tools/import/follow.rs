@@ -67,11 +67,13 @@ impl Migration {
                     Err(WatchError::Compacted(_)) => return Ok(Followed::Interrupted(COMPACTED)),
                     events => {
                         let events = events?;
+                        let last = events.last().map_or(progress.applied, revision_of);
+                        let events = self.without_spared(events).await?;
                         for changes in changes_by_revision(&events, |kv| kv) {
                             writer.push(changes).await?;
                         }
                         writer.flush().await?;
-                        progress.applied = events.last().map_or(progress.applied, revision_of);
+                        progress.applied = last;
                     }
                 },
                 _ = lag_check.tick() => {

@@ -34,6 +34,8 @@ const PLACEHOLDER_TTL: i64 = 60;
 #[derive(Default)]
 pub struct LeaseMirror {
     granted: Mutex<BTreeMap<i64, Lease>>,
+    /// The leases that the target had when the import resumed. Its clients may [renew them](super::inherited).
+    inherited: Mutex<BTreeSet<i64>>,
     /// The source revision that the target has reached; 0 during a copy.
     applied: AtomicI64,
     /// Whether a lease has expired at the target, and this has not been reported yet.
@@ -74,26 +76,31 @@ impl LeaseMirror {
         self.granted.lock().len()
     }
 
+    pub fn is_mirrored(&self, id: i64) -> bool {
+        self.granted.lock().contains_key(&id)
+    }
+
+    pub fn is_inherited(&self, id: i64) -> bool {
+        self.inherited.lock().contains(&id)
+    }
+
     /// Records the source revision that the target has reached.
     pub fn set_applied(&self, revision: i64) {
         self.applied.store(revision, Ordering::Relaxed);
     }
 
-    /// Adopts the leases that an earlier import left at the target, so that they are renewed or revoked. Those
-    /// have imported keys, or exist at the source. Any other lease may be a client's.
+    /// Records the target's leases as inherited, and renews those that exist at the source from now on.
     pub async fn adopt_existing(&self, source: &Client, target: &Client) -> Result<(), ClientError> {
         let at_source = retry(report_retry, || list(source)).await?;
+        let at_target = retry(report_retry, || list(target)).await?;
         let adopt = async |id| {
-            let keys = !at_source.contains(&id);
-            let read = || target.lease_time_to_live(LeaseTimeToLiveRequest { id, keys });
-            let lease = retry(report_retry, read).await?;
-            if lease.granted_ttl > 0 && (at_source.contains(&id) || !lease.keys.is_empty()) {
-                let lease = Lease::new(lease.granted_ttl, Instant::now());
-                self.granted.lock().insert(id, lease);
+            if let Some(ttl) = retry(report_retry, || granted_ttl(target, id)).await? {
+                self.granted.lock().insert(id, Lease::new(ttl, Instant::now()));
             }
             Ok(())
         };
-        concurrently(retry(report_retry, || list(target)).await?, adopt).await?;
+        concurrently(&at_target & &at_source, adopt).await?;
+        *self.inherited.lock() = at_target;
         Ok(())
     }
 
@@ -208,7 +215,9 @@ impl LeaseMirror {
         let revoke = async |id| {
             // The source's own deletes have been applied, so any attached key is another client's.
             let request = LeaseTimeToLiveRequest { id, keys: true };
-            if applied < i64::MAX && !target.lease_time_to_live(request).await?.keys.is_empty() {
+            if self.is_inherited(id)
+                || applied < i64::MAX && !target.lease_time_to_live(request).await?.keys.is_empty()
+            {
                 self.granted.lock().remove(&id);
                 return Ok(());
             }
@@ -270,6 +279,11 @@ async fn concurrently<T>(
 async fn list(client: &Client) -> Result<BTreeSet<i64>, ClientError> {
     let response = client.lease_leases(LeaseLeasesRequest {}).await?;
     Ok(response.leases.into_iter().map(|lease| lease.id).collect())
+}
+
+/// Whether a lease has expired or was revoked.
+pub async fn has_ended(client: &Client, id: i64) -> Result<bool, ClientError> {
+    Ok(retry(report_retry, || granted_ttl(client, id)).await?.is_none())
 }
 
 /// The TTL that a lease was granted with, if it exists. The remaining TTL cannot show whether it exists: it

@@ -4,9 +4,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
+use super::inherited::InheritedKeys;
 use super::leases::LeaseMirror;
 use super::ownership::{ImportLabel, Ownership};
 use crate::terminal::error::CommandError;
@@ -29,6 +31,7 @@ pub struct Migration {
     /// No other client has written to the target between the start and this revision.
     pub checked_revision: AtomicI64,
     pub leases: LeaseMirror,
+    pub inherited: Mutex<InheritedKeys>,
     pub max_ops: usize,
     /// The number of keys set or deleted.
     pub written: AtomicU64,

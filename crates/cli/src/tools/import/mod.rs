@@ -14,12 +14,13 @@
 //!
 //! If the source has compacted changes that are still needed, or a lease has expired at the target, source
 //! and target are compared again key by key, and differences are corrected. `--resume` starts with the same
-//! comparison. It never undoes the write of another client ([`ownership`]), and never exposes protected keys
-//! ([`authentication`]).
+//! comparison. It never undoes the write of another client ([`ownership`]), never ends a lease that a
+//! client may renew ([`inherited`]), and never exposes protected keys ([`authentication`]).
 
 mod authentication;
 mod copy;
 mod follow;
+mod inherited;
 mod leases;
 mod migration;
 mod ownership;
@@ -28,6 +29,7 @@ mod writer;
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 
+use parking_lot::Mutex;
 use pontoon_client::{Client, Options};
 use tonic::Code;
 
@@ -189,6 +191,7 @@ impl Migration {
             owns_after: if args.resume { 0 } else { target_revision },
             checked_revision: AtomicI64::new(target_revision),
             leases: LeaseMirror::default(),
+            inherited: Mutex::default(),
             max_ops: args.txn_limit.max_ops(),
             written: AtomicU64::new(0),
             is_finishing: AtomicBool::new(args.until_caught_up),
@@ -206,7 +209,7 @@ impl Migration {
             counted => counted?,
         };
         let is_current = current_revision(&self.source).await? <= revision;
-        let target_keys = count(&self.target, 0).await?;
+        let (target_keys, spared_keys) = self.count_target().await?;
         self.check_exclusive().await?;
         if !self
             .leases
@@ -215,11 +218,20 @@ impl Migration {
         {
             return Ok(Followed::Interrupted(LEASE_EXPIRED));
         }
+        if self.renews_spared_key() {
+            return Ok(Followed::Interrupted("the source has reused the ID of a lease"));
+        }
         if source_keys != target_keys && !self.is_shared {
             return Err(CommandError::other(format!(
                 "the source has {source_keys} keys at revision {revision}, but the target has \
                  {target_keys}: check whether another client is writing to the target"
             )));
+        }
+        if spared_keys > 0 {
+            output::error_line(format!(
+                "kept {spared_keys} keys whose leases have ended at the source; they expire at the target unless a \
+                 client renews those leases"
+            ));
         }
         let imported = format!(
             "imported {source_keys} keys and {} leases, up to revision {revision} of the source",
