@@ -1,4 +1,4 @@
-//! `FILE.part`, which receives a backup and replaces `FILE` once it is complete.
+//! `FILE.pontoon-part`, which receives a backup and replaces `FILE` once it is complete.
 //!
 //! Only the process that holds the lock on the file at that path may rename or remove it. Otherwise one save
 //! could verify its own file, and then rename the incomplete file of another save over the last good backup.

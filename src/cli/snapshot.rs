@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
-use pontoon_archive::backup::{Backup, OpenError};
+use pontoon_archive::backup::{Backup, OpenError, PARTIAL_EXTENSION};
 use pontoon_cli::commands::snapshot::{Command, HashArgs, RestoreArgs};
 use pontoon_cli::terminal::context::{Context, Wait};
 use pontoon_cli::terminal::error::{CommandError, Exit};
@@ -94,7 +94,7 @@ async fn save(context: &Context, given: &Path, options: SaveOptions) -> Result<(
     }
     let started = Instant::now();
     let file = &replaceable(given)?;
-    let path = PathBuf::from(format!("{}.part", file.display()));
+    let path = file.with_added_extension(PARTIAL_EXTENSION);
     let (partial, required) = receive(context, &path, options).await?;
     let read = |backup: &Backup| Ok((backup.status()?, backup.compacted()?));
     let (_, (status, compacted)) = Backup::open_and_read(&path, false, read).map_err(read_error(file))?;

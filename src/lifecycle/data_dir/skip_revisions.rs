@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use pontoon_archive::backup::{BackupStream, Origin};
+use pontoon_archive::backup::{BackupStream, Origin, PARTIAL_EXTENSION};
 use pontoon_proto::pb::pontoon::client::{Parent, RestoreDetails};
 use pontoon_store::storage::EngineDirs;
 use sha2::{Digest, Sha256};
@@ -87,7 +87,7 @@ fn save_history(state: &RecoveredState, cluster_id: Option<u64>, file: &Path) ->
             tracing::warn!(revision, "saved a deletion in place of a damaged version");
         }),
     )?;
-    let partial = file.with_added_extension("part");
+    let partial = file.with_added_extension(PARTIAL_EXTENSION);
     ignore_missing(std::fs::remove_file(&partial))?;
     let written = write_backup(stream, &partial).and_then(|()| std::fs::rename(&partial, file));
     written.inspect_err(|_| drop(std::fs::remove_file(&partial)))?;

@@ -139,7 +139,7 @@ async fn save_snapshot_through(fault: Link) {
     ]);
     let saved = save.current_dir(cluster.dir()).kill_on_drop(true).output();
     let (output, ()) = tokio::join!(expect("the backup", saved), async {
-        let partial = cluster.dir().join("backup.part");
+        let partial = cluster.dir().join("backup.pontoon-part");
         wait_for(PATIENCE, "the transfer", || async {
             partial.exists().then_some(())
         })

@@ -27,6 +27,10 @@ use pontoon_store::mvcc::Revision;
 pub use save::{BackupWriter, Origin};
 pub use stream::{BackupStream, CHUNK_BYTES};
 
+/// Added to the name of a backup while it is written. The next attempt replaces such a file, so no user or other
+/// program may have a reason to choose this name.
+pub const PARTIAL_EXTENSION: &str = "pontoon-part";
+
 const KEY: &str = "key";
 const LEASE: &str = "lease";
 const MEMBERS: &str = "members";

@@ -142,7 +142,7 @@ async fn snapshot_save_does_not_write_through_a_part_link() {
     let site = pontoon(1).await;
     fs::write(site.path("other"), "kept").unwrap();
     for target in ["other", "missing"] {
-        std::os::unix::fs::symlink(target, site.path("backup.db.part")).unwrap();
+        std::os::unix::fs::symlink(target, site.path("backup.db.pontoon-part")).unwrap();
         run(BINARY, &["snapshot", "status", text(&site.save())]);
     }
     assert_eq!(fs::read(site.path("other")).unwrap(), b"kept");

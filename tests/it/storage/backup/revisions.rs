@@ -153,7 +153,7 @@ async fn interrupted_recovery_is_finished_without_losing_the_history() {
     let log = cluster.members[0].log_file();
     assert!(fails(&[&command[..], &[text(&log)]].concat()).contains("exists"));
     // This makes the backup fail, after the member has left its cluster.
-    std::fs::create_dir(cluster.dir().join("history.db.part")).unwrap();
+    std::fs::create_dir(cluster.dir().join("history.db.pontoon-part")).unwrap();
     assert!(fails(&[&command[..], &[text(&file)]].concat()).contains("the recovery is unfinished"));
     let member_files = ["member.toml", "member.copy"].map(|name| cluster.members[0].own_path(name));
     let begun = std::fs::read(&member_files[0]).unwrap();

@@ -92,7 +92,7 @@ async fn interrupted_save_leaves_no_partial_file() {
     let proxy = Proxy::start(port).await;
     let through = format!("http://127.0.0.1:{}", proxy.port());
     let file = cluster.dir().join("backup");
-    let part = cluster.dir().join("backup.part");
+    let part = cluster.dir().join("backup.pontoon-part");
     let command = || {
         let mut command = Command::new(BINARY);
         command.args(["snapshot", "save", text(&file), "--endpoints", &through]);
@@ -193,4 +193,14 @@ async fn snapshot_stream_counts_down_and_ends_with_the_checksum() {
     let revision = all(&mut cluster.client(0), 0).await.unwrap().1;
     let header = messages[0].header.as_ref().unwrap();
     assert_eq!(header.revision, revision);
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn save_keeps_a_users_part_file() {
+    let cluster = Cluster::start(1).await;
+    let download = cluster.dir().join("backup.part");
+    std::fs::write(&download, "mine").unwrap();
+    save(&cluster.members[0].client_url, &cluster.dir().join("backup"));
+    assert_eq!(std::fs::read(download).unwrap(), b"mine");
 }
