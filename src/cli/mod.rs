@@ -156,10 +156,14 @@ fn report_usage(error: &clap::Error) -> Result<Exit, CommandError> {
         output::write(error.to_string().as_bytes())?;
         return Ok(Exit::Success);
     }
-    // A failed write to stderr is ignored: there is no other place to report it.
-    let printed = error.print().and_then(|()| std::io::stdout().flush());
+    if !error.use_stderr() {
+        output::check_stdout()?;
+        let printed = error.print().and_then(|()| std::io::stdout().flush());
+        return printed.map(|()| Exit::Success).map_err(output::write_error);
+    }
+    // The error quotes arguments, whose escape sequences clap would print like its own colors.
+    output::error_line(error.to_string().trim_end());
     Ok(match error.kind() {
-        _ if !error.use_stderr() => printed.map(|()| Exit::Success).map_err(output::write_error)?,
         MissingRequiredArgument | UnknownArgument if !is_option && Program::current() != Program::Etcd => {
             Exit::BadArguments
         }

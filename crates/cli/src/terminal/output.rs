@@ -9,12 +9,24 @@
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
 
+use rustix::fs::{OFlags, fcntl_getfl};
+use rustix::io::Errno;
+
 use super::error::{CommandError, Exit};
 use super::shown::shown_lines;
 
 /// Writes to stdout and flushes, so that a reader sees each event at once.
 pub fn write(bytes: &[u8]) -> Result<(), CommandError> {
+    check_stdout()?;
     write_to(io::stdout().lock(), bytes).map_err(write_error)
+}
+
+/// Fails unless stdout is open for writing. The standard library reports such a write as a success.
+pub fn check_stdout() -> Result<(), CommandError> {
+    match fcntl_getfl(io::stdout()) {
+        Ok(flags) if flags.intersects(OFlags::WRONLY | OFlags::RDWR) => Ok(()),
+        _ => Err(write_error(Errno::BADF.into())),
+    }
 }
 
 /// Prints a line to stdout.

@@ -21,7 +21,7 @@ use futures::FutureExt;
 use self::site::{CONTROLS, Site};
 use self::table::{Row, rows};
 use crate::support::cli::pontoon;
-use crate::support::cluster::PATIENCE;
+use crate::support::cluster::{BINARY, PATIENCE};
 use crate::support::process::{await_exit, free_port, kill_and_reap, signal, wait_for};
 use crate::support::programs::require;
 
@@ -212,4 +212,28 @@ async fn no_command_lets_stored_bytes_control_a_terminal() {
         }
     })
     .await;
+}
+
+#[test]
+fn command_fails_if_stdout_is_not_open_for_writing() {
+    for line in ["version", "--help"] {
+        let mut command = Command::new(BINARY);
+        let output = command.arg(line).stdout(File::open("/dev/null").unwrap()).output();
+        assert_eq!(output.unwrap().status.code(), Some(6), "{line}");
+    }
+}
+
+#[test]
+#[ignore = "needs script"]
+fn usage_error_lets_no_argument_control_a_terminal() {
+    for line in ["\"$WORD\"", "get k \"--$WORD\"", "get k --limit \"$WORD\""] {
+        let mut command = Command::new(require("script"));
+        command.args(["-qec", &format!("'{BINARY}' {line}"), "/dev/null"]);
+        command.env("WORD", "a\x1b]0;owned\x07\x1b[2J\u{9b}\u{202e}");
+        let shown = command.env("TERM", "xterm").output().unwrap().stdout;
+        assert!(contains(&shown, "error"), "{line}");
+        for control in ["\x1b]", "\x07", "\x1b[2J", "\u{9b}", "\u{202e}"] {
+            assert!(!contains(&shown, control), "{line}: {control:?}");
+        }
+    }
 }
