@@ -2,7 +2,7 @@
 #![cfg(target_os = "linux")]
 
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use super::{await_queue, expect};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::process::{await_exit, kill_and_reap, signal, spawn_logged, wait_for};
 use crate::support::programs::require;
+use crate::support::proxy::{Link, Proxy};
 
 /// Sets its argument as the handler of SIGTERM, and runs until the file `pid` is removed.
 const WORKER: &str = r#"trap "$1" TERM; echo $$ > pid; while [ -e pid ]; do sleep 0.05; done"#;
@@ -238,6 +239,59 @@ async fn job_of_a_suspended_lock_ends_before_the_next_holder_starts() {
     assert!(!is_alive(holder.worker));
     signal(&holder.process, "CONT");
     assert_eq!(holder.exit_code().await, Some(1));
+}
+
+/// Starts a holder with the shortest TTL.
+async fn start_short_lived(cluster: &Cluster, endpoint: &str, script: &str) -> Holder {
+    let dir = cluster.dir();
+    let _ = std::fs::remove_file(dir.join("pid"));
+    std::fs::write(dir.join("worker"), WORKER).unwrap();
+    let mut command = Command::new(BINARY);
+    command.args(["--endpoints", endpoint, "lock", "job", "--ttl", "2", "--", "sh", "-c", script]);
+    Holder::await_worker(spawn_logged(command.current_dir(dir), &dir.join("log")), dir).await
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn job_that_ignores_sigterm_is_gone_when_a_partitioned_lock_expires() {
+    let (cluster, client) = start().await;
+    let port = cluster.members[0].client_url.rsplit_once(':').unwrap().1;
+    let proxy = Proxy::start(port.parse().unwrap()).await;
+    let endpoint = format!("127.0.0.1:{}", proxy.port());
+    let mut holder = start_short_lived(&cluster, &endpoint, "sh worker ''").await;
+    proxy.set(Link::Hold);
+    let _next = expect("the lock", client.mutex("job").lock()).await.unwrap();
+    assert!(!is_alive(holder.worker));
+    assert_eq!(holder.exit_code().await, Some(1));
+}
+
+#[test]
+#[ignore = "timing"]
+async fn orphan_without_an_environment_is_gone_when_a_suspended_lock_expires() {
+    let (cluster, client) = start().await;
+    let script = "kill -STOP $PPID; (env -i sh worker '' &); sleep 60";
+    let holder = start_short_lived(&cluster, &cluster.members[0].client_url, script).await;
+    let _next = expect("the lock", client.mutex("job").lock()).await.unwrap();
+    assert!(!is_alive(holder.worker));
+}
+
+#[test]
+#[ignore = "gate"]
+async fn job_does_not_continue_without_its_watchdog() {
+    let (cluster, _) = start().await;
+    let mut holder = Holder::start(&cluster, "sh worker exit").await;
+    let is_watchdog = |process: &PathBuf| {
+        let read = |name| std::fs::read_to_string(process.join(name)).unwrap_or_default();
+        read("status").contains(&format!("\nPPid:\t{}\n", holder.process.id()))
+            && read("cmdline").starts_with("lock-watchdog")
+    };
+    let processes = std::fs::read_dir("/proc").unwrap().flatten();
+    let watchdog = processes.map(|entry| entry.path()).find(is_watchdog).unwrap();
+    let mut kill = Command::new("sh");
+    kill.args(["-c", "kill -KILL $0"]).arg(watchdog.file_name().unwrap());
+    assert!(kill.status().unwrap().success());
+    assert_eq!(holder.exit_code().await, Some(1));
+    assert!(!holder.is_working());
 }
 
 /// A `pontoon lock` in the foreground of a pseudo-terminal.

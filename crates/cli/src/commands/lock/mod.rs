@@ -2,9 +2,10 @@
 //!
 //! Both depend on a [`Session`], a lease that is kept alive. If this process dies, the lease soon expires,
 //! which releases the lock or the leadership. On a graceful exit, including Ctrl-C, it revokes the lease, so
-//! the next waiter can proceed immediately. The command under a lock ([`job`]) never outlives the lock, even if
-//! this process does not get to stop it ([`watchdog`]).
+//! the next waiter can proceed immediately. The command under a lock ([`job`]) is stopped before the lock expires
+//! ([`deadline`]), even if this process does not get to stop it ([`watchdog`]).
 
+mod deadline;
 mod job;
 mod processes;
 pub mod watchdog;
@@ -22,7 +23,9 @@ use pontoon_proto::lock_queue::{get_key, oldest_key, prefix};
 use pontoon_proto::message;
 use pontoon_proto::pb::etcdserverpb::RangeResponse;
 use rustix::process::Signal;
+use tokio::sync::Notify;
 
+use self::deadline::{Deadline, GRACE_PERIOD};
 use self::job::Job;
 use self::watchdog::Watchdog;
 use self::witness::Witness;
@@ -38,8 +41,6 @@ use crate::terminal::signals::Signals;
 const KEY_VARIABLE: &str = "ETCD_LOCK_KEY";
 /// The TTL of a candidate's lease, and of a lock without a positive TTL, in seconds.
 const DEFAULT_TTL: i64 = 60;
-/// The time between SIGTERM and SIGKILL after the lock is lost. The next holder may already be running.
-const GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How long the revocation of the lease may take after a signal or a failure. This allows for a failover.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -52,9 +53,9 @@ The lock is held until COMMAND and its background processes have exited, except 
 their own session. COMMAND handles Ctrl-C itself. SIGINT, SIGTERM or SIGHUP from another process terminates \
 all processes that COMMAND has started, and a second SIGINT or SIGTERM kills them.
 
-If no member is reachable for the length of the TTL, the lock is lost and another client may acquire it. \
-All these processes are then terminated, and killed after one second. The exit code is 1. They are stopped in \
-the same way if this command is killed, or is suspended until the lock is about to expire.
+If the lock cannot be renewed, all these processes are terminated shortly before it expires, and killed after \
+at most one second. The exit code is 1. They are stopped in the same way if the lock's key is deleted, if this \
+command or its watchdog is killed, or if it is suspended until the lock is about to expire.
 
 Examples:
   pontoon lock backup -- ./backup.sh
@@ -131,7 +132,7 @@ pub async fn lock(context: &Context, args: LockArgs) -> Result<ExitCode, Command
             return hold(context, &guard, signals).await;
         }
         let mut witness = Witness::start();
-        let outcome = run_command(&guard, signals, &mut witness, &command).await;
+        let outcome = run_command(Deadline::new(&guard, ttl), signals, &mut witness, &command).await;
         witness.finish().await;
         outcome
     })
@@ -192,11 +193,12 @@ async fn print_key(context: &Context, key: &[u8]) -> Result<(), CommandError> {
 
 /// Runs a command while the lock is held, and returns its exit code.
 async fn run_command(
-    guard: &MutexGuard,
+    deadline: Deadline<'_>,
     signals: &mut Signals,
     witness: &mut Witness,
     words: &[OsString],
 ) -> Result<ExitCode, CommandError> {
+    let guard = deadline.guard;
     let mut command = tokio::process::Command::new(&words[0]);
     command
         .args(&words[1..])
@@ -206,22 +208,37 @@ async fn run_command(
     if Program::current().is_etcds() {
         command.stdin(Stdio::null());
     }
-    let mut watchdog = Watchdog::start(guard)
+    let mut watchdog = Watchdog::start(deadline)
+        .await
         .map_err(|error| CommandError::other(format!("cannot start the lock's watchdog: {error}")))?;
-    let status = match Job::start(&mut command) {
-        Ok(mut job) => {
-            let roots = job.roots();
-            tokio::select! {
-                never = watchdog.feed(guard, roots) => never,
-                status = run_while_held(&mut job, guard, signals, witness) => status,
-            }
-        }
+    let started = if deadline.has_passed() {
+        Err(pontoon_client::Error::LockLost.into())
+    } else {
+        let name = words[0].to_string_lossy();
+        Job::start(&mut command).map_err(|error| CommandError::other(format!("cannot run {name:?}: {error}")))
+    };
+    let mut job = match started {
+        Ok(job) => job,
         Err(error) => {
-            let name = words[0].to_string_lossy();
-            Err(CommandError::other(format!("cannot run {name:?}: {error}")))
+            watchdog.finish().await;
+            return Err(error);
         }
     };
+    let (roots, watchdog_exited) = (job.roots(), Notify::new());
+    let feed = async {
+        watchdog.feed(deadline, roots).await;
+        watchdog_exited.notify_one();
+        std::future::pending().await
+    };
+    let status = tokio::select! {
+        never = feed => never,
+        status = run_while_held(&mut job, deadline, &watchdog_exited, signals, witness) => status,
+    };
     let was_stopped = watchdog.finish().await;
+    if was_stopped {
+        // The watchdog may not have got as far as the job's daemons.
+        let _ = exit_code(job.kill().await)?;
+    }
     if let Some(code) = status?.filter(|_| !was_stopped) {
         return Ok(code);
     }
@@ -231,19 +248,23 @@ async fn run_command(
     Err(CommandError::silent(Exit::Error))
 }
 
-/// Returns the job's exit code, or stops the job and returns `None` if the lock is lost first.
+/// Returns the job's exit code, or stops the job and returns `None` if the lock is lost first. It does the same
+/// without a watchdog, because nothing would stop the job if this process were killed next.
 async fn run_while_held(
     job: &mut Job,
-    guard: &MutexGuard,
+    deadline: Deadline<'_>,
+    watchdog_exited: &Notify,
     signals: &mut Signals,
     witness: &mut Witness,
 ) -> Result<Option<ExitCode>, CommandError> {
     tokio::select! {
         biased;
-        () = guard.lost() => {}
+        () = deadline.passed() => {}
+        () = watchdog_exited.notified() => {}
         status = supervise(job, signals, witness) => return exit_code(status).map(Some),
     }
-    if tokio::time::timeout(GRACE_PERIOD, job.terminate()).await.is_err() {
+    let grace = GRACE_PERIOD.min(deadline.until_kill());
+    if tokio::time::timeout(grace, job.terminate()).await.is_err() {
         let _ = exit_code(job.kill().await)?;
     }
     Ok(None)

@@ -4,14 +4,16 @@
 //! signal for the group or for the name `pontoon` reaches it. `lock` writes a heartbeat to its stdin:
 //!
 //! ```text
-//! 8400 5121 5187      the milliseconds until the next heartbeat is overdue, and the job's topmost processes
+//! 8400 9400 5121 5187     the milliseconds until the next heartbeat is overdue and until the job must be
+//!                         killed, and the job's topmost processes
 //! ```
 //!
 //! At the end of that input, or when a heartbeat is overdue, the watchdog terminates the job, early enough
 //! for it to be gone when the lease expires. It first writes a line to its stdout, from which a resumed `lock`
 //! learns that the job did not finish by itself.
 //!
-//! A process that was orphaned after the last heartbeat is recognized by the lock's key in its environment.
+//! A process that was orphaned after the last heartbeat is recognized by the lock's key in its environment, or as
+//! a new child of a suspended `lock`. The watchdog's arguments are `lock` and its descendants before the job.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -22,50 +24,59 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use pontoon_client::MutexGuard;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, getppid};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::KEY_VARIABLE;
+use super::deadline::{Deadline, GRACE_PERIOD};
 use super::processes::{self, POLL_INTERVAL, Process};
-use super::{GRACE_PERIOD, KEY_VARIABLE};
 use crate::terminal::signals::Signals;
 
 const NAME: &str = "lock-watchdog";
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// A shorter silence may be a busy machine. Near the lease's end, a running `lock` stops the job itself.
-const MIN_SILENCE: Duration = Duration::from_secs(1);
+/// Near the lease's end, a running `lock` terminates the job itself, which must not get the signal twice.
+const MIN_SILENCE: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 
 /// The watchdog's process, as `lock` sees it.
 pub(super) struct Watchdog(Child);
 
 impl Watchdog {
     /// Call this before the job starts, or the watchdog would be part of it.
-    pub fn start(guard: &MutexGuard) -> io::Result<Watchdog> {
+    pub async fn start(deadline: Deadline<'_>) -> io::Result<Watchdog> {
+        let table = processes::list().unwrap_or_default();
+        let family = processes::with_descendants(&table, |process| process.id == processes::own_id());
         let mut command = Command::new(own_program()?);
         command.arg0(NAME).process_group(0);
-        command.env(KEY_VARIABLE, OsStr::from_bytes(guard.key()));
+        command.args(family.iter().map(|process| process.id.to_string()));
+        command.env(KEY_VARIABLE, OsStr::from_bytes(deadline.guard.key()));
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        Ok(Watchdog(command.stderr(Stdio::null()).spawn()?))
+        let mut watchdog = Watchdog(command.stderr(Stdio::null()).spawn()?);
+        watchdog.send_heartbeat(deadline, &[]).await?;
+        Ok(watchdog)
     }
 
-    /// Sends heartbeats until the future is dropped.
-    pub async fn feed(&mut self, guard: &MutexGuard, roots: watch::Receiver<Vec<i32>>) -> ! {
+    /// Sends heartbeats. Returns if the watchdog has exited.
+    pub async fn feed(&mut self, deadline: Deadline<'_>, roots: watch::Receiver<Vec<i32>>) {
         loop {
-            let remaining = guard.expires_at().saturating_duration_since(Instant::now());
-            let patience = remaining.saturating_sub(GRACE_PERIOD).max(MIN_SILENCE);
-            let ids = String::from_iter(roots.borrow().iter().map(|id| format!(" {id}")));
-            if let Some(input) = &mut self.0.stdin {
-                // This fails if the watchdog has been killed. The job is then still supervised by this process.
-                let _ = input
-                    .write_all(format!("{}{ids}\n", patience.as_millis()).as_bytes())
-                    .await;
+            let roots = roots.borrow().clone();
+            if self.send_heartbeat(deadline, &roots).await.is_err() {
+                return;
             }
             sleep(HEARTBEAT_INTERVAL).await;
         }
+    }
+
+    async fn send_heartbeat(&mut self, deadline: Deadline<'_>, roots: &[i32]) -> io::Result<()> {
+        let until_kill = deadline.until_kill();
+        let patience = deadline.until_terminate().max(MIN_SILENCE).min(until_kill);
+        let ids = String::from_iter(roots.iter().map(|id| format!(" {id}")));
+        let line = format!("{} {}{ids}\n", patience.as_millis(), until_kill.as_millis());
+        let input = self.0.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
+        input.write_all(line.as_bytes()).await
     }
 
     /// Ends the watchdog, so that it spares the job's daemons. Returns whether it had begun to stop the job.
@@ -98,30 +109,33 @@ pub fn run() -> io::Result<()> {
     runtime.block_on(async {
         // A service manager signals all processes at once, and the job may outlast that.
         let _ignored = Signals::listen().map_err(io::Error::other)?;
-        let roots = await_silence().await?;
+        let (roots, kill_at) = await_silence().await?;
         let _ = writeln!(io::stdout(), "stopping the job");
-        stop(roots).await;
+        stop(roots, kill_at).await;
         Ok(())
     })
 }
 
-/// Returns the processes of the last heartbeat.
-async fn await_silence() -> io::Result<BTreeSet<i32>> {
+/// Returns the processes of the last heartbeat, and the time by which they must be killed.
+async fn await_silence() -> io::Result<(BTreeSet<i32>, Instant)> {
     let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
     let mut heartbeats = BufReader::new(input).lines();
-    let mut patience = MIN_SILENCE;
-    let mut roots = BTreeSet::new();
+    // No job starts before the first heartbeat.
+    let mut patience = Duration::MAX;
+    let mut last = (BTreeSet::new(), Instant::now());
     while let Ok(Ok(Some(line))) = timeout(patience, heartbeats.next_line()).await {
         let mut words = line.split(' ');
-        patience = Duration::from_millis(words.next().and_then(|word| word.parse().ok()).unwrap_or(0));
-        roots = words.filter_map(|word| word.parse().ok()).collect();
+        let mut duration = || Duration::from_millis(words.next().and_then(|word| word.parse().ok()).unwrap_or(0));
+        patience = duration();
+        let kill_at = Instant::now() + duration();
+        last = (words.filter_map(|word| word.parse().ok()).collect(), kill_at);
     }
-    Ok(roots)
+    Ok(last)
 }
 
-/// Sends SIGTERM to the job, and SIGKILL after the grace period.
-async fn stop(mut known: BTreeSet<i32>) {
-    let deadline = Instant::now() + GRACE_PERIOD;
+/// Sends SIGTERM to the job, and SIGKILL after the grace period or at `kill_at`.
+async fn stop(mut known: BTreeSet<i32>, kill_at: Instant) {
+    let deadline = kill_at.min(Instant::now() + GRACE_PERIOD);
     for process in scan(&mut known) {
         process.signal(Signal::TERM);
     }
@@ -155,8 +169,13 @@ fn scan(known: &mut BTreeSet<i32>) -> Vec<Process> {
         }))
     };
     let table = processes::list().unwrap_or_else(without_table);
+    let family = Vec::from_iter(std::env::args().skip(1).filter_map(|id| id.parse::<i32>().ok()));
+    // Once `lock` has exited, its ID may belong to another process.
+    let lock = family.first().filter(|id| Pid::from_raw(**id) == getppid());
+    let is_adopted = |process: &Process| lock == Some(&process.parent) && !family.contains(&process.id);
     let job = processes::with_descendants(&table, |process| {
-        known.contains(&process.id) || (process.id != processes::own_id() && process.has_variable(&variable))
+        known.contains(&process.id)
+            || process.id != processes::own_id() && (is_adopted(process) || process.has_variable(&variable))
     });
     *known = job.iter().map(|process| process.id).collect();
     job
