@@ -127,7 +127,7 @@ impl Access<'_> {
         if is_read_only(request) && !self.allows_any_origin() {
             set_header(&mut headers, header::VARY, "origin");
         }
-        // A site embeds an image or a frame without an `Origin`, and could tell from it whether a key exists.
+        // A site embeds an image or a frame without an `Origin`, and could detect from it whether a key exists.
         if is_read_only(request) && self.options.cors.is_empty() {
             set_header(&mut headers, "cross-origin-resource-policy", "same-origin");
             set_header(&mut headers, header::X_FRAME_OPTIONS, "DENY");

@@ -52,7 +52,7 @@ impl Own {
         self.is_key_due() && (self.is_leader || waited >= GRACE)
     }
 
-    /// Whether this member should refuse peers without a key. One that has no data or no leader cannot tell
+    /// Whether this member should refuse peers without a key. A member without data or a leader cannot detect
     /// whether authentication is enabled, so it follows the cluster that gave it the key.
     pub fn should_close(&self, others: &Others) -> bool {
         self.needs_key || !self.is_listed || !self.has_leader && others.is_enforced

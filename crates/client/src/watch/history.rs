@@ -1,6 +1,6 @@
 //! Detects that a watch would resume in another history, as after a restore from a backup.
 //!
-//! A restored cluster uses the revisions after the backup again, for other changes. The server cannot tell
+//! A restored cluster uses the revisions after the backup again, for other changes. The server cannot detect
 //! that a start revision belongs to the old history, so it accepts the watch and skips those changes. Two
 //! signs reveal the restore: a new cluster ID, and a current revision below one that was already committed.
 //! etcd can keep its ID in a restore, so the first sign is not enough.

@@ -139,7 +139,7 @@ impl Keyring {
                 .and_then(|mut all| all.next().map(<[u8]>::to_vec));
             let Some(protocol) = first.filter(|name| name.starts_with(PROTOCOL_PREFIX.as_bytes())) else {
                 let Some(tls) = configured else {
-                    // From a response in plaintext, the client can tell that its URL has the wrong scheme.
+                    // From a response in plaintext, the client can detect that its URL has the wrong scheme.
                     start.io.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await?;
                     return Err(io::Error::other(UNEXPECTED_TLS));
                 };

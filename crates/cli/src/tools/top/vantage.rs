@@ -17,7 +17,7 @@ const SEARCH_DELAY: Duration = Duration::from_secs(1);
 /// The client of a member, and its event stream.
 pub type Vantage = (Arc<Client>, Messages);
 
-/// A member without a quorum cannot tell a partition from an outage. Returns one that has a quorum.
+/// A member without a quorum cannot distinguish a partition from an outage. Returns one that has a quorum.
 pub async fn with_quorum(context: &Context, state: ClusterSnapshot) -> Option<Vantage> {
     tokio::time::sleep(SEARCH_DELAY).await;
     find(context, &state, |other| other.health.spare.is_some()).await
