@@ -11,6 +11,7 @@ use super::config::BootstrapConfig;
 use super::hold_back::hold_back_empty_members;
 use super::status::StartupReporter;
 use crate::lifecycle::data_dir::DataDir;
+use crate::raft::network::cluster_keys::UrlOrigin;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::server::members::addresses::fetch_peer_urls;
 
@@ -149,7 +150,7 @@ async fn send(
     let Some(keys) = peers.identity().cluster_keys().filter(|_| needs_key) else {
         return reply;
     };
-    peers.fetch_key(keys, url, config.key_request()).await?;
+    peers.fetch_key(keys, url, UrlOrigin::Trusted, config.key_request()).await?;
     keys.settle(true).await;
     if peers.identity().cluster_id() != 0 {
         // Anyone could have sent this member a state until now, with URLs at which it would deliver the key.

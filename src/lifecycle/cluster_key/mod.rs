@@ -51,7 +51,7 @@ use pontoon_transport::tls::keyring::{Keyring, Trust};
 use super::data_dir::DataDir;
 use crate::config::{Config, Tls};
 use crate::raft::network::Peers;
-use crate::raft::network::cluster_keys::{ClusterKeys, KeyVersion, removals};
+use crate::raft::network::cluster_keys::{UrlOrigin, ClusterKeys, KeyVersion, removals};
 use crate::raft::replica::Replica;
 use crate::tasks::erased;
 
@@ -149,7 +149,7 @@ pub async fn catch_up(peers: &Peers, urls: &[String]) {
             member_id: identity.member_id(),
             ..Default::default()
         };
-        match peers.fetch_key(keys, url, request).await {
+        match peers.fetch_key(keys, url, UrlOrigin::Trusted, request).await {
             Ok(()) if status.is_closed && !status.has_earlier_keys => keys.settle(true).await,
             Ok(()) => {}
             Err(error) => tracing::debug!(%error, url, "cannot fetch the cluster key yet"),

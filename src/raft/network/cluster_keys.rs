@@ -250,43 +250,24 @@ impl ClusterKeys {
     }
 }
 
+/// Where the URL of a key's sender comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UrlOrigin {
+    /// The state or the settings. The member there is trusted with the choice of the key.
+    Trusted,
+    /// Anybody may have named it, so the key must prove that it replaces this member's.
+    Announced,
+}
+
 impl Peers {
-    /// Requests the newest key of the member at `url`, and adds it. That member is trusted with the choice
-    /// of the key. Only one call may be in progress.
+    /// Requests the newest key of the member at `url`, and adds it. Only one call may be in progress.
     pub async fn fetch_key(
         &self,
         keys: &ClusterKeys,
         url: &str,
+        origin: UrlOrigin,
         request: peer::KeyRequest,
     ) -> Result<(), Status> {
-        let key = self.request_key(keys, url, request).await?;
-        keys.add(ClusterKey::new(key)?).await;
-        Ok(())
-    }
-
-    /// Like [`Peers::fetch_key`], for a URL that anybody may have named. The key must prove its origin instead.
-    pub async fn fetch_successor(
-        &self,
-        keys: &ClusterKeys,
-        url: &str,
-        request: peer::KeyRequest,
-    ) -> Result<(), Status> {
-        let key = self.request_key(keys, url, request).await?;
-        if !keys.accepts_from_anywhere(&key) {
-            return Err(Status::permission_denied(
-                "its key does not replace that of this member",
-            ));
-        }
-        keys.add(ClusterKey::new(key)?).await;
-        Ok(())
-    }
-
-    async fn request_key(
-        &self,
-        keys: &ClusterKeys,
-        url: &str,
-        request: peer::KeyRequest,
-    ) -> Result<peer::ClusterKey, Status> {
         let nonce = Bytes::from(rand::random::<[u8; 16]>().to_vec());
         *keys.awaited.lock() = Some(peer::KeyDelivery {
             nonce: nonce.clone(),
@@ -300,7 +281,13 @@ impl Peers {
             reply?;
             return Err(Status::internal("the member delivered no key of this cluster"));
         };
-        Ok(key)
+        if origin == UrlOrigin::Announced && !keys.accepts_from_anywhere(&key) {
+            return Err(Status::permission_denied(
+                "its key does not replace that of this member",
+            ));
+        }
+        keys.add(ClusterKey::new(key)?).await;
+        Ok(())
     }
 
     /// Sends a key to whichever process is at `url`.
