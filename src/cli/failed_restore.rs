@@ -12,7 +12,11 @@ use crate::lifecycle::data_dir::restore::UnfinishedRestore;
 
 /// The directory of a restore without `--data-dir`.
 pub fn default_dir(name: &str) -> PathBuf {
-    let ending = if Program::current().is_etcds() { "etcd" } else { "pontoon" };
+    let ending = if Program::current().is_etcds() {
+        "etcd"
+    } else {
+        "pontoon"
+    };
     format!("{name}.{ending}").into()
 }
 
@@ -34,7 +38,10 @@ pub fn mark_after_usage_error(root: &clap::Command, words: impl IntoIterator<Ite
         return;
     }
     let value = |flag: &str| {
-        let last = words.iter().rev().find_map(|word| word.as_bytes().strip_prefix(flag.as_bytes()));
+        let last = words
+            .iter()
+            .rev()
+            .find_map(|word| word.as_bytes().strip_prefix(flag.as_bytes()));
         last.filter(|value| !value.is_empty()).map(OsStr::from_bytes)
     };
     let name = value("--name=").map_or("default".into(), OsStr::to_string_lossy);

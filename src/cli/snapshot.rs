@@ -355,7 +355,8 @@ fn restore(args: RestoreArgs) -> Result<(), CommandError> {
     let path = |dir: &Option<String>| dir.as_ref().filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let data_dir = path(&args.data_dir).unwrap_or_else(|| failed_restore::default_dir(&name));
     let wal_dir = path(&args.wal_dir);
-    let initial_cluster = check_restore_args(&args).inspect_err(|_| failed_restore::mark(&data_dir, wal_dir.as_deref()))?;
+    let initial_cluster =
+        check_restore_args(&args).inspect_err(|_| failed_restore::mark(&data_dir, wal_dir.as_deref()))?;
     let bump_revision = args.bump_revision.or(is_etcds.then_some(0));
     let restore = Restore {
         file: args.file,

@@ -178,15 +178,17 @@ impl ConflictMonitor {
         let nodes = self.replica.membership_status().nodes;
         let reader = self.replica.reader();
         // In this order, because a member's record becomes a removal. The log may be ahead of both.
-        let is_alone = reader.members().iter().all(|record| nodes.contains_key(&record.id))
+        let is_alone = reader
+            .members()
+            .iter()
+            .all(|record| nodes.contains_key(&record.id))
             && !reader.has_removed_members();
         is_alone.then_some(voter)
     }
 
     /// The lone voter, if this member is its read replica.
     fn voter_to_follow(&self) -> Option<u64> {
-        let me = self.replica.identity().member_id();
-        self.lone_voter().filter(|voter| *voter != me)
+        self.lone_voter().filter(|_| self.replica.is_read_replica())
     }
 
     fn may_yield(&self) -> bool {
@@ -213,7 +215,9 @@ impl ConflictMonitor {
         }
         if let Some(voter) = self.voter_to_follow() {
             let records = self.replica.reader().members().into_iter();
-            let urls = records.filter(|record| record.id == voter).flat_map(|record| record.peer_urls);
+            let urls = records
+                .filter(|record| record.id == voter)
+                .flat_map(|record| record.peer_urls);
             targets.extend(urls.map(|url| (url, Target::LoneVoter)));
         }
         let health = self.replica.health();

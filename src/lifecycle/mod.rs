@@ -357,7 +357,8 @@ async fn serve(
     let mut background = background::start(config, &server, bootstrap);
     background.extend(conflicts.map(|conflicts| erased::spawn(conflicts.run())));
     let inherited = server.reader().parent().unwrap_or_default().archive_locations;
-    let store_locations = data_dir::archive_locations::load(data_dir.path(), server.archives().clone(), inherited);
+    let store_locations =
+        data_dir::archive_locations::load(data_dir.path(), server.archives().clone(), inherited);
     background.push(erased::spawn(store_locations));
     let store_pools =
         data_dir::voter_pools::store(data_dir.path().into(), server.replica().capacity().voter_pools());

@@ -345,11 +345,7 @@ pub fn bootstrap_config(
 }
 
 /// A restored member may only create the cluster that it was restored for.
-fn check_restored(
-    origin: &RestoreOrigin,
-    me: &PeerInfo,
-    has_snapshot: bool,
-) -> anyhow::Result<()> {
+fn check_restored(origin: &RestoreOrigin, me: &PeerInfo, has_snapshot: bool) -> anyhow::Result<()> {
     if !has_snapshot {
         bail!("--data-dir was restored from a backup, but restored.snapshot is gone: restore it again");
     }

@@ -115,7 +115,8 @@ impl Ports {
     ) -> Ports {
         let addresses: Vec<String> = clients.iter().map(|socket| socket.listener.address()).collect();
         let client_sockets = exposure::describe(&clients, &config.client_tls);
-        let for_clients = StartupResponder::for_clients(config.http.clone(), status.clone()).with_peer_urls(&config.initial_advertise_peer_urls);
+        let for_clients = StartupResponder::for_clients(config.http.clone(), status.clone())
+            .with_peer_urls(&config.initial_advertise_peer_urls);
         let for_metrics = StartupResponder::for_metrics(config.http.clone(), status.clone());
         let serving = for_clients.clone();
         let begin = async move {

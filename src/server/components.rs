@@ -99,7 +99,11 @@ impl Components {
                 timeout,
             ),
             members: Members::new(replica.clone(), membership_requests.clone(), timeout),
-            backups: Backups::new(replica.clone(), quota_guard.clone(), status_reporter.archives.clone()),
+            backups: Backups::new(
+                replica.clone(),
+                quota_guard.clone(),
+                status_reporter.archives.clone(),
+            ),
             quota_guard,
             watches: watches(config, &replica),
             cluster_monitor: ClusterMonitor::start(status_reporter.clone()),

@@ -26,7 +26,11 @@ use crate::config::ArchiveSource;
 use crate::lifecycle::data_dir::DataDir;
 
 /// Extracts the archive into the data directory, and returns the file with the initial state.
-pub(super) async fn extract(source: &ArchiveSource, config: &BootstrapConfig, data_dir: &DataDir) -> anyhow::Result<PathBuf> {
+pub(super) async fn extract(
+    source: &ArchiveSource,
+    config: &BootstrapConfig,
+    data_dir: &DataDir,
+) -> anyhow::Result<PathBuf> {
     let archive = Archive::open(
         &source.location,
         source.key_file.as_deref(),
@@ -79,10 +83,10 @@ pub(super) async fn extract(source: &ArchiveSource, config: &BootstrapConfig, da
 /// members and they can form a quorum without it. A pod has checked every volume.
 fn unqueried_quorum(members: &[EtcdMember], config: &BootstrapConfig) -> Option<String> {
     let me = &config.peer_info;
-    let has_url = |member: &EtcdMember, urls: &[String]| member.peer_urls.iter().any(|url| urls.contains(url));
-    let is_me = |member: &EtcdMember| {
-        has_url(member, &me.peer_urls) || me.are_urls_guessed && member.name == me.name
-    };
+    let has_url =
+        |member: &EtcdMember, urls: &[String]| member.peer_urls.iter().any(|url| urls.contains(url));
+    let is_me =
+        |member: &EtcdMember| has_url(member, &me.peer_urls) || me.are_urls_guessed && member.name == me.name;
     let is_queried = |member: &EtcdMember| {
         let mut initial = config.members.iter();
         is_me(member) || initial.any(|(name, urls)| *name == member.name || has_url(member, urls))

@@ -93,5 +93,12 @@ async fn peer_url_while_starting(peers: &Peers, client_url: &str) -> Option<Stri
     let mut client = ClusterClient::with_origin(channel, origin);
     let listed = with_timeout(RESPONSE_TIMEOUT, client.member_list(MemberListRequest::default())).await;
     let refusal = listed.err()?;
-    Some(refusal.metadata().get(PEER_URL_HEADER)?.to_str().ok()?.to_string())
+    Some(
+        refusal
+            .metadata()
+            .get(PEER_URL_HEADER)?
+            .to_str()
+            .ok()?
+            .to_string(),
+    )
 }

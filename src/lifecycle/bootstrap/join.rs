@@ -150,7 +150,9 @@ async fn send(
     let Some(keys) = peers.identity().cluster_keys().filter(|_| needs_key) else {
         return reply;
     };
-    peers.fetch_key(keys, url, UrlOrigin::Trusted, config.key_request()).await?;
+    peers
+        .fetch_key(keys, url, UrlOrigin::Trusted, config.key_request())
+        .await?;
     keys.settle(true).await;
     if peers.identity().cluster_id() != 0 {
         // Anyone could have sent this member a state until now, with URLs at which it would deliver the key.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::policy::{GRACE, Others, Own};
 use super::{COPY_KEY, REPAIRING, stored_members};
 use crate::lifecycle::bootstrap::BootstrapConfig;
-use crate::raft::network::cluster_keys::{UrlOrigin, ClusterKeys, KeyVersion, removals};
+use crate::raft::network::cluster_keys::{ClusterKeys, KeyVersion, UrlOrigin, removals};
 use crate::raft::quorum::is_quorum;
 use crate::raft::replica::Replica;
 use crate::server::Server;
@@ -256,7 +256,10 @@ impl Keeper {
             join_token: self.config.key_request().join_token,
             ..self.key_request()
         };
-        self.replica.peers().fetch_key(&self.keys, url, UrlOrigin::Trusted, request).await
+        self.replica
+            .peers()
+            .fetch_key(&self.keys, url, UrlOrigin::Trusted, request)
+            .await
     }
 
     /// The last resort of a member that has no leader, and found no newer key at a stored URL.
@@ -265,10 +268,10 @@ impl Keeper {
         let Some(url) = self.keys.take_unknown_peer().filter(|_| is_stranded) else {
             return;
         };
-        let fetched = self
-            .replica
-            .peers()
-            .fetch_key(&self.keys, &url, UrlOrigin::Announced, self.key_request());
+        let fetched =
+            self.replica
+                .peers()
+                .fetch_key(&self.keys, &url, UrlOrigin::Announced, self.key_request());
         match fetched.await {
             Ok(()) => tracing::info!(from = url, "received the cluster key"),
             Err(error) => tracing::debug!(%error, url, "cannot get the cluster key from an unknown peer"),

@@ -51,7 +51,7 @@ use pontoon_transport::tls::keyring::{Keyring, Trust};
 use super::data_dir::DataDir;
 use crate::config::{Config, Tls};
 use crate::raft::network::Peers;
-use crate::raft::network::cluster_keys::{UrlOrigin, ClusterKeys, KeyVersion, removals};
+use crate::raft::network::cluster_keys::{ClusterKeys, KeyVersion, UrlOrigin, removals};
 use crate::raft::replica::Replica;
 use crate::tasks::erased;
 

@@ -203,6 +203,9 @@ async fn damaged_mark_does_not_hide_a_missing_end() {
     let mark = &archive.files("records")[0];
     flip_bit(mark, std::fs::metadata(mark).unwrap().len() / 2);
     let error = archive.extract_fails(&[]).await;
-    assert!(error.contains("mark-1 is damaged") && error.contains("--rev 3"), "{error}");
+    assert!(
+        error.contains("mark-1 is damaged") && error.contains("--rev 3"),
+        "{error}"
+    );
     assert_eq!(pairs_in(&archive.extract(&["--rev", "3"]).await)[0].value, "2");
 }

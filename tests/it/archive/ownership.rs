@@ -182,7 +182,11 @@ async fn first_member_does_not_restore_alongside_its_stopped_peers() {
     cluster.set_flags(&["--restore-from", &archive.location]);
     cluster.spawn(0);
     assert!(!cluster.ends(0).await.success());
-    assert!(cluster.members[0].log().contains(&format!("--restore-discard {id}")));
+    assert!(
+        cluster.members[0]
+            .log()
+            .contains(&format!("--restore-discard {id}"))
+    );
 
     cluster.set_flags(&["--restore-from", &archive.location, "--restore-discard", &id]);
     cluster.restart(0).await;

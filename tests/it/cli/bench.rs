@@ -261,7 +261,13 @@ async fn unoptimized_builds_cause_warnings() {
 async fn kubernetes_workload_does_not_claim_keys_that_start_with_a_digit() {
     let cluster = Cluster::start(1).await;
     // Each key sorts before the last, so that the error names it.
-    for key in ["/bench/events/1", "/bench/2024-results", "/bench/1", "/bench/007", "/bench/0"] {
+    for key in [
+        "/bench/events/1",
+        "/bench/2024-results",
+        "/bench/1",
+        "/bench/007",
+        "/bench/0",
+    ] {
         let revision = cluster.client(0).put(key, "mine").await.unwrap();
         let output = Bench::new(&cluster).output("kubernetes --total 1").await;
         let stderr = String::from_utf8_lossy(&output.stderr);

@@ -247,7 +247,18 @@ async fn start_short_lived(cluster: &Cluster, endpoint: &str, script: &str) -> H
     let _ = std::fs::remove_file(dir.join("pid"));
     std::fs::write(dir.join("worker"), WORKER).unwrap();
     let mut command = Command::new(BINARY);
-    command.args(["--endpoints", endpoint, "lock", "job", "--ttl", "2", "--", "sh", "-c", script]);
+    command.args([
+        "--endpoints",
+        endpoint,
+        "lock",
+        "job",
+        "--ttl",
+        "2",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ]);
     Holder::await_worker(spawn_logged(command.current_dir(dir), &dir.join("log")), dir).await
 }
 
@@ -288,7 +299,8 @@ async fn job_does_not_continue_without_its_watchdog() {
     let processes = std::fs::read_dir("/proc").unwrap().flatten();
     let watchdog = processes.map(|entry| entry.path()).find(is_watchdog).unwrap();
     let mut kill = Command::new("sh");
-    kill.args(["-c", "kill -KILL $0"]).arg(watchdog.file_name().unwrap());
+    kill.args(["-c", "kill -KILL $0"])
+        .arg(watchdog.file_name().unwrap());
     assert!(kill.status().unwrap().success());
     assert_eq!(holder.exit_code().await, Some(1));
     assert!(!holder.is_working());

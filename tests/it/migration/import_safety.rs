@@ -174,7 +174,15 @@ async fn import_from_etcd_with_authentication_needs_it_at_the_target() {
 async fn resumed_import_ends_no_lease_that_a_client_may_renew() {
     let (old, cluster) = (pontoon_as_etcd().await, Cluster::start(1).await);
     let (source, target, import) = sides(&old, &cluster);
-    let grant = || source.ok("lease grant 600").out.split(' ').nth(1).unwrap().to_string();
+    let grant = || {
+        source
+            .ok("lease grant 600")
+            .out
+            .split(' ')
+            .nth(1)
+            .unwrap()
+            .to_string()
+    };
     let [early, late, keyless, alive] = [grant(), grant(), grant(), grant()];
     for (key, lease) in [("early", &early), ("late", &late), ("x", &alive), ("y", &alive)] {
         source.ok(&format!("put {key} v --lease {lease}"));

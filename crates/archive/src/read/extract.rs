@@ -194,7 +194,9 @@ impl TimelineReader<'_> {
                 marked.path(self.timeline.id)
             )
         } else if let Some(damage) = self.timeline.damaged_mark() {
-            format!("the newest changes may be missing, because the record of the archive's end is unreadable ({damage}): put back that file")
+            format!(
+                "the newest changes may be missing, because the record of the archive's end is unreadable ({damage}): put back that file"
+            )
         } else {
             return Ok(());
         };
@@ -291,7 +293,10 @@ impl TimelineReader<'_> {
             data_ms,
             keys: live.len(),
             users,
-            members: etcd_members::listed_in(&base).map_err(damaged)?.into_values().collect(),
+            members: etcd_members::listed_in(&base)
+                .map_err(damaged)?
+                .into_values()
+                .collect(),
             damage: Vec::new(),
             is_unproven: false,
         })

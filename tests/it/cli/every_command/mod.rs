@@ -218,7 +218,10 @@ async fn no_command_lets_stored_bytes_control_a_terminal() {
 fn command_fails_if_stdout_is_not_open_for_writing() {
     for line in ["version", "--help"] {
         let mut command = Command::new(BINARY);
-        let output = command.arg(line).stdout(File::open("/dev/null").unwrap()).output();
+        let output = command
+            .arg(line)
+            .stdout(File::open("/dev/null").unwrap())
+            .output();
         assert_eq!(output.unwrap().status.code(), Some(6), "{line}");
     }
 }

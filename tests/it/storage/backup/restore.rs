@@ -424,7 +424,10 @@ async fn restored_member_with_join_keeps_the_first_member_from_starting_empty() 
     restore(&cluster, [second], &file, &[]);
     cluster.set_flags(&["--founding-wait", "3s"]);
     let first = &cluster.members[0];
-    for (round, url) in [first.client_url.clone(), first.peer_url.clone()].iter().enumerate() {
+    for (round, url) in [first.client_url.clone(), first.peer_url.clone()]
+        .iter()
+        .enumerate()
+    {
         (0..2).for_each(|member| cluster.kill(member));
         cluster.wipe(0);
         cluster.set_bootstrap_flags(second, &["--join", url]);
@@ -454,11 +457,21 @@ async fn restore_with_wrong_arguments_starts_no_empty_cluster() {
     let mut cluster = Cluster::prepare(1, &[]).await;
     let data_dir = cluster.members[0].data_dir();
     for program in ["pontoon", "etcdutl", "etcdctl"] {
-        for args in ["backup --mark-compacted", "backup --bump-revision=many", "backup --unknown", "--name=n1"] {
+        for args in [
+            "backup --mark-compacted",
+            "backup --bump-revision=many",
+            "backup --unknown",
+            "--name=n1",
+        ] {
             let mut command = Command::new(BINARY);
-            command.arg0(program).args(["snapshot", "restore", "--data-dir", text(&data_dir)]);
+            command
+                .arg0(program)
+                .args(["snapshot", "restore", "--data-dir", text(&data_dir)]);
             assert!(!command.args(args.split(' ')).output().unwrap().status.success());
-            assert!(cluster.members[0].own_path("restoring").exists(), "{program} {args}");
+            assert!(
+                cluster.members[0].own_path("restoring").exists(),
+                "{program} {args}"
+            );
             cluster.spawn(0);
             assert!(!cluster.ends(0).await.success());
             cluster.wipe(0);

@@ -125,7 +125,8 @@ async fn await_silence() -> io::Result<(BTreeSet<i32>, Instant)> {
     let mut last = (BTreeSet::new(), Instant::now());
     while let Ok(Ok(Some(line))) = timeout(patience, heartbeats.next_line()).await {
         let mut words = line.split(' ');
-        let mut duration = || Duration::from_millis(words.next().and_then(|word| word.parse().ok()).unwrap_or(0));
+        let mut duration =
+            || Duration::from_millis(words.next().and_then(|word| word.parse().ok()).unwrap_or(0));
         patience = duration();
         let kill_at = Instant::now() + duration();
         last = (words.filter_map(|word| word.parse().ok()).collect(), kill_at);

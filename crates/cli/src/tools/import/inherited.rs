@@ -66,7 +66,10 @@ impl Migration {
     /// Whether the source has granted the lease of a spared key again, which would keep that key alive.
     pub fn renews_spared_key(&self) -> bool {
         let inherited = self.inherited.lock();
-        inherited.spared.values().any(|lease| self.leases.is_mirrored(*lease))
+        inherited
+            .spared
+            .values()
+            .any(|lease| self.leases.is_mirrored(*lease))
     }
 
     /// Counts the target's keys at one revision: those that mirror the source, and the spared ones.
