@@ -205,8 +205,9 @@ impl Housekeeping {
 
     /// Whether the disk needs the space that a snapshot would free, and one can be taken.
     fn is_snapshot_urgent(&self) -> bool {
+        let applied = *self.applied.borrow();
         let current = || CurrentSnapshot {
-            is_outdated: *self.applied.borrow() > self.snapshot_index(),
+            is_outdated: applied > self.snapshot_index(),
             stale_bytes: self.snapshots.stale_bytes(),
             file_bytes: self.snapshots.current().map_or(0, |it| it.snapshot.file_bytes()),
         };

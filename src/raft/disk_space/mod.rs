@@ -71,6 +71,7 @@ pub struct Disk {
     snapshots: Arc<SnapshotStore>,
     /// `None` while the member recovers or repairs its data at startup.
     contents: Option<Contents>,
+    /// No other lock is taken while this one is held.
     ledger: Mutex<Ledger>,
     /// Keeps an older measurement from replacing a newer one.
     measuring: Mutex<()>,
@@ -85,8 +86,8 @@ struct Ledger {
     /// The reservations that exist, and those that were dropped since the measurement began.
     held: u64,
     dropped: u64,
-    /// The last entry of the last snapshot from the leader that did not fit.
-    refused_snapshot: u64,
+    /// The last entry of a snapshot from the leader that did not fit, until that entry is applied.
+    refused_snapshot: Option<u64>,
 }
 
 impl Ledger {
@@ -125,10 +126,12 @@ impl Disk {
         let dropped = self.ledger.lock().dropped;
         let mut usage = Usage::default();
         let mut last_index = 0;
+        let mut applied = 0;
         // The stages of a write are measured in order, so that it may count twice, but is never missed.
         if let Some(contents) = &self.contents {
             last_index = contents.last_index();
-            usage.promised = contents.unapplied_bytes();
+            applied = *contents.applied.borrow();
+            usage.promised = bytes_after(&contents.log, applied);
             usage.needs = contents.reader.store().disk_needs();
             usage.replay = self.replay_bytes(&contents.log, usage.needs.snapshot);
         }
@@ -152,6 +155,7 @@ impl Disk {
         ledger.last_index = last_index;
         ledger.level = level;
         ledger.dropped -= dropped;
+        ledger.refused_snapshot.take_if(|last| *last <= applied);
         let usage = ledger.usage();
         drop(ledger);
         if has_changed && self.contents.is_some() {
@@ -200,9 +204,8 @@ impl Disk {
     /// Why this member does not count as having space, if it does not.
     pub fn shortage(&self) -> Option<DiskShortage> {
         let ledger = self.ledger.lock();
-        let applied = self.contents.as_ref().map_or(0, |it| *it.applied.borrow());
         match ledger.level {
-            _ if applied < ledger.refused_snapshot => Some(DiskShortage::NoRoomForSnapshot),
+            _ if ledger.refused_snapshot.is_some() => Some(DiskShortage::NoRoomForSnapshot),
             DiskSpace::Enough => None,
             DiskSpace::Low => Some(DiskShortage::Low),
             DiskSpace::Critical | DiskSpace::Full => Some(DiskShortage::Full),
@@ -232,7 +235,7 @@ impl Disk {
     /// Records that the leader's snapshot up to this entry did not fit. This member then counts as short of
     /// space until it has applied that entry.
     pub(super) fn record_refused_snapshot(&self, last_index: u64) {
-        self.ledger.lock().refused_snapshot = last_index;
+        self.ledger.lock().refused_snapshot = Some(last_index);
     }
 
     /// Measures the disk, and checks that a use of `bytes` fits. Long tasks check their whole size first, and

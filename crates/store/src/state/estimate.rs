@@ -18,7 +18,9 @@ use prost::Message;
 
 use super::Reader;
 use super::check::{put_cost, quota_cost};
-use crate::mvcc::{ATTACHMENT_BYTES, KeyRange, RECORD_BYTES, STAMPED_TOMBSTONE_BYTES, Versions, record_footprint};
+use crate::mvcc::{
+    ATTACHMENT_BYTES, KeyRange, RECORD_BYTES, STAMPED_TOMBSTONE_BYTES, Versions, record_footprint,
+};
 use crate::storage::keys;
 
 /// Counting stops after this many keys in the ranges of one command, which takes a few milliseconds.
