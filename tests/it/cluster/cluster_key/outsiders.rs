@@ -330,7 +330,7 @@ async fn anonymous_announcement_does_not_stop_a_single_member() {
     wait_for(PATIENCE, "the alert", || async {
         let mut peer = peer_client(peer_channel(&cluster, 0, None));
         peer.identify(announcement.clone()).await.unwrap();
-        (cluster.figure(0, "pontoon_other_cluster").await == Some(1)).then_some(())
+        (cluster.metric(0, "pontoon_other_cluster").await == 1).then_some(())
     })
     .await;
     assert_eq!(http::get(&member.client_url, "/readyz").await.status, 200);
