@@ -174,22 +174,16 @@ async fn import_from_etcd_with_authentication_needs_it_at_the_target() {
 async fn resumed_import_ends_no_lease_that_a_client_may_renew() {
     let (old, cluster) = (pontoon_as_etcd().await, Cluster::start(1).await);
     let (source, target, import) = sides(&old, &cluster);
-    let grant = || {
-        source
-            .ok("lease grant 600")
-            .out
-            .split(' ')
-            .nth(1)
-            .unwrap()
-            .to_string()
-    };
-    let [early, late, keyless, alive] = [grant(), grant(), grant(), grant()];
+    let [early, alive, late, keyless] = [600, 600, 20, 20].map(|ttl| {
+        let granted = source.ok(&format!("lease grant {ttl}")).out;
+        granted.split(' ').nth(1).unwrap().to_string()
+    });
     for (key, lease) in [("early", &early), ("late", &late), ("x", &alive), ("y", &alive)] {
         source.ok(&format!("put {key} v --lease {lease}"));
     }
     target.ok(&import);
 
-    // One lease ends before the resume, and two while it follows. An ordinary delete is still copied.
+    // One lease ends before the resume, and two expire while it follows. An ordinary delete is still copied.
     source.ok(&format!("lease revoke {early}"));
     source.ok("del x");
     let log = cluster.dir().join("import.log");
@@ -199,8 +193,11 @@ async fn resumed_import_ends_no_lease_that_a_client_may_renew() {
         tail(&log).contains("caught up").then_some(())
     })
     .await;
-    source.ok(&format!("lease revoke {late}"));
-    source.ok(&format!("lease revoke {keyless}"));
+    wait_for(PATIENCE, "the leases to expire at the source", || async {
+        let listed = source.ok("lease list").out;
+        (!listed.contains(&late) && !listed.contains(&keyless)).then_some(())
+    })
+    .await;
     source.ok("del y");
     signal(&import, "INT");
     let status = tokio::time::timeout(PATIENCE, await_exit(&mut import)).await;

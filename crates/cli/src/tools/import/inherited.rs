@@ -1,8 +1,8 @@
 //! Spares the keys whose leases a resumed import has found at the target.
 //!
 //! Clients may have switched since the earlier import. A client that only renews its lease leaves no trace in the
-//! target's history, and its lease soon ends at the source. So such a lease is never revoked, and its keys are not
-//! deleted along with it. Unless a client renews the lease, they expire within its TTL.
+//! target's history, and its lease soon expires at the source. So a lease that may have expired there is not
+//! revoked, and its keys are not deleted along with it. Unless a client renews it, they expire within its TTL.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,9 @@ impl Migration {
 
     /// Whether a key that the source no longer has must stay at the target.
     pub async fn spares(&self, key: &[u8], lease: i64) -> Result<bool, ClientError> {
-        let is_spared = self.leases.is_inherited(lease) && has_ended(&self.source, lease).await?;
+        let is_spared = self.leases.is_inherited(lease)
+            && has_ended(&self.source, lease).await?
+            && self.leases.may_have_switched(lease);
         if is_spared {
             let key = Bytes::copy_from_slice(key);
             self.inherited.lock().spared.insert(key, lease);

@@ -35,7 +35,8 @@ const PLACEHOLDER_TTL: i64 = 60;
 pub struct LeaseMirror {
     granted: Mutex<BTreeMap<i64, Lease>>,
     /// The leases that the target had when the import resumed. Its clients may [renew them](super::inherited).
-    inherited: Mutex<BTreeSet<i64>>,
+    /// Each has the earliest time at which it can expire at the source.
+    inherited: Mutex<BTreeMap<i64, Instant>>,
     /// The source revision that the target has reached; 0 during a copy.
     applied: AtomicI64,
     /// Whether a lease has expired at the target, and this has not been reported yet.
@@ -81,7 +82,14 @@ impl LeaseMirror {
     }
 
     pub fn is_inherited(&self, id: i64) -> bool {
-        self.inherited.lock().contains(&id)
+        self.inherited.lock().contains_key(&id)
+    }
+
+    /// Whether a lease that has ended at the source is inherited, and may have expired because its client has
+    /// switched. One that ends earlier was revoked.
+    pub fn may_have_switched(&self, id: i64) -> bool {
+        let inherited = self.inherited.lock();
+        inherited.get(&id).is_some_and(|expiry| *expiry <= Instant::now())
     }
 
     /// Records the source revision that the target has reached.
@@ -91,16 +99,20 @@ impl LeaseMirror {
 
     /// Records the target's leases as inherited, and renews those that exist at the source from now on.
     pub async fn adopt_existing(&self, source: &Client, target: &Client) -> Result<(), ClientError> {
-        let at_source = retry(report_retry, || list(source)).await?;
-        let at_target = retry(report_retry, || list(target)).await?;
+        let started = Instant::now();
         let adopt = async |id| {
-            if let Some(ttl) = retry(report_retry, || granted_ttl(target, id)).await? {
+            let read = || source.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false });
+            let at_source = retry(report_retry, read).await?;
+            let remaining = Duration::from_secs(u64::try_from(at_source.ttl).unwrap_or(0));
+            self.inherited.lock().insert(id, started + remaining);
+            if at_source.granted_ttl > 0
+                && let Some(ttl) = retry(report_retry, || granted_ttl(target, id)).await?
+            {
                 self.granted.lock().insert(id, Lease::new(ttl, Instant::now()));
             }
             Ok(())
         };
-        concurrently(&at_target & &at_source, adopt).await?;
-        *self.inherited.lock() = at_target;
+        concurrently(retry(report_retry, || list(target)).await?, adopt).await?;
         Ok(())
     }
 
@@ -215,7 +227,7 @@ impl LeaseMirror {
         let revoke = async |id| {
             // The source's own deletes have been applied, so any attached key is another client's.
             let request = LeaseTimeToLiveRequest { id, keys: true };
-            if self.is_inherited(id)
+            if self.may_have_switched(id)
                 || applied < i64::MAX && !target.lease_time_to_live(request).await?.keys.is_empty()
             {
                 self.granted.lock().remove(&id);
