@@ -160,8 +160,9 @@ fn libraries_are_used_only_in_permitted_modules() {
         let pure = ["storage", "mvcc", "state"]
             .iter()
             .any(|layer| file.starts_with(layer));
-        let is_test =
-            name.ends_with("sim.rs") || name.ends_with("tests.rs") || name.starts_with("state/tests/");
+        let is_test = name.starts_with("storage/fs/sim/")
+            || name.ends_with("tests.rs")
+            || name.starts_with("state/tests/");
         for line in code(&text) {
             let has = |word: &str| line.contains(word);
             let openraft = has("openraft::") && !file.starts_with("raft");

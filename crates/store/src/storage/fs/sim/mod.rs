@@ -1,10 +1,10 @@
-//! A simulated disk that records every operation and computes the states that a crash at any point can leave.
-//!
-//! Between two syncs a disk may persist any subset of the writes, in any order, and a write may be torn at
-//! sector boundaries. Creations, renames and removals are durable once their directory has been synced, and
-//! may become durable earlier.
+//! A simulated file system. It injects faults, and records every operation, so that it can compute the states that a
+//! crash at any point can leave.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod crashes;
+mod disk;
+
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,103 +13,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 
+pub use self::crashes::crash_states;
+use self::crashes::{durable_and_pending, some_sectors};
+pub use self::disk::{Disk, Op};
 use super::{File, Fs};
 use crate::injected_bugs::{InjectedBug, is_injected};
 use crate::threads::simulated;
 
-/// Unit of atomic writes, in bytes.
-pub const SECTOR: usize = 512;
 /// Polling interval of a sync on a stalled disk.
 const STALL_CHECK: Duration = Duration::from_millis(1);
-/// Number of random sector subsets to try for a torn write.
-const TORN_CHOICES: u64 = 4;
-
-#[allow(missing_docs, reason = "the variants mirror the methods of `Fs` and `File`")]
-#[derive(Debug, Clone)]
-pub enum Op {
-    /// Adds a name for a file, which is either new or already has another name.
-    Create {
-        file: usize,
-        path: PathBuf,
-    },
-    Write {
-        file: usize,
-        offset: u64,
-        data: Bytes,
-    },
-    Sync {
-        file: usize,
-    },
-    /// A failed sync: the writes since the previous sync remain in the page cache, and no later sync persists
-    /// them.
-    FailedSync {
-        file: usize,
-    },
-    Rename {
-        from: PathBuf,
-        to: PathBuf,
-    },
-    Remove {
-        path: PathBuf,
-    },
-    SyncDir {
-        dir: PathBuf,
-    },
-    /// A marker set by a test: everything before it was acknowledged.
-    Mark {
-        mark: u64,
-    },
-}
-
-#[derive(Debug, Clone, Default)]
-pub struct Disk {
-    pub names: BTreeMap<PathBuf, usize>,
-    /// Files by number; numbers are never reused.
-    pub files: BTreeMap<usize, Arc<Vec<u8>>>,
-}
-
-impl Disk {
-    fn apply(&mut self, op: &Op) {
-        match op {
-            Op::Create { file, path } => {
-                self.names.insert(path.clone(), *file);
-                self.files.entry(*file).or_default();
-            }
-            Op::Write { file, offset, data } => self.write(*file, *offset as usize, data),
-            Op::Rename { from, to } => {
-                if let Some(file) = self.names.remove(from) {
-                    self.names.insert(to.clone(), file);
-                }
-            }
-            Op::Remove { path } => drop(self.names.remove(path)),
-            Op::Sync { .. } | Op::FailedSync { .. } | Op::SyncDir { .. } | Op::Mark { .. } => {}
-        }
-    }
-
-    fn write(&mut self, file: usize, offset: usize, data: &[u8]) {
-        let bytes = Arc::make_mut(self.files.entry(file).or_default());
-        if bytes.len() < offset + data.len() {
-            bytes.resize(offset + data.len(), 0);
-        }
-        bytes[offset..offset + data.len()].copy_from_slice(data);
-    }
-
-    fn length(&self, file: usize) -> u64 {
-        self.files.get(&file).map_or(0, |bytes| bytes.len() as u64)
-    }
-
-    fn file_at(&self, path: &Path) -> io::Result<usize> {
-        let not_found = || io::Error::new(io::ErrorKind::NotFound, path.display().to_string());
-        self.names.get(path).copied().ok_or_else(not_found)
-    }
-
-    pub fn of(&self, path: &Path) -> Option<&Arc<Vec<u8>>> {
-        self.files.get(self.names.get(path)?)
-    }
-}
 
 #[derive(Default)]
 struct Inner {
@@ -586,132 +501,5 @@ impl File for SimFile {
             return Ok(());
         }
         self.fs.apply(Op::Sync { file: self.file })
-    }
-}
-
-/// Calls `check` with every disk state that a crash may leave. For a crash after each operation, the states
-/// contain everything synced so far, combined with each subset of the last `choices` unsynced operations, or
-/// with the last write torn. `check` also receives the last marker. Returns the number of states.
-pub fn crash_states(ops: &[Op], from: &Disk, choices: usize, mut check: impl FnMut(Disk, u64)) -> u64 {
-    let mut durable = from.clone();
-    let mut pending: Vec<Op> = Vec::new();
-    let mut count = 0;
-    let mut mark = 0;
-    for op in ops {
-        if let Op::Mark { mark: value } = op {
-            mark = *value;
-        }
-        track(op, &mut durable, &mut pending);
-        count += pending_subsets(&durable, &pending, choices, &mut |disk| check(disk, mark));
-    }
-    count
-}
-
-/// Returns the durable state of the disk, and the operations that may or may not be durable.
-fn durable_and_pending(ops: &[Op], from: &Disk) -> (Disk, Vec<Op>) {
-    let mut durable = from.clone();
-    let mut pending: Vec<Op> = Vec::new();
-    for op in ops {
-        track(op, &mut durable, &mut pending);
-    }
-    (durable, pending)
-}
-
-/// Adds an operation to `pending`, or moves the operations that it syncs from there to `durable`.
-fn track(op: &Op, durable: &mut Disk, pending: &mut Vec<Op>) {
-    match op {
-        Op::Mark { .. } => {}
-        Op::Sync { file } => apply_synced(durable, pending, |op| is_write_of(op, *file)),
-        Op::FailedSync { file } => pending.retain(|op| !is_write_of(op, *file)),
-        Op::SyncDir { dir } => apply_synced(durable, pending, |op| is_name_in(op, dir)),
-        op => pending.push(op.clone()),
-    }
-}
-
-fn is_write_of(op: &Op, file: usize) -> bool {
-    matches!(op, Op::Write { file: of, .. } if *of == file)
-}
-
-fn is_name_in(op: &Op, dir: &Path) -> bool {
-    match op {
-        Op::Create { path, .. } | Op::Remove { path } => path.parent() == Some(dir),
-        Op::Rename { to, .. } => to.parent() == Some(dir),
-        _ => false,
-    }
-}
-
-fn apply_synced(durable: &mut Disk, pending: &mut Vec<Op>, is_synced: impl Fn(&Op) -> bool) {
-    pending.retain(|op| {
-        let synced = is_synced(op);
-        if synced {
-            durable.apply(op);
-        }
-        !synced
-    });
-}
-
-/// Checks every subset of the last `choices` pending operations, combined with all or none of the earlier
-/// ones.
-fn pending_subsets(durable: &Disk, pending: &[Op], choices: usize, check: &mut impl FnMut(Disk)) -> u64 {
-    let (early, late) = pending.split_at(pending.len().saturating_sub(choices));
-    let mut count = 0;
-    for with_early in if early.is_empty() {
-        vec![true]
-    } else {
-        vec![true, false]
-    } {
-        for choice in 0..1_u32 << late.len() {
-            let mut disk = durable.clone();
-            let early = early.iter().filter(|_| with_early);
-            let chosen = late
-                .iter()
-                .enumerate()
-                .filter(|(at, _)| choice & (1 << at) != 0)
-                .map(|(_, op)| op);
-            early.chain(chosen).for_each(|op| disk.apply(op));
-            check(disk);
-            count += 1;
-        }
-    }
-    count + torn(durable, pending, check)
-}
-
-/// Checks torn versions of the last write: sector-aligned prefixes and suffixes, and random subsets of its
-/// sectors.
-fn torn(durable: &Disk, pending: &[Op], check: &mut impl FnMut(Disk)) -> u64 {
-    let Some((Op::Write { file, offset, data }, before)) = pending.split_last() else {
-        return 0;
-    };
-    let offset = *offset as usize;
-    let mut count = 0;
-    let mut check_with = |tear: &dyn Fn(&mut Disk)| {
-        let mut disk = durable.clone();
-        before.iter().for_each(|op| disk.apply(op));
-        tear(&mut disk);
-        check(disk);
-        count += 1;
-    };
-    let first_cut = SECTOR - offset % SECTOR;
-    for cut in (first_cut..data.len()).step_by(SECTOR).take(8) {
-        check_with(&|disk| disk.write(*file, offset, &data[..cut]));
-        check_with(&|disk| disk.write(*file, offset + cut, &data[cut..]));
-    }
-    if first_cut < data.len() {
-        for seed in 0..TORN_CHOICES {
-            check_with(&|disk| some_sectors(disk, *file, offset, data, seed));
-        }
-    }
-    count
-}
-
-fn some_sectors(disk: &mut Disk, file: usize, offset: usize, data: &[u8], seed: u64) {
-    let mut rng = StdRng::seed_from_u64(seed);
-    let mut at = 0;
-    while at < data.len() {
-        let end = (at + SECTOR - (offset + at) % SECTOR).min(data.len());
-        if rng.random() {
-            disk.write(file, offset + at, &data[at..end]);
-        }
-        at = end;
     }
 }
