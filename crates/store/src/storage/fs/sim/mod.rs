@@ -3,6 +3,7 @@
 
 mod crashes;
 mod disk;
+mod space;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,6 +20,7 @@ use rand::rngs::StdRng;
 pub use self::crashes::crash_states;
 use self::crashes::{durable_and_pending, some_sectors};
 pub use self::disk::{Disk, Op};
+use self::space::Space;
 use super::{File, Fs};
 use crate::injected_bugs::{InjectedBug, is_injected};
 use crate::threads::simulated;
@@ -38,8 +40,9 @@ struct Inner {
     syncs_until_failure: Option<u32>,
     /// Bytes that can be written until the quota is reached.
     room: Option<u64>,
-    /// Limit on the total size of all files.
-    capacity: Option<u64>,
+    space: Space,
+    /// The first file that could not grow because the disk was full.
+    overflow: Option<PathBuf>,
     /// Number of operations until the power fails or the process is killed.
     ops_until_end: Option<u64>,
     /// Whether reads fail, as they do during an outage of a network volume.
@@ -63,19 +66,13 @@ impl Inner {
             || (is_injected(InjectedBug::SnapshotNotSynced) && self.is_in(file, "snapshots"))
     }
 
-    /// Total size of all files that have a name.
-    fn used(&self) -> u64 {
-        let named: BTreeSet<&usize> = self.disk.names.values().collect();
-        named.into_iter().map(|file| self.disk.length(*file)).sum()
-    }
-
-    /// Whether the disk has room for `file` to grow to `length`.
-    fn has_room(&self, file: usize, length: u64) -> bool {
-        let now = self.disk.length(file);
-        length <= now
-            || self
-                .capacity
-                .is_none_or(|capacity| self.used() + length - now <= capacity)
+    /// Fails if the disk has no room for `file`, which was opened as `path`, to grow to `length`.
+    fn check_room(&mut self, file: usize, path: &Path, length: u64) -> io::Result<()> {
+        if self.space.has_room(file, length) {
+            return Ok(());
+        }
+        self.overflow.get_or_insert_with(|| path.to_path_buf());
+        Err(io::ErrorKind::StorageFull.into())
     }
 
     fn check_free(&self, path: &Path) -> io::Result<()> {
@@ -101,6 +98,7 @@ impl SimFs {
         let next = disk.files.keys().next_back().map_or(0, |last| last + 1);
         SimFs {
             inner: Arc::new(Mutex::new(Inner {
+                space: Space::default().after_crash(&disk),
                 disk,
                 next,
                 ..Inner::default()
@@ -160,18 +158,33 @@ impl SimFs {
 
     /// Limits the total size of all files. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.lock().capacity = bytes;
+        self.lock().space.capacity = bytes;
     }
 
-    /// Clears the scheduled sync failure, the scheduled crash and the capacity limit.
+    /// Clears the scheduled sync failure and the scheduled crash.
     pub fn heal(&self) {
         let mut inner = self.lock();
-        (inner.syncs_until_failure, inner.ops_until_end, inner.capacity) = (None, None, None);
+        (inner.syncs_until_failure, inner.ops_until_end) = (None, None);
     }
 
-    /// Total size of all files.
+    /// Total size of all files, including those that are removed but still open.
     pub fn used(&self) -> u64 {
-        self.lock().used()
+        self.lock().space.used()
+    }
+
+    /// The first file that could not grow because the disk was full, even if that was before a crash.
+    pub fn overflow(&self) -> Option<PathBuf> {
+        self.lock().overflow.clone()
+    }
+
+    /// Makes an empty file take at least `length` bytes of space. It stands for files that are not simulated, so this
+    /// is not an operation that a crash can interrupt or undo.
+    pub fn grow_placeholder(&self, path: &Path, length: u64) -> io::Result<()> {
+        let mut inner = self.lock();
+        let file = inner.disk.file_at(path)?;
+        inner.check_room(file, path, length)?;
+        inner.space.grow_placeholder(file, length);
+        Ok(())
     }
 
     /// Lets `ops` more operations succeed, then simulates a crash of the process that uses the disk.
@@ -194,7 +207,8 @@ impl SimFs {
             next: inner.next,
             log: inner.log.take(),
             from: std::mem::take(&mut inner.from),
-            capacity: inner.capacity,
+            space: inner.space.after_crash(&inner.disk),
+            overflow: inner.overflow.clone(),
             is_unreadable: inner.is_unreadable,
             ..Inner::default()
         };
@@ -219,8 +233,10 @@ impl SimFs {
                 _ => disk.apply(op),
             }
         }
+        let space = inner.space.after_crash(&disk);
         let left = SimFs::with(disk);
-        left.lock().capacity = inner.capacity;
+        left.lock().space = space;
+        left.lock().overflow.clone_from(&inner.overflow);
         left.record();
         left
     }
@@ -297,7 +313,9 @@ impl SimFs {
             Some(left) => *left -= 1,
             None => {}
         }
-        inner.disk.apply(&op);
+        let Inner { space, disk, .. } = &mut *inner;
+        space.apply(&op, disk);
+        disk.apply(&op);
         if let Some(log) = &mut inner.log {
             log.push(op);
         }
@@ -343,11 +361,14 @@ impl Fs for SimFs {
             file,
             path: path.to_path_buf(),
         })?;
+        self.lock().space.hold(file);
         Ok(SimFile::boxed(self, file, path))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        let file = self.lock().disk.file_at(path)?;
+        let mut inner = self.lock();
+        let file = inner.disk.file_at(path)?;
+        inner.space.hold(file);
         Ok(SimFile::boxed(self, file, path))
     }
 
@@ -400,28 +421,33 @@ impl Fs for SimFs {
     }
 
     fn free_bytes(&self, _: &Path) -> io::Result<u64> {
-        let inner = self.lock();
-        let capacity = inner.capacity.ok_or(io::ErrorKind::Unsupported)?;
-        Ok(capacity.saturating_sub(inner.used()))
+        self.lock().space.free()
     }
 }
 
 struct SimFile {
     fs: SimFs,
     file: usize,
-    /// Whether it was opened as a part of the applied state.
-    is_state: bool,
+    /// The name with which it was opened.
+    path: PathBuf,
     has_sync_failed: AtomicBool,
 }
 
 impl SimFile {
+    /// The caller holds the file's space, which the handle releases.
     fn boxed(fs: &SimFs, file: usize, path: &Path) -> Box<dyn File> {
         Box::new(SimFile {
             fs: fs.clone(),
             file,
-            is_state: path.iter().any(|dir| dir == "state"),
+            path: path.to_path_buf(),
             has_sync_failed: AtomicBool::new(false),
         })
+    }
+}
+
+impl Drop for SimFile {
+    fn drop(&mut self) {
+        self.fs.lock().space.release(self.file);
     }
 }
 
@@ -431,9 +457,10 @@ impl File for SimFile {
     }
 
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes> {
-        if self.is_state {
+        let is_below = |dir: &str| self.path.iter().any(|part| part == dir);
+        if is_below("state") {
             simulated::check_state_read();
-        } else {
+        } else if is_below("wal") || is_below("snapshots") {
             simulated::check_raft_read();
         }
         let inner = self.fs.lock();
@@ -452,9 +479,7 @@ impl File for SimFile {
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let end = offset + data.len() as u64;
-        if !self.fs.lock().has_room(self.file, end) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
+        self.fs.lock().check_room(self.file, &self.path, end)?;
         if let Some(room) = &mut self.fs.lock().room {
             match room.checked_sub(data.len() as u64) {
                 Some(left) => *room = left,
