@@ -37,10 +37,6 @@ use crate::raft::entry::{decode_log_id, decode_vote, encode_log_id, encode_vote,
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Types, Vote};
 
-/// Maximum bytes that one read returns to replication or apply: below the peer message limit, but large
-/// enough that catch-up is not bound by round trips.
-const READ_BYTES: usize = 1 << 20;
-
 /// The latest vote that this run has saved.
 #[derive(Debug, Clone, Copy)]
 pub struct VoteWrite {
@@ -191,7 +187,7 @@ impl LogStore {
     /// disk, so it must not run on the consensus runtime.
     pub fn entries(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let (from, to) = self.bounds(&(from..to));
-        decode_all(self.wal.read(from, to, READ_BYTES)?)
+        decode_all(self.wal.read(from, to, self.wal.read_bytes())?)
     }
 
     /// Applies [`entries_before`](super::damaged::entries_before) to this log.
@@ -240,7 +236,7 @@ impl LogStore {
 
     /// Reads entries without blocking, limited to the size of one read.
     pub async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
-        let read = self.wal.start_read(from, to, READ_BYTES);
+        let read = self.wal.start_read(from, to, self.wal.read_bytes());
         if read.disk_reads() == 0 {
             return decode_all(read.finish()?);
         }

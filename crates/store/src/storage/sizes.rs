@@ -86,4 +86,16 @@ impl Sizes {
         segment_versions: 4,
         usage_batch_bytes: 1,
     };
+
+    /// The sizes of a real member whose disk is simulated at a smaller scale: each step writes this many times less.
+    pub const fn scaled_down(scale: usize) -> Sizes {
+        Sizes {
+            value_write_bytes: Sizes::REAL.value_write_bytes / scale,
+            gc_step_entries: Sizes::REAL.gc_step_entries / scale,
+            gc_step_bytes: Sizes::REAL.gc_step_bytes / scale,
+            gc_deferring_bytes: Sizes::REAL.gc_deferring_bytes / scale as u64,
+            defrag_slice_bytes: Sizes::REAL.defrag_slice_bytes / scale,
+            ..Sizes::REAL
+        }
+    }
 }

@@ -103,6 +103,9 @@ pub struct WalOptions {
     pub cache_bytes: usize,
     /// Approximate bytes written per sync.
     pub max_batch_bytes: usize,
+    /// Maximum bytes that one read returns to replication or apply: below the peer message limit, but large
+    /// enough that catch-up is not bound by round trips.
+    pub read_bytes: usize,
     /// The id to give a newly created log. Segments that belong to another log are rejected.
     pub log_id: u64,
     /// Whether the log must already exist. If set, a missing log is an error, because its votes have been
@@ -120,6 +123,7 @@ impl Default for WalOptions {
             segment_bytes: 16 << 20,
             cache_bytes: 32 << 20,
             max_batch_bytes: 4 << 20,
+            read_bytes: 1 << 20,
             log_id: 1,
             must_exist: false,
             is_later_vote: |_, _| false,
@@ -168,6 +172,7 @@ pub struct Wal {
     dir: Arc<PathBuf>,
     /// Identifies the log.
     log: u64,
+    read_bytes: usize,
     /// The first damage that a read of entries has found.
     damage: Arc<OnceLock<String>>,
 }
@@ -176,6 +181,7 @@ impl Wal {
     /// Opens the log in `dir`, creating it if it does not exist. A torn tail is truncated; corruption is an
     /// error.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<Wal, WalError> {
+        let read_bytes = options.read_bytes;
         let (thread, index) = recovery::open(fs.clone(), dir, options)?;
         let log = thread.log;
         let shared = Arc::new(Mutex::new(index));
@@ -188,8 +194,14 @@ impl Wal {
             fs,
             dir: Arc::new(dir.to_path_buf()),
             log,
+            read_bytes,
             damage: Arc::default(),
         })
+    }
+
+    /// See [`WalOptions::read_bytes`].
+    pub fn read_bytes(&self) -> usize {
+        self.read_bytes
     }
 
     /// Returns the current state, including changes that are not on disk yet.
