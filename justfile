@@ -167,6 +167,11 @@ simulate seconds="60" first_seed=`od -An -N4 -tu4 /dev/urandom | xargs` *cargo_f
     PONTOON_SEED={{ first_seed }} PONTOON_SIMULATION_SECONDS={{ seconds }} \
         cargo test --lib {{ cargo_flags }} simulated_clusters -- --ignored --nocapture
 
+# Run simulator seeds that fill small disks. To replay one, run `PONTOON_DISKS=small just replay SEED`
+simulate-small-disks seeds="300" first_seed="1" *cargo_flags:
+    PONTOON_SEED={{ first_seed }} PONTOON_SEEDS={{ seeds }} \
+        cargo test --lib {{ cargo_flags }} clusters_with_small_disks -- --ignored --nocapture
+
 # Replay one simulator seed and print its trace, optionally with an injected bug or without some faults
 replay seed bug="" omit="":
     PONTOON_SEED={{ seed }} PONTOON_INJECTED_BUG='{{ bug }}' PONTOON_OMIT='{{ omit }}' \

@@ -94,6 +94,7 @@ impl World {
             }
             Fault::SlowDisk(member, ms) => self.members[*member].disk_delay = Duration::from_millis(*ms),
             Fault::FullDisk(member, room) => {
+                self.was_disk_shrunk[*member] = true;
                 let disk = &self.members[*member].disk;
                 disk.set_capacity(Some(disk.used() + room));
             }
@@ -154,7 +155,7 @@ impl World {
                 }
             }
             Fault::SlowDisk(member, _) => self.members[*member].disk_delay = self.plan.disk_delay,
-            Fault::FullDisk(member, _) => self.members[*member].disk.set_capacity(None),
+            Fault::FullDisk(member, _) => self.members[*member].restore_disk_size(),
             Fault::ReadErrors(member, _) => self.members[*member].disk.set_unreadable(false),
             Fault::Drift(member, _) => self.drift[*member] = 0,
             // These faults end by themselves.
@@ -255,6 +256,7 @@ impl World {
             self.members[number].resume();
             self.members[number].disk_delay = self.plan.disk_delay;
             self.members[number].disk.heal();
+            self.members[number].restore_disk_size();
             self.start(number);
         }
     }

@@ -19,6 +19,8 @@ use tokio::sync::watch;
 
 use super::network::{From, link, socket};
 use super::plan::Plan;
+use super::sled_file::SledFile;
+use super::small_disks::SCALE;
 use super::trees::SimTrees;
 use crate::config::{self, Config, Values};
 use crate::lifecycle::Restart;
@@ -34,7 +36,10 @@ pub struct Member {
     wal: WalOptions,
     disk_budget: DiskBudget,
     pub disk: SimFs,
+    /// The size of the disk, unless a fault has shrunk it.
+    disk_bytes: u64,
     trees: SimTrees,
+    empty_sled_file: SledFile,
     /// How long the log takes to write a batch.
     pub disk_delay: Duration,
     purge_limits: purge::Limits,
@@ -61,20 +66,31 @@ struct Process {
 impl Member {
     /// Creates a stopped member with an empty disk.
     pub fn new(number: usize, plan: &Plan) -> Member {
+        let mut wal = WalOptions {
+            cache_bytes: plan.segment_bytes as usize,
+            sizes: Sizes::SMALL,
+            ..WalOptions::default()
+        };
+        let mut value_file_bytes = plan.segment_bytes / 4;
+        if plan.disk.is_small {
+            // The space policy depends on the real proportions.
+            wal.sizes = Sizes::scaled_down(SCALE);
+            wal.max_batch_bytes /= SCALE;
+            wal.read_bytes /= SCALE;
+            value_file_bytes = DiskBudget::new(0, None).value_file_bytes / SCALE as u64;
+        }
         let mut member = Member {
             number,
             config: settings(number, plan),
-            wal: WalOptions {
-                cache_bytes: plan.segment_bytes as usize,
-                sizes: Sizes::SMALL,
-                ..WalOptions::default()
-            },
+            wal,
             disk_budget: DiskBudget {
                 segment_bytes: plan.segment_bytes,
-                value_file_bytes: plan.segment_bytes / 4,
+                value_file_bytes,
             },
             disk: SimFs::default(),
+            disk_bytes: plan.disk.bytes,
             trees: SimTrees::default(),
+            empty_sled_file: SledFile::empty(plan),
             disk_delay: plan.disk_delay,
             purge_limits: purge::Limits {
                 kept: plan.kept_entries,
@@ -111,7 +127,20 @@ impl Member {
         self.restart = None;
         self.disk = SimFs::default();
         self.disk.record();
+        self.restore_disk_size();
         self.trees = SimTrees::default();
+    }
+
+    pub fn restore_disk_size(&self) {
+        self.disk.set_capacity(Some(self.disk_bytes));
+    }
+
+    /// Returns whether the disk was smaller.
+    pub fn enlarge_disk(&mut self, bytes: u64) -> bool {
+        let was_smaller = self.disk_bytes < bytes;
+        self.disk_bytes = self.disk_bytes.max(bytes);
+        self.restore_disk_size();
+        was_smaller
     }
 
     /// Prepares a removed member to rejoin, with an empty disk and the settings of a newly added member.
@@ -136,7 +165,7 @@ impl Member {
         self.is_signaled = false;
         let (stop, stopped) = watch::channel(false);
         let replica = Arc::<OnceLock<Replica>>::default();
-        let open_tree = self.trees.opener(self.disk.clone());
+        let open_tree = self.trees.opener(self.disk.clone(), self.empty_sled_file);
         let config = self.config.clone();
         let purge_limits = self.purge_limits;
         let disk_budget = self.disk_budget;
@@ -149,9 +178,12 @@ impl Member {
                 fs,
                 open_tree,
                 disk_budget: Some(disk_budget),
+                store: pontoon_store::state::Options {
+                    sizes: wal.sizes,
+                    ..Default::default()
+                },
                 wal,
                 memory: MemoryLimit::new(4 << 30, None),
-                store: pontoon_store::state::Options::small(),
                 purge_limits,
                 feature_level,
                 consensus: ConsensusRuntime::start()?,
@@ -328,7 +360,6 @@ fn settings(number: usize, plan: &Plan) -> Config {
         (flag, cluster.join(",")),
         ("--read-replica", is_read_replica.to_string()),
         ("--snapshot-count", plan.snapshot_count.to_string()),
-        ("--disk-reserve-bytes", "0".to_string()),
         ("--founding-wait", "0s".to_string()),
         ("--bcrypt-cost", "4".to_string()),
     ];

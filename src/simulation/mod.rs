@@ -7,10 +7,11 @@
 //! | [`plan`] | derives the settings, load and faults of a run from its seed |
 //! | [`world`], `faults` | the main loop, and fault injection |
 //! | [`lasting_fault`] | a lasting fault, during which the healthy members must serve |
+//! | [`small_disks`] | runs that fill the disks, and then follow the manual's remedy |
 //! | `stalls` | short stalls, which must not cause needless elections |
 //! | [`member`], [`network`] | a member with its own disk and clock; the links between members and clients |
 //! | `files` | corrupts value files and snapshots, and checks the files on a disk |
-//! | [`trees`] | the in-memory replacement for sled's tree |
+//! | [`trees`], [`sled_file`] | the in-memory replacement for sled's tree, and the size of its files |
 //! | [`clients`], `users` | generate load, and check the guarantees that clients rely on |
 //! | `operator` | commands that change the membership |
 //! | [`ledger`] | checks that all members apply the same entries |
@@ -35,6 +36,8 @@ mod plan;
 mod process;
 mod runner;
 mod script;
+mod sled_file;
+mod small_disks;
 mod stalls;
 #[allow(dead_code, reason = "shared with the integration tests, which use all of it")]
 mod support;

@@ -8,6 +8,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::Deserialize;
 
+use super::small_disks::plan::Round;
+
 /// The number of read replicas, for consecutive seeds.
 const READ_REPLICAS: [usize; 6] = [1, 0, 0, 0, 2, 0];
 const DEFAULT_ELECTION: Duration = Duration::from_secs(1);
@@ -198,6 +200,27 @@ impl Fault {
         fault
     }
 
+    /// Whether a second such fault could destroy the last copy of an entry.
+    pub fn may_destroy_a_copy(&self) -> bool {
+        matches!(
+            self,
+            Fault::LostDisk(_)
+                | Fault::FlippedBit(_)
+                | Fault::DamagedData(_)
+                | Fault::DamagedVersions
+                | Fault::Replace(..)
+        )
+    }
+
+    /// How long the fault lasts, given the time that most faults would.
+    pub fn duration(&self, usual: Duration) -> Duration {
+        match self {
+            // The leader does not purge entries before it has given up sending them.
+            Fault::FallBehind(..) => Duration::from_secs(4) + usual / 3,
+            _ => usual,
+        }
+    }
+
     /// The variant's name, for statistics.
     pub fn kind(&self) -> String {
         let text = format!("{self:?}");
@@ -288,6 +311,25 @@ impl LastingFault {
     }
 }
 
+/// The disk of each member.
+#[derive(Debug, Clone, Copy)]
+pub struct DiskPlan {
+    pub bytes: u64,
+    /// sled's files grow to this multiple of their contents.
+    pub sled_factor: u64,
+    /// Whether clients fill the disk. Members then use their real sizes, scaled down like the disk.
+    pub is_small: bool,
+}
+
+impl DiskPlan {
+    /// No workload fills this disk.
+    pub const LARGE: DiskPlan = DiskPlan {
+        bytes: 1 << 30,
+        sled_factor: 3,
+        is_small: false,
+    };
+}
+
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub seed: u64,
@@ -304,6 +346,7 @@ pub struct Plan {
     pub max_delay_ms: u64,
     pub snapshot_count: u64,
     pub segment_bytes: u64,
+    pub disk: DiskPlan,
     /// How long each member's log takes to write a batch.
     pub disk_delay: Duration,
     /// The number of log entries that are kept after a snapshot covers them.
@@ -318,6 +361,8 @@ pub struct Plan {
     /// When the last fault has ended.
     pub length: Duration,
     pub faults: Vec<Planned>,
+    /// Each round fills the disks, if they are small.
+    pub rounds: Vec<Round>,
     /// A lasting fault, after the cluster has recovered from the others.
     pub lasting_fault: Option<LastingFault>,
 }
@@ -337,29 +382,16 @@ impl Plan {
                 let at = Duration::from_millis(rng.random_range(1_500..length.as_millis() as u64));
                 let duration = Duration::from_millis(rng.random_range(20..3_000));
                 let mut fault = random_fault(members, rng);
-                // A second fault of this kind could destroy the last copy of an entry.
-                if matches!(
-                    fault,
-                    Fault::LostDisk(_)
-                        | Fault::FlippedBit(_)
-                        | Fault::DamagedData(_)
-                        | Fault::DamagedVersions
-                        | Fault::Replace(..)
-                ) {
+                if fault.may_destroy_a_copy() {
                     disks += 1;
                     if disks > 1 {
                         fault = Fault::Transfer;
                     }
                 }
-                let duration = match fault {
-                    // The leader does not purge entries before it has given up sending them.
-                    Fault::FallBehind(..) => Duration::from_secs(4) + duration / 3,
-                    _ => duration,
-                };
                 Planned {
                     number,
                     at,
-                    duration,
+                    duration: fault.duration(duration),
                     fault,
                     targets_leader: rng.random(),
                 }
@@ -387,8 +419,10 @@ impl Plan {
             clients: Clients::random(rng),
             outdated: (0..members).filter(|_| rng.random_ratio(1, 4)).collect(),
             flags: Vec::new(),
+            disk: DiskPlan::LARGE,
             length,
             faults,
+            rounds: Vec::new(),
             lasting_fault: LastingFault::from_seed(seed),
         };
         if plan
@@ -429,21 +463,29 @@ impl Plan {
         }
     }
 
-    pub fn damages_logs(&self) -> bool {
+    /// The faults, including those of the rounds.
+    pub fn all_faults(&self) -> impl Iterator<Item = &Planned> {
         self.faults
             .iter()
+            .chain(self.rounds.iter().flat_map(|round| &round.faults))
+    }
+
+    pub fn damages_logs(&self) -> bool {
+        self.all_faults()
             .any(|planned| matches!(planned.fault, Fault::FlippedBit(_) | Fault::DamagedLogs))
     }
 
-    fn without(mut self, omitted: &Omissions) -> Plan {
-        self.faults
-            .retain(|planned| !omitted.faults.contains(&planned.number));
+    pub fn without(mut self, omitted: &Omissions) -> Plan {
+        let of_rounds = self.rounds.iter_mut().map(|round| &mut round.faults);
+        for faults in of_rounds.chain([&mut self.faults]) {
+            faults.retain(|planned| !omitted.faults.contains(&planned.number));
+        }
         self.clients.retain(|kind| !omitted.clients.contains(kind));
         self
     }
 }
 
-fn random_fault(members: usize, rng: &mut StdRng) -> Fault {
+pub fn random_fault(members: usize, rng: &mut StdRng) -> Fault {
     let member = rng.random_range(0..members);
     let other = (member + rng.random_range(1..members)) % members;
     match rng.random_range(0..30) {

@@ -15,13 +15,15 @@ use parking_lot::Mutex;
 use core::prelude::v1::test;
 use pontoon_store::injected_bugs::InjectedBug;
 
-use super::plan::{Clients, Omissions, Plan};
+use super::plan::{Omissions, Plan};
 use super::process::{self, Outcome, entropy};
 use super::script;
 use super::world::World;
 
 /// The seeds of `just test-simulator`.
 const FIXED_SEEDS: RangeInclusive<u64> = 1..=16;
+/// The number of seeds with small disks in `just test-simulator`.
+const SMALL_DISK_SEEDS: u64 = 32;
 /// A run that loops is killed after this much CPU time. Most runs take seconds.
 const CPU_LIMIT_SECONDS: u64 = 900;
 /// The number of seeds within which an injected bug must be found.
@@ -38,6 +40,7 @@ pub(super) fn number(name: &str) -> Option<u64> {
 #[derive(Debug, Clone, Default)]
 struct Run {
     seed: u64,
+    has_small_disks: bool,
     omitted: Omissions,
     injected_bug: Option<InjectedBug>,
 }
@@ -53,11 +56,24 @@ impl Run {
     /// The command that reproduces this run.
     fn replay_command(&self) -> String {
         format!(
-            "just replay {} '{}' '{}'",
+            "{}just replay {} '{}' '{}'",
+            if self.has_small_disks {
+                "PONTOON_DISKS=small "
+            } else {
+                ""
+            },
             self.seed,
             self.bug_name(),
             self.omitted
         )
+    }
+
+    fn plan(&self) -> Plan {
+        if self.has_small_disks {
+            Plan::with_small_disks(self.seed, &self.omitted)
+        } else {
+            Plan::new(self.seed, &self.omitted)
+        }
     }
 
     fn bug_name(&self) -> String {
@@ -66,17 +82,24 @@ impl Run {
             .unwrap_or_default()
     }
 
-    /// Takes the omissions and the injected bug from the environment.
+    /// Takes the size of the disks, the omissions and the injected bug from the environment.
     fn from_env(seed: u64) -> Run {
         Run {
             seed,
+            has_small_disks: match std::env::var("PONTOON_DISKS").unwrap_or_default().as_str() {
+                "small" => true,
+                "large" | "" => false,
+                other => panic!("PONTOON_DISKS must be small or large, not {other}"),
+            },
             omitted: Omissions::parse(&std::env::var("PONTOON_OMIT").unwrap_or_default()),
             injected_bug: process::injected_bug(),
         }
     }
 
     fn execute(&self, entropy: &Path) -> Outcome {
+        let disks = if self.has_small_disks { "small" } else { "large" };
         let variables = [
+            ("PONTOON_DISKS", disks.to_string()),
             ("PONTOON_SEED", self.seed.to_string()),
             ("PONTOON_OMIT", self.omitted.to_string()),
             ("PONTOON_INJECTED_BUG", self.bug_name()),
@@ -91,9 +114,9 @@ impl Run {
 
     /// Removes the faults and clients without which the run still fails.
     fn shrink(self, entropy: &Path) -> Run {
-        let faults = Plan::new(self.seed, &Omissions::default()).faults;
-        let kinds = Clients::ALL.into_iter().map(Omissions::clients);
-        let faults = faults.iter().map(|fault| Omissions::fault(fault.number));
+        let plan = self.plan();
+        let kinds = plan.clients.iter().copied().map(Omissions::clients);
+        let faults = plan.all_faults().map(|fault| Omissions::fault(fault.number));
         let mut smallest = self;
         for more in kinds.chain(faults) {
             let mut smaller = smallest.clone();
@@ -142,6 +165,7 @@ pub(super) fn filter_map_in_parallel<T, R: Send>(
 fn assert_seeds_pass(
     seeds: impl Iterator<Item = u64> + Send,
     entropy: &Path,
+    run: fn(u64) -> Run,
     execute: impl Fn(u64) -> Outcome + Sync,
 ) {
     let began = Instant::now();
@@ -161,7 +185,7 @@ fn assert_seeds_pass(
     println!("{} runs passed in {} s", passed.len(), began.elapsed().as_secs());
     print_fault_coverage(&passed);
     if let Some(seed) = failed.first() {
-        let smallest = Run::from_env(*seed).shrink(entropy);
+        let smallest = run(*seed).shrink(entropy);
         panic!(
             "{}\n\nto replay it: {}\nfailed seeds: {failed:?}",
             smallest.execute(entropy).trace,
@@ -196,9 +220,7 @@ fn one_seed_passes_all_checks() {
         });
     }
     let run = Run::from_env(number("PONTOON_SEED").unwrap());
-    process::run_child(CPU_LIMIT_SECONDS, || {
-        World::run(Plan::new(run.seed, &run.omitted))
-    });
+    process::run_child(CPU_LIMIT_SECONDS, || World::run(run.plan()));
 }
 
 #[test]
@@ -217,7 +239,9 @@ fn simulated_clusters_pass_all_checks() {
     let execute = |seed| Run::from_env(seed).execute(&entropy);
     match (number("PONTOON_SEED"), number("PONTOON_SIMULATION_SECONDS")) {
         (None, None) => {
-            assert_seeds_pass(FIXED_SEEDS, &entropy, |seed| plain_outcome(seed, &entropy));
+            assert_seeds_pass(FIXED_SEEDS, &entropy, Run::of, |seed| {
+                plain_outcome(seed, &entropy)
+            });
         }
         (Some(seed), None) => {
             let outcome = execute(seed);
@@ -229,9 +253,22 @@ fn simulated_clusters_pass_all_checks() {
             println!("searching from seed {first} on");
             let end = Instant::now() + Duration::from_secs(seconds);
             let seeds = (first..).take_while(|_| Instant::now() < end);
-            assert_seeds_pass(seeds, &entropy, execute);
+            assert_seeds_pass(seeds, &entropy, Run::from_env, execute);
         }
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn clusters_with_small_disks_pass_all_checks() {
+    let (_dir, entropy) = entropy();
+    let first = number("PONTOON_SEED").unwrap_or(1);
+    let seeds = first..first + number("PONTOON_SEEDS").unwrap_or(SMALL_DISK_SEEDS);
+    let run = |seed| Run {
+        has_small_disks: true,
+        ..Run::of(seed)
+    };
+    assert_seeds_pass(seeds, &entropy, run, |seed| run(seed).execute(&entropy));
 }
 
 /// A check that can fail a run.

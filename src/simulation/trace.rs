@@ -56,6 +56,15 @@ impl Trace {
         for planned in &plan.faults {
             self.print(&format!("  {planned}"));
         }
+        if plan.disk.is_small {
+            let (segments, factor) = (plan.disk.bytes / segment_bytes, plan.disk.sled_factor);
+            self.print(&format!(
+                "  disks of {segments} segments, sled's files up to {factor} times their contents"
+            ));
+        }
+        for planned in plan.rounds.iter().flat_map(|round| &round.faults) {
+            self.print(&format!("  once the disks are full, {planned}"));
+        }
     }
 
     /// Prints and returns a member's journal records since the last call.
@@ -93,7 +102,7 @@ impl Trace {
             self.digest.write(format!("{operation:?}").as_bytes());
         }
         let lasting_fault = plan.lasting_fault.map(|fault| format!("Lasting{fault:?}"));
-        let faults = plan.faults.iter().map(|planned| planned.fault.kind());
+        let faults = plan.all_faults().map(|planned| planned.fault.kind());
         let faults: Vec<String> = faults.chain(lasting_fault).collect();
         self.print(&format!(
             "{entries} entries, {revisions} revisions, {leases} leases; {permitted} accesses permitted, \

@@ -16,6 +16,8 @@ use pontoon_store::storage::{Batch, Engine, MemoryEngine, OpenTree, Pair, Result
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use super::sled_file::SledFile;
+
 /// Batches that a kill may lose.
 const MAX_UNFLUSHED: usize = 4;
 
@@ -23,11 +25,11 @@ const MAX_UNFLUSHED: usize = 4;
 #[derive(Clone, Default)]
 pub struct SimTrees(Arc<Mutex<BTreeMap<PathBuf, Arc<SimTree>>>>);
 
-#[derive(Default)]
 struct SimTree {
     current: MemoryEngine,
     flushed: MemoryEngine,
     unflushed: Mutex<VecDeque<Batch>>,
+    file: Mutex<SledFile>,
 }
 
 impl SimTrees {
@@ -35,19 +37,27 @@ impl SimTrees {
         self.0.lock()
     }
 
-    pub fn opener(&self, disk: SimFs) -> OpenTree {
+    pub fn opener(&self, disk: SimFs, empty: SledFile) -> OpenTree {
         let trees = self.clone();
-        Arc::new(move |dir| Ok(Box::new(OpenSimTree(trees.open(&disk, dir)?))))
+        Arc::new(move |dir| Ok(Box::new(trees.open(&disk, dir, empty)?)))
     }
 
-    /// An empty file represents the tree on the disk, so that the tree is removed with its directory.
-    fn open(&self, disk: &SimFs, dir: &Path) -> Result<Arc<SimTree>> {
-        match disk.create(&dir.join("db")) {
+    /// A placeholder represents the tree on the disk, so that the tree takes space, and is removed with its directory.
+    fn open(&self, disk: &SimFs, dir: &Path, empty: SledFile) -> Result<OpenSimTree> {
+        let path = dir.join("db");
+        match disk.create(&path) {
             Ok(_) => drop(self.lock().remove(dir)),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error.into()),
         }
-        Ok(self.lock().entry(dir.to_path_buf()).or_default().clone())
+        let new = || Arc::new(SimTree::new(MemoryEngine::default(), empty));
+        let tree = self.lock().entry(dir.to_path_buf()).or_insert_with(new).clone();
+        disk.grow_placeholder(&path, tree.file.lock().length())?;
+        Ok(OpenSimTree {
+            tree,
+            disk: disk.clone(),
+            path,
+        })
     }
 
     /// The trees as the next process finds them after a kill.
@@ -86,12 +96,7 @@ impl SimTrees {
 
     fn reopen(&self, mut contents: impl FnMut(&Arc<SimTree>) -> MemoryEngine) -> SimTrees {
         let reopen = |(dir, tree): (&PathBuf, &Arc<SimTree>)| {
-            let flushed = contents(tree);
-            let tree = SimTree {
-                current: flushed.clone(),
-                flushed,
-                unflushed: Mutex::default(),
-            };
+            let tree = SimTree::new(contents(tree), *tree.file.lock());
             (dir.clone(), Arc::new(tree))
         };
         SimTrees(Arc::new(Mutex::new(self.lock().iter().map(reopen).collect())))
@@ -99,6 +104,15 @@ impl SimTrees {
 }
 
 impl SimTree {
+    fn new(flushed: MemoryEngine, file: SledFile) -> SimTree {
+        SimTree {
+            current: flushed.clone(),
+            flushed,
+            unflushed: Mutex::default(),
+            file: Mutex::new(file),
+        }
+    }
+
     fn flush_all_but(&self, latest: usize) -> Result<()> {
         let mut unflushed = self.unflushed.lock();
         let count = unflushed.len().saturating_sub(latest);
@@ -109,30 +123,41 @@ impl SimTree {
 }
 
 /// A process's handle on a tree.
-struct OpenSimTree(Arc<SimTree>);
+struct OpenSimTree {
+    tree: Arc<SimTree>,
+    disk: SimFs,
+    /// The placeholder.
+    path: PathBuf,
+}
 
 impl Tree for OpenSimTree {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.0.current.get(key)
+        self.tree.current.get(key)
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
         pontoon_store::threads::simulated::check_state_read();
-        self.0.current.floor(from, key)
+        self.tree.current.floor(from, key)
     }
 
     fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
-        self.0.current.scan(range)
+        self.tree.current.scan(range)
     }
 
     fn apply(&self, batch: Batch) -> Result<()> {
-        self.0.current.commit(batch.clone())?;
-        self.0.unflushed.lock().push_back(batch);
-        self.0.flush_all_but(MAX_UNFLUSHED)
+        self.tree.current.commit(batch.clone())?;
+        let mut file = self.tree.file.lock();
+        let grown = file.after_batch(self.tree.current.size_on_disk()?);
+        if grown.length() > file.length() {
+            self.disk.grow_placeholder(&self.path, grown.length())?;
+        }
+        *file = grown;
+        self.tree.unflushed.lock().push_back(batch);
+        self.tree.flush_all_but(MAX_UNFLUSHED)
     }
 
     fn flush(&self) -> Result<()> {
-        self.0.flush_all_but(0)
+        self.tree.flush_all_but(0)
     }
 
     fn sync(&self) -> Result<()> {
@@ -140,6 +165,6 @@ impl Tree for OpenSimTree {
     }
 
     fn size_on_disk(&self) -> Result<u64> {
-        self.0.current.size_on_disk()
+        Ok(self.tree.file.lock().length())
     }
 }

@@ -16,6 +16,7 @@ use super::ledger::Ledger;
 use super::member::Member;
 use super::network::Network;
 use super::plan::{Fault, LastingFault, Plan, Planned};
+use super::small_disks::writers::Writers;
 use super::trace::Trace;
 use crate::journal::Event;
 use crate::lifecycle::Removed;
@@ -26,6 +27,8 @@ use crate::server::members::join_token;
 pub(super) const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// The interval between checks of the members' applied state and journals.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// The same with small disks, whose runs are long and mostly idle.
+const RARE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between checks that read all of a member's files.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,6 +64,7 @@ pub struct World {
     pub(super) members: Vec<Member>,
     pub(super) network: Network,
     pub(super) clients: Clients,
+    pub(super) writers: Writers,
     /// The runtime of the network and the clients.
     client_runtime: Runtime,
     /// Sorted by time.
@@ -79,6 +83,8 @@ pub struct World {
     pub(super) may_fail: Vec<bool>,
     /// Per member: whether its data is damaged during the run. Otherwise the member must never report damage.
     pub(super) may_be_damaged: Vec<bool>,
+    /// Per member: whether a fault takes its disk space during the run. Otherwise its disk must never be full.
+    pub(super) was_disk_shrunk: Vec<bool>,
     /// Whether any log is damaged during the run.
     pub(super) may_damage_logs: bool,
     /// Per member: whether an operator removes it during the run.
@@ -97,13 +103,17 @@ impl World {
     /// Runs a plan to completion. An error describes a violated guarantee.
     pub fn run(plan: Plan) -> Result<(), String> {
         let mut world = World::new(plan);
+        for round in world.plan.rounds.clone() {
+            world.run_round(&round)?;
+            world.await_lagging_members()?;
+        }
         world.run_faults()?;
         world.recover()?;
         if let Some(lasting_fault) = world.plan.lasting_fault {
             world.wait_until_settled()?;
             world.check_progress_during(lasting_fault)?;
             world.recover()?;
-        } else if world.plan.has_default_timing && world.plan.voters > 1 {
+        } else if world.plan.has_default_timing && world.plan.voters > 1 && !world.plan.disk.is_small {
             world.wait_until_settled()?;
             world.check_elections_during_stalls()?;
         }
@@ -140,6 +150,7 @@ impl World {
             flipped: vec![None; plan.members],
             may_fail: vec![false; plan.members],
             may_be_damaged: vec![false; plan.members],
+            was_disk_shrunk: vec![false; plan.members],
             may_damage_logs: plan.damages_logs(),
             is_replaced: vec![false; plan.members],
             operators: Vec::new(),
@@ -149,6 +160,7 @@ impl World {
             members,
             network,
             clients,
+            writers: Writers::new(plan.seed),
             client_runtime,
             pending_actions,
             ledger: Ledger::default(),
@@ -204,6 +216,7 @@ impl World {
         for number in 0..self.members.len() {
             let time = self.member_time(number);
             let ended = self.members[number].advance(time);
+            self.check_disk(number)?;
             if let Some(ended) = ended {
                 self.ledger.shutdowns.push(self.now);
                 self.handle_exit(number, ended)?;
@@ -221,7 +234,11 @@ impl World {
             self.execute(action);
         }
         self.vary_intermittent_fault();
-        if self.interval_elapsed(CHECK_INTERVAL) {
+        if self.interval_elapsed(if self.plan.disk.is_small {
+            RARE_CHECK_INTERVAL
+        } else {
+            CHECK_INTERVAL
+        }) {
             self.check_members()?;
             self.renew_join_tokens();
         }
@@ -391,7 +408,7 @@ impl World {
         self.flipped[number] = None;
     }
 
-    fn run_faults(&mut self) -> Result<(), String> {
+    pub(super) fn run_faults(&mut self) -> Result<(), String> {
         while self.now < self.plan.length || !self.pending_actions.is_empty() {
             self.step()?;
         }
@@ -471,6 +488,7 @@ impl World {
 
     pub(super) fn check_clients(mut self) -> Result<(), String> {
         self.clients.stop();
+        self.writers.stop();
         let stopped = self.clients.stop_keys();
         let limit = self.now + RECOVERY_LIMIT;
         let mut stopped = self.spawn(stopped);
@@ -492,6 +510,7 @@ impl World {
             return Err("a watcher missed events".to_string());
         };
         self.clients.check(&operations, &watchers, &self.ledger)?;
+        self.writers.check(&self.ledger)?;
         self.trace
             .print_summary(&self.plan, &self.ledger, &operations, leases, permitted, denied);
         Ok(())

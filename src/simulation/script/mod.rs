@@ -33,9 +33,10 @@ use pontoon_store::injected_bugs::InjectedBug;
 use pontoon_test::script::Args;
 
 use self::steps::Driver;
-use super::plan::{Clients, Plan};
+use super::plan::{Clients, DiskPlan, Plan};
 use super::process::{self, Outcome, entropy};
 use super::runner::{filter_map_in_parallel, number};
+use super::small_disks::SEGMENT_BYTES;
 
 /// A plan that loops is killed after this much CPU time. Most plans take a second.
 const CPU_LIMIT_SECONDS: u64 = 30;
@@ -129,10 +130,14 @@ fn seed() -> u64 {
     number("PONTOON_SEED").unwrap_or(1)
 }
 
-/// Parses `cluster voters=N [auth] [reuses_addresses] [snapshot_count=N] [kept_entries=N] [flags(MEMBER FLAG, …)]`.
+/// Parses `cluster voters=N [auth] [reuses_addresses] [snapshot_count=N] [kept_entries=N] [disk_segments=N]
+/// [flags(MEMBER FLAG, …)]`. `disk_segments` selects [small disks](super::small_disks).
 fn settings(args: &mut Args) -> Plan {
     assert_eq!(args.word(), "cluster", "a plan begins with its settings");
     let voters = args.option("voters").expect("the number of voters");
+    let disk = args
+        .option("disk_segments")
+        .map_or(DiskPlan::LARGE, |segments| DiskPlan::small(segments, 4));
     Plan {
         seed: seed(),
         members: voters,
@@ -143,7 +148,8 @@ fn settings(args: &mut Args) -> Plan {
         reuses_addresses: args.flag("reuses_addresses"),
         max_delay_ms: 5,
         snapshot_count: args.option("snapshot_count").unwrap_or(10_000),
-        segment_bytes: 4096,
+        segment_bytes: if disk.is_small { SEGMENT_BYTES } else { 4096 },
+        disk,
         disk_delay: Duration::ZERO,
         kept_entries: args.option("kept_entries").unwrap_or(5),
         keep_revisions: None,
@@ -152,6 +158,7 @@ fn settings(args: &mut Args) -> Plan {
         flags: args.list("flags", |flag| (flag.number(), flag.word())),
         length: Duration::ZERO,
         faults: Vec::new(),
+        rounds: Vec::new(),
         lasting_fault: None,
     }
 }

@@ -8,6 +8,8 @@
 //! | `zero M TEXT` | zeroes the log from the text to its end |
 //! | `lose_block M` | removes the oldest block of versions from the tree of a stopped member |
 //! | `remove M DIR` | removes a directory |
+//! | `fill_disks WRITERS PUTS BYTES` | writes transactions through every member, until the disks are full |
+//! | `free_space PERCENT` | stops those writers, deletes that share of their keys, compacts, and waits until writes resume |
 //! | `run TIME` | lets time pass |
 //! | `await M EVENT` | waits until the member has had an [event](label) since the last `forget` |
 //! | `absent M EVENT` | checks that it has had no such event |
@@ -30,6 +32,7 @@ use super::requests::{Failure, Request};
 use crate::journal::Event;
 use crate::raft::repair::RepairSource;
 use crate::simulation::plan::{Fault, Plan};
+use crate::simulation::small_disks::writers::Load;
 use crate::simulation::world::{Exit, Observation, World};
 
 /// The default of `within`.
@@ -77,6 +80,12 @@ impl Driver {
             "zero" => self.zero(args.number(), &args.word()),
             "lose_block" => self.lose_block(args.number()),
             "remove" => self.remove(args.number(), &args.word()),
+            "fill_disks" => self.world.fill_disks(load(args))?,
+            "free_space" => {
+                self.world.free_space(args.number())?;
+                self.world.await_writes()?;
+                self.world.await_lagging_members()?;
+            }
             "run" => self.world.run_for(*args.number::<humantime::Duration>())?,
             "await" => self.run_until(has_event(args.number(), args.word()))?,
             "absent" => assert!(
@@ -179,6 +188,17 @@ impl Driver {
 
 fn members(args: &mut Args) -> impl Iterator<Item = usize> {
     args.rest().into_iter().map(|number| number.parse().unwrap())
+}
+
+fn load(args: &mut Args) -> Load {
+    Load {
+        writers: args.number(),
+        puts: args.number(),
+        value_bytes: args.number(),
+        varies: false,
+        overwrites: false,
+        pause: Duration::ZERO,
+    }
 }
 
 /// Parses the name of a variant, followed by its fields in JSON.
