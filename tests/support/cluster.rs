@@ -219,6 +219,12 @@ impl Cluster {
         member.volume = Some(Volume::at(&member.data_dir(), mib));
     }
 
+    /// Like `limit_disk`, for an image that is too large for the cluster's directory, which is in memory.
+    pub fn limit_disk_with_image(&mut self, member: usize, mib: u64, image: &Path) {
+        let member = &mut self.members[member];
+        member.volume = Some(Volume::with_image(&member.data_dir(), mib, image));
+    }
+
     /// Limits a stopped member's memory to this many MiB. It needs a [`Volume`], and gets an empty one
     /// of 1 GiB if it has none. Needs root.
     pub fn limit_memory(&mut self, member: usize, mib: u64) {

@@ -17,16 +17,20 @@ pub struct Volume {
 impl Volume {
     /// Mounts an empty volume of this many MiB at `path`. Its image is a sibling of `path`.
     pub fn at(path: &Path, mib: u64) -> Volume {
+        Volume::with_image(path, mib, &path.with_extension("img"))
+    }
+
+    /// Like [`Volume::at`], and creates the image at `image`.
+    pub fn with_image(path: &Path, mib: u64, image: &Path) -> Volume {
         std::fs::create_dir_all(path).unwrap();
-        let image = path.with_extension("img");
-        let file = File::create(&image).unwrap();
+        let file = File::create(image).unwrap();
         file.set_len(mib << 20).unwrap();
         let format = ["-q", "-m0", "-b4096", "-N4096", "-O^has_journal"];
-        run(Command::new("mkfs.ext4").args(format).arg(&image));
+        run(Command::new("mkfs.ext4").args(format).arg(image));
         fallocate(&file, FallocateFlags::empty(), 0, mib << 20).expect("cannot allocate the image");
         run(Command::new("mount")
             .arg("-oloop,noinit_itable")
-            .arg(&image)
+            .arg(image)
             .arg(path));
         let volume = Volume { path: path.into() };
         std::fs::remove_dir(path.join("lost+found")).unwrap();

@@ -4,6 +4,7 @@ pub mod backup;
 mod copies;
 pub mod divergence;
 pub mod fixtures;
+mod full_volume;
 mod log_damage;
 pub mod memory;
 mod nospace;
