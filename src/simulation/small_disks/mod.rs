@@ -26,6 +26,7 @@ use self::writers::Load;
 use super::member::Member;
 use super::support::rpc::put_request;
 use super::world::{Action, RECOVERY_LIMIT, World};
+use crate::journal::status::member::DiskShortage;
 
 pub const SCALE: usize = 64;
 pub const SEGMENT_BYTES: u64 = (1 << 20) / SCALE as u64;
@@ -126,7 +127,8 @@ impl World {
                 if replica.is_some_and(|replica| replica.reader().revision() >= revision) {
                     break;
                 }
-                if replica.is_some_and(|replica| replica.snapshots().lacked_room())
+                let shortage = replica.and_then(|replica| replica.disk().shortage());
+                if matches!(shortage, Some(DiskShortage::NoRoomForSnapshot))
                     && self.members[number].enlarge_disk(3 * self.plan.disk.bytes)
                 {
                     self.record(&format!("enlarged the disk of m{number} for a snapshot"));
