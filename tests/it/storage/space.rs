@@ -267,37 +267,51 @@ async fn follower_with_a_low_disk_keeps_up_while_another_is_full() {
     }
 }
 
-/// The member's disk fills up either before or after it has applied its own alarm.
+/// The member's disk fills up after it has applied its own alarm.
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn member_with_a_full_disk_clears_its_alarm_when_the_others_are_back() {
     const FULL: usize = 2;
-    for applies_alarm in [false, true] {
-        let (disks, mut cluster) = start_on_volumes(3, "128m").await;
-        cluster
-            .pontoon(0, &["move-leader", &cluster.members[0].name])
-            .await;
-        cluster.await_serving(FULL).await;
-        fill_volume(&disks[FULL], if applies_alarm { 12 } else { 1 });
-        cluster.await_logged(FULL, "started eager garbage").await;
-        let last = cluster.figure(0, "last").await.unwrap();
-        cluster.terminate(1).await;
-        wait_for(PATIENCE, "the alarm's entry", || async {
-            (cluster.figure(0, "last").await? > last).then_some(())
-        })
+    let (disks, mut cluster) = start_on_volumes(3, "128m").await;
+    cluster
+        .pontoon(0, &["move-leader", &cluster.members[0].name])
         .await;
-        if applies_alarm {
-            cluster.await_logged(FULL, "raised its NOSPACE alarm").await;
-            fill_volume(&disks[FULL], 1);
-        }
-        cluster.await_logged(FULL, "the disk is full").await;
+    cluster.await_serving(FULL).await;
+    fill_volume(&disks[FULL], 12);
+    cluster.await_logged(FULL, "started eager garbage").await;
+    cluster.terminate(1).await;
+    cluster.await_logged(FULL, "raised its NOSPACE alarm").await;
+    fill_volume(&disks[FULL], 1);
+    cluster.await_logged(FULL, "the disk is full").await;
 
-        cluster.restart(1).await;
-        delete(&cluster, "entry that the member cannot apply", "").await;
-        assert_eq!(alarms(&cluster).await.len(), 1);
-        await_writes(&cluster, 0).await;
-        cluster.await_logged(FULL, "cleared its NOSPACE alarm").await;
-    }
+    cluster.restart(1).await;
+    delete(&cluster, "entry that the member cannot apply", "").await;
+    assert_eq!(alarms(&cluster).await.len(), 1);
+    await_writes(&cluster, 0).await;
+    cluster.await_logged(FULL, "cleared its NOSPACE alarm").await;
+}
+
+/// It could not log the alarm's entry, which would then wait in the leader's log.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn needed_follower_with_a_full_disk_raises_no_alarm() {
+    const FULL: usize = 2;
+    let (disks, mut cluster) = start_on_volumes(3, "128m").await;
+    cluster
+        .pontoon(0, &["move-leader", &cluster.members[0].name])
+        .await;
+    cluster.await_serving(FULL).await;
+    fill_volume(&disks[FULL], 1);
+    cluster.await_logged(FULL, "the disk is full").await;
+    cluster.terminate(1).await;
+    // The leader admits writes until the stopped member's report has expired.
+    wait_for(2 * PATIENCE, "a refusal for lack of space", || async {
+        let refused = cluster.client(0).put("refused", "v").await.unwrap_err();
+        (refused.code() == Code::ResourceExhausted).then_some(())
+    })
+    .await;
+    let log = cluster.members[FULL].log();
+    assert!(!log.contains("NOSPACE"), "{log}");
 }
 
 /// The entries that it lacks may replace the stopped member, or raise an operator's alarm.
@@ -472,6 +486,11 @@ async fn writes_are_refused_while_no_quorum_has_space() {
     for member in followers {
         cluster.await_logged(member, "the disk is full").await;
     }
+    wait_for(PATIENCE, "doctor to name the cause", || async {
+        let output = cluster.try_pontoon(leader, &["doctor"]).await.err()?;
+        output.contains("no majority has disk space").then_some(())
+    })
+    .await;
     for member in 0..3 {
         wait_for(2 * PATIENCE, "a refusal for lack of space", || async {
             let refused = cluster.client(member).put("refused", "v").await.unwrap_err();

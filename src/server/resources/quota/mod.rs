@@ -48,8 +48,8 @@ use self::own_alarm::OwnAlarm;
 use self::recovery::Recovery;
 use super::memory::MemoryLimit;
 use crate::journal::event::TransferReason;
-use crate::raft::disk_space::Use;
 use crate::raft::disk_space::policy::Shortage;
+use crate::raft::disk_space::{DiskSpace, Use};
 use crate::raft::proposals::space::{Growth, Room, Space};
 use crate::raft::replica::Replica;
 use crate::server::proposals::Proposer;
@@ -299,7 +299,10 @@ impl QuotaGuard {
             replica.transfers().step_down(TransferReason::LowDisk).await;
             return;
         }
-        if own_alarm::is_active(replica) {
+        // This follower is needed for the alarm's entry, but would refuse it. The entry would stall the leader, and
+        // commit only when there is space again, with no claim left to clear it.
+        let cannot_commit = is_only_disk && replica.disk().level() == DiskSpace::Full && !replica.is_leader();
+        if cannot_commit || own_alarm::is_active(replica) {
             return;
         }
         if space.quota.is_exhausted() {
