@@ -144,7 +144,7 @@ impl Store {
     fn read_stored(&self, handles: &[PairHandle], missing: &[usize], caching: Caching) -> Result<Loaded> {
         self.record_misses(missing.len());
         let stored = self.stored();
-        let mut loaded: Loaded = smallvec::from_elem(None, handles.len());
+        let mut loaded = Loaded::from_iter(std::iter::repeat_n(None, handles.len()));
         stored.read_direct(handles, missing, 0, &mut |at, verified| {
             loaded[at] = Some(verified.buffer.slice_ref(verified.encoded));
         });
