@@ -1,4 +1,4 @@
-//! Outcomes of commands that this member forwarded to a leader, learned from the entries that it applies
+//! Outcomes of commands that this member proposed or forwarded to a leader, learned from the entries that it applies
 //! itself.
 //!
 //! A follower applies every committed entry, and each command carries a random id. A forwarded command is
@@ -27,6 +27,10 @@
 //! socket until it wakes, even if it is the leader again by then, because that is another term.
 //!
 //! The fourth rule covers a stream that broke without a leader change; `fence.rs` explains it.
+//!
+//! **A leader registers its own commands too.** It normally gets their replies from openraft, and then ignores
+//! this table. If a successor truncates its log, openraft reports an unknown outcome, because a third member
+//! may still commit the entries. The first and the third rule then resolve them.
 //!
 //! **Assumptions.** A command is registered before it is sent, so its entry is applied after that. Installing
 //! a snapshot skips entries, so for commands registered before it, a missing entry proves nothing, and the

@@ -27,9 +27,13 @@ impl Replica {
 
     /// Whether this member considers itself the leader.
     pub fn is_leader(&self) -> bool {
-        self.view()
-            .leader_id()
-            .is_some_and(|leader| leader.node_id == self.identity().member_id())
+        self.own_term().is_some()
+    }
+
+    /// This member and its term, if it considers itself the leader.
+    pub fn own_term(&self) -> Option<LeaderId> {
+        let leader = self.view().leader_id();
+        leader.filter(|leader| leader.node_id == self.identity().member_id())
     }
 
     pub fn term(&self) -> u64 {

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::metrics::Metrics;
 use crate::raft::disk_space::{Disk, Reservation};
-use crate::raft::entry::leader_id;
+use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::proposals::batcher::{Allowance, ProposalBatcher, await_entry, await_outcome};
 use crate::raft::proposals::forward_codec::ForwardResult;
@@ -37,22 +37,36 @@ impl Proposals {
 
     /// Proposes an encoded command and waits until it is applied locally. Fails on a follower.
     pub async fn propose(&self, command: Bytes) -> Result<CommandResult, ProposeError> {
+        let no_leader = || ProposeError::NotProposed("no leader is known".to_string());
+        let leader = self.view.leader_id().ok_or_else(no_leader)?;
+        self.propose_as(leader, command).await
+    }
+
+    /// Like `propose`, and fails unless this member is `leader`, in that term.
+    pub async fn propose_as(&self, leader: LeaderId, command: Bytes) -> Result<CommandResult, ProposeError> {
         self.admit().await?;
         let _room = self.reserve_disk(&command)?;
-        // Forwarded commands also specify the leader, and openraft only batches commands that specify the
-        // same one.
-        let leader = self.view.leader_id();
-        let result = self.batcher.enqueue(None, leader, command, Allowance::Small);
+        let result = self
+            .batcher
+            .enqueue(None, Some(leader), command, Allowance::Small);
         await_outcome(result.await).await
     }
 
-    /// Like `propose`, for a [large command](crate::raft::capacity). Fails while another one is not applied yet.
-    pub async fn propose_large(&self, command: Bytes) -> Result<CommandResult, ProposeError> {
+    /// Like `propose_as`, for a [large command](crate::raft::capacity). Fails while another one is not applied yet.
+    pub async fn propose_large(
+        &self,
+        leader: LeaderId,
+        command: Bytes,
+    ) -> Result<CommandResult, ProposeError> {
         self.admit().await?;
         let _room = self.reserve_disk(&command)?;
-        let leader = self.view.leader_id();
         let applied = *self.applied.borrow();
-        await_outcome(self.batcher.enqueue_large(None, leader, command, applied).await?).await
+        await_outcome(
+            self.batcher
+                .enqueue_large(None, Some(leader), command, applied)
+                .await?,
+        )
+        .await
     }
 
     fn reserve_disk(&self, command: &Bytes) -> Result<Option<Reservation>, ProposeError> {

@@ -25,9 +25,10 @@
 //! **Forwarding.** A follower sends its commands to the leader in batches ([`forwarder`]). It gets each
 //! command's outcome from its own log ([`crate::raft::proposals::forwarded`]). So a client that wrote through
 //! a follower can read its write there. If the leader is killed, paused or partitioned, the followers'
-//! clients wait for an election, but their requests do not fail. If no later leader is elected, the outcome
-//! stays unknown and the request times out.
+//! clients wait for an election, but their requests do not fail. A deposed leader settles its own commands in
+//! the same way. If no later leader is elected, the outcome stays unknown and the request times out.
 
+mod awaited;
 pub mod forwarder;
 pub mod window;
 
@@ -46,9 +47,10 @@ use pontoon_proto::pb::pontoon::peer::Shortage;
 use pontoon_store::state::auth::Principal;
 use pontoon_store::state::{self, Estimate, ReadSize};
 use prost::Message;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
+use self::awaited::AwaitedOutcome;
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
 use self::window::Place;
 use super::credentials::{Caller, Credentials};
@@ -56,7 +58,8 @@ use super::{MAX_AUTH_ATTEMPTS, Server};
 use crate::admission::{Account, Permit, Resource, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::CommandResult;
-use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
+use crate::raft::entry::LeaderId;
+use crate::raft::proposals::forwarded::ProposalOutcome;
 use crate::raft::proposals::space::Growth;
 use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
 use crate::traces::{Phase, phase, phase_at};
@@ -344,21 +347,18 @@ impl Proposer {
         if let Some(why) = self.replica.health().unavailable() {
             return Err(ProposeError::NotProposed(why.to_string()));
         }
-        let is_leader = self.replica.is_leader();
-        let phase = phase_at(if is_leader { Phase::Commit } else { Phase::Forward }, now);
-        let outcome = if is_leader {
-            let proposals = self.replica.proposals();
-            let _charge = proposals
-                .space()
-                .charge(proposal.growth)
-                .map_err(ProposeError::NoSpace)?;
-            if proposal.is_large {
-                Box::pin(proposals.propose_large(proposal.command)).await
+        let own_term = self.replica.own_term();
+        let phase = phase_at(
+            if own_term.is_some() {
+                Phase::Commit
             } else {
-                proposals.propose(proposal.command).await
-            }
-        } else {
-            self.forward(proposal, phase.traceparent()).await
+                Phase::Forward
+            },
+            now,
+        );
+        let outcome = match own_term {
+            Some(leader) => self.propose_as(leader, proposal).await,
+            None => self.forward(proposal, phase.traceparent()).await,
         };
         if let Ok(CommandResult {
             committed_at: Some(committed_at),
@@ -370,14 +370,32 @@ impl Proposer {
         outcome
     }
 
-    async fn forward(&self, proposal: Proposal, traceparent: Option<String>) -> ProposalOutcome {
-        // Declared before the channel, so that it is dropped after it: see [`ForwardedProposals::register`].
-        let mut request = AwaitedOutcome {
-            forwarded: self.replica.forwarded_proposals(),
-            id: proposal.id,
-            resolved: false,
+    /// Appends a command to this member's log. If a later leader discards its entry, the log settles the
+    /// outcome, as for a forwarded command.
+    async fn propose_as(&self, leader: LeaderId, proposal: Proposal) -> ProposalOutcome {
+        let (request, outcome_tx) = AwaitedOutcome::new(self.replica.forwarded_proposals(), proposal.id);
+        if !request.forwarded.register(proposal.id, leader, outcome_tx) {
+            return request.wait().await;
+        }
+        let proposals = self.replica.proposals();
+        let charge = proposals
+            .space()
+            .charge(proposal.growth)
+            .map_err(ProposeError::NoSpace)?;
+        let outcome = if proposal.is_large {
+            Box::pin(proposals.propose_large(leader, proposal.command)).await
+        } else {
+            proposals.propose_as(leader, proposal.command).await
         };
-        let (outcome_tx, outcome) = oneshot::channel();
+        drop(charge);
+        match outcome {
+            Err(ProposeError::Unknown(_)) => request.wait().await,
+            outcome => outcome,
+        }
+    }
+
+    async fn forward(&self, proposal: Proposal, traceparent: Option<String>) -> ProposalOutcome {
+        let (request, outcome_tx) = AwaitedOutcome::new(self.replica.forwarded_proposals(), proposal.id);
         let stopped = || ProposeError::NotProposed("this member is stopping".to_string());
         self.forward
             .send(PendingProposal {
@@ -387,9 +405,7 @@ impl Proposer {
             })
             .await
             .map_err(|_| stopped())?;
-        let outcome = outcome.await;
-        request.resolved = outcome.is_ok();
-        outcome.map_err(|_| ProposeError::Unknown("this member is stopping".to_string()))?
+        request.wait().await
     }
 
     // Most writes need none of the following.
@@ -438,22 +454,6 @@ impl Proposer {
                 Err(Error::TooManyRequests) if Instant::now() < deadline => backoff.wait(&self.replica).await,
                 response => return response,
             }
-        }
-    }
-}
-
-/// A request that waits for the outcome of its forwarded command. If it is dropped early, the command is no
-/// longer tracked.
-struct AwaitedOutcome<'a> {
-    forwarded: &'a ForwardedProposals,
-    id: u64,
-    resolved: bool,
-}
-
-impl Drop for AwaitedOutcome<'_> {
-    fn drop(&mut self) {
-        if !self.resolved {
-            self.forwarded.cancel(self.id);
         }
     }
 }

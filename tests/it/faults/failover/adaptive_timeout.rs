@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::load::Load;
 use super::{await_links, await_status, put_somewhere, term};
 use crate::support::cluster::Cluster;
 
@@ -59,4 +60,24 @@ async fn election_timeout_that_is_set_is_not_shortened() {
     let first_term = term(&cluster, 0).await;
     let stalled = stall_leader(&cluster).await;
     assert_eq!(term(&cluster, (stalled + 1) % 3).await, first_term);
+}
+
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn stall_of_the_leader_fails_no_request_on_any_member() {
+    for _ in 0..3 {
+        let cluster = Cluster::start(3).await;
+        await_links(&cluster).await;
+        let first_term = term(&cluster, 0).await;
+        let loads = [0, 1, 2].map(|member| Load::start(&cluster, member));
+        put_somewhere(&cluster, "key", "value").await;
+        let stalled = stall_leader(&cluster).await;
+        for load in loads {
+            load.finish().await;
+        }
+        assert!(
+            term(&cluster, stalled).await > first_term,
+            "the leader was not replaced"
+        );
+    }
 }
