@@ -2,10 +2,10 @@
 """Measures how long clients cannot write when the leader fails, on Pontoon and etcd, and prints one Markdown
 table.
 
-Clients use only the healthy members. For each fault the table gives the longest gap between acknowledged
-writes on the worst of these members (the median, if there are several trials), the failed requests of all
-trials, and the throughput while the fault lasts as a share of that before it. Each trial is also reported on
-standard error.
+For each fault the table gives the longest gap between acknowledged writes on the worst healthy member (the
+median, if there are several trials), the failed requests of all trials on the healthy members and on the
+faulty one, and the throughput while the fault lasts as a share of that before it. Each trial is also reported
+on standard error.
 
   bench/failover.py                        all faults except the long ones, on both stores
   bench/failover.py --rows kill,loss --stores pontoon --trials 5
@@ -73,9 +73,11 @@ BUSY_LOOPS_PER_CORE = 2
 
 
 def report(name: str, trial: Trial) -> Trial:
-    gap, _, share, remarks = cells([trial])
+    gap, _, own_errors, share, remarks = cells([trial])
     errors = ", ".join(f"{count} × {kind}" for kind, count in trial.errors.items()) or "none"
-    say(f"{name}: gap {gap}; throughput {share}; errors: {errors}{remarks and '; '}{remarks}")
+    say(f"{name}: gap {gap}; throughput {share}; errors: {errors}, and {own_errors} on the faulty member")
+    if remarks:
+        say(f"{name}: {remarks}")
     return trial
 
 

@@ -50,6 +50,8 @@ class Trial:
     # None if no write completed before the fault.
     throughput_share: float | None
     remarks: tuple[str, ...] = ()
+    # The failed requests of the clients of the faulty member, which `errors` omits.
+    own_errors: int = 0
 
 
 @dataclass(frozen=True)
@@ -74,7 +76,9 @@ def rate(times: Sequence[float], interval: Interval) -> float:
     return sum(start <= at < end for at in times) / (end - start)
 
 
-def analyze(records: Sequence[Record], timeline: Timeline, remarks: Sequence[str] = ()) -> Trial:
+def analyze(
+    records: Sequence[Record], timeline: Timeline, remarks: Sequence[str] = (), faulty: Record | None = None
+) -> Trial:
     completed = [at for record in records for at in record.completed]
     before = rate(completed, timeline.before)
     return Trial(
@@ -83,6 +87,7 @@ def analyze(records: Sequence[Record], timeline: Timeline, remarks: Sequence[str
         errors=Counter(kind for record in records for at, kind in record.errors if at >= timeline.fault),
         throughput_share=rate(completed, timeline.during) / before if before else None,
         remarks=tuple(remarks),
+        own_errors=sum(at >= timeline.fault for at, _ in faulty.errors) if faulty else 0,
     )
 
 
@@ -134,12 +139,14 @@ def gap_cell(trials: Sequence[Trial]) -> str:
 
 
 def cells(trials: Sequence[Trial]) -> list[str]:
-    """The gap, the errors of all trials, the median throughput share, and the remarks."""
+    """The gap, the errors of all trials on the healthy members and on the faulty one, the median throughput
+    share, and the remarks."""
     shares = [trial.throughput_share for trial in trials if trial.throughput_share is not None]
     remarks = Counter(remark for trial in trials for remark in trial.remarks)
     return [
         gap_cell(trials),
         f"{sum(trial.errors.total() for trial in trials):,}",
+        f"{sum(trial.own_errors for trial in trials):,}",
         f"{statistics.median(shares):.0%}" if shares else "n/a",
         "; ".join(text if len(trials) == 1 else f"{text} ({count}×)" for text, count in remarks.items()),
     ]
@@ -148,14 +155,14 @@ def cells(trials: Sequence[Trial]) -> list[str]:
 def table(stores: Sequence[str], rows: Sequence[tuple[str, Sequence[Sequence[Trial]]]]) -> str:
     """Each row has a title and the trials of each store. No trials means that the measurement failed. The
     remarks follow as a list."""
-    figure_names = ("longest gap", "failed requests", "throughput")
+    figure_names = ("longest gap", "failed requests", "failed on the faulty member", "throughput")
     columns = [f"{figure}: {store}" for figure in figure_names for store in stores]
     lines = [["fault", *columns], ["---", *["---:"] * len(columns)]]
     notes = []
     for title, results in rows:
-        figures = (cells(trials) if trials else ["not measured", "n/a", "n/a", ""] for trials in results)
-        gaps, errors, shares, remarks = zip(*figures, strict=True)
-        lines.append([title, *gaps, *errors, *shares])
+        figures = (cells(trials) if trials else ["not measured", "n/a", "n/a", "n/a", ""] for trials in results)
+        gaps, errors, own_errors, shares, remarks = zip(*figures, strict=True)
+        lines.append([title, *gaps, *errors, *own_errors, *shares])
         notes += [f"- {title}, {store}: {text}." for store, text in zip(stores, remarks, strict=True) if text]
     text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
     return "\n".join([text, "", *notes]) if notes else text

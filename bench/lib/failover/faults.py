@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import os
 import signal
 import subprocess
@@ -52,7 +53,6 @@ MAX_PACKET_BYTES = 1400
 STALL_S = 2.5
 BETWEEN_STALLS_S = 3.5
 
-# The clients need no keep-alives to match, because none of them is connected to the faulty member.
 FAST = Setup(flags=("--heartbeat-interval=50", "--election-timeout=250"))
 SLOW_DISKS = Setup(slow_disks=True)
 LARGE_VALUES = Workload(value_size=512 << 10, min_probe_interval_s=0.02)
@@ -99,6 +99,16 @@ async def load_others(
 
 
 @contextlib.asynccontextmanager
+async def load_faulty(address: Address, workload: Workload) -> AsyncIterator[MemberLoad]:
+    """A light load without probes, which only counts the failed requests of the faulty member's own clients."""
+    load = MemberLoad(address, Workload(timeout_s=workload.timeout_s, min_probe_interval_s=math.inf, pause_s=0.02))
+    try:
+        yield load
+    finally:
+        await load.stop()
+
+
+@contextlib.asynccontextmanager
 async def in_background(work: Coroutine[None, None, None]) -> AsyncIterator[None]:
     task = asyncio.create_task(work)
     try:
@@ -118,7 +128,10 @@ async def window(seconds: float) -> tuple[float, float]:
 async def measure_outage(addresses: Sequence[Address], remove: Callable[[int], None]) -> tuple[int, Trial]:
     """Returns the removed leader and the result. `remove` returns once the fault is in effect."""
     leader = await healthy_leader(addresses)
-    async with load_others(addresses, leader.member, Workload()) as loads:
+    async with (
+        load_others(addresses, leader.member, Workload()) as loads,
+        load_faulty(addresses[leader.member], Workload()) as own,
+    ):
         before = await window(OUTAGE_WINDOW_S)
         # A trial that removes a follower would flatter the result, so it is marked.
         claims = await leader_claims(addresses)
@@ -138,7 +151,7 @@ async def measure_outage(addresses: Sequence[Address], remove: Callable[[int], N
         during = await window(OUTAGE_WINDOW_S)
     await asyncio.sleep(removed + MIN_OUTAGE_S - monotonic())
     return leader.member, analyze(
-        [load.record for load in loads], Timeline(before, during, during[1]), remarks
+        [load.record for load in loads], Timeline(before, during, during[1]), remarks, own.record
     )
 
 
@@ -250,7 +263,10 @@ class Sickness:
         faulty = scene.followers[0] if self.hits_follower else leader.member
         tracker = asyncio.create_task(scene.track_leaders())
         try:
-            async with load_others(cluster.addresses, faulty, self.workload) as loads:
+            async with (
+                load_others(cluster.addresses, faulty, self.workload) as loads,
+                load_faulty(cluster.addresses[faulty], self.workload) as own,
+            ):
                 await asyncio.sleep(WARMUP_S)
                 before = await window(self.window_s)
                 if scene.elected:
@@ -267,7 +283,7 @@ class Sickness:
             scene.remarks.append(f"{writes * self.workload.value_size >> 20:,} MiB written")
         if (self.keeps_leader or len(scene.elected) != 1) and not self.sync_delay_s:
             scene.remarks.append(describe_leader_changes(scene.elected, leader, timeline.fault))
-        return analyze([load.record for load in loads], timeline, scene.remarks)
+        return analyze([load.record for load in loads], timeline, scene.remarks, own.record)
 
 
 @contextlib.asynccontextmanager

@@ -64,11 +64,16 @@ class Trials(unittest.TestCase):
         self.assertEqual((result.gap_s, result.throughput_share), (1, 0))
 
     def test_no_baseline_gives_no_share(self):
-        self.assertEqual(cells([analyze([writes(range(11, 25))], TIMELINE)])[2], "n/a")
+        self.assertEqual(cells([analyze([writes(range(11, 25))], TIMELINE)])[3], "n/a")
 
     def test_errors_count_from_the_fault(self):
         records = [Record(errors=[(9, "timeout"), (11, "timeout")]), Record(errors=[(12, "HTTP 503")])]
         self.assertEqual(analyze(records, TIMELINE).errors, {"timeout": 1, "HTTP 503": 1})
+
+    def test_errors_of_the_faulty_member_count_separately(self):
+        faulty = Record(errors=[(9, "timeout"), (11, "HTTP 503")])
+        result = analyze([writes(range(25))], TIMELINE, faulty=faulty)
+        self.assertEqual((result.errors, result.own_errors, result.gap_s), ({}, 1, 1))
 
 
 class Leaders(unittest.TestCase):
@@ -112,7 +117,7 @@ class Dns(unittest.TestCase):
 class Table(unittest.TestCase):
     def test_several_trials_give_median_worst_and_all_errors(self):
         trials = [trial(0.02, errors=1, share=0.5), trial(1.5, errors=2, share=2), trial(0.03, share=0.9)]
-        self.assertEqual(cells(trials), ["30 ms, worst 1.50 s of 3", "3", "90%", ""])
+        self.assertEqual(cells(trials), ["30 ms, worst 1.50 s of 3", "3", "0", "90%", ""])
 
     def test_median_does_not_hide_a_trial_without_recovery(self):
         trials = [trial(0.02), trial(0.02), trial(8, recovered=False)]
@@ -126,8 +131,8 @@ class Table(unittest.TestCase):
         self.assertEqual(
             table(["A", "B"], rows).splitlines()[2:],
             [
-                "| Pause | 50 ms | **no recovery** | 0 | 4 | 100% | 0% |",
-                "| Loss | not measured | 1.00 s | n/a | 0 | n/a | 100% |",
+                "| Pause | 50 ms | **no recovery** | 0 | 4 | 0 | 0 | 100% | 0% |",
+                "| Loss | not measured | 1.00 s | n/a | 0 | n/a | 0 | n/a | 100% |",
                 "",
                 "- Pause, B: no leader.",
             ],
