@@ -20,8 +20,8 @@ pub struct PeerTraffic {
     pub sent_bytes: Counter,
     /// Bytes of requests and responses received from the peer.
     pub received_bytes: Counter,
-    /// Frames of its requests that were too large for one packet.
-    pub large_request_frames: Counter,
+    /// The bytes that have arrived of its incomplete message.
+    pub arriving_bytes: AtomicU64,
     /// Requests to the peer that failed to connect or lost their connection.
     pub sent_failures: Counter,
     /// Requests from the peer that were interrupted.
@@ -76,7 +76,7 @@ impl PeerTraffic {
         PeerTraffic {
             sent_bytes: Counter::default(),
             received_bytes: Counter::default(),
-            large_request_frames: Counter::default(),
+            arriving_bytes: AtomicU64::new(0),
             sent_failures: Counter::default(),
             received_failures: Counter::default(),
             round_trips: Histogram::new(100, 16),

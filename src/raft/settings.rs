@@ -14,6 +14,9 @@ use std::time::Duration;
 
 use openraft::SnapshotPolicy;
 
+/// An append replaces a heartbeat for at most this long. It is half of the default interval.
+const MAX_HEARTBEAT_SUPPRESSION: Duration = Duration::from_millis(50);
+
 /// Raft's timing, from etcd's two flags.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
@@ -67,8 +70,10 @@ impl Timing {
             cluster_name: "pontoon".to_string(),
             heartbeat_interval: self.heartbeat.as_millis() as u64,
             // An acknowledged append replaces a heartbeat. The gap between two requests stays below two
-            // intervals, which `leadership` relies on.
-            heartbeat_min_interval: Some(self.heartbeat.as_millis() as u64 / 2),
+            // intervals, which `leadership` relies on, also if a follower has a shorter interval.
+            heartbeat_min_interval: Some(
+                (self.heartbeat / 2).min(MAX_HEARTBEAT_SUPPRESSION).as_millis() as u64
+            ),
             enable_elect: false,
             election_timeout_min: request_timeout,
             election_timeout_max: request_timeout + 1,

@@ -26,8 +26,8 @@ pub enum Link {
     Hold,
     /// Forwards all traffic after this delay.
     Late(Duration),
-    /// Limits each connection to about 1 MB/s.
-    Throttled,
+    /// Limits each connection to about this many Mbit/s.
+    Throttled(u64),
     /// Rejects new connections, as without DNS. Open ones work.
     RefuseNew,
     /// Holds the connections that are open, as TCP's backoff does after a partition. New ones work.
@@ -136,8 +136,9 @@ async fn pump(
     let write = async move {
         while let Some((due, bytes)) = in_flight.recv().await {
             tokio::time::sleep_until(due).await;
-            if *state.borrow() == Link::Throttled {
-                tokio::time::sleep(Duration::from_micros(bytes.len() as u64)).await;
+            let link = *state.borrow();
+            if let Link::Throttled(mbit) = link {
+                tokio::time::sleep(Duration::from_micros(8 * bytes.len() as u64 / mbit)).await;
             }
             let passes = |link: &Link| match link {
                 Link::Hold => false,

@@ -15,6 +15,7 @@ use std::task::{Context, Poll, Waker};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 
 use super::coalescing_writer::CoalescingWriter;
 
@@ -36,6 +37,8 @@ struct Inner<S> {
     written: usize,
     /// Bytes read since the last flush.
     read: usize,
+    /// When bytes were last read.
+    read_at: Instant,
     /// Whether a [`FlushHandle`] flushes the stream. False after an upgrade to another protocol.
     is_driven: bool,
     /// The writer that is waiting for the socket to drain. A socket keeps only the waker of its last write,
@@ -69,6 +72,7 @@ pub fn defer_flushes<S>(stream: S) -> (DeferredFlushStream<S>, FlushHandle<S>) {
         failed: None,
         written: 0,
         read: 0,
+        read_at: Instant::now(),
         is_driven: true,
         blocked_writer: None,
     }));
@@ -100,6 +104,14 @@ impl<S: AsyncWrite + Unpin> FlushHandle<S> {
     pub fn is_turn_over(&self) -> bool {
         let inner = lock(&self.0);
         inner.written >= TURN_BYTES || inner.read >= TURN_READ_BYTES
+    }
+}
+
+impl<S> FlushHandle<S> {
+    /// A function that returns when the stream last received bytes.
+    pub fn last_read(&self) -> impl Fn() -> Instant + use<S> {
+        let inner = self.0.clone();
+        move || lock(&inner).read_at
     }
 }
 
@@ -152,7 +164,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for DeferredFlushStream<S> {
         }
         let before = buf.filled().len();
         let polled = Pin::new(&mut inner.stream).poll_read(cx, buf);
-        inner.read = inner.read.saturating_add(buf.filled().len() - before);
+        if buf.filled().len() > before {
+            inner.read = inner.read.saturating_add(buf.filled().len() - before);
+            inner.read_at = Instant::now();
+        }
         polled
     }
 }

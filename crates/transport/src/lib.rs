@@ -11,6 +11,7 @@
 //! | [`deferred_flush`] | flushes once per wake-up of a connection, not once per frame |
 //! | [`connection_task`] | runs a connection and its requests in one task |
 //! | [`grpc_frame`] | frames messages that are already encoded |
+//! | [`keep_alive`] | detects a dead connection without closing a slow one |
 //! | [`peer_channel`] | a gRPC channel to another member, built from the modules above |
 //! | [`tls`] | loads certificates, reloads them when they change, and connects with or without TLS |
 //! | [`upgrade`] | hands a connection to another protocol after an HTTP upgrade |
@@ -29,6 +30,7 @@ pub mod deferred_flush;
 pub mod dns;
 pub mod grpc_frame;
 mod host;
+pub mod keep_alive;
 pub mod peer_channel;
 pub mod root_cause;
 pub mod tls;

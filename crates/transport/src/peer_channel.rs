@@ -34,14 +34,13 @@ use tonic::{ConnectError, Status};
 use tower::Service;
 
 use super::address::Address;
+use super::keep_alive::{self, PING_INTERVAL, Progress};
 use super::tls::keyring::{Keyring, Proof, Security};
 use super::tls::{ClientStream, ClientTls};
 use super::{ConnectionTask, InlineExecutor, defer_flushes, tls};
 
-/// An idle connection is pinged at this interval.
-const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// By default, a connection is closed if a ping gets no response within this time.
-pub const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// hyper requires a timeout for pings, but [`keep_alive`] decides long before it.
+const UNUSED_PING_TIMEOUT: Duration = Duration::from_hours(24);
 /// The flow-control window of a stream, in bytes. The connection's window is twice as large.
 const WINDOW: u32 = 8 << 20;
 
@@ -89,7 +88,7 @@ impl Route {
 struct Inner {
     route: Route,
     connect_timeout: Duration,
-    ping_timeout: Duration,
+    progress: Option<Progress>,
     /// The runtime that drives the connection, regardless of where requests are sent from.
     runtime: Handle,
     current: Mutex<Option<SharedConnect>>,
@@ -110,7 +109,7 @@ impl PeerChannel {
                 keyring: None,
             },
             connect_timeout,
-            ping_timeout: PING_TIMEOUT,
+            progress: None,
             runtime,
             current: Mutex::default(),
         })))
@@ -118,12 +117,12 @@ impl PeerChannel {
 
     /// A channel to the same address, with a connection of its own.
     pub fn duplicate(&self) -> PeerChannel {
-        self.duplicate_with_ping_timeout(self.0.ping_timeout)
+        self.duplicate_with_progress(self.0.progress.clone())
     }
 
-    /// Like [`PeerChannel::duplicate`], with another timeout for pings.
-    pub fn duplicate_with_ping_timeout(&self, ping_timeout: Duration) -> PeerChannel {
-        self.duplicate_with(self.0.route.clone(), ping_timeout)
+    /// Like [`PeerChannel::duplicate`], with another source of the peer's reports about large requests.
+    pub fn duplicate_with_progress(&self, progress: Option<Progress>) -> PeerChannel {
+        self.duplicate_with(self.0.route.clone(), progress)
     }
 
     /// Like [`PeerChannel::duplicate`], but connects with these cluster keys, or else as the URL says.
@@ -132,14 +131,14 @@ impl PeerChannel {
             keyring,
             ..self.0.route.clone()
         };
-        self.duplicate_with(route, self.0.ping_timeout)
+        self.duplicate_with(route, self.0.progress.clone())
     }
 
-    fn duplicate_with(&self, route: Route, ping_timeout: Duration) -> PeerChannel {
+    fn duplicate_with(&self, route: Route, progress: Option<Progress>) -> PeerChannel {
         PeerChannel(Arc::new(Inner {
             route,
             connect_timeout: self.0.connect_timeout,
-            ping_timeout,
+            progress,
             runtime: self.0.runtime.clone(),
             current: Mutex::default(),
         }))
@@ -173,7 +172,7 @@ impl PeerChannel {
         let attempt = self.0.runtime.spawn(connect(
             self.0.route.clone(),
             self.0.connect_timeout,
-            self.0.ping_timeout,
+            self.0.progress.clone(),
         ));
         let attempt =
             attempt.map(|result| result.unwrap_or_else(|_| Err(Arc::new(io::ErrorKind::Interrupted.into()))));
@@ -238,11 +237,11 @@ fn connect_error(error: Arc<io::Error>) -> Status {
 async fn connect(
     route: Route,
     limit: Duration,
-    ping_timeout: Duration,
+    progress: Option<Progress>,
 ) -> Result<Connection, Arc<io::Error>> {
     let opened = timeout(limit, async {
         let (stream, proof) = route.dial().await?;
-        io::Result::Ok((start_http2(stream, ping_timeout).await?, proof))
+        io::Result::Ok((start_http2(stream, progress).await?, proof))
     });
     let ((requests, connection), proof) = opened
         .await
@@ -285,8 +284,8 @@ async fn connect(
 
 async fn start_http2(
     stream: ClientStream,
-    ping_timeout: Duration,
-) -> io::Result<(RequestSender, impl Future<Output = hyper::Result<()>>)> {
+    progress: Option<Progress>,
+) -> io::Result<(RequestSender, impl Future<Output = io::Result<()>>)> {
     let executor = InlineExecutor::default();
     let (stream, flush_handle) = defer_flushes(stream);
     let (requests, connection) = http2::Builder::new(executor.clone())
@@ -294,12 +293,20 @@ async fn start_http2(
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(2 * WINDOW)
         .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(ping_timeout)
+        .keep_alive_timeout(UNUSED_PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .handshake(TokioIo::new(stream))
         .await
         .map_err(io::Error::other)?;
-    Ok((requests, ConnectionTask::new(connection, executor, flush_handle)))
+    let dead = keep_alive::wait_until_dead(flush_handle.last_read(), progress);
+    let connection = ConnectionTask::new(connection, executor, flush_handle);
+    Ok((requests, async move {
+        tokio::select! {
+            biased;
+            outcome = connection => outcome.map_err(io::Error::other),
+            () = dead => Err(io::ErrorKind::TimedOut.into()),
+        }
+    }))
 }
 
 /// Whether the connection failed, in which case the request was definitely not sent.

@@ -111,12 +111,10 @@ impl Cluster<'_> {
     /// Why `leader` cannot commit, if that can be fixed by making `successor` the leader.
     fn failure(&self, leader: u64, successor: u64) -> Option<TransferReason> {
         let wait = self.commit_wait(leader);
-        // The followers may be the cause, or a slow network. But an entry that takes much longer times out
-        // and is sent again forever.
+        // The followers may be the cause.
         let could_commit = |id, report: &HealthReport| {
             let log_lag = Duration::from_millis(report.log_lag_ms);
-            let is_arriving = report.is_receiving && wait < 3 * self.stall_limit();
-            id != leader && !report.disk_is_low && !is_arriving && SLOW_FACTOR * log_lag <= wait
+            id != leader && !report.disk_is_low && SLOW_FACTOR * log_lag <= wait
         };
         // A follower that cannot connect to the leader cannot forward the writes of its clients.
         let can_forward =

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 
 use super::Local;
 use crate::raft::Timing;
-use crate::raft::entry::LeaderId;
 
 /// Commit indexes that are remembered. With more, the lag is far beyond every limit.
 const MAX_PENDING: usize = 256;
@@ -17,12 +16,10 @@ pub struct Lags {
     /// How long the oldest committed entry has waited to be applied.
     pub apply: Duration,
     /// On the leader: how long the oldest uncommitted entry has waited, since replication last advanced.
-    /// Time in a queue that moves does not count, so that load does not look like a fault.
+    /// Time in a queue or on a link that moves does not count, so that load does not look like a fault.
     pub commit: Duration,
     /// Since when writes have waited for this member's disk, without progress.
     pub blocked_since: Option<Instant>,
-    /// Whether large frames have arrived from the leader recently, so that its entries are on their way.
-    pub is_receiving: bool,
     pub log_peak: RecentPeak,
     pub apply_peak: RecentPeak,
     /// Commit indexes that are not applied yet, and when each was first seen.
@@ -31,16 +28,19 @@ pub struct Lags {
     stalled: Option<(u64, Instant)>,
     /// The index that a quorum has, and since when later entries have waited.
     uncommitted: Option<(u64, Instant)>,
-    /// The leader, and the number of large frames from it.
-    large_frames: (Option<LeaderId>, u64),
-    /// When the last of those frames arrived.
-    received_at: Option<Instant>,
 }
 
 impl Lags {
     /// `committed` is the highest commit index of any member, so a member that does not receive entries lags
-    /// too.
-    pub fn update(&mut self, now: Instant, timing: Timing, local: &Local, committed: u64) {
+    /// too. `advanced_at` is the latest [progress](super::progress) of the uncommitted entries.
+    pub fn update(
+        &mut self,
+        now: Instant,
+        timing: Timing,
+        local: &Local,
+        committed: u64,
+        advanced_at: Option<Instant>,
+    ) {
         let is_new = self.unapplied.back().is_none_or(|(last, _)| *last < committed);
         if is_new && self.unapplied.len() < MAX_PENDING {
             self.unapplied.push_back((committed, now));
@@ -52,6 +52,9 @@ impl Lags {
         let last = local.last_log_id.map_or(0, |log_id| log_id.index);
         let uncommitted = local.replicated.filter(|index| *index < last);
         self.uncommitted = uncommitted.map(|index| waiting_since(self.uncommitted, index, now));
+        if let Some(((_, since), advanced_at)) = self.uncommitted.as_mut().zip(advanced_at) {
+            *since = advanced_at.max(*since);
+        }
         self.commit = age(self.uncommitted.as_ref());
 
         // The leader responds to a write when it has applied it. If the log is stalled too, the disk is the
@@ -61,12 +64,6 @@ impl Lags {
         let stalled = self.stalled.filter(|(_, at)| local.log_lag > (now - *at) / 2);
         self.blocked_since = stalled.map(|(_, at)| at).or(local.log_blocked_since);
 
-        // Each leader has its own count, so the count also changes with the leader.
-        let (leader, frames) = std::mem::replace(&mut self.large_frames, (local.leader, local.large_frames));
-        if leader == local.leader && frames != local.large_frames {
-            self.received_at = Some(now);
-        }
-        self.is_receiving = self.received_at.is_some_and(|at| now < at + timing.patience());
         self.log_peak.update(now, local.log_lag, timing.patience());
         self.apply_peak.update(now, self.apply, timing.patience());
     }
@@ -100,32 +97,9 @@ impl RecentPeak {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::entry::leader_id;
     use crate::raft::tests::TIMING;
 
     const SECOND: Duration = Duration::from_secs(1);
-
-    #[test]
-    fn change_of_leader_does_not_count_as_a_large_frame() {
-        let start = Instant::now();
-        let mut lags = Lags::default();
-        for (second, leader, large_frames, is_receiving) in [
-            (0, Some(leader_id(1, 1)), 0, false),
-            (2, Some(leader_id(1, 1)), 7, true),
-            (4, Some(leader_id(1, 1)), 7, false),
-            (6, None, 0, false),
-            (8, Some(leader_id(2, 2)), 3, false),
-            (10, Some(leader_id(2, 2)), 4, true),
-        ] {
-            let local = Local {
-                leader,
-                large_frames,
-                ..Local::default()
-            };
-            lags.update(start + second * SECOND, TIMING, &local, 0);
-            assert_eq!(lags.is_receiving, is_receiving, "after {second} s");
-        }
-    }
 
     #[test]
     fn apply_lag_is_the_age_of_the_oldest_unapplied_commit() {
@@ -142,7 +116,7 @@ mod tests {
                 applied,
                 ..Local::default()
             };
-            lags.update(start + second * SECOND, TIMING, &local, committed);
+            lags.update(start + second * SECOND, TIMING, &local, committed, None);
             assert_eq!(lags.apply, lag * SECOND, "after {second} s");
         }
     }

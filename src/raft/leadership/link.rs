@@ -7,6 +7,7 @@ use pontoon_proto::pb::pontoon::peer::{HealthReport, LinkReport};
 use tokio::time::Instant;
 
 use super::Action;
+use super::progress::Progress;
 use crate::raft::Timing;
 
 /// The number of recent probes from which packet loss is estimated.
@@ -83,6 +84,8 @@ pub struct Link {
     round_trips: VecDeque<Duration>,
     /// The peer's last report, and when it arrived.
     report: Option<(Instant, HealthReport)>,
+    /// Of this member's large message to the peer.
+    progress: Progress,
 }
 
 impl Link {
@@ -108,6 +111,7 @@ impl Link {
             down_at: now,
             round_trips: VecDeque::with_capacity(LOSS_WINDOW),
             report: None,
+            progress: Progress::default(),
         }
     }
 
@@ -195,6 +199,37 @@ impl Link {
     /// Since when the peer has not responded, although it sends as the leader.
     pub(super) fn unanswered_since(&self, now: Instant) -> Option<Instant> {
         (self.unanswered_since).filter(|_| self.leader_seen_at.is_some() && self.is_sending(now))
+    }
+
+    /// Records the progress that the peer's last report shows for member `me`.
+    pub(super) fn update_progress(&mut self, me: u64) {
+        if let Some((at, report)) = &self.report
+            && let Some(link) = report.links.iter().find(|link| link.peer == me)
+        {
+            self.progress.record(*at, report.last_index, link.arriving_bytes);
+        }
+    }
+
+    /// When the peer last reported that more of a large message had arrived.
+    pub fn progress_at(&self) -> Option<Instant> {
+        self.progress.moved_at
+    }
+
+    /// Like `progress_at`, but ignores bytes that were sent again.
+    pub(super) fn advanced_at(&self) -> Option<Instant> {
+        self.progress.advanced_at
+    }
+
+    /// The peer's heartbeat interval and election timeout, if it has reported them.
+    pub(super) fn peer_timers(&self) -> Option<(Duration, Duration)> {
+        let (_, report) = self
+            .report
+            .as_ref()
+            .filter(|(_, report)| report.heartbeat_micros > 0)?;
+        Some((
+            Duration::from_micros(report.heartbeat_micros),
+            Duration::from_micros(report.election_micros),
+        ))
     }
 
     /// Updates the status, and returns its change.
@@ -294,6 +329,7 @@ impl Link {
             loss_percent: self.loss_percent(),
             cannot_connect: self.connect_error.is_some(),
             is_overdue: false,
+            arriving_bytes: 0,
         }
     }
 

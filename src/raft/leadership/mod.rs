@@ -13,6 +13,7 @@
 //! | file | |
 //! |---|---|
 //! | `link` | the state of the link to one peer |
+//! | `progress` | whether a large message to that peer is moving |
 //! | `lag` | how long the log, the apply loop and commits wait |
 //! | `cluster` | compares the reports: problems, and a better-placed voter |
 //! | `support` | when this member stops supporting its leader |
@@ -35,6 +36,7 @@ mod lag;
 mod link;
 mod pace;
 mod placement;
+mod progress;
 #[cfg(test)]
 mod scripts;
 mod support;
@@ -87,8 +89,10 @@ pub struct Local {
     pub replicated: Option<u64>,
     /// On the leader: when it sent the last request that a quorum has acknowledged.
     pub quorum_ack: Option<Instant>,
-    /// The number of large frames that have arrived from the leader.
-    pub large_frames: u64,
+    /// On the leader: the voters whose log ends at that index, so that the next commit waits for them.
+    pub awaited: Vec<u64>,
+    /// The bytes that have arrived of an incomplete message, for each peer that is sending one.
+    pub arriving_bytes: BTreeMap<u64, u64>,
     /// How long the oldest write to the log has waited.
     pub log_lag: Duration,
     /// Since when new entries have waited for room in the log's backlog, without progress.
@@ -152,6 +156,8 @@ pub enum Action {
 pub struct Machine {
     me: u64,
     timing: Timing,
+    /// The shortest timers of this member and its peers, which set the [`Pace`].
+    fastest: Timing,
     local: Local,
     links: BTreeMap<u64, Link>,
     /// The latest contact with a leader, or with a quorum if this member was the leader.
@@ -194,6 +200,7 @@ impl Machine {
         Machine {
             me,
             timing,
+            fastest: timing,
             local: Local::default(),
             links: BTreeMap::new(),
             contact: None,
@@ -400,6 +407,7 @@ impl Machine {
                 actions.push(Action::StartProbes(id));
                 Link::new(self.timing, now)
             });
+            link.update_progress(me);
             actions.extend(link.poll(id, now));
         }
     }
@@ -408,13 +416,17 @@ impl Machine {
         let reports = self.links.values().filter_map(|link| link.peer_report(now));
         let committed = reports.map(|(_, report)| report.committed);
         let committed = committed.fold(self.local.committed, u64::max);
-        self.lags.update(now, self.timing, &self.local, committed);
+        let awaited = self.local.awaited.iter();
+        let advanced_at = awaited.filter_map(|id| self.link(*id)?.advanced_at()).max();
+        self.lags
+            .update(now, self.timing, &self.local, committed, advanced_at);
         let (moves, since_move) = self.placement.backoff(now);
         let is_leader = self.is_leader();
         let is_blocked = self.track_blocked_writes(now);
         let error = self.links.values().find_map(|link| link.connect_error(now));
         let link_report = |(id, link): (&u64, &Link)| LinkReport {
             is_overdue: self.is_overdue(now, link),
+            arriving_bytes: self.arriving_bytes(*id),
             ..link.report(*id, now)
         };
         self.report = HealthReport {
@@ -427,7 +439,9 @@ impl Machine {
             disk_is_low: self.local.disk_is_low,
             disk: Some(self.local.disk),
             is_busy: false,
-            is_receiving: self.lags.is_receiving,
+            last_index: self.local.last_log_id.map_or(0, |log_id| log_id.index),
+            heartbeat_micros: self.timing.heartbeat.as_micros() as u64,
+            election_micros: self.timing.election.as_micros() as u64,
             is_leader,
             is_blocked,
             has_leader: self.has_contact(now),
@@ -436,6 +450,14 @@ impl Machine {
             moves,
             since_move_ms: since_move.as_millis() as u64,
         };
+    }
+
+    /// Bytes are no progress while an earlier message waits for this member's disk.
+    fn arriving_bytes(&self, peer: u64) -> u64 {
+        let bytes = self.local.arriving_bytes.get(&peer);
+        *bytes
+            .filter(|_| self.local.log_lag <= self.timing.heartbeat)
+            .unwrap_or(&0)
     }
 
     /// The current report of `peer`.

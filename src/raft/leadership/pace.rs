@@ -12,13 +12,17 @@
 //! The first sign of a fault in any report ends the quiet pace: a late reply, a late poll, an overdue probe or
 //! a lag. Each of these appears well before the limit at which it changes a decision, so faults are confirmed
 //! at the full pace.
+//!
+//! Each member judges its peers by its own settings. So a member sends at the shortest heartbeat interval that
+//! any of its peers has, and the settings can be changed one member at a time.
 
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer::{HealthReport, LinkReport};
 use tokio::time::Instant;
 
-use super::{Action, Leader, Machine};
+use super::{Action, Leader, Link, Machine};
+use crate::raft::Timing;
 
 /// The longest time between two polls at the full pace.
 pub(super) const MAX_TICK: Duration = Duration::from_millis(50);
@@ -40,7 +44,7 @@ pub enum Pace {
 impl Machine {
     /// The longest time between two polls.
     pub fn tick(&self) -> Duration {
-        let heartbeat = self.timing.heartbeat;
+        let heartbeat = self.fastest.heartbeat;
         match self.pace {
             Pace::Full => (heartbeat / 2).min(MAX_TICK),
             Pace::QuietLeader => heartbeat,
@@ -50,6 +54,7 @@ impl Machine {
 
     /// Chooses the pace until the next poll, and sends the probes that are due.
     pub(super) fn update_pace(&mut self, now: Instant, actions: &mut Vec<Action>) {
+        self.fastest = self.fastest_timing();
         let pace = match self.state.leader {
             _ if !self.is_all_well(now) => Pace::Full,
             Leader::Established(leader) if leader.node_id == self.me => Pace::QuietLeader,
@@ -68,13 +73,24 @@ impl Machine {
         }
         self.probed_at = now;
         self.links.values_mut().for_each(|link| link.begin_wait(now));
-        actions.extend((pace == Pace::QuietLeader).then_some(Action::Heartbeat));
+        // openraft's timer has this member's own interval.
+        let is_timer_too_slow = self.is_leader() && self.fastest.heartbeat < self.timing.heartbeat;
+        actions.extend((pace == Pace::QuietLeader || is_timer_too_slow).then_some(Action::Heartbeat));
         actions.push(Action::Probe);
+    }
+
+    fn fastest_timing(&self) -> Timing {
+        let peers = self.links.values().filter_map(Link::peer_timers);
+        peers.fold(self.timing, |fastest, (heartbeat, election)| Timing {
+            heartbeat: fastest.heartbeat.min(heartbeat),
+            election: fastest.election.min(election),
+            ..fastest
+        })
     }
 
     /// Polls jitter, so each interval is between those of two consecutive polls.
     fn min_probe_interval(&self) -> Duration {
-        let heartbeat = self.timing.heartbeat;
+        let heartbeat = self.fastest.heartbeat;
         match self.pace {
             Pace::Full => heartbeat - self.tick() / 2,
             // An event may cause a poll just before the periodic one, which is then the only one to skip.
@@ -85,13 +101,13 @@ impl Machine {
 
     /// Whether the leader has missed no probe.
     fn is_on_time(&self, now: Instant, leader: u64) -> bool {
-        let limit = self.timing.heartbeat * 3 / 2;
+        let limit = self.fastest.heartbeat * 3 / 2;
         self.link(leader)
             .is_some_and(|link| link.was_probed_within(now, limit))
     }
 
     fn is_all_well(&self, now: Instant) -> bool {
-        let timing = self.timing;
+        let timing = self.fastest;
         let max_lag_ms = (timing.patience() / QUIET_LAG_DIVISOR).as_millis() as u64;
         // A quiet follower probes every second interval.
         let overdue = 3 * timing.heartbeat;

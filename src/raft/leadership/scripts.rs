@@ -15,6 +15,7 @@
 //! | `crash M [silently]` | its connections close; new ones are refused, or get no response |
 //! | `pause M`, `resume M` | `resume` also restarts a member that has crashed |
 //! | `restart M` | starts a member that has crashed, with nothing but its vote and its log |
+//! | `tune M [election=MS] [heartbeat=100]` | changes a member's settings, without a restart |
 //! | `block A B`, `partition A B`, `heal` | drops the connections that A dials to B, or both directions |
 //! | `reject A B` | like `block`, but A's connections are reset, and new ones are refused |
 //! | `reset A B` | closes the connections between two members, which reconnect after `for=` |
@@ -40,6 +41,15 @@ fn scripts() {
     run_all("src/raft/leadership/testscripts", World::default, World::execute);
 }
 
+fn timing(args: &mut Args) -> Timing {
+    let election_ms = args.option::<u32>("election");
+    Timing {
+        election: election_ms.unwrap_or(1000) * MS,
+        is_adaptive: election_ms.is_none(),
+        heartbeat: args.option("heartbeat").unwrap_or(100) * MS,
+    }
+}
+
 struct Member {
     machine: Machine,
     local: Local,
@@ -55,8 +65,8 @@ struct Member {
     cannot_connect: bool,
     /// Only probes reach it.
     is_unreachable: bool,
-    /// Parts of a large entry keep arriving.
-    is_receiving: bool,
+    /// Parts of a large entry keep arriving, and it starts over after this many.
+    receives_parts: Option<u64>,
     /// The next transfer to it fails.
     misses_transfer: bool,
     /// How long it needs to save its own vote, before it requests those of the others.
@@ -67,8 +77,8 @@ struct Member {
 
 #[derive(Default)]
 struct World {
-    /// The timing, and the time at which `elapsed_ms` was 0.
-    start: Option<(Timing, Instant)>,
+    /// The time at which `elapsed_ms` was 0.
+    start: Option<Instant>,
     elapsed_ms: u32,
     members: BTreeMap<u64, Member>,
     /// Until when the connections from one member to another do not work.
@@ -99,6 +109,7 @@ impl World {
             }
             "pause" | "resume" => self.member(args.number()).is_running = command == "resume",
             "restart" => self.restart(args.number()),
+            "tune" => self.tune(args),
             "block" => drop(self.blocked.insert((args.number(), args.number()), u32::MAX)),
             "partition" | "reset" => {
                 let (one, other) = (args.number(), args.number());
@@ -127,15 +138,10 @@ impl World {
     fn start(&mut self, args: &mut Args) {
         let voters: u64 = args.option("voters").unwrap_or(3);
         let count = voters + args.option("replicas").unwrap_or(0);
-        let election_ms = args.option::<u32>("election");
-        let timing = Timing {
-            election: election_ms.unwrap_or(1000) * MS,
-            is_adaptive: election_ms.is_none(),
-            heartbeat: args.option("heartbeat").unwrap_or(100) * MS,
-        };
+        let timing = timing(args);
         let start = Instant::now();
         *self = World {
-            start: Some((timing, start)),
+            start: Some(start),
             stream: 1,
             ..World::default()
         };
@@ -158,7 +164,7 @@ impl World {
                 has_small_mtu: false,
                 cannot_connect: false,
                 is_unreachable: false,
-                is_receiving: false,
+                receives_parts: None,
                 misses_transfer: false,
                 vote_sync_ms: 0,
                 vote_synced_at_ms: None,
@@ -168,7 +174,7 @@ impl World {
         }
         // The links become stable.
         (0..4000).for_each(|_| self.step());
-        (self.start, self.elapsed_ms) = (Some((timing, self.now())), 0);
+        (self.start, self.elapsed_ms) = (Some(self.now()), 0);
         self.output.clear();
     }
 
@@ -188,8 +194,13 @@ impl World {
         member.has_small_mtu |= args.flag("small_mtu");
         member.cannot_connect |= args.flag("cannot_connect");
         member.is_unreachable |= args.flag("unreachable");
-        member.is_receiving |= args.flag("receiving");
+        member.receives_parts = args.option("receiving").or(member.receives_parts);
         member.misses_transfer |= args.flag("misses_transfer");
+    }
+
+    fn tune(&mut self, args: &mut Args) {
+        let machine = &mut self.member(args.number()).machine;
+        machine.timing = timing(args);
     }
 
     fn restart(&mut self, id: u64) {
@@ -265,7 +276,7 @@ impl World {
     }
 
     fn now(&self) -> Instant {
-        self.start.unwrap().1 + self.elapsed_ms * MS
+        self.start.unwrap() + self.elapsed_ms * MS
     }
 
     fn member(&mut self, id: u64) -> &mut Member {
@@ -349,13 +360,12 @@ impl World {
 
     fn step(&mut self) {
         self.elapsed_ms += 1;
-        let heartbeat_ms = self.start.unwrap().0.heartbeat.as_millis() as u32;
         let ids = 1..=self.members.len() as u64;
-        if self.elapsed_ms.is_multiple_of(heartbeat_ms) {
-            for id in ids.clone() {
-                if self.members[&id].has_heartbeat_timer {
-                    self.send_heartbeats(id);
-                }
+        for id in ids.clone() {
+            let member = &self.members[&id];
+            let heartbeat_ms = member.machine.timing.heartbeat.as_millis() as u32;
+            if member.has_heartbeat_timer && self.elapsed_ms.is_multiple_of(heartbeat_ms) {
+                self.send_heartbeats(id);
             }
         }
         let now = self.now();
@@ -428,14 +438,18 @@ impl World {
             next_poll,
             polls,
             has_small_mtu,
-            is_receiving,
+            receives_parts,
             is_applying,
             ..
         } = self.member(id);
         let is_leader = local.leader.is_some_and(|leader| leader.node_id == id);
         local.replicated = (is_leader && *has_small_mtu).then_some(0);
         local.applied = if *is_applying { u64::MAX } else { 0 };
-        local.large_frames += u64::from(*is_receiving);
+        local.awaited = Vec::from_iter(local.voters[0].iter().copied().filter(|_| is_leader));
+        if let Some((parts, leader)) = receives_parts.zip(local.leader) {
+            let arrived = local.arriving_bytes.entry(leader.node_id).or_default();
+            *arrived = (*arrived + 1) % parts;
+        }
         let before = machine.state.clone();
         machine.handle(now, Event::Observed(Box::new(local.clone())));
         let actions = machine.poll(now);

@@ -1,8 +1,8 @@
 //! openraft's calls to one peer, as gRPC requests.
 //!
 //! openraft waits for every call to end, so each one has a time limit. [`end_when_silent`] ends an append
-//! stream if the peer does not respond while requests are in flight. HTTP/2 pings detect dead idle
-//! connections.
+//! stream if the peer neither responds nor reports progress while requests are in flight. A snapshot ends with
+//! its connection, which is [closed if it stalls](pontoon_transport::keep_alive).
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
@@ -23,7 +23,6 @@ use openraft::raft::{
 };
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
-use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
@@ -33,7 +32,7 @@ use tonic::{Code, Status};
 use super::append_coalescing::{self, delay_commit_updates};
 use super::heartbeats::Heartbeats;
 use super::peer_metrics::MeteredClient;
-use super::{ChannelKind, Peers, with_timeout};
+use super::{ChannelKind, Peers, unless_stalled, with_timeout};
 use crate::journal::{Event, Id};
 use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::leadership::Link;
@@ -48,9 +47,6 @@ const SNAPSHOT_BACKOFF: [Duration; 2] = [Duration::from_millis(200), Duration::f
 /// How long a snapshot waits for an unreachable peer, which may only be very slow.
 const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(10);
 
-/// Enough for a flow-control window to cross a link of 300 kbit/s.
-const MAX_SNAPSHOT_PING_TIMEOUT: Duration = Duration::from_secs(128);
-
 /// One kind of connection to one peer.
 pub struct PeerConnection {
     pub(super) peers: Arc<Peers>,
@@ -59,7 +55,6 @@ pub struct PeerConnection {
     pub(super) node: Node,
     pub(super) kind: ChannelKind,
     pub(super) heartbeats: Heartbeats,
-    pub(super) snapshot_ping_timeout: Duration,
 }
 
 impl PeerConnection {
@@ -98,11 +93,7 @@ impl PeerConnection {
     }
 
     /// Sends a snapshot once the peer responds.
-    async fn send_snapshot(
-        &mut self,
-        vote: Vote,
-        snapshot: Snapshot,
-    ) -> Result<SnapshotResponse<Types>, Status> {
+    async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, Status> {
         // Open the snapshot before waiting, because a newer one may replace it meanwhile.
         let chunks = snapshot.snapshot.chunks(Some(self.target()), Some(&vote));
         let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;
@@ -122,12 +113,6 @@ impl PeerConnection {
         let began = Instant::now();
         let bytes = snapshot.snapshot.size();
         let sent = self.try_snapshot(&snapshot, chunks).await;
-        let was_interrupted = sent.as_ref().is_err_and(|status| !is_connect_error(status));
-        if was_interrupted && began.elapsed() > self.snapshot_ping_timeout {
-            // A ping waits for megabytes of queued data, so on a slow link every attempt would time out. The
-            // timeout starts short, because it also detects a partition.
-            self.snapshot_ping_timeout = (4 * self.snapshot_ping_timeout).min(MAX_SNAPSHOT_PING_TIMEOUT);
-        }
         if sent.is_ok() {
             // The grace period lasts until openraft has recorded the peer's new position and the peer
             // responds to heartbeats again.
@@ -160,7 +145,7 @@ impl PeerConnection {
         tracing::info!(to = %self.node.name, bytes, ?upto, "sending a snapshot");
         let reply = self
             .peers
-            .snapshot_client(self.target, &self.node, self.snapshot_ping_timeout)?
+            .snapshot_client(self.target, &self.node)?
             .snapshot(chunks)
             .await?
             .into_inner();
@@ -204,13 +189,14 @@ impl NetStreamAppend<Types> for PeerConnection {
             let requests = spawn_requests(input, self.target(), in_flight.clone());
             let idle = self.peers.timing.stream_idle();
             let mut client = self.client(self.kind).map_err(|status| self.rpc_failed(status))?;
-            let replies = with_timeout(idle, client.append(requests))
-                .await
-                .map_err(|status| self.rpc_failed(status))?;
+            let progress_at = self.peers.progress(self.target);
+            // The peer responds once it has the whole first request.
+            let replies = unless_stalled(idle, &progress_at, client.append(requests)).await;
+            let replies = replies.map_err(|status| self.rpc_failed(status))?.into_inner();
 
             let (peers, id) = (self.peers.clone(), self.target);
             let replies = replies.inspect_ok(move |reply| peers.record_position(id, reply.position));
-            let replies = Box::pin(end_when_silent(replies, in_flight, idle));
+            let replies = Box::pin(end_when_silent(replies, in_flight, idle, progress_at));
             let replies = replies.map_ok(move |result| with_hint(result, voted_with));
             let replies = end_when_behind(replies, has_upto, self.peers.oldest_sent(&self.node));
             Ok(Box::pin(replies) as BoxStream<'s, _>)
@@ -259,34 +245,29 @@ async fn send_heartbeat(
     response
 }
 
-/// Yields replies until the peer sends none for `idle` while requests are in flight.
+/// Yields replies until the peer has sent none and made no progress for `idle`, while requests are in flight.
 fn end_when_silent(
     replies: impl Stream<Item = Result<peer::AppendReply, Status>> + Unpin,
     in_flight: Arc<AtomicUsize>,
     idle: Duration,
+    progress_at: impl Fn() -> Option<Instant>,
 ) -> impl Stream<Item = Result<AppendResult<Types>, RPCError<Types>>> {
-    futures::stream::unfold(Some((replies, in_flight)), move |state| async move {
-        let (mut replies, in_flight) = state?;
-        loop {
+    futures::stream::unfold(Some((replies, in_flight, progress_at)), move |state| async move {
+        let (mut replies, in_flight, progress_at) = state?;
+        let reply = loop {
             let was_waiting = in_flight.load(Ordering::Relaxed) > 0;
-            return match timeout(idle, replies.try_next()).await {
-                Ok(Ok(None)) => None,
-                Ok(Ok(Some(reply))) => {
-                    in_flight.fetch_sub(1, Ordering::Relaxed);
-                    match append_result(reply) {
-                        Ok(result) => Some((Ok(result), Some((replies, in_flight)))),
-                        Err(status) => Some((Err(rpc_error(status)), None)),
-                    }
-                }
-                Ok(Err(status)) => Some((Err(rpc_error(status)), None)),
+            match unless_stalled(idle, &progress_at, replies.try_next().map(Ok)).await {
+                Ok(reply) => break reply.transpose()?,
+                Err(stalled) if was_waiting => break Err(stalled),
                 // Nothing was in flight when the wait began, so give later requests their full timeout.
-                Err(_) if !was_waiting => continue,
-                Err(_) => Some((
-                    Err(rpc_error(Status::unavailable("append requests timed out"))),
-                    None,
-                )),
-            };
-        }
+                Err(_) => {}
+            }
+        };
+        in_flight.fetch_sub(1, Ordering::Relaxed);
+        Some(match reply.and_then(append_result) {
+            Ok(result) => (Ok(result), Some((replies, in_flight, progress_at))),
+            Err(status) => (Err(rpc_error(status)), None),
+        })
     })
 }
 

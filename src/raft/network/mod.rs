@@ -8,10 +8,12 @@
 //! | file | |
 //! |---|---|
 //! | [`cluster_keys`] | the keys by which members authenticate each other |
+//! | `arriving` | how much of a large request has arrived |
 //! | `connection` | openraft's calls to one peer, as gRPC requests |
 //! | `heartbeats` | heartbeats that tolerate long round trips |
 //! | `peers` | addresses and connections of all peers |
 //! | `requests` | fences, statuses and activity |
+//! | `stall` | a time limit for stalls instead of whole transfers |
 //! | `votes` | vote requests, and their results for the journal |
 //! | `voter_logs` | shortens a new leader's search for the end of each log |
 //! | [`peer_metrics`] | bytes and failures per peer |
@@ -20,23 +22,25 @@
 //! The server side is [`crate::raft::peer_service`].
 
 pub mod append_coalescing;
+mod arriving;
 pub mod cluster_keys;
 mod connection;
 mod heartbeats;
 pub mod peer_metrics;
 mod peers;
 mod requests;
+mod stall;
 mod voter_logs;
 mod votes;
 
 use std::sync::Arc;
 
 use openraft::network::RaftNetworkFactory;
-use pontoon_transport::peer_channel::PING_TIMEOUT;
 
 pub use self::connection::{PeerConnection, wire_vote};
 use self::heartbeats::Heartbeats;
 pub use self::peers::{ChannelKind, MAX_MESSAGE, Peers, with_timeout};
+pub use self::stall::unless_stalled;
 use super::log::log_store::LogStore;
 use crate::raft::{Node, Types};
 
@@ -62,7 +66,6 @@ impl Network {
             node: node.clone(),
             kind,
             heartbeats: Heartbeats::default(),
-            snapshot_ping_timeout: PING_TIMEOUT,
         }
     }
 }

@@ -6,16 +6,20 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use pontoon_transport::peer_channel::PeerChannel;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
 
+use super::arriving::Arriving;
 use crate::metrics::peer_traffic::PeerTraffic;
 use crate::metrics::{Counter, Metrics};
 use crate::raft::health::Health;
@@ -24,9 +28,6 @@ use crate::raft::leadership::{Event, LinkEvent};
 
 /// The header with the sender's member id, in hex.
 const FROM: HeaderName = HeaderName::from_static("pontoon-from");
-
-/// A frame of this many bytes exceeds a jumbo packet. HTTP/2 splits large messages into frames of 16 KiB.
-const LARGE_FRAME: usize = 10_000;
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -66,19 +67,34 @@ impl PeerMetrics {
     }
 }
 
+/// When a part of a response last arrived.
+pub type ReceivedAt = Arc<Mutex<Option<Instant>>>;
+
 /// Counts requests to one peer.
 #[derive(Clone)]
 pub struct MeteredClient {
     channel: PeerChannel,
     from: HeaderValue,
     to: Option<(PeerMetrics, Arc<Health>)>,
+    received_at: Option<ReceivedAt>,
 }
 
 impl MeteredClient {
     /// `from` is the value of the sender header. `to` is the peer, or `None` if the member at the address is
     /// unknown.
     pub fn new(channel: PeerChannel, from: HeaderValue, to: Option<(PeerMetrics, Arc<Health>)>) -> Self {
-        MeteredClient { channel, from, to }
+        MeteredClient {
+            channel,
+            from,
+            to,
+            received_at: None,
+        }
+    }
+
+    /// Records the progress of its responses in `received_at`.
+    pub fn with_progress(mut self, received_at: ReceivedAt) -> Self {
+        self.received_at = Some(received_at);
+        self
     }
 }
 
@@ -97,6 +113,7 @@ impl Service<Request<Body>> for MeteredClient {
         let metered = |body| Body::new(MeteredBody::new(body, peer.clone(), SENT));
         let response = self.channel.call(request.map(metered));
         let channel = self.channel.clone();
+        let received_at = self.received_at.clone();
         Box::pin(async move {
             let response = response.await;
             if let (Err(_), Some(exchange)) = (&response, peer.as_mut().and_then(PeerMetrics::exchange)) {
@@ -107,6 +124,7 @@ impl Service<Request<Body>> for MeteredClient {
             Ok(response.map(|body| MeteredBody {
                 health,
                 channel: Some(channel),
+                received_at,
                 ..MeteredBody::new(body, peer, RESPONSE_RECEIVED)
             }))
         })
@@ -151,10 +169,12 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let sender = sender(request.headers());
         let peer = sender.map(|id| PeerMetrics::new(id, self.metrics.clone()));
-        let request_peer = peer.clone();
-        let response = self
-            .service
-            .call(request.map(|body| MeteredBody::new(body, request_peer, REQUEST_RECEIVED)));
+        let arriving = Arriving::for_method(request.uri().path());
+        let request = request.map(|body| MeteredBody {
+            arriving,
+            ..MeteredBody::new(body, peer.clone(), REQUEST_RECEIVED)
+        });
+        let response = self.service.call(request);
         Box::pin(async move { Ok(response.await?.map(|body| MeteredBody::new(body, peer, SENT))) })
     }
 }
@@ -165,26 +185,22 @@ struct Kind {
     bytes: fn(&PeerTraffic) -> &Counter,
     /// Incremented if the body ends with an error.
     failures: Option<fn(&PeerTraffic) -> &Counter>,
-    is_inbound_request: bool,
 }
 
 /// A request or a response that this member sends.
 const SENT: Kind = Kind {
     bytes: |exchange| &exchange.sent_bytes,
     failures: None,
-    is_inbound_request: false,
 };
 /// A response that this member receives.
 const RESPONSE_RECEIVED: Kind = Kind {
     bytes: |exchange| &exchange.received_bytes,
     failures: Some(|exchange| &exchange.sent_failures),
-    is_inbound_request: false,
 };
 /// A request that this member receives.
 const REQUEST_RECEIVED: Kind = Kind {
     bytes: |exchange| &exchange.received_bytes,
     failures: Some(|exchange| &exchange.received_failures),
-    is_inbound_request: true,
 };
 
 /// A body whose bytes are counted.
@@ -196,6 +212,9 @@ pub struct MeteredBody<B> {
     health: Option<Arc<Health>>,
     /// Set for a response.
     channel: Option<PeerChannel>,
+    received_at: Option<ReceivedAt>,
+    /// Set for a request that may be large.
+    arriving: Option<Arriving>,
 }
 
 impl<B> MeteredBody<B> {
@@ -206,6 +225,8 @@ impl<B> MeteredBody<B> {
             kind,
             health: None,
             channel: None,
+            received_at: None,
+            arriving: None,
         }
     }
 }
@@ -234,15 +255,18 @@ where
         {
             health.handle(Event::Link(peer.id, LinkEvent::Response));
         }
+        if let Some(received_at) = &self.received_at {
+            *received_at.lock() = Some(Instant::now());
+        }
+        let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
+        let arriving_bytes =
+            (self.arriving.as_mut()).map(|arriving| data.map_or(0, |data| arriving.add(data)));
         if let (Some(exchange), Some(frame)) = (self.peer.as_mut().and_then(PeerMetrics::exchange), &frame) {
+            if let Some(bytes) = arriving_bytes {
+                exchange.arriving_bytes.store(bytes, Relaxed);
+            }
             match frame {
-                Ok(frame) => {
-                    let length = frame.data_ref().map_or(0, Bytes::len);
-                    (kind.bytes)(exchange).add(length as u64);
-                    if kind.is_inbound_request && length >= LARGE_FRAME {
-                        exchange.large_request_frames.increment();
-                    }
-                }
+                Ok(_) => (kind.bytes)(exchange).add(data.map_or(0, Bytes::len) as u64),
                 Err(_) => {
                     if let Some(failures) = kind.failures {
                         failures(exchange).increment();

@@ -16,22 +16,24 @@ use parking_lot::{Mutex, RwLock};
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
 use pontoon_proto::pb::pontoon::peer::repair_client::RepairClient;
+use pontoon_transport::keep_alive::Progress;
 use pontoon_transport::peer_channel::PeerChannel;
 use pontoon_transport::tls::ClientTls;
 use pontoon_transport::tls::keyring::Security;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::peer_metrics;
-use super::peer_metrics::{MeteredClient, PeerMetrics};
+use super::peer_metrics::{MeteredClient, PeerMetrics, ReceivedAt};
 use super::voter_logs::VoterLogs;
 use crate::journal::Journal;
 use crate::journal::votes::VoteEvents;
 use crate::metrics::Metrics;
 use crate::raft::health::Health;
 use crate::raft::identity::Identity;
+use crate::raft::leadership::Link;
 use crate::raft::log::purge::Purge;
 use crate::raft::rollback::PeerPositions;
 use crate::raft::{Node, Role, Timing};
@@ -59,6 +61,15 @@ pub enum ChannelKind {
     /// Requests that need no cluster key, to a process that may not have it. The responder is not
     /// authenticated.
     Public,
+}
+
+impl ChannelKind {
+    fn has_large_requests(self) -> bool {
+        matches!(
+            self,
+            ChannelKind::Replication | ChannelKind::Snapshot | ChannelKind::Forward
+        )
+    }
 }
 
 /// Identifies a shared connection.
@@ -281,14 +292,15 @@ impl Peers {
     }
 
     /// A client with its own connection, for one snapshot transfer.
-    pub(super) fn snapshot_client(
-        &self,
-        id: u64,
-        node: &Node,
-        ping_timeout: Duration,
-    ) -> Result<PeerClient<MeteredClient>, Status> {
+    pub(super) fn snapshot_client(&self, id: u64, node: &Node) -> Result<PeerClient<MeteredClient>, Status> {
         let channel = self.channel_to(id, &self.url(id, node), ChannelKind::Snapshot)?;
-        Ok(self.metered_client(id, channel.duplicate_with_ping_timeout(ping_timeout)))
+        Ok(self.metered_client(id, channel.duplicate()))
+    }
+
+    /// A function that returns when member `id` last reported that more of a large request had arrived.
+    pub fn progress(&self, id: u64) -> impl Fn() -> Option<Instant> + Clone + Send + Sync + use<> {
+        let health = self.health.clone();
+        move || health.link(id, Link::progress_at)?
     }
 
     fn metered_client(&self, id: u64, channel: PeerChannel) -> PeerClient<MeteredClient> {
@@ -356,11 +368,15 @@ impl Peers {
         Ok(self.client_over(self.channel_at(url, kind)?, None))
     }
 
-    /// A client for the `Repair` service at `url`.
-    pub fn repair_client_at(&self, url: &str) -> Result<RepairClient<MeteredClient>, Status> {
+    /// A client for the `Repair` service at `url`, which records the progress of its responses.
+    pub fn repair_client_at(
+        &self,
+        url: &str,
+        received_at: ReceivedAt,
+    ) -> Result<RepairClient<MeteredClient>, Status> {
         let channel = self.channel_at(url, ChannelKind::Status)?;
         let origin = channel.origin();
-        let service = MeteredClient::new(channel, self.sender.clone(), None);
+        let service = MeteredClient::new(channel, self.sender.clone(), None).with_progress(received_at);
         Ok(RepairClient::with_origin(service, origin).max_decoding_message_size(MAX_MESSAGE))
     }
 
@@ -411,8 +427,10 @@ impl Peers {
             .identity
             .cluster_keys()
             .filter(|_| kind != ChannelKind::Public);
-        let channel =
-            channel.duplicate_with_keyring(keys.map(|keys| (keys.keyring().clone(), Security::Member)));
+        let progress = member.filter(|_| kind.has_large_requests());
+        let channel = channel
+            .duplicate_with_keyring(keys.map(|keys| (keys.keyring().clone(), Security::Member)))
+            .duplicate_with_progress(progress.map(|id| Arc::new(self.progress(id)) as Progress));
         channels.insert(key, channel.clone());
         Ok(channel)
     }

@@ -14,9 +14,11 @@ use tonic::{Request, Response, Status};
 use crate::raft::LogId;
 use crate::raft::entry::{from_wire_log_id, to_wire_log_id};
 use crate::raft::identity::Identity;
-use crate::raft::network::{Peers, with_timeout};
+use crate::raft::network::peer_metrics::ReceivedAt;
+use crate::raft::network::{Peers, unless_stalled};
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request waits for the next part of its response.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Further spans of a request are ignored.
 pub(super) const MAX_SPANS: usize = 1024;
 
@@ -92,9 +94,15 @@ pub(super) async fn fetch_versions(peers: &Peers, url: &str, spans: &[Span]) -> 
         cluster_id: peers.identity().cluster_id(),
         spans: spans.iter().map(to_wire_span).collect(),
     };
-    let mut client = peers.repair_client_at(url)?;
-    let reply = with_timeout(REQUEST_TIMEOUT, client.fetch_versions(request)).await?;
-    decode_copies(reply.block).map_err(unreadable)
+    let received_at = ReceivedAt::default();
+    let mut client = peers.repair_client_at(url, received_at.clone())?;
+    let reply = unless_stalled(
+        STALL_TIMEOUT,
+        || *received_at.lock(),
+        client.fetch_versions(request),
+    )
+    .await?;
+    decode_copies(reply.into_inner().block).map_err(unreadable)
 }
 
 pub(super) async fn fetch_entries(
@@ -108,8 +116,15 @@ pub(super) async fn fetch_entries(
         from,
         before: Some(to_wire_log_id(&before)),
     };
-    let mut client = peers.repair_client_at(url)?;
-    with_timeout(REQUEST_TIMEOUT, client.fetch_entries(request)).await
+    let received_at = ReceivedAt::default();
+    let mut client = peers.repair_client_at(url, received_at.clone())?;
+    let reply = unless_stalled(
+        STALL_TIMEOUT,
+        || *received_at.lock(),
+        client.fetch_entries(request),
+    )
+    .await?;
+    Ok(reply.into_inner())
 }
 
 fn to_wire_span(span: &Span) -> peer::RevisionSpan {

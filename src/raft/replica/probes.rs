@@ -11,7 +11,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use pontoon_proto::pb::pontoon::peer::{ProbeReply, ProbeRequest};
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use pontoon_transport::peer_channel::{is_closed_by_peer, is_connect_error};
@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 use super::Replica;
 use crate::raft::Node;
 use crate::raft::leadership::{Event, LinkEvent, Machine};
-use crate::raft::network::ChannelKind;
+use crate::raft::network::{ChannelKind, unless_stalled};
 
 /// More bytes than a jumbo packet has.
 const MTU_TEST_BYTES: usize = 9_500;
@@ -163,7 +163,9 @@ async fn keep_connected(
             } else {
                 (0, "request timed out")
             };
-            let pinged = timeout(replica.timing().stream_idle(), peers.ping(peer, channel, padding)).await;
+            // On a slow link, the ping waits behind the forwarded commands.
+            let ping = peers.ping(peer, channel, padding).map(Ok);
+            let pinged = unless_stalled(replica.timing().stream_idle(), peers.progress(peer), ping).await;
             pinged.map_or(Some(timed_out.to_string()), |it| Some(root_cause(&it.err()?)))
         };
         let (forward, replication, control) = tokio::join!(

@@ -2,6 +2,7 @@
 //! Raft, and executes the actions.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -109,7 +110,6 @@ impl Replica {
     pub(super) fn observe(&self) -> Local {
         let me = self.identity().member_id();
         let (leader, quorum_ack) = (self.view().leader_id(), self.view().last_quorum_ack());
-        let traffic = leader.and_then(|leader| self.metrics().peer_traffic.peer(leader.node_id));
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -117,14 +117,32 @@ impl Replica {
         let has_vote = |stored: &StoredMembership| stored.voter_ids().any(|id| id == me);
         // A majority of a voter set has the entries up to its median match index. A joint membership needs a
         // majority of both sets (Raft paper, section 6).
-        let replicated = metrics.replication.as_ref().and_then(|matched| {
-            let index = |id| matched.get(id).copied().flatten().map_or(0, |it| it.index);
-            let medians = voters.iter().filter_map(|set| {
-                let mut indexes: Vec<u64> = set.iter().map(index).collect();
-                indexes.sort_unstable_by(|a, b| b.cmp(a));
-                indexes.get(set.len() / 2).copied()
-            });
-            medians.min()
+        let matched = |id: &u64| {
+            Some(
+                metrics
+                    .replication
+                    .as_ref()?
+                    .get(id)
+                    .copied()
+                    .flatten()
+                    .map_or(0, |it| it.index),
+            )
+        };
+        let medians = voters.iter().filter_map(|set| {
+            let mut indexes: Vec<u64> = set.iter().filter_map(matched).collect();
+            indexes.sort_unstable_by(|a, b| b.cmp(a));
+            indexes.get(set.len() / 2).copied()
+        });
+        let replicated = medians.min();
+        let is_awaited = |id: &u64| replicated.is_some() && matched(id) == replicated;
+        let arriving_bytes = membership.nodes().filter_map(|(id, _)| {
+            let bytes = self
+                .metrics()
+                .peer_traffic
+                .peer(*id)?
+                .arriving_bytes
+                .load(Relaxed);
+            (bytes > 0).then_some((*id, bytes))
         });
         Local {
             leader,
@@ -141,7 +159,9 @@ impl Replica {
             applied: *self.inner.handles.applied.borrow(),
             replicated,
             quorum_ack,
-            large_frames: traffic.map_or(0, |traffic| traffic.large_request_frames.get()),
+            awaited: membership.voter_ids().filter(is_awaited).collect(),
+            // Read after the end of the log, so that a complete message does not count for the next one.
+            arriving_bytes: arriving_bytes.collect(),
             log_lag: self.log().backlog().lag(),
             log_blocked_since: self.log().backlog().blocked_since(),
             disk_is_low: self.disk().is_low(),

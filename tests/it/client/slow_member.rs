@@ -21,7 +21,7 @@ async fn large_response_on_a_slow_link_causes_no_failover() {
     }
     let (slow, first) = proxy_to(url).await;
     let (spare, second) = proxy_to(url).await;
-    slow.set(Link::Throttled);
+    slow.set(Link::Throttled(8));
     let client = Client::with(&[first, second], Options::default()).unwrap();
     assert_eq!(client.get_prefix("").await.unwrap().len(), 3);
     assert_eq!(spare.connections(), 0);
@@ -127,7 +127,7 @@ async fn save_snapshot_through(fault: Link) {
         direct.set(key, vec![0; 1 << 20]).await.unwrap();
     }
     let (proxy, endpoint) = proxy_to(url).await;
-    proxy.set(Link::Throttled);
+    proxy.set(Link::Throttled(8));
     let mut save = tokio::process::Command::new(BINARY);
     save.args([
         "snapshot",

@@ -76,12 +76,12 @@ async fn log_is_kept_while_a_snapshot_is_in_transit() {
     assert_eq!(received, 1);
 }
 
-/// A ping waits four seconds for the data ahead of it. An attempt that times out delivers at most 8 MiB.
+/// A ping waits four seconds for the data ahead of it.
 #[test(multi_thread)]
 #[ignore = "slow"]
 async fn snapshot_transfer_progresses_on_a_slow_link() {
     let (mut cluster, _, behind) = start_with_member_behind().await;
-    cluster.set_link(behind, Link::Throttled);
+    cluster.set_link(behind, Link::Throttled(8));
     cluster.spawn(behind);
     let snapshots = cluster.members[behind].own_path("snapshots");
     wait_for(4 * PATIENCE, "16 MiB to arrive", || async {
@@ -91,6 +91,8 @@ async fn snapshot_transfer_progresses_on_a_slow_link() {
     .await;
     cluster.set_link(behind, Link::Up);
     cluster.await_serving(behind).await;
+    let log = cluster.members[behind].log();
+    assert!(!log.contains("was interrupted"), "the first attempt must succeed");
 }
 
 /// From the member's next start, verifying a received snapshot takes longer than a ping may, as it

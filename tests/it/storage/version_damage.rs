@@ -15,6 +15,8 @@ use super::repair::{await_output, leave_only_on_disk, start_with_purged_logs, va
 use crate::cluster::upgrade::assert_fixture_contents;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit_of};
+use crate::support::process::wait_for;
+use crate::support::proxy::Link;
 use crate::support::rpc::{channel, op, put_request};
 
 const NO_SCRUBBER: [&str; 2] = ["--scrub-bytes-per-second", "0"];
@@ -236,4 +238,20 @@ async fn compare_that_finds_damage_in_a_range_is_not_proposed() {
         .unwrap_err();
     assert!(refused.message().contains("damaged"), "{refused}");
     assert_eq!(cluster.client(0).get("k").await.unwrap(), None);
+}
+
+/// The copy takes eight seconds.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn large_version_is_restored_over_a_slow_link() {
+    let mut cluster = start_with_purged_logs(3, &NO_SCRUBBER).await;
+    let large = value(0) + &"v".repeat(1_000_000);
+    cluster.client(0).put(&key(0), &large).await.unwrap();
+    leave_only_on_disk(&mut cluster, &value(0)).await;
+    damage(&cluster, 0, &value(0));
+    (1..3).for_each(|member| cluster.set_link(member, Link::Throttled(1)));
+    let read = wait_for(PATIENCE, "the repair", || async {
+        cluster.client(0).get(&key(0)).await.ok()?
+    });
+    assert!(read.await == large);
 }

@@ -3,7 +3,10 @@
 mod adaptive_timeout;
 mod connections;
 mod crash_detection;
+mod different_settings;
+mod load;
 mod pre_vote;
+mod slow_links;
 mod transfer;
 mod unhealthy_leader;
 mod unhealthy_machine;
@@ -11,7 +14,7 @@ mod unhealthy_machine;
 use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::{LeaseGrantRequest, MoveLeaderRequest};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tonic::Code;
 
 use crate::support::cluster::{Cluster, PATIENCE};
@@ -520,4 +523,33 @@ async fn forwarded_renewal_needs_no_request_from_the_leader() {
         .lease_keep_alive_once(lease)
         .await;
     assert_eq!(renewal.unwrap().ttl, 100);
+}
+
+/// The old leader cannot send its entries, so its successor truncates them.
+#[test(multi_thread)]
+#[ignore = "timing"]
+async fn deposed_leader_retries_its_own_writes_once() {
+    let cluster = Cluster::start(3).await;
+    put_through_each(&cluster).await;
+    let leader = cluster.leader().await;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    followers
+        .iter()
+        .for_each(|member| cluster.set_link(*member, Link::Cut));
+    let mut puts = JoinSet::new();
+    for number in 0..KEYS {
+        let mut client = cluster.client(leader);
+        puts.spawn(async move { client.put(&format!("key {number}"), "once").await.unwrap() });
+    }
+    cluster
+        .await_metric(leader, "etcd_server_proposals_pending", KEYS as u64)
+        .await;
+    cluster.pause(leader);
+    followers
+        .iter()
+        .for_each(|member| cluster.set_link(*member, Link::Up));
+    cluster.client(followers[0]).put("successor", "1").await.unwrap();
+    cluster.resume(leader);
+    puts.join_all().await;
+    assert_put_once(&cluster, KEYS).await;
 }

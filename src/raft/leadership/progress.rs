@@ -1,0 +1,79 @@
+//! The progress of a large message to one peer, according to the peer's reports.
+//!
+//! On a slow link, one message can take longer than any timeout. So the timeouts limit stalls instead. Only
+//! the receiver can show that a message moves: a sender's writes merely fill its socket buffer, and probes use
+//! another connection, which works even if all large packets are dropped.
+//!
+//! | timer | restarts when |
+//! |---|---|
+//! | append streams, pings | any bytes of an incomplete message arrive |
+//! | failure to commit, and with it availability | a message gets further than ever before |
+//!
+//! A message that is sent again must get time to complete. But if it never does, the leader must be replaced,
+//! so the repeated bytes do not count for a commit.
+
+use tokio::time::Instant;
+
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The last entry of the peer's log, which identifies the message that follows it.
+    after_index: u64,
+    bytes: u64,
+    most_bytes: u64,
+    /// When any bytes last arrived.
+    pub moved_at: Option<Instant>,
+    /// When bytes last arrived for the first time.
+    pub advanced_at: Option<Instant>,
+}
+
+impl Progress {
+    /// Records that `bytes` of the message after this entry have arrived.
+    pub fn record(&mut self, now: Instant, after_index: u64, bytes: u64) {
+        if bytes > 0 && bytes != self.bytes {
+            self.moved_at = Some(now);
+        }
+        if after_index != self.after_index {
+            self.after_index = after_index;
+            self.most_bytes = 0;
+        }
+        if bytes > self.most_bytes {
+            self.most_bytes = bytes;
+            self.advanced_at = Some(now);
+        }
+        self.bytes = bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn repeated_bytes_move_a_message_but_do_not_advance_it() {
+        let mut now = Instant::now();
+        let mut progress = Progress::default();
+        for (after_index, bytes, has_moved, has_advanced) in [
+            (7, 0, false, false),
+            (7, 50, true, true),
+            (7, 50, false, false),
+            // The message is sent again.
+            (7, 0, false, false),
+            (7, 20, true, false),
+            (7, 60, true, true),
+            // The next message follows.
+            (8, 10, true, true),
+            (9, 0, false, false),
+        ] {
+            now += Duration::from_millis(100);
+            progress.record(now, after_index, bytes);
+            let actual = (progress.moved_at == Some(now), progress.advanced_at == Some(now));
+            assert_eq!(
+                actual,
+                (has_moved, has_advanced),
+                "{bytes} bytes after {after_index}"
+            );
+        }
+    }
+}
