@@ -79,7 +79,8 @@ impl Archive {
             return attempt().await;
         };
         let failing_since = || retries.failing_since.lock();
-        let started = Instant::now();
+        // A download over a slow link can take longer than `patience` before it first fails.
+        let mut first_failure = None;
         let mut delay = FIRST_RETRY_DELAY;
         loop {
             let error = match attempt().await {
@@ -93,7 +94,8 @@ impl Archive {
                 (retries.report)(&error);
                 Instant::now()
             });
-            if since.min(started).elapsed() >= retries.patience {
+            let own = *first_failure.get_or_insert_with(Instant::now);
+            if since.min(own).elapsed() >= retries.patience {
                 return Err(error);
             }
             sleep(delay).await;

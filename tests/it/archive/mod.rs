@@ -8,6 +8,8 @@ mod ownership;
 mod proof;
 mod recovery;
 mod s3;
+#[cfg(feature = "s3")]
+mod s3_faults;
 mod timelines;
 
 use std::path::{Path, PathBuf};

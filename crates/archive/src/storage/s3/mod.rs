@@ -3,24 +3,35 @@
 //! Without credentials, `object_store` would contact the instance metadata service. Outside a cloud that
 //! address may hang or belong to someone else, so it is used only on request.
 
+mod download;
+mod listing;
+mod responses;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
-use futures::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, Checksum};
+use object_store::list::PaginatedListOptions;
 use object_store::path::Path;
-use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStoreExt, RetryConfig};
 use pontoon_transport::tls::system_certificates;
 
 use super::{ListedFile, Storage, Transient};
+
+/// How long a request or a stalled download is retried. `object_store`'s default of three minutes would hide an outage
+/// from the callers, which have their own retries.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct Bucket {
     store: AmazonS3,
     /// Object Lock requires a checksum header, which some compatible servers reject.
     with_checksums: AmazonS3,
     needs_checksums: AtomicBool,
+    /// S3 Express does not.
+    supports_start_after: bool,
     prefix: Path,
 }
 
@@ -47,15 +58,15 @@ impl Bucket {
             "no S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass \
              --instance-credentials to use the role of this instance or container"
         );
+        let is_express = setting(Setting::S3Express).is_some_and(|value| value != "false");
         // An explicit http:// endpoint needs no second setting to disable TLS.
         let endpoint = setting(Setting::S3Endpoint).or_else(|| setting(Setting::Endpoint));
         if endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")) {
             builder = builder.with_config(Setting::Client(ClientConfigKey::AllowHttp), "true");
         }
-        // The default of three minutes would hide an outage from the callers, which have their own retries.
         let retry = RetryConfig {
             max_retries: 3,
-            retry_timeout: Duration::from_secs(10),
+            retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
         };
         // reqwest uses the process-wide provider. An error means that it is already installed.
@@ -66,6 +77,7 @@ impl Bucket {
         let _ = rustls::crypto::ring::default_provider().install_default();
         // Not every compatible server implements bulk deletes.
         let builder = builder.with_retry(retry).with_disable_bulk_delete(true);
+        let builder = builder.with_http_connector(responses::Connector);
         Ok(Bucket {
             store: builder.clone().build().map_err(describe)?,
             with_checksums: builder
@@ -73,6 +85,7 @@ impl Bucket {
                 .build()
                 .map_err(describe)?,
             needs_checksums: AtomicBool::new(false),
+            supports_start_after: !is_express,
             prefix: Path::parse(prefix)?,
         })
     }
@@ -101,35 +114,34 @@ impl Storage for Bucket {
     }
 
     async fn get(&self, path: &str) -> Result<Option<Bytes>> {
-        match self.store.get(&self.path(path)).await {
-            Ok(object) => object.bytes().await.map(Some).map_err(describe),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(describe(error)),
-        }
+        download::download(&self.store, &self.path(path)).await
     }
 
     async fn list(&self, directory: &str, after: &str) -> Result<Vec<ListedFile>> {
-        let prefix = self.path(directory);
-        let objects = match after {
-            "" => self.store.list(Some(&prefix)),
-            _ => self
-                .store
-                .list_with_offset(Some(&prefix), &self.path(&format!("{directory}/{after}"))),
+        let start = self.path(&format!("{directory}/{after}"));
+        let options = PaginatedListOptions {
+            offset: (self.supports_start_after && !after.is_empty()).then(|| start.to_string()),
+            ..PaginatedListOptions::default()
         };
-        let files = objects.map_ok(|object| ListedFile {
-            name: object.location.filename().unwrap_or_default().to_string(),
-            bytes: object.size,
+        let pages = listing::pages(&self.store, &self.path(directory), options).await?;
+        let objects = pages.into_iter().flat_map(|page| page.objects);
+        let sizes = BTreeMap::from_iter(objects.map(|object| (object.location, object.size)));
+        let later = sizes.into_iter().filter(|(path, _)| *path > start);
+        let files = later.map(|(path, bytes)| ListedFile {
+            name: path.filename().unwrap_or_default().to_string(),
+            bytes,
         });
-        files.try_collect().await.map_err(describe)
+        Ok(files.collect())
     }
 
     async fn directories(&self) -> Result<Vec<String>> {
-        let listed = self
-            .store
-            .list_with_delimiter(Some(&self.prefix))
-            .await
-            .map_err(describe)?;
-        let names = listed.common_prefixes.iter().filter_map(Path::filename);
+        let options = PaginatedListOptions {
+            delimiter: Some("/".into()),
+            ..PaginatedListOptions::default()
+        };
+        let pages = listing::pages(&self.store, &self.prefix, options).await?;
+        let paths = BTreeSet::from_iter(pages.into_iter().flat_map(|page| page.common_prefixes));
+        let names = paths.iter().filter_map(Path::filename);
         Ok(names.map(str::to_string).collect())
     }
 
