@@ -3,26 +3,22 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
-use http::{HeaderValue, Method, Request, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
-use pontoon_transport::root_cause::root_cause;
-use pontoon_transport::tls::{ClientTls, Files};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
-use tokio::sync::OnceCell;
-use tonic::body::Body;
-use tonic::transport::Channel;
-use tower::ServiceExt;
+use tokio::time::Instant;
 
-const TIMEOUT: Duration = Duration::from_secs(3);
-const MAX_RESPONSE_BYTES: usize = 8 << 20;
+use super::connection::Connections;
+
+/// The longest `Retry-After` that is honored, so that a wrong one cannot block scaling for long.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 const CLAIMS_PER_PAGE: usize = 100;
 /// The annotation of a volume claim that records the id of its cluster, in hexadecimal.
 const CLUSTER_ANNOTATION: &str = "pontoon/cluster-id";
@@ -111,12 +107,12 @@ pub(super) struct Count {
 
 /// A client of the API server, with the pod's service account.
 pub(super) struct ApiClient {
-    url: String,
+    connections: Connections,
     namespace: String,
     token_file: PathBuf,
-    options: pontoon_client::Options,
-    /// Reconnects by itself once it has been connected.
-    channel: OnceCell<Channel>,
+    /// When the last `Retry-After` ends, and the status of its response. Until then, all requests fail with that
+    /// status without being sent. They do not wait, because a pod that starts or terminates has other work.
+    pause: Mutex<Option<(Instant, StatusCode)>>,
 }
 
 impl ApiClient {
@@ -134,24 +130,11 @@ impl ApiClient {
                 namespace_file.display()
             )
         })?;
-        let tls = ClientTls::new(Files {
-            ca: service_account_dir.join("ca.crt"),
-            ..Files::default()
-        })?;
         Ok(ApiClient {
-            url: if host.contains(':') {
-                format!("https://[{host}]:{port}")
-            } else {
-                format!("https://{host}:{port}")
-            },
+            connections: Connections::new(&host, &port, service_account_dir.join("ca.crt"))?,
             namespace: namespace.trim().to_string(),
             token_file: service_account_dir.join("token"),
-            options: pontoon_client::Options {
-                dial_timeout: TIMEOUT,
-                tls: Some(Arc::new(tls)),
-                ..Default::default()
-            },
-            channel: OnceCell::new(),
+            pause: Mutex::default(),
         })
     }
 
@@ -211,14 +194,10 @@ impl ApiClient {
         patch: Option<String>,
     ) -> Result<T, ApiError> {
         let error = |problem: String, status| ApiError {
-            message: format!("cannot {what} at {}: {problem}", self.url),
+            message: format!("cannot {what} at {}: {problem}", self.connections.url()),
             status,
         };
-        let response = tokio::time::timeout(TIMEOUT, self.send(path, patch)).await;
-        match response
-            .context("the request timed out")
-            .and_then(|response| response)
-        {
+        match self.send(path, patch).await {
             Ok((StatusCode::OK, body)) => serde_json::from_slice(&body)
                 .map_err(|invalid| error(format!("unexpected response: {invalid}"), None)),
             Ok((status @ StatusCode::FORBIDDEN, _)) => Err(error(
@@ -231,6 +210,10 @@ impl ApiClient {
     }
 
     async fn send(&self, path: &str, patch: Option<String>) -> anyhow::Result<(StatusCode, Bytes)> {
+        let pause = *self.pause.lock();
+        if let Some((_, status)) = pause.filter(|(end, _)| Instant::now() < *end) {
+            return Ok((status, Bytes::new()));
+        }
         // The kubelet rotates the token.
         let token = tokio::fs::read_to_string(&self.token_file).await;
         let token = token.with_context(|| format!("cannot read {}", self.token_file.display()))?;
@@ -241,21 +224,56 @@ impl ApiClient {
             .header(AUTHORIZATION, authorization)
             .header(ACCEPT, "application/json");
         let request = match patch {
-            None => request.body(Body::empty())?,
+            None => request.body(String::new())?,
             Some(patch) => request
                 .method(Method::PATCH)
                 .header(CONTENT_TYPE, "application/merge-patch+json")
-                .body(Body::new(Full::<Bytes>::from(patch)))?,
+                .body(patch)?,
         };
 
-        let connect = || self.options.connect(&self.url, None);
-        let channel = self.channel.get_or_try_init(connect).await?;
-        let response = channel.clone().oneshot(request).await;
-        let response = response.map_err(|error| anyhow::Error::msg(root_cause(&error)))?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
-            .collect()
-            .await;
-        Ok((status, body.map_err(anyhow::Error::from_boxed)?.to_bytes()))
+        let response = self.connections.send(request).await?;
+        if let Some(delay) = retry_after(&response) {
+            let mut pause = self.pause.lock();
+            *pause = (*pause).max(Some((Instant::now() + delay, response.status())));
+        }
+        Ok((response.status(), response.into_body()))
+    }
+}
+
+/// The delay that an overloaded or unavailable server requests, in seconds or as a date.
+fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
+    let status = response.status();
+    if status != StatusCode::TOO_MANY_REQUESTS && !status.is_server_error() {
+        return None;
+    }
+    let value = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
+    let delay = match value.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => {
+            let date = httpdate::parse_http_date(value).ok()?;
+            date.duration_since(SystemTime::now()).ok()?
+        }
+    };
+    Some(delay.min(MAX_RETRY_AFTER))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_bounded() {
+        for (status, value, expected) in [
+            (429, "2", Some(Duration::from_secs(2))),
+            (503, "86400", Some(MAX_RETRY_AFTER)),
+            (503, "Thu, 01 Jan 2150 00:00:00 GMT", Some(MAX_RETRY_AFTER)),
+            (503, "Sat, 01 Jan 2000 00:00:00 GMT", None),
+            (429, "-1", None),
+            (200, "2", None),
+        ] {
+            let response = Response::builder().status(status).header(RETRY_AFTER, value);
+            let response = response.body(Bytes::new()).unwrap();
+            assert_eq!(retry_after(&response), expected, "{status} {value}");
+        }
     }
 }

@@ -16,6 +16,7 @@
 //! removed and joins again. A member that has data starts and serves without the API server.
 
 mod api;
+mod connection;
 pub mod monitor;
 pub mod scale_down;
 pub mod termination;

@@ -20,6 +20,7 @@ mod cluster_key;
 mod ecdsa;
 pub mod files;
 mod handshake_thread;
+mod http1;
 pub mod keyring;
 mod mismatch;
 mod name_constraints;

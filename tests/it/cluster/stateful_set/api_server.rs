@@ -1,16 +1,17 @@
 //! A stand-in for the Kubernetes API server, which serves the scale of StatefulSets and the volume claims.
-//! `just test-kubernetes` tests against a real one.
+//! It has no HTTP/2, as with `--disable-http2-serving`. `just test-kubernetes` tests against a real one.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::server::conn::http2;
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::rt::TokioIo;
 use pontoon::tls::{Files, ServerTls};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -19,6 +20,8 @@ use tokio::task::{JoinHandle, JoinSet};
 use crate::support::tls::Authority;
 
 const NAMESPACE: &str = "stores";
+/// Sent with status 429.
+pub const RETRY_AFTER_SECONDS: u64 = 2;
 const TOKEN: &str = "service-account-token";
 
 #[derive(Default)]
@@ -28,6 +31,8 @@ struct Objects {
     /// By name.
     claims: BTreeMap<String, Value>,
     error: Option<StatusCode>,
+    /// When the requests arrived that failed with `error`.
+    failures: Vec<Instant>,
 }
 
 type Shared = Arc<Mutex<Objects>>;
@@ -109,6 +114,10 @@ impl ApiServer {
         self.objects.lock().unwrap().error = error;
     }
 
+    pub fn failures(&self) -> Vec<Instant> {
+        self.objects.lock().unwrap().failures.clone()
+    }
+
     /// Closes the port and all connections.
     pub fn stop(&self) {
         self.task.abort();
@@ -127,8 +136,7 @@ async fn serve(listener: TcpListener, tls: Arc<ServerTls>, objects: Shared) {
         connections.spawn(async move {
             let (stream, _) = tls.accept(stream).await.ok()?;
             let service = service_fn(|request| respond(request, objects.clone()));
-            let connection =
-                http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
+            let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             connection.await.ok()
         });
     }
@@ -141,7 +149,10 @@ async fn respond(request: Request<Incoming>, objects: Shared) -> hyper::Result<R
     let path = head.uri.path();
     let claims = format!("/api/v1/namespaces/{NAMESPACE}/persistentvolumeclaims");
     let result = if let Some(error) = objects.error {
+        objects.failures.push(Instant::now());
         Err(error)
+    } else if !head.headers.contains_key("host") {
+        Err(StatusCode::BAD_REQUEST)
     } else if head.headers["authorization"] != format!("Bearer {TOKEN}") {
         Err(StatusCode::UNAUTHORIZED)
     } else if path == claims {
@@ -166,5 +177,9 @@ async fn respond(request: Request<Incoming>, objects: Shared) -> hyper::Result<R
         Ok(object) => (StatusCode::OK, object.to_string()),
         Err(status) => (status, String::new()),
     };
-    Ok(Response::builder().status(status).body(body).unwrap())
+    let mut response = Response::builder().status(status);
+    if status == StatusCode::TOO_MANY_REQUESTS {
+        response = response.header("retry-after", RETRY_AFTER_SECONDS);
+    }
+    Ok(response.body(body).unwrap())
 }

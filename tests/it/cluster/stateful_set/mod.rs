@@ -8,7 +8,7 @@ mod termination;
 
 use std::ops::Range;
 
-use self::api_server::ApiServer;
+use self::api_server::{ApiServer, RETRY_AFTER_SECONDS};
 use super::read_replica::roles;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::process::wait_for;
@@ -101,6 +101,23 @@ async fn assert_has_value(cluster: &Cluster, pod: usize, value: &str) {
         cluster.client(pod).get("key").await.unwrap().as_deref(),
         Some(value)
     );
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn pod_sends_no_request_until_retry_after_has_passed() {
+    let (mut cluster, api) = prepare().await;
+    api.set_scale("db", 1, 1);
+    api.set_error(Some(http::StatusCode::TOO_MANY_REQUESTS));
+    start(&mut cluster, &api, [0]);
+    await_problem(&cluster, 0, "429 Too Many Requests").await;
+    let [first, second] = wait_for(PATIENCE, "a retry", || async {
+        api.failures().first_chunk().copied()
+    })
+    .await;
+    assert!((second - first).as_secs() >= RETRY_AFTER_SECONDS);
+    api.set_error(None);
+    cluster.await_serving(0).await;
 }
 
 #[test(multi_thread)]
