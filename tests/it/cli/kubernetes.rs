@@ -1,11 +1,14 @@
 //! History and undo on the keys of a Kubernetes API server. `just test-kubeadm` repeats this with a real one.
 
+use std::io::Read;
+
+use flate2::Compression;
 use serde_json::{Value, json};
 
 use super::history::{Cli, assert_has};
 use crate::archive::Archive;
 use crate::support::cluster::Cluster;
-use crate::support::rpc::Client;
+use crate::support::rpc::{Client, Request, put_request};
 
 const NAMESPACE: &str = "/registry/namespaces/shop";
 const SECRET: &str = "/registry/secrets/shop/db";
@@ -61,6 +64,30 @@ fn shop() -> Vec<(String, String)> {
 
 async fn put(client: &mut Client, (key, value): (String, String)) {
     client.put(&key, &value).await.unwrap();
+}
+
+/// The frame in which Kubernetes 1.38 stores a value. Without a level, the value is not deflated.
+pub fn compressed(value: &str, level: Option<Compression>) -> Vec<u8> {
+    let mut body = Vec::new();
+    if let Some(level) = level {
+        prost::encoding::encode_varint(value.len() as u64, &mut body);
+        let mut encoder = flate2::read::DeflateEncoder::new(value.as_bytes(), level);
+        encoder.read_to_end(&mut body).unwrap();
+    } else {
+        body.extend(value.bytes());
+    }
+    let head = [0, b'k', b'8', b's', level.is_some().into()];
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&head), &body);
+    [&head[..], &checksum.to_le_bytes(), &body].concat()
+}
+
+async fn put_bytes(client: &mut Client, key: &str, value: &[u8]) -> i64 {
+    let request = Request::Put(put_request(key.as_bytes(), value));
+    client.call(request).await.unwrap().revision()
+}
+
+async fn put_compressed(client: &mut Client, (key, value): (String, String)) -> i64 {
+    put_bytes(client, &key, &compressed(&value, Some(Compression::fast()))).await
 }
 
 /// Creates `shop` and its volume in revisions 2 to 9. Deletes them in revisions 10 to 19, in which revision 11 is a
@@ -159,6 +186,71 @@ async fn revert_follows_the_rules_of_kubernetes() {
         "is encrypted",
     );
     assert_eq!(written_after(&cli, 28), [VOLUME, SECRET]);
+}
+
+#[test]
+async fn compressed_objects_follow_the_same_rules() {
+    let cluster = Cluster::start(1).await;
+    let (cli, mut client) = (Cli::of(&cluster), cluster.client(0));
+    for pair in shop() {
+        put_compressed(&mut client, pair).await;
+    }
+    put_compressed(&mut client, object("Namespace", NAMESPACE, "n", marked())).await;
+    let read_secret = || cli.ok(&format!("get {SECRET} --print-value-only --hex")).out;
+    let stored = read_secret();
+    cli.ok("del /registry/ --prefix");
+    cli.ok("restore-namespace shop --yes");
+    assert_eq!(read_secret(), stored);
+
+    let (_, secret) = object("Secret", SECRET, "new", json!({"data": {"password": PASSWORD}}));
+    put_bytes(&mut client, SECRET, &compressed(&secret, None)).await;
+    assert_has(
+        &cli.skips(&format!("revert {SECRET} --rev 8 --yes")).out,
+        "has another UID now",
+    );
+    for command in ["history", "diff --rev 8"] {
+        let printed = cli.ok(&format!("{command} {SECRET}")).out;
+        assert_has(&printed, "Secret shop/db");
+        assert!(!printed.contains(PASSWORD), "{printed}");
+    }
+
+    let key = "/registry/example.com/widgets/shop/a";
+    let widget = |color| object("Widget", key, "w", json!({"color": color}));
+    let red = put_compressed(&mut client, widget("red")).await;
+    let blue = put_compressed(&mut client, widget("blue")).await;
+    assert_has(
+        &cli.ok(&format!("diff {key} --rev {red}")).out,
+        r#""color":"blue""#,
+    );
+    put(&mut client, widget("blue")).await;
+    assert_has(
+        &cli.ok(&format!("diff {key} --rev {blue}")).out,
+        "Widget shop/a was changed",
+    );
+}
+
+#[test]
+async fn undecodable_registry_value_is_hidden_and_not_reverted() {
+    let cluster = Cluster::start(1).await;
+    let (cli, mut client) = (Cli::of(&cluster), cluster.client(0));
+    let mut damaged = compressed(&shop()[1].1, None);
+    damaged[5] ^= 1;
+    for (value, reason) in [
+        (format!("future:{PASSWORD}").into_bytes(), "in an unknown format"),
+        (damaged, "damaged"),
+    ] {
+        let revision = put_bytes(&mut client, SECRET, &value).await;
+        put(&mut client, object("Secret", SECRET, "new", json!({}))).await;
+        for printed in [
+            cli.ok(&format!("history {SECRET}")).out,
+            cli.ok(&format!("diff {SECRET} --rev {revision}")).out,
+            cli.fails(&format!("revert {SECRET} --rev {revision} --yes")),
+        ] {
+            assert_has(&printed, reason);
+            assert!(!printed.contains(PASSWORD), "{printed}");
+        }
+        assert_eq!(written_after(&cli, revision), [SECRET]);
+    }
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! Reads just enough of a Kubernetes API server's data to name an object and to restore it safely.
 //!
 //! The API server stores built-in objects as protobuf in an envelope, and custom resources as JSON. [`fields`] reads
-//! both without a schema, and [`keys`] has the layout of the keys. Nothing here modifies a value, and members never
-//! interpret one. The web page names objects in the same way, in `kubernetes.js`.
+//! both without a schema, and [`keys`] has the layout of the keys. Either format may be in a [`compression`] frame.
+//! Nothing here modifies a value, and members never interpret one. The web page names objects in the same way, in
+//! `kubernetes.js`.
 
+pub mod compression;
 mod fields;
 pub mod keys;
 
@@ -14,8 +16,6 @@ use crate::terminal::shown::shown;
 
 const PROTOBUF: &[u8] = b"k8s\0";
 const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// CBOR's self-describing tag, which other applications use too.
-const CBOR: &[u8] = b"\xd9\xd9\xf7";
 
 const METADATA: Field = (1, "metadata");
 const SPEC: Field = (2, "spec");
@@ -87,6 +87,8 @@ impl fmt::Display for Address {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unreadable {
     Encrypted,
+    /// An invalid compression frame.
+    Damaged,
     UnknownFormat,
 }
 
@@ -94,14 +96,15 @@ impl fmt::Display for Unreadable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Unreadable::Encrypted => "encrypted",
+            Unreadable::Damaged => "damaged",
             Unreadable::UnknownFormat => "in an unknown format",
         })
     }
 }
 
 impl Object {
-    /// Returns `Ok(None)` if the pair is not an API server's. A manifest that an application stores is not, unless
-    /// it has a UID and the key that an API server would give it.
+    /// Returns `Ok(None)` if the pair is not an API server's. Every pair under `/registry/` is, so that a future format
+    /// cannot bypass the rules for objects. Elsewhere, JSON needs a UID and the key that an API server would give it.
     pub fn read(key: &[u8], value: &[u8]) -> Result<Option<Object>, Unreadable> {
         // Such as `k8s:enc:aescbc:v1:`.
         let encryption = value.strip_prefix(ENCRYPTED);
@@ -109,27 +112,30 @@ impl Object {
         if matches!(version, Some([b'v', b'0'..=b'9'])) {
             return Err(Unreadable::Encrypted);
         }
-        let text = std::str::from_utf8(value).ok();
-        let is_yaml = |text: &str| text.contains("apiVersion: ") && text.contains("\n  uid: ");
-        if key.starts_with(keys::DEFAULT_PREFIX.as_bytes())
-            && (value.starts_with(CBOR) || text.is_some_and(is_yaml))
-        {
-            return Err(Unreadable::UnknownFormat);
-        }
-        if let Some(envelope) = value.strip_prefix(PROTOBUF) {
-            let envelope = Node::Bytes(envelope);
-            let parts = envelope
-                .first(&[(1, "typeMeta")])
-                .zip(envelope.first(&[(2, "raw")]));
-            let object = parts.and_then(|(kind, body)| Object::parse(kind, body));
+        let is_api_servers = key.starts_with(keys::DEFAULT_PREFIX.as_bytes())
+            || value.starts_with(PROTOBUF)
+            || value.starts_with(compression::MAGIC);
+        let object = Object::decode(&compression::decompress(value)?);
+        if is_api_servers {
             return object.map(Some).ok_or(Unreadable::UnknownFormat);
         }
-        let text = text.filter(|text| text.starts_with('{') && text.contains("\"apiVersion\""));
-        let json = text.and_then(|text| serde_json::from_str(text).ok());
-        let object = json.and_then(|json| Object::parse(Node::Json(&json), Node::Json(&json)));
         Ok(object.filter(|object| {
             !object.uid.is_empty() && key.ends_with(format!("/{}", object.full_name()).as_bytes())
         }))
+    }
+
+    /// Decodes protobuf or JSON.
+    fn decode(value: &[u8]) -> Option<Object> {
+        if let Some(envelope) = value.strip_prefix(PROTOBUF).map(Node::Bytes) {
+            return Object::parse(
+                envelope.first(&[(1, "typeMeta")])?,
+                envelope.first(&[(2, "raw")])?,
+            );
+        }
+        let text = std::str::from_utf8(value).ok();
+        let text = text.filter(|text| text.starts_with('{') && text.contains("\"apiVersion\""))?;
+        let json = serde_json::from_str(text).ok()?;
+        Object::parse(Node::Json(&json), Node::Json(&json))
     }
 
     fn parse(type_meta: Node<'_>, body: Node<'_>) -> Option<Object> {
@@ -279,6 +285,13 @@ mod tests {
             Err(Unreadable::UnknownFormat)
         );
         assert_eq!(Object::read(b"manifests/a/b", yaml), Ok(None));
+        for value in [&b""[..], b"text", b"{}", b"\xd9\xd9\xf7", b"\x01future"] {
+            assert_eq!(
+                Object::read(b"/registry/a", value),
+                Err(Unreadable::UnknownFormat)
+            );
+            assert_eq!(Object::read(b"/other/a", value), Ok(None));
+        }
         assert_eq!(
             Object::read(b"k", b"k8s:enc:kms:v2:name:"),
             Err(Unreadable::Encrypted)

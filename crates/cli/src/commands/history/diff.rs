@@ -9,6 +9,7 @@ use similar::TextDiff;
 use super::differences::{Difference, Differences};
 use super::pairs::Pairs;
 use super::{Keys, Record, count_keys, resolve};
+use crate::kubernetes::compression::decompress;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::{Style, as_text, json_kv, key_label};
@@ -88,8 +89,15 @@ fn describe(difference: &Difference, style: Style) -> String {
         .flatten()
         .flatten()
         .any(|object| object.is("Secret"));
-    let text = |pair| as_text(value(pair).unwrap_or_default()).filter(|_| !is_secret && objects.is_ok());
-    let (Some(old), Some(new)) = (text(then), text(now)) else {
+    let contents = [then, now].map(|pair| decompress(value(pair).unwrap_or_default()).ok());
+    // An API server that starts or stops compressing rewrites an object without changing it.
+    let is_rewritten =
+        contents[0] == contents[1] && value(then) != value(now) && then.is_some() && now.is_some();
+    let is_shown = objects.is_ok() && !is_secret && !is_rewritten;
+    let texts = contents
+        .each_ref()
+        .map(|bytes| bytes.as_deref().and_then(as_text).filter(|_| is_shown));
+    let [Some(old), Some(new)] = texts else {
         if let Some(change) = describe_objects(difference) {
             return format!("{change}: {key}\n");
         }

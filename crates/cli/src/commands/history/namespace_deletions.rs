@@ -66,7 +66,12 @@ impl Versions {
 
     pub fn add(&mut self, change: Change) {
         let pair = change.kv.unwrap_or_default();
-        match Object::read(&pair.key, &pair.value) {
+        let object = if change.deleted {
+            Ok(None)
+        } else {
+            Object::read(&pair.key, &pair.value)
+        };
+        match object {
             Ok(object) => {
                 let object = object.filter(|object| object.is("Namespace"));
                 self.objects.insert(
