@@ -53,6 +53,7 @@ files! {
     "/ui/feed.js", "feed.js", SCRIPT;
     "/ui/health.js", "health.js", SCRIPT;
     "/ui/incident.js", "incident.js", SCRIPT;
+    "/ui/inflate.js", "inflate.js", SCRIPT;
     "/ui/json-format.js", "json-format.js", SCRIPT;
     "/ui/key-bytes.js", "key-bytes.js", SCRIPT;
     "/ui/key-changes.js", "key-changes.js", SCRIPT;
@@ -66,6 +67,7 @@ files! {
     "/ui/key-tree.js", "key-tree.js", SCRIPT;
     "/ui/key-watch.js", "key-watch.js", SCRIPT;
     "/ui/keys.js", "keys.js", SCRIPT;
+    "/ui/kubernetes-compression.js", "kubernetes-compression.js", SCRIPT;
     "/ui/kubernetes.js", "kubernetes.js", SCRIPT;
     "/ui/log.js", "log.js", SCRIPT;
     "/ui/login.js", "login.js", SCRIPT;
@@ -153,7 +155,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_loads_nothing_from_other_sites() {
         let size: usize = FILES.iter().map(|(_, _, text)| text.len()).sum();
-        assert!(size < 340_000, "{size} bytes");
+        assert!(size < 350_000, "{size} bytes");
         for (path, _, text) in FILES.iter().filter(|(path, _, _)| *path != "/ui/icon.svg") {
             let text = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://"), "{path}");

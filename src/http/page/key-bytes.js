@@ -8,9 +8,10 @@ const utf8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export const toArray = (bytes) => Uint8Array.from(bytes, (char) => char.charCodeAt(0));
 
+export const fromArray = (array) => Array.from(array, (byte) => String.fromCharCode(byte)).join("");
+
 /** The UTF-8 bytes of a text. */
-export const fromText = (text) =>
-  Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+export const fromText = (text) => fromArray(new TextEncoder().encode(text));
 
 /** The text of a value, or null if it is binary: invalid UTF-8, or with unusual control characters. */
 export function toText(bytes) {

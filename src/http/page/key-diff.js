@@ -2,6 +2,7 @@
 
 import { el, formatBytes, formatNumber } from "./dom.js";
 import { toText } from "./key-bytes.js";
+import { decompress } from "./kubernetes-compression.js";
 import { titleInsteadOf } from "./kubernetes.js";
 
 /** The size of the table for the longest common subsequence. Larger changes are shown as one replacement. */
@@ -110,7 +111,7 @@ export function renderDiff(from, to, key) {
     return [note(from === null ? "The key was deleted, so it has no value." : "The values are identical.")];
   const titles = [from, to].map((value) => titleInsteadOf(value, key)).filter(Boolean);
   if (titles.length > 0) return [note([...new Set(titles)].join(" → "))];
-  const texts = [from, to].map((value) => toText(value ?? ""));
+  const texts = [from, to].map((value) => toText(decompress(value ?? "")));
   if (texts.includes(null)) return [binaryNote(from, to)];
   const { rows, isExact } = diffLines(
     from === null ? [] : texts[0].split("\n"),

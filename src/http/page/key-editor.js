@@ -11,6 +11,7 @@ import { fromText, hexDump, keyName, toArray, toText } from "./key-bytes.js";
 import { renderDiff } from "./key-diff.js";
 import { KeyHistory } from "./key-history.js";
 import { confirmRestore } from "./key-restore.js";
+import { decompress, isCompressed } from "./kubernetes-compression.js";
 import { titleInsteadOf } from "./kubernetes.js";
 
 const MAX_EDITABLE_BYTES = 128 << 10;
@@ -18,14 +19,16 @@ const MAX_EDITABLE_BYTES = 128 << 10;
 const PREVIEW_LENGTH = 4096;
 
 /** The text for the value field and, if saving that text would damage the value, the reason. */
-function display(key, value) {
-  const title = titleInsteadOf(value, key);
+function display(key, stored) {
+  const title = titleInsteadOf(stored, key);
   if (title) return { text: title, readOnly: "use kubectl to read or edit it" };
+  const value = decompress(stored ?? "");
   const text = toText(value);
   const partial = value.length > PREVIEW_LENGTH ? "; only the start is shown" : "";
   if (text === null) return { text: hexDump(value.slice(0, PREVIEW_LENGTH)), readOnly: `binary${partial}` };
   if (value.length > MAX_EDITABLE_BYTES)
     return { text: text.slice(0, PREVIEW_LENGTH), readOnly: `too large to edit${partial}` };
+  if (isCompressed(stored)) return { text, readOnly: "compressed; use kubectl to edit it" };
   return { text, readOnly: text.includes("\r") ? "an edit would lose its carriage returns" : null };
 }
 
@@ -171,7 +174,7 @@ export class KeyEditor {
   fill(current) {
     this.current = current;
     this.hasDraft = false;
-    const { text, readOnly } = display(current.key, current.value ?? "");
+    const { text, readOnly } = display(current.key, current.value);
     $("key").value = keyName(current.key);
     $("value").value = text;
     setReadOnly(readOnly !== null);

@@ -1,10 +1,11 @@
 // Names the objects of a Kubernetes API server, and finds deleted namespaces, like crates/cli/src/kubernetes.
 
 import { keyName, prefixRange } from "./key-bytes.js";
+import { decompress, isCompressed } from "./kubernetes-compression.js";
 
 export const REGISTRY = "/registry/";
 const NAMESPACES = `${REGISTRY}namespaces/`;
-const UNREADABLE = { title: "Kubernetes object, encrypted or in an unknown format", isUnreadable: true };
+const UNREADABLE = { title: "Kubernetes object, encrypted, damaged or in an unknown format", isUnreadable: true };
 
 /** The length-delimited fields of a protobuf message, by number. Throws if it is malformed. */
 function fields(message) {
@@ -33,24 +34,24 @@ function parse(value) {
   return { apiVersion, kind, metadata: { name, namespace, uid, deletionTimestamp: deletion !== undefined } };
 }
 
-/** The object in a value, or null if it is not an API server's. */
+/** The object in a value, or null if it is not an API server's. Every value under /registry/ is. */
 export function readObject(value, key) {
+  if (value === null || value === undefined) return null;
   if (/^k8s:enc:[^:]*:v\d:/.test(value)) return UNREADABLE;
-  const isCborOrYaml = () =>
-    value.startsWith("\xd9\xd9\xf7") || (value.includes("apiVersion: ") && value.includes("\n  uid: "));
-  if (value && key.startsWith(REGISTRY) && isCborOrYaml()) return UNREADABLE;
-  const isBinary = value?.startsWith("k8s\0");
-  if (!isBinary && !(value?.startsWith("{") && value.includes('"apiVersion"'))) return null;
+  const isApiServers = key.startsWith(REGISTRY) || value.startsWith("k8s\0") || isCompressed(value);
+  if (!isApiServers && !(value.startsWith("{") && value.includes('"apiVersion"'))) return null;
   try {
-    const { apiVersion, kind, metadata } = parse(value);
+    const contents = decompress(value);
+    const { apiVersion, kind, metadata } = parse(contents);
+    if (!apiVersion || !kind || typeof metadata !== "object") throw new Error("not an object");
     const { uid, deletionTimestamp: isBeingDeleted } = metadata;
     const name = [metadata.namespace, metadata.name].filter(Boolean).join("/");
-    if (!isBinary && !(uid && kind && key.endsWith(`/${name}`))) return null;
+    if (!isApiServers && !(uid && key.endsWith(`/${name}`))) return null;
     const title = keyName(`${kind} ${name}`.trim()) + (isBeingDeleted ? " (being deleted)" : "");
-    const isText = !isBinary && !(apiVersion === "v1" && kind === "Secret");
+    const isText = !contents.startsWith("k8s\0") && !(apiVersion === "v1" && kind === "Secret");
     return { title, kind, uid, isBeingDeleted, isText };
   } catch {
-    return isBinary ? UNREADABLE : null;
+    return isApiServers ? UNREADABLE : null;
   }
 }
 
@@ -63,7 +64,7 @@ export function titleInsteadOf(value, key) {
 /** The reason why Kubernetes forbids replacing the value `newer` with `older`, if there is one. */
 export function objectConflict(key, older, newer) {
   const [then, now] = [older, newer].map((value) => readObject(value, key));
-  if (then?.isUnreadable || now?.isUnreadable) return "is encrypted or in an unknown format";
+  if (then?.isUnreadable || now?.isUnreadable) return "is encrypted, damaged or in an unknown format";
   if (then?.isBeingDeleted) return "had a deletionTimestamp";
   if (then && now && then.uid !== now.uid) return "has another UID now";
   if (!then && now?.kind === "Namespace") return "is a namespace, which only kubectl deletes safely";

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use flate2::Compression;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::{PutRequest, TxnRequest};
 use serde_json::{Value, json};
 
 use super::page_driver::Page;
-use crate::cli::kubernetes::{PASSWORD, delete_namespace};
+use crate::cli::kubernetes::{PASSWORD, compressed, delete_namespace};
 use crate::support::author::Author;
 use crate::support::browser::Browser;
 use crate::support::cluster::{Cluster, machine};
@@ -524,5 +525,66 @@ async fn deleted_namespace_is_one_row_with_a_command() {
     page.visit("keys?key=/registry/secrets/shop/db").await;
     page.shows("#versions", "Secret shop/db").await;
     hides_secret().await;
+    page.assert_no_script_errors().await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn page_decodes_compressed_objects_and_hides_undecodable_values() {
+    let _machine = machine().await;
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let page = Page::start(&cluster, &[]).await;
+    let object = |kind: &str, uid: &str, data: &str| {
+        let metadata = json!({"name": "db", "namespace": "shop", "uid": uid});
+        json!({"apiVersion": "v1", "kind": kind, "metadata": metadata, "data": data}).to_string()
+    };
+    let open = async |route: &str| {
+        page.visit(route).await;
+        page.reload().await;
+    };
+    page.visit("").await;
+    page.log_in().await;
+
+    // These levels and sizes produce all three types of DEFLATE block.
+    let key = "/registry/configmaps/shop/db";
+    for (level, words) in [(None, 1), (Some(0), 2), (Some(6), 3), (Some(6), 5000)] {
+        let value = object("ConfigMap", "c", &numbered("word", words).concat());
+        page.put(key, compressed(&value, level.map(Compression::new)))
+            .await;
+        open(&format!("keys?key={key}")).await;
+        page.shows("#value", &value).await;
+        page.shows("#key-facts", "read-only: compressed").await;
+    }
+    page.shows("#diff", "word00002").await;
+    page.pictures("compressed").await;
+
+    let key = "/registry/secrets/shop/db";
+    let secret = |uid| compressed(&object("Secret", uid, PASSWORD), Some(Compression::fast()));
+    let mut damaged = secret("new");
+    damaged[5] ^= 1;
+    for (value, title, reason) in [
+        (secret("new"), "Secret shop/db", "has another UID now"),
+        (damaged, "damaged", "damaged"),
+        (PASSWORD.into(), "unknown format", "unknown format"),
+    ] {
+        page.put(key, secret("old")).await;
+        page.put(key, value).await;
+        open(&format!("keys?key={key}")).await;
+        page.shows("#value", title).await;
+        page.shows("#versions", title).await;
+        let shown = "return document.body.textContent + document.querySelector('#value').value";
+        assert!(!page.browser.run(shown).await.to_string().contains(PASSWORD));
+
+        let read = page
+            .call("/v3/kv/range", json!({"key": BASE64_STANDARD.encode(key)}))
+            .await;
+        open(&format!(
+            "changes?rev={}",
+            read["kvs"][0]["mod_revision"].as_str().unwrap()
+        ))
+        .await;
+        page.click("#undo").await;
+        page.shows(".plan", reason).await;
+    }
     page.assert_no_script_errors().await;
 }
