@@ -105,6 +105,10 @@ test-kubernetes seed="1" filter="": previous-release build
     tests/kubernetes/sandbox.py tests/kubernetes/cluster.py target/debug/pontoon \
         tests/kubernetes/run.py --filter='{{ filter }}' --seed={{ seed }}
 
+# Test a Kubernetes API server without nodes, by default the newest that `just setup` found (needs root)
+test-api-server program="target/tools/kubernetes-latest/bin/kube-apiserver": build
+    tests/kubernetes/sandbox.py tests/kubernetes/api_server.py target/debug/pontoon {{ quote(program) }}
+
 # Run the Kubernetes guide on three kubeadm machines; a release step (needs root and cgroup v1)
 test-kubeadm binary="target/debug/pontoon": previous-release build
     PYTHONPATH=tests/kubernetes tests/kubernetes/sandbox.py python3 -m kubeadm {{ quote(binary) }} {{ previous_binary }}
@@ -147,7 +151,7 @@ test-formats: (suite "cluster") (suite "storage") (suite "archive") (suite "migr
 
 # Test the Helm chart and the other deployment files
 [group("areas")]
-test-chart: previous-release test-deploy test-kubernetes
+test-chart: previous-release test-deploy test-api-server test-kubernetes
 
 # Test the packages, the Dockerfile and Compose
 [group("areas")]

@@ -123,3 +123,6 @@ command -v grpcurl >/dev/null || from_conda grpcurl grpcurl
 # Helm, and the test cluster for the chart. Kubernetes 1.34 still runs on cgroup v1 and Debian 12's containerd.
 [ -x "$tools/bin/kubeadm" ] || from_conda "$(echo kubernetes-{client,node,server}=1.34) kubernetes-helm=4 coredns" \
     kubelet coredns helm kubeadm kubectl kube-{apiserver,controller-manager,proxy,scheduler}
+# The newest API server, which needs no node.
+[ -x "$tools/kubernetes-latest/bin/kube-apiserver" ] ||
+    micromamba create -qy -p "$tools/kubernetes-latest" -c conda-forge kubernetes-server

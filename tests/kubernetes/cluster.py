@@ -41,10 +41,10 @@ API_SERVER_ENV = [
 VOLUMES = 80
 
 
-def start(*command: str | Path) -> None:
+def start(*command: str | Path, log: str = "") -> None:
     """Starts a daemon, which runs until the sandbox ends."""
-    with (LOGS / f"{Path(command[0]).name}.log").open("w") as log:
-        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+    with (LOGS / f"{log or Path(command[0]).name}.log").open("w") as output:
+        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True)
 
 
 def write(name: str, content: str | dict[str, Any]) -> Path:
@@ -71,7 +71,8 @@ def prepare_node() -> None:
     Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
 
 
-def start_control_plane(pontoon: Path) -> None:
+def start_api_server(pontoon: Path, program: str | Path, *flags: str) -> None:
+    """Starts the API server and its store."""
     certificates.issue(PKI)
     token = secrets.token_hex()
     server = {"server": "https://127.0.0.1:6443", "certificate-authority": str(PKI / "ca.crt")}
@@ -91,7 +92,7 @@ def start_control_plane(pontoon: Path) -> None:
         *("--listen-client-urls=http://127.0.0.1:2379", "--listen-peer-urls=http://127.0.0.1:2380"),
     )
     start(
-        "kube-apiserver",
+        program,
         "--etcd-servers=http://127.0.0.1:2379",
         f"--advertise-address={NODE_ADDRESS}",
         f"--service-cluster-ip-range={SERVICE_NETWORK}",
@@ -103,8 +104,13 @@ def start_control_plane(pontoon: Path) -> None:
         f"--service-account-key-file={signing_key}",
         f"--service-account-signing-key-file={signing_key}",
         "--kubelet-preferred-address-types=Hostname",
+        *flags,
     )
     wait_for("the API server", lambda: run("kubectl", "get", "--raw", "/readyz"))
+
+
+def start_control_plane(pontoon: Path) -> None:
+    start_api_server(pontoon, "kube-apiserver")
     common = [f"--kubeconfig={KUBECONFIG}", "--leader-elect=false", "--secure-port=0"]
     start("kube-scheduler", *common)
     start(
