@@ -1,6 +1,6 @@
 # A multi-stage build. The final image runs as an unprivileged user.
-ARG BUILDER=rust:1-bookworm
-ARG RUNTIME=debian:bookworm-slim
+ARG BUILDER=rust:1-trixie
+ARG RUNTIME=debian:trixie-slim
 
 # The inputs of the dependency build. Some storage drivers scan the whole image after each step, so these steps
 # run on an empty image instead of the large builder.

@@ -5,8 +5,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 export PONTOON_PROFILE=${PONTOON_PROFILE:-dev} PONTOON_IMAGE=pontoon:dev
 
-if ! docker image inspect rust:1-bookworm debian:bookworm-slim >/dev/null 2>&1 &&
-    ! { docker pull -q rust:1-bookworm && docker pull -q debian:bookworm-slim; } >/dev/null 2>&1; then
+if ! docker image inspect rust:1-trixie debian:trixie-slim >/dev/null 2>&1 &&
+    ! { docker pull -q rust:1-trixie && docker pull -q debian:trixie-slim; } >/dev/null 2>&1; then
     echo "no base image can be pulled: making stand-ins"
 fi
 scripts/standin-images.sh

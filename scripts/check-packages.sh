@@ -13,7 +13,7 @@ aarch64) debian=arm64 ;;
 *) debian=amd64 ;;
 esac
 (cd "$packages" && sha256sum --quiet -c SHA256SUMS)
-docker image inspect debian:bookworm-slim >/dev/null 2>&1 || docker pull -q debian:bookworm-slim >/dev/null 2>&1 ||
+docker image inspect debian:trixie-slim >/dev/null 2>&1 || docker pull -q debian:trixie-slim >/dev/null 2>&1 ||
     scripts/standin-images.sh runtime
 
 source=$(mktemp -d)
@@ -38,7 +38,7 @@ serves() { # CONTAINER
     return 1
 }
 
-begin pontoon-package --network none -v "$packages:/packages:ro" debian:bookworm-slim sleep 600
+begin pontoon-package --network none -v "$packages:/packages:ro" debian:trixie-slim sleep 600
 inside() { docker exec -i pontoon-package sh -eu; }
 inside <<END
 dpkg -i /packages/pontoon_*_$debian.deb
@@ -99,7 +99,7 @@ image=$(sed -n 's/^    image: //p' deploy/kubernetes/kubeadm/etcd.yaml)
 begin pontoon-kubeadm --network none -v "$certificates:/etc/kubernetes/pki/etcd:ro" -v /var/lib/etcd \
     --entrypoint etcd "$image" "${flags[@]}"
 probe() { # PATH: as the kubelet asks
-    docker run --rm --network container:pontoon-kubeadm debian:bookworm-slim bash -c \
+    docker run --rm --network container:pontoon-kubeadm debian:trixie-slim bash -c \
         "exec 3<>/dev/tcp/127.0.0.1/2381 && printf 'GET $1 HTTP/1.0\r\n\r\n' >&3 && head -n 1 <&3 | grep -q ' 200 '" 2>/dev/null
 }
 for _ in $(seq 60); do ! probe /readyz || break; done

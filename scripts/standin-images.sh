@@ -17,12 +17,12 @@ made_for() {
 }
 
 inputs=$({ rustc -vV; cat Cargo.lock "$0"; } | sha256sum | cut -c 1-16)
-missing_slim=$(have debian:bookworm-slim || echo yes)
-missing_rust=$(have rust:1-bookworm || echo yes)
+missing_slim=$(have debian:trixie-slim || echo yes)
+missing_rust=$(have rust:1-trixie || echo yes)
 if [ "${1:-}" = runtime ]; then
     missing_rust=
-elif [ -n "$(made_for rust:1-bookworm)" ] && [ "$(made_for rust:1-bookworm)" != "of $inputs" ]; then
-    docker rmi -f rust:1-bookworm >/dev/null
+elif [ -n "$(made_for rust:1-trixie)" ] && [ "$(made_for rust:1-trixie)" != "of $inputs" ]; then
+    docker rmi -f rust:1-trixie >/dev/null
     missing_rust=yes
 fi
 [ -n "$missing_slim$missing_rust" ] || exit 0
@@ -31,19 +31,20 @@ export DEBIAN_FRONTEND=noninteractive
 command -v mmdebstrap >/dev/null || { apt-get update -q && apt-get install -yq --no-install-recommends mmdebstrap; } >/dev/null </dev/null
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-sources=$(find /etc/apt -name 'debian.sources' -o -name sources.list -size +0 | head -n 1)
+# This machine's own sources may be those of another release.
+sources='deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian trixie main'
 
 # A minimal Debian, which names no package mirror.
 debian() {
     local dir=$1 packages=$2
-    mmdebstrap --quiet --variant=minbase --include="$packages" bookworm "$dir" "$sources"
+    mmdebstrap --quiet --variant=minbase --include="$packages" trixie "$dir" "$sources"
     find "$dir" -path '*/etc/apt/sources.list*' -type f -delete
     rm -rf "$dir"/var/lib/apt/lists/* "$dir"/var/cache/apt/*
 }
 
 if [ -n "$missing_slim" ]; then
     debian "$work/slim" ca-certificates
-    tar -C "$work/slim" -c . | docker import --change "LABEL $label=$inputs" --change 'CMD ["bash"]' - debian:bookworm-slim
+    tar -C "$work/slim" -c . | docker import --change "LABEL $label=$inputs" --change 'CMD ["bash"]' - debian:trixie-slim
 fi
 if [ -n "$missing_rust" ]; then
     rust=$work/rust
@@ -61,5 +62,5 @@ if [ -n "$missing_rust" ]; then
         --change 'ENV PATH=/usr/local/rust/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin' \
         --change "ENV CARGO_HOME=$cargo_home" \
         --change 'ENV CARGO_NET_OFFLINE=true' \
-        --change 'ENV CARGO_INCREMENTAL=0' - rust:1-bookworm
+        --change 'ENV CARGO_INCREMENTAL=0' - rust:1-trixie
 fi
