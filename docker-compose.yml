@@ -117,14 +117,14 @@ services:
     healthcheck: {disable: true}
     volumes: ["archive:/var/lib/pontoon"]
   prometheus:
-    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.53.0}
+    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.16.0}
     profiles: [monitoring]
     ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:9090:9090"]
     volumes:
       - ./deploy/prometheus:/etc/prometheus:ro
       - prometheus:/prometheus
   grafana:
-    image: ${GRAFANA_IMAGE:-grafana/grafana:11.1.0}
+    image: ${GRAFANA_IMAGE:-grafana/grafana:13.3.1}
     profiles: [monitoring]
     environment:
       # Anonymous users can view the dashboards.
