@@ -12,14 +12,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the upgrade tests use earlier releases
           persist-credentials: false
       - uses: ./.github/actions/setup
         with:
           tier: full
-      - uses: actions/cache@v4
+      - uses: actions/cache@v6
         with:
           path: /home/runner/.cache/pontoon
           key: programs-${{ hashFiles('justfile', 'scripts/test-programs.sh', 'tests/clients/**') }}

@@ -36,7 +36,7 @@ jobs:
           - name: advisories
             recipes: audit
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false

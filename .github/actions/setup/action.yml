@@ -14,7 +14,7 @@ runs:
         shared-key: ${{ inputs.tier }}
         cache-bin: false
         save-if: ${{ github.ref == 'refs/heads/main' }}
-    - uses: mamba-org/setup-micromamba@v2 # for the tools that Ubuntu does not package
+    - uses: mamba-org/setup-micromamba@v3 # for the tools that Ubuntu does not package
     - shell: bash
       run: |
         scripts/setup.sh ${{ inputs.tier }}
