@@ -220,7 +220,7 @@ fn credentials_in(headers: &HeaderMap, extensions: &http::Extensions) -> Credent
     let label = optional_header(headers, &LABEL).filter(|label| !label.is_empty());
     Credentials {
         common_name: common_name.map(|name| name.0.clone()),
-        token: token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).to_string()),
+        token: token.map(|token| token.trim_prefix("Bearer ").to_string()),
         verified_user: extensions.get().cloned(),
         label: label.map(|label| String::from_utf8_lossy(label.as_bytes()).into()),
         ticket: extensions.get().cloned().unwrap_or_default(),

@@ -42,7 +42,7 @@ impl PartialFile {
     /// Replaces `target`. The directory is synced, as a crash could otherwise undo the rename.
     pub fn rename(self, target: &Path) -> io::Result<()> {
         fs::rename(&self.path, target)?;
-        let dir = target.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = target.parent().filter(|dir| !dir.is_empty());
         File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
     }
 }

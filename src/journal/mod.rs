@@ -190,7 +190,7 @@ mod tests {
         }
         let all = journal.records_after(0, usize::MAX);
         assert_eq!((all.len(), all[0].seq), (CAPACITY, 11));
-        assert!(all.windows(2).all(|pair| pair[0].at <= pair[1].at));
+        assert!(all.array_windows().all(|[a, b]| a.at <= b.at));
         let newest = CAPACITY as u64 + 10;
         let seqs = |after, most| -> Vec<u64> {
             let records = journal.records_after(after, most);

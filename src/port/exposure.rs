@@ -9,7 +9,7 @@ use crate::server::member_status::exposure::{ClientSocket, Protection};
 
 /// Unix sockets are left out, because only this machine reaches them.
 pub(super) fn describe(sockets: &[Socket], tls: &Tls) -> Vec<ClientSocket> {
-    let has_ca = matches!(tls, Tls::On(options) if !options.files.ca.as_os_str().is_empty());
+    let has_ca = matches!(tls, Tls::On(options) if !options.files.ca.is_empty());
     let describe = |socket: &Socket| {
         let address = socket.listener.tcp_address()?;
         let protection = match socket.encryption {

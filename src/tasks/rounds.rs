@@ -135,21 +135,13 @@ mod tests {
                 .iter()
                 .all(|round| round.began - round.arrivals[0] <= 10 * MS)
         );
-        assert!(
-            rounds
-                .windows(2)
-                .all(|pair| pair[1].began - pair[0].began >= 10 * MS)
-        );
+        assert!(rounds.array_windows().all(|[a, b]| b.began - a.began >= 10 * MS));
     }
 
     #[test(start_paused)]
     async fn rounds_do_not_overlap_on_a_fast_network() {
         let rounds = rounds(MS / 10, 3 * MS).await;
-        assert!(
-            rounds
-                .windows(2)
-                .all(|pair| pair[1].began - pair[0].began == 3 * MS)
-        );
+        assert!(rounds.array_windows().all(|[a, b]| b.began - a.began == 3 * MS));
     }
 
     #[test(start_paused)]

@@ -182,7 +182,7 @@ pub fn longest_gap(operations: &[Operation]) -> Duration {
     let writes = |op: &&Operation| op.answer().is_some() && op.request.is_write();
     let mut ends: Vec<u64> = operations.iter().filter(writes).map(|op| op.end).collect();
     ends.sort_unstable();
-    let gap = ends.windows(2).map(|pair| pair[1] - pair[0]).max();
+    let gap = ends.array_windows().map(|[a, b]| b - a).max();
     Duration::from_nanos(gap.unwrap_or_default())
 }
 

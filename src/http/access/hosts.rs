@@ -77,5 +77,5 @@ pub(super) fn authority_of<B>(request: &Request<B>) -> Option<Cow<'_, str>> {
 }
 
 fn without_root(name: &str) -> &str {
-    name.strip_suffix('.').unwrap_or(name)
+    name.trim_suffix('.')
 }

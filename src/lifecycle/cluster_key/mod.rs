@@ -82,7 +82,7 @@ fn verifies_certificates(tls: &Tls) -> bool {
     let Tls::On(options) = tls else {
         return false;
     };
-    !options.files.ca.as_os_str().is_empty() && !options.files.cert.as_os_str().is_empty()
+    !options.files.ca.is_empty() && !options.files.cert.is_empty()
 }
 
 /// Closes a member that should have a key and has none, before it serves its peers. It has no connections to

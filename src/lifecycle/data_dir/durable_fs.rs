@@ -27,7 +27,7 @@ pub(super) fn create_dir_durably(path: &Path) -> io::Result<()> {
     create_private_dir(path)?;
     for dir in missing {
         match dir.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => sync_dir(parent)?,
+            Some(parent) if !parent.is_empty() => sync_dir(parent)?,
             _ => sync_dir(Path::new("."))?,
         }
     }

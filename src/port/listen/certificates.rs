@@ -97,7 +97,7 @@ fn shown_by(certificate: Option<&(PathBuf, PathBuf)>, mut options: Options) -> O
 /// TLS for accepting connections, if there is a certificate. A member that only connects to `https://` needs
 /// none.
 fn server(options: Option<Options>, flag: &str) -> anyhow::Result<Option<ServerTls>> {
-    let options = options.filter(|options| !options.files.cert.as_os_str().is_empty());
+    let options = options.filter(|options| !options.files.cert.is_empty());
     let tls = options.map(ServerTls::new).transpose();
     tls.with_context(|| flag.to_string())
 }

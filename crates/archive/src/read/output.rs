@@ -55,7 +55,7 @@ impl Output {
     pub fn directory(&self) -> &Path {
         self.path
             .parent()
-            .filter(|parent| !parent.as_os_str().is_empty())
+            .filter(|parent| !parent.is_empty())
             .unwrap_or(Path::new("."))
     }
 

@@ -159,8 +159,8 @@ impl TimelineReader<'_> {
     fn first_later_revision(&self, segments: &[SegmentName], time_ms: i64, now_ms: i64) -> Result<i64> {
         // The names show where the clock went backwards, but not how far.
         let set_backs = segments
-            .windows(2)
-            .filter(|pair| pair[1].time_ms < pair[0].time_ms)
+            .array_windows()
+            .filter(|[a, b]| b.time_ms < a.time_ms)
             .flatten();
         let mut names: Vec<SegmentName> = segments[..1].iter().chain(set_backs).copied().collect();
         names.dedup();

@@ -182,7 +182,7 @@ fn create_durably(directory: &Path) -> io::Result<()> {
 
 fn parent(path: &Path) -> &Path {
     path.parent()
-        .filter(|parent| !parent.as_os_str().is_empty())
+        .filter(|parent| !parent.is_empty())
         .unwrap_or(Path::new("."))
 }
 

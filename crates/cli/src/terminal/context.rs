@@ -287,12 +287,12 @@ pub fn tls(files: Files, skip_verify: bool, use_tls: bool) -> Result<Option<Arc<
     if !use_tls {
         return Ok(None);
     }
-    if files.cert.as_os_str().is_empty() != files.key.as_os_str().is_empty() {
+    if files.cert.is_empty() != files.key.is_empty() {
         return Err(CommandError::bad_arguments(
             "a client certificate and its key must be given together",
         ));
     }
-    let tls = if skip_verify && Program::current().is_etcds() && !files.ca.as_os_str().is_empty() {
+    let tls = if skip_verify && Program::current().is_etcds() && !files.ca.is_empty() {
         // etcdctl reads the CA even if it does not use it.
         ClientTls::new(files.clone()).and_then(|_| ClientTls::trusting_anybody(files))
     } else if skip_verify {

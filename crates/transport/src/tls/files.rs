@@ -88,7 +88,7 @@ impl FileVersion {
 
 /// Whether no file was given.
 pub(crate) fn is_unset(path: &Path) -> bool {
-    path.as_os_str().is_empty()
+    path.is_empty()
 }
 
 fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {

@@ -166,7 +166,7 @@ pub struct RealFs;
 impl Fs for RealFs {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         std::fs::create_dir_all(dir)?;
-        match dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        match dir.parent().filter(|parent| !parent.is_empty()) {
             Some(parent) => self.sync_dir(parent),
             None => Ok(()),
         }

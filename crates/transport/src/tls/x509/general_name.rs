@@ -38,7 +38,7 @@ impl<'a> GeneralName<'a> {
         // The minimum and the maximum, which Go ignores.
         reader.optional_count(primitive(0))?;
         reader.optional_count(primitive(1))?;
-        let is_suffix = |text: &str| text.is_empty() || is_domain(text.strip_prefix('.').unwrap_or(text));
+        let is_suffix = |text: &str| text.is_empty() || is_domain(text.trim_prefix('.'));
         let is_valid = match base {
             GeneralName::Email(mailbox) if mailbox.contains('@') => is_mailbox(mailbox),
             GeneralName::Email(domain) | GeneralName::Dns(domain) => is_suffix(domain),

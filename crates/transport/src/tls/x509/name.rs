@@ -69,7 +69,7 @@ fn text(value: &Element<'_>) -> Option<String> {
         IA5_STRING => bytes.is_ascii().then(latin1),
         TELETEX_STRING => Some(latin1()),
         BMP_STRING => {
-            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks() else {
+            let (units, []) = bytes.trim_suffix(&[0, 0]).as_chunks() else {
                 return None;
             };
             let character = |unit: &[u8; 2]| match u16::from_be_bytes(*unit) {

@@ -41,7 +41,7 @@ impl FromStr for RevisionList {
             (1..=last).contains(&first).then_some((first, last))
         };
         let ranges: Option<Vec<(i64, i64)>> = text.split(',').map(range).collect();
-        let ranges = ranges.filter(|ranges| ranges.windows(2).all(|pair| pair[0].1 < pair[1].0));
+        let ranges = ranges.filter(|ranges| ranges.array_windows().all(|[a, b]| a.1 < b.0));
         ranges
             .map(RevisionList)
             .ok_or("expected revisions in ascending order, such as 5,7-9")
