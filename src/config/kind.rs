@@ -164,8 +164,8 @@ pub fn duration(text: &str, unit: Duration, unit_name: &str) -> anyhow::Result<D
 
 /// Parses a duration such as `1h30m`.
 pub fn duration_with_unit(text: &str) -> Option<Duration> {
-    // humantime would read `5M` as five months.
-    humantime::parse_duration(text)
+    // `5M` would mean five months.
+    pontoon_proto::duration::parse(text)
         .ok()
         .filter(|_| !text.contains('M'))
 }

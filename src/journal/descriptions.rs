@@ -31,7 +31,7 @@ fn format_ms(ms: u64) -> String {
     match ms {
         0..1000 => format!("{ms} ms"),
         1000..60_000 => format!("{:.1} s", ms as f64 / 1000.0),
-        _ => humantime::format_duration(Duration::from_secs(ms / 1000)).to_string(),
+        _ => pontoon_proto::duration::format(Duration::from_secs(ms / 1000)),
     }
 }
 

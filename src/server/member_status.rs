@@ -148,7 +148,7 @@ fn describe_basis(basis: Basis) -> Option<String> {
         Basis::Stall(stall) => Some(format!(
             "a leader or its link stalled for {} ms, {} ago",
             stall.length.as_millis(),
-            humantime::format_duration(Duration::from_secs(stall.ended_at.elapsed().as_secs()))
+            pontoon_proto::duration::format(Duration::from_secs(stall.ended_at.elapsed().as_secs()))
         )),
     }
 }

@@ -10,6 +10,7 @@ extern crate pontoon_test;
 
 mod author;
 pub mod codec;
+pub mod duration;
 pub mod error;
 pub mod input;
 pub mod label;

@@ -80,7 +80,7 @@ pub struct ReadArgs {
 
 fn positive_duration(text: &str) -> Result<Duration, String> {
     const CENTURY: Duration = Duration::from_hours(36_525 * 24);
-    match humantime::parse_duration(text) {
+    match pontoon_proto::duration::parse(text) {
         Ok(duration) if !duration.is_zero() && duration <= CENTURY => Ok(duration),
         _ => Err("expected a duration above 0 and up to 100 years, such as 5s, 12h or 14d".to_string()),
     }

@@ -92,8 +92,8 @@ impl LogFile {
 
 /// `a.log` becomes `a-2026-01-02T03-04-05.678.log`, as in etcd.
 fn rotated_name(path: &Path, time: SystemTime) -> PathBuf {
-    let time = humantime::format_rfc3339_millis(time).to_string();
-    let time = time.trim_end_matches('Z').replace(':', "-");
+    let time = jiff::Timestamp::try_from(time).unwrap_or_default();
+    let time = time.strftime("%Y-%m-%dT%H-%M-%S%.3f");
     let (stem, extension) = parts(path);
     path.with_file_name(format!("{stem}-{time}{extension}"))
 }

@@ -68,8 +68,8 @@ impl Driver {
     }
 
     pub fn execute(&mut self, args: &mut Args) -> Result<(), String> {
-        let limit = args.option::<humantime::Duration>("within");
-        self.deadline = self.world.now + limit.map_or(STEP_LIMIT, Duration::from);
+        let limit = args.option::<String>("within");
+        self.deadline = self.world.now + limit.map_or(STEP_LIMIT, |text| duration(&text));
         match args.word().as_str() {
             "inject" => self.world.begin(&fault(args)),
             "heal" => self.world.end(&fault(args)),
@@ -86,7 +86,7 @@ impl Driver {
                 self.world.await_writes()?;
                 self.world.await_lagging_members()?;
             }
-            "run" => self.world.run_for(*args.number::<humantime::Duration>())?,
+            "run" => self.world.run_for(duration(&args.word()))?,
             "await" => self.run_until(has_event(args.number(), args.word()))?,
             "absent" => assert!(
                 !has_event(args.number(), args.word())(&self.world),
@@ -199,6 +199,10 @@ fn load(args: &mut Args) -> Load {
         overwrites: false,
         pause: Duration::ZERO,
     }
+}
+
+fn duration(text: &str) -> Duration {
+    pontoon_proto::duration::parse(text).unwrap()
 }
 
 /// Parses the name of a variant, followed by its fields in JSON.

@@ -30,7 +30,7 @@ pub fn parse_lease_id(text: &str) -> Result<i64, CommandError> {
 }
 
 pub fn parse_duration(name: &str, text: &str) -> Result<Duration, CommandError> {
-    let parsed = humantime::parse_duration(text);
+    let parsed = pontoon_proto::duration::parse(text);
     parsed.map_err(|error| {
         CommandError::bad_arguments(format!(
             "--{name} {text:?}: {error}; expected a duration such as 5s or 500ms"
@@ -65,7 +65,7 @@ pub fn parse_go_integer(text: &str) -> Option<i128> {
 pub fn parse_go_duration(text: &str) -> Result<Duration, String> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let zero = if unsigned.starts_with('.') { "0" } else { "" };
-    match humantime::parse_duration(&format!("{zero}{unsigned}")) {
+    match pontoon_proto::duration::parse(&format!("{zero}{unsigned}")) {
         Ok(_) if text.starts_with('-') => Ok(Duration::ZERO),
         parsed => parsed.map_err(|error| format!("{error}; expected a duration such as 5s or 500ms")),
     }

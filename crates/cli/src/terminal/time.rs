@@ -42,7 +42,7 @@ impl Time {
             now
         } else if let Some(seconds) = text.strip_prefix('@') {
             Timestamp::from_second(seconds.parse().map_err(|_| EXPECTED)?).map_err(|_| EXPECTED)?
-        } else if let Ok(ago) = humantime::parse_duration(duration) {
+        } else if let Ok(ago) = pontoon_proto::duration::parse(duration) {
             if duration
                 .split(|c: char| !c.is_alphabetic())
                 .any(|unit| unit == "M")

@@ -158,7 +158,7 @@ fn parse(text: &str) -> anyhow::Result<Options> {
             Some(("pub-key", path)) => options.public = PathBuf::from(path),
             Some(("priv-key", path)) => options.private = PathBuf::from(path),
             Some(("ttl", ttl)) => {
-                let ttl = humantime::parse_duration(ttl).with_context(|| format!("ttl={ttl:?}"))?;
+                let ttl = pontoon_proto::duration::parse(ttl).with_context(|| format!("ttl={ttl:?}"))?;
                 options.ttl = Some(ttl);
             }
             _ => bail!("unknown option {option:?}: expected sign-method=, pub-key=, priv-key= or ttl="),

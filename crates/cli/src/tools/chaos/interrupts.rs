@@ -77,7 +77,7 @@ impl Interrupts {
         };
         tokio::select! {
             found = tokio::time::timeout(limit, found) => found.map_err(|_| {
-                let limit = humantime::format_duration(limit);
+                let limit = pontoon_proto::duration::format(limit);
                 Aborted::Failed(format!("timed out after {limit} waiting for {what}"))
             }),
             () = self.next() => Err(Aborted::Interrupted),

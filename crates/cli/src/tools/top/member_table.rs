@@ -73,8 +73,9 @@ impl Resources {
 }
 
 fn date(seconds: u64) -> String {
-    let time = std::time::UNIX_EPOCH + Duration::from_secs(seconds);
-    humantime::format_rfc3339_seconds(time).to_string()[.."YYYY-MM-DD".len()].to_string()
+    // A certificate without an expiry ends on 9999-12-31, which a `Timestamp` cannot represent.
+    let epoch = jiff::civil::date(1970, 1, 1);
+    epoch.saturating_add(Duration::from_secs(seconds)).to_string()
 }
 
 struct Column {

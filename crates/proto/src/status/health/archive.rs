@@ -40,7 +40,7 @@ fn finding(archive: &ArchiveStatus, now_ms: i64) -> Finding {
     let location = &archive.location;
     let ago = |time_ms: i64| {
         let seconds = now_ms.saturating_sub(time_ms).max(0).unsigned_abs() / 1000;
-        format!("{} ago", humantime::format_duration(Duration::from_secs(seconds)))
+        format!("{} ago", crate::duration::format(Duration::from_secs(seconds)))
     };
     let check_archiver = "check that the archiver is running, and see its log and pontoon archive status; if \
                           the location is out of use, run pontoon archive retire";
