@@ -98,6 +98,7 @@ mod journal;
 mod lifecycle;
 mod metrics;
 mod port;
+mod process;
 mod raft;
 mod server;
 #[cfg(test)]

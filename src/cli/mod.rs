@@ -45,6 +45,7 @@ use rustix::fs::Mode;
 use self::local_data::Files;
 use crate::config::{self, Dialect, Values};
 use crate::lifecycle::environment::Environment;
+use crate::process::log_queue;
 use crate::server::resources::memory::{self, MemoryLimit};
 use crate::traces::Tracer;
 
@@ -76,6 +77,12 @@ enum Invocation {
     Subcommand(PontoonCommand, Box<GlobalOptions>),
 }
 
+impl Invocation {
+    fn starts_member(&self) -> bool {
+        matches!(self, Invocation::Serve(flags) if !flags.get_flag("version") && !flags.get_flag("print-config"))
+    }
+}
+
 /// Parses the arguments, runs the command and returns its exit code. The process should then exit.
 pub fn run() -> ExitCode {
     if watchdog::is_invoked() {
@@ -99,7 +106,14 @@ pub fn run() -> ExitCode {
         _ => allocator::configure_for_client(),
     }
     abort_on_panic();
-    runtime::run(dispatch(invocation)).unwrap_or_else(cannot_start)
+    if invocation.starts_member()
+        && let Err(error) = logging::queue_stderr()
+    {
+        return cannot_start(error);
+    }
+    let code = runtime::run(dispatch(invocation)).unwrap_or_else(cannot_start);
+    log_queue::flush();
+    code
 }
 
 fn cannot_start(error: std::io::Error) -> ExitCode {
@@ -330,7 +344,10 @@ fn print(text: impl AsRef<[u8]>) -> anyhow::Result<()> {
 fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
+        if !logging::queue_panic(panic) {
+            report(panic);
+        }
+        log_queue::flush();
         std::process::abort();
     }));
 }

@@ -32,6 +32,7 @@ use super::{cluster_key, peer_port};
 use crate::config::OnDivergence;
 use crate::journal::Event;
 use crate::port::listen::bind::Socket;
+use crate::process::log_queue;
 use crate::raft::disk_space::{Usage, Use};
 use crate::raft::network::Peers;
 use crate::raft::open::{OpenError, Options};
@@ -125,6 +126,7 @@ pub fn restart_if_requested(error: anyhow::Error) -> anyhow::Error {
     if let Some(name) = arguments.next() {
         command.arg0(name);
     }
+    log_queue::flush();
     let failed = command.args(arguments).env(VARIABLE, restart).exec();
     error.context(format!("cannot restart ({failed})"))
 }

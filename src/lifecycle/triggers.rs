@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::config::Config;
 use crate::lifecycle::kubernetes::{Pod, termination};
+use crate::process::log_queue;
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::repair::Damage;
 use crate::raft::replica::Replica;
@@ -106,6 +107,7 @@ impl Signals {
                     _ = interrupt.recv() => {}
                 }
                 if is_second {
+                    log_queue::flush();
                     std::process::exit(1);
                 }
                 stop.send_replace(true);

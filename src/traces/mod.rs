@@ -27,6 +27,7 @@ mod timeline;
 #[cfg_attr(not(feature = "otlp"), path = "no_otlp.rs")]
 mod tracer;
 
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 pub use self::slow_log::{Breakdown, SlowLog};
@@ -34,6 +35,9 @@ pub use self::summary::RequestSummary;
 pub use self::timeline::{Phase, Timeline, phase, phase_at};
 pub use self::tracer::Tracer;
 use crate::config::Config;
+
+/// The spans that this process has failed to export.
+pub static DROPPED_SPANS: AtomicU64 = AtomicU64::new(0);
 
 /// etcd's default for `--warning-unary-request-duration`.
 const SLOW_REQUEST: Duration = Duration::from_millis(300);

@@ -20,7 +20,9 @@ use super::http;
 use super::memory::memory_dir;
 /// Timeout for a cluster to become ready or a member to restart. It is generous because machines may be busy.
 pub use super::process::PATIENCE;
-use super::process::{await_exit, free_port, freeze, kill_and_reap, signal, spawn_logged, tail, wait_for};
+use super::process::{
+    await_exit, await_log_threads, free_port, freeze, kill_and_reap, signal, spawn_logged, tail, wait_for,
+};
 use super::proxy::{Link, Proxy};
 use super::rpc::{Client, channel};
 use super::volume::Volume;
@@ -72,8 +74,11 @@ impl Member {
         self.dir.join("log")
     }
 
-    /// Returns the member's log from all of its runs.
+    /// Returns the member's log from all of its runs, including the lines that it has only queued so far.
     pub fn log(&self) -> String {
+        if let Some(process) = self.process_id() {
+            await_log_threads(process);
+        }
         std::fs::read_to_string(self.log_file()).unwrap_or_default()
     }
 

@@ -125,6 +125,26 @@ fn is_stopped(process: u32) -> bool {
     })
 }
 
+/// Waits until a member has written the lines that it has queued. Its log threads are runnable until then.
+/// Without `/proc`, this returns at once.
+pub fn await_log_threads(process: u32) {
+    let is_writing = |thread: std::fs::DirEntry| {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        stat.contains(" (log) R ") || stat.contains(" (log) D ")
+    };
+    let threads = || {
+        std::fs::read_dir(format!("/proc/{process}/task"))
+            .into_iter()
+            .flatten()
+            .flatten()
+    };
+    let start = Instant::now();
+    // A member that logs continuously may never be idle.
+    while threads().any(is_writing) && start.elapsed() < Duration::from_secs(1) {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
 /// The last lines of a file.
 pub fn tail(file: &std::path::Path) -> String {
     let bytes = std::fs::read(file).unwrap_or_default();

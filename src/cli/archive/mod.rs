@@ -87,6 +87,9 @@ fn positive_duration(text: &str) -> Result<Duration, String> {
 }
 
 pub async fn run(global: &GlobalOptions, command: Command) -> Result<(), CommandError> {
+    if matches!(command, Command::Run(_)) {
+        super::logging::init_for_archiver(global.debug).map_err(|error| failure(error.into()))?;
+    }
     let context = &match &command {
         Command::Extract(_) => Context::offline(global)?,
         Command::Verify(args) if !args.compare_cluster => Context::offline(global)?,
@@ -169,11 +172,6 @@ pub fn read<T>(
 }
 
 async fn run_archiver(context: &Context, args: RunArgs) -> anyhow::Result<()> {
-    // With --debug, a more verbose subscriber is already installed.
-    let log = tracing_subscriber::fmt()
-        .with_env_filter("pontoon=info")
-        .with_ansi(false);
-    let _ = log.with_writer(std::io::stderr).with_target(false).try_init();
     let cluster = Arc::new(Endpoints(context.client.clone()));
     let location = reported_name(&args.location);
     let archive = Archive::open(

@@ -2,7 +2,8 @@
 //! are compressed and removed in the background, as configured.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -14,11 +15,12 @@ use parking_lot::Mutex;
 
 use crate::config::Rotation;
 
-/// An open log file.
+/// A log file. Each write should be one line, so that no rotation splits it.
 pub struct LogFile {
     path: PathBuf,
     rotation: Option<Rotation>,
-    current: Mutex<Current>,
+    /// `None` if the next write must open the file.
+    current: Option<Current>,
     /// Held while rotated files are pruned.
     pruning: Arc<Mutex<()>>,
 }
@@ -30,6 +32,9 @@ struct Current {
 
 impl Current {
     fn open(path: &Path) -> io::Result<Current> {
+        if let Some(dir) = path.parent() {
+            std::fs::create_dir_all(dir)?;
+        }
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         let bytes = file.metadata()?.len();
         Ok(Current { file, bytes })
@@ -37,41 +42,26 @@ impl Current {
 }
 
 impl LogFile {
-    /// Opens the file for appending, and creates it if necessary.
+    /// Opens the file for appending, and creates it if necessary. Neither a full volume nor a named pipe without
+    /// a reader prevents the start.
     pub fn open(path: &Path, rotation: Option<Rotation>) -> anyhow::Result<LogFile> {
-        if let Some(dir) = path.parent() {
-            std::fs::create_dir_all(dir).with_context(|| format!("--log-outputs {}", path.display()))?;
-        }
-        let current = Current::open(path).with_context(|| format!("--log-outputs {}", path.display()))?;
+        let is_pipe = std::fs::metadata(path).is_ok_and(|file| file.file_type().is_fifo());
+        let current = match (!is_pipe).then(|| Current::open(path)).transpose() {
+            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => None,
+            opened => opened.with_context(|| format!("--log-outputs {}", path.display()))?,
+        };
         Ok(LogFile {
             path: path.to_path_buf(),
             rotation,
-            current: Mutex::new(current),
+            current,
             pruning: Arc::default(),
         })
-    }
-
-    /// Writes a line, rotating the file first if the line does not fit.
-    pub fn write(&self, line: &[u8]) -> io::Result<()> {
-        let mut current = self.current.lock();
-        let size = line.len() as u64;
-        if let Some(rotation) = &self.rotation
-            && current.bytes > 0
-            && current.bytes + size > rotation.bytes
-        {
-            // If rotation fails, keep writing to the full file. The next line retries.
-            if let Ok(next) = self.begin_next(rotation) {
-                *current = next;
-            }
-        }
-        current.bytes += size;
-        current.file.write_all(line)
     }
 
     fn begin_next(&self, rotation: &Rotation) -> io::Result<Current> {
         match std::fs::rename(&self.path, rotated_name(&self.path, SystemTime::now())) {
             // A missing file is not an error: another process has moved it.
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         let next = Current::open(&self.path)?;
@@ -87,6 +77,31 @@ impl LogFile {
             .name("log-files".to_string())
             .spawn(prune);
         Ok(next)
+    }
+}
+
+impl Write for LogFile {
+    /// Rotates the file first if the line does not fit.
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut current = self
+            .current
+            .take()
+            .map_or_else(|| Current::open(&self.path), Ok)?;
+        if let Some(rotation) = &self.rotation
+            && current.bytes > 0
+            && current.bytes + line.len() as u64 > rotation.bytes
+        {
+            // If rotation fails, keep writing to the full file. The next line retries.
+            current = self.begin_next(rotation).unwrap_or(current);
+        }
+        let current = self.current.insert(current);
+        let count = current.file.write(line)?;
+        current.bytes += count as u64;
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -198,25 +213,25 @@ mod tests {
     fn rotation_keeps_lines_whole_and_files_within_the_limit() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.log");
-        let log = LogFile::open(&path, Some(rotation(9, false))).unwrap();
-        log.write(b"123456\n").unwrap();
-        log.write(b"78\n").unwrap();
+        let mut log = LogFile::open(&path, Some(rotation(9, false))).unwrap();
+        log.write_all(b"123456\n").unwrap();
+        log.write_all(b"78\n").unwrap();
         assert_eq!(
             names(dir.path()),
             ["a.log"],
             "a file exactly at the limit is not rotated"
         );
-        log.write(b"9\n").unwrap();
+        log.write_all(b"9\n").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"9\n");
         assert_eq!(rotated_files(&path).unwrap().len(), 1);
         // A deleted file is recreated.
         std::fs::remove_file(&path).unwrap();
-        log.write(b"123456789\n").unwrap();
-        log.write(b"9\n").unwrap();
+        log.write_all(b"123456789\n").unwrap();
+        log.write_all(b"9\n").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"9\n");
         // After a restart, lines are appended to the same file.
-        let log = LogFile::open(&path, None).unwrap();
-        log.write(b"a line longer than ten bytes\n").unwrap();
+        let mut log = LogFile::open(&path, None).unwrap();
+        log.write_all(b"a line longer than ten bytes\n").unwrap();
         assert!(std::fs::read(&path).unwrap().starts_with(b"9\na line"));
     }
 

@@ -1,13 +1,18 @@
-//! Logging for a member: the filter, the line format ([`json`]) and the outputs ([`file`](mod@file)).
+//! Logging for a member or an archiver: the filter, the line format ([`json`]) and the outputs ([`output`],
+//! [`file`](mod@file)). Neither process waits for its log, or fails because of it.
 
 mod file;
 mod json;
+mod output;
 
-use std::io::{self, IsTerminal, Write};
-use std::sync::Arc;
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, Write};
+use std::panic::PanicHookInfo;
+use std::sync::{Arc, OnceLock};
 
+use anyhow::Context;
 use pontoon_cli::terminal::log_fields::EscapedFields;
-use pontoon_cli::terminal::output;
+use pontoon_cli::terminal::output::redirect_errors;
 use tracing::Level;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Targets;
@@ -15,29 +20,66 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use self::file::LogFile;
+use self::output::Output;
 use crate::config::{LogFormat, LogOutput, Logging};
 use crate::port::listen::refusals::H2Errors;
 
-/// Initializes logging.
+static STDERR: OnceLock<Output> = OnceLock::new();
+
+/// Sends everything for stderr through a queue from now on, including the final error and a panic's message.
+pub fn queue_stderr() -> io::Result<()> {
+    stderr().map(drop)
+}
+
+fn stderr() -> io::Result<Output> {
+    if let Some(stderr) = STDERR.get() {
+        return Ok(stderr.clone());
+    }
+    let started = Output::stream("stderr", io::stderr())?;
+    let stderr = STDERR.get_or_init(|| started);
+    redirect_errors(move |text| stderr.push_last(text));
+    Ok(stderr.clone())
+}
+
+/// Queues the message of a panic, because the default hook would wait for stderr. Returns false if stderr has
+/// no queue.
+pub fn queue_panic(panic: &PanicHookInfo<'_>) -> bool {
+    let Some(stderr) = STDERR.get() else { return false };
+    let thread = std::thread::current();
+    let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        text += &format!("stack backtrace:\n{backtrace}");
+    }
+    stderr.push_last(&text);
+    true
+}
+
+/// Initializes the log of a member.
 pub fn init(settings: &Logging) -> anyhow::Result<()> {
-    let outputs: anyhow::Result<Vec<Output>> = settings
+    let start = |output: &LogOutput| {
+        let started = match output {
+            LogOutput::Stderr => stderr(),
+            LogOutput::Stdout => Output::stream("stdout", io::stdout()),
+            LogOutput::File(path) => Output::start(
+                path.display().to_string(),
+                LogFile::open(path, settings.rotation.clone())?,
+            ),
+        };
+        started.context("cannot start a thread")
+    };
+    let outputs: Vec<Output> = settings
         .outputs
         .iter()
-        .map(|output| {
-            Ok(match output {
-                LogOutput::Stderr => Output::Stderr,
-                LogOutput::Stdout => Output::Stdout,
-                LogOutput::File(path) => Output::File(LogFile::open(path, settings.rotation.clone())?),
-            })
-        })
-        .collect();
-    let outputs = outputs?;
+        .map(start)
+        .collect::<anyhow::Result<_>>()?;
+    let is_terminal = outputs.iter().all(|output| output.is_terminal);
     let is_pretty = match settings.format {
-        LogFormat::Auto => matches!(outputs[..], [Output::Stderr]) && io::stderr().is_terminal(),
+        LogFormat::Auto => settings.outputs == [LogOutput::Stderr] && is_terminal,
         LogFormat::Pretty => true,
         LogFormat::Json => false,
     };
-    let has_colors = is_pretty && outputs.iter().all(Output::is_terminal);
+    let has_colors = is_pretty && is_terminal;
     let (filter, h2_errors) = filter(&settings.level)?;
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -50,6 +92,21 @@ pub fn init(settings: &Logging) -> anyhow::Result<()> {
         let subscriber = subscriber.event_format(json::EtcdJson);
         subscriber.finish().with(h2_errors).init()
     }
+    Ok(())
+}
+
+/// Initializes the log of an archiver, which is plain text on stderr.
+pub fn init_for_archiver(is_debug: bool) -> io::Result<()> {
+    let outputs = Outputs {
+        outputs: vec![stderr()?],
+        has_colors: false,
+    };
+    tracing_subscriber::fmt()
+        .with_env_filter(if is_debug { "pontoon=debug" } else { "pontoon=info" })
+        .with_ansi(false)
+        .with_writer(Arc::new(outputs))
+        .with_target(false)
+        .init();
     Ok(())
 }
 
@@ -75,48 +132,19 @@ fn logs_h2_details(filter: &str) -> bool {
     targets.map_or(true, |targets| targets.would_enable("h2::codec", &Level::DEBUG))
 }
 
-enum Output {
-    Stderr,
-    Stdout,
-    File(LogFile),
-}
-
-impl Output {
-    fn is_terminal(&self) -> bool {
-        match self {
-            Output::Stderr => io::stderr().is_terminal(),
-            Output::Stdout => io::stdout().is_terminal(),
-            Output::File(_) => false,
-        }
-    }
-
-    /// Only the fields of a line with colors are escaped, and that has been done.
-    fn write(&self, line: &[u8], has_colors: bool) -> io::Result<()> {
-        match self {
-            Output::Stderr if has_colors => io::stderr().write_all(line),
-            Output::Stdout if has_colors => io::stdout().write_all(line),
-            Output::Stderr => output::write_to(io::stderr(), line),
-            Output::Stdout => output::write_to(io::stdout(), line),
-            Output::File(file) => file.write(line),
-        }
-    }
-}
-
-/// Writes each line to every output.
+/// Queues each line for every output.
 struct Outputs {
     outputs: Vec<Output>,
     has_colors: bool,
 }
 
 impl Write for &Outputs {
-    /// Receives whole lines. A failing output does not prevent writes to the others.
+    /// Receives whole lines. It must not fail: the subscriber would print the error with `eprintln!`, which
+    /// can block or panic.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let results = Vec::from_iter(
-            self.outputs
-                .iter()
-                .map(|output| output.write(line, self.has_colors)),
-        );
-        results.into_iter().collect::<io::Result<()>>()?;
+        for output in &self.outputs {
+            output.push(line, self.has_colors);
+        }
         Ok(line.len())
     }
 

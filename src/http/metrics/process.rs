@@ -1,13 +1,18 @@
-//! Identity and version, the expiry of certificates, and the process metrics of Linux.
+//! Identity and version, the expiry of certificates, dropped log lines and spans, and the process metrics of Linux.
+
+use std::sync::atomic::Ordering;
 
 use super::text::MetricsText;
 use crate::config::HttpOptions;
+use crate::process::log_queue;
 use crate::server::Server;
+use crate::traces;
 
 pub fn write(page: &mut MetricsText, server: &Server, options: &HttpOptions) {
     build(page, server);
     feature_gates(page, options);
     certificates(page, server);
+    dropped_diagnostics(page);
     process(page);
 }
 
@@ -71,6 +76,19 @@ fn certificates(page: &mut MetricsText, server: &Server) {
     for (port, tls) in server.certificates() {
         page.sample(name, &[("port", port)], tls.not_after());
     }
+}
+
+fn dropped_diagnostics(page: &mut MetricsText) {
+    page.counter(
+        "pontoon_log_dropped_lines_total",
+        "Log lines that were dropped because an output was stalled or failed.",
+        log_queue::dropped_lines(),
+    );
+    page.counter(
+        "pontoon_trace_dropped_spans_total",
+        "Spans that were dropped because the trace collector was slow or failed.",
+        traces::DROPPED_SPANS.load(Ordering::Relaxed),
+    );
 }
 
 fn process(page: &mut MetricsText) {

@@ -29,8 +29,10 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use crate::tasks::log_limit::LogLimit;
+use crate::traces::DROPPED_SPANS;
 
-/// Maximum spans waiting for export: a few megabytes. When the queue is full, new spans are dropped.
+/// Maximum spans waiting for export: a few megabytes, as no part of a span is unbounded. When the queue is
+/// full, new spans are dropped.
 const QUEUE_CAPACITY: usize = 8192;
 /// Maximum spans per request, which keeps it far below the 4 MiB that collectors accept by default.
 const BATCH_MAX: usize = 512;
@@ -118,7 +120,7 @@ impl SpanProcessor for SpanQueue {
 
     fn on_end(&self, span: SpanData) {
         if self.spans.try_send(span).is_err() {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+            count_dropped(&self.dropped, 1);
         }
     }
 
@@ -131,6 +133,11 @@ impl SpanProcessor for SpanQueue {
     fn shutdown_with_timeout(&self, _: Duration) -> OTelSdkResult {
         Ok(())
     }
+}
+
+fn count_dropped(since_last_line: &AtomicU64, spans: u64) {
+    since_last_line.fetch_add(spans, Ordering::Relaxed);
+    DROPPED_SPANS.fetch_add(spans, Ordering::Relaxed);
 }
 
 /// The client side of the collector.
@@ -168,7 +175,7 @@ impl Collector {
             let pause = match self.send(batch).await {
                 Ok(()) => (count < BATCH_MAX).then_some(BATCH_DELAY),
                 Err(why) => {
-                    self.dropped.fetch_add(count as u64, Ordering::Relaxed);
+                    count_dropped(&self.dropped, count as u64);
                     self.last_failure = Some(why);
                     Some(FAILURE_DELAY)
                 }

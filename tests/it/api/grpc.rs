@@ -138,7 +138,7 @@ async fn check_health_on_shutdown(mut cluster: Cluster) {
     let last = updates.message().await.unwrap().unwrap();
     assert_eq!(last.status(), ServingStatus::NotServing);
     assert_eq!(updates.message().await.unwrap(), None);
-    let log = std::fs::read_to_string(cluster.members[0].log_file()).unwrap();
+    let log = cluster.members[0].log();
     assert!(!log.contains("aborted the requests"), "{log}");
 }
 

@@ -148,7 +148,7 @@ async fn failover_events_include_every_vote() {
     listener.ask("GET", "/ui/events", &[], b"").await;
     assert_eq!(listener.head().await.unwrap().status, 200);
     cluster.terminate(next).await;
-    let log = std::fs::read_to_string(cluster.members[next].log_file()).unwrap();
+    let log = cluster.members[next].log();
     assert!(!log.contains("aborted the requests"), "{log}");
     let lost = wait_for_event(&cluster, through, "a leadership transfer", |event| {
         event["kind"] == "leader-lost"

@@ -165,8 +165,7 @@ async fn srv_discovery_bootstraps_and_rejoins() {
     cluster.restart(2).await;
     let value = cluster.client(2).get("colour").await.unwrap().unwrap();
     assert_eq!(value, "green");
-    let log = tail(&cluster.members[2].log_file());
-    assert!(log.contains("skipped --discovery-srv"), "{log}");
+    cluster.await_logged(2, "skipped --discovery-srv").await;
 }
 
 #[test(multi_thread)]

@@ -32,7 +32,14 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Modules that any module may import.
-const COMMON: [&str; 5] = ["fraction", "tasks", "threads", "progress", "injected_bugs"];
+const COMMON: [&str; 6] = [
+    "fraction",
+    "process",
+    "tasks",
+    "threads",
+    "progress",
+    "injected_bugs",
+];
 
 /// The modules that each module may import, in addition to `COMMON` and itself.
 const IMPORTS: [(&str, &[&str]); 15] = [

@@ -3,6 +3,7 @@
 mod changes_view;
 mod diagnostics;
 mod key_browser;
+mod logging;
 mod metrics;
 mod page;
 mod page_driver;

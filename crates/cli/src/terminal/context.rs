@@ -321,6 +321,9 @@ fn log_requests() {
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter("pontoon=debug")
         .fmt_fields(EscapedFields)
-        .with_writer(std::io::stderr);
-    subscriber.with_target(false).init();
+        .with_writer(std::io::stderr)
+        // Reporting a failed write would panic.
+        .log_internal_errors(false);
+    // An archiver has its own subscriber.
+    let _ = subscriber.with_target(false).try_init();
 }

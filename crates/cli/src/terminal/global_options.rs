@@ -85,7 +85,7 @@ pub struct GlobalOptions {
     pub(super) insecure_transport: Option<bool>,
     /// Log each request to stderr
     #[arg(long)]
-    pub(super) debug: bool,
+    pub debug: bool,
     /// Domain whose DNS SRV records list the endpoints; replaces --endpoints
     #[arg(short, long, value_name = "VALUE")]
     pub(super) discovery_srv: Option<String>,

@@ -8,12 +8,17 @@
 //!   command ends silently, with the exit code of a process that SIGPIPE has terminated.
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::sync::OnceLock;
 
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::io::Errno;
 
 use super::error::{CommandError, Exit};
 use super::shown::shown_lines;
+
+type ErrorSink = Box<dyn Fn(&str) + Send + Sync>;
+
+static ERROR_SINK: OnceLock<ErrorSink> = OnceLock::new();
 
 /// Writes to stdout and flushes, so that a reader sees each event at once.
 pub fn write(bytes: &[u8]) -> Result<(), CommandError> {
@@ -36,11 +41,20 @@ pub fn line(line: impl AsRef<str>) -> Result<(), CommandError> {
 
 /// Prints a line to stderr. An error is ignored: there is no other place to report it.
 pub fn error_line(line: impl AsRef<str>) {
-    let _ = write_to(io::stderr().lock(), format!("{}\n", line.as_ref()).as_bytes());
+    let line = format!("{}\n", line.as_ref());
+    match ERROR_SINK.get() {
+        Some(sink) => sink(&line),
+        None => _ = write_to(io::stderr().lock(), line.as_bytes()),
+    }
+}
+
+/// Makes [`error_line`] pass its lines to `sink`, unescaped. Servers use it to avoid waiting for stderr.
+pub fn redirect_errors(sink: impl Fn(&str) + Send + Sync + 'static) {
+    ERROR_SINK.get_or_init(|| Box::new(sink));
 }
 
 /// Writes whole lines to a stream, and escapes them if it is a terminal.
-pub fn write_to(mut stream: impl Write + IsTerminal, bytes: &[u8]) -> io::Result<()> {
+fn write_to(mut stream: impl Write + IsTerminal, bytes: &[u8]) -> io::Result<()> {
     if stream.is_terminal() {
         stream.write_all(shown_lines(bytes).as_bytes())?;
     } else {

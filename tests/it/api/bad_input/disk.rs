@@ -177,7 +177,7 @@ async fn cluster_keeps_serving_when_one_disk_is_full() {
         .await;
     }
     assert_eq!(alarms(&cluster, 1).await, 0);
-    let log = std::fs::read_to_string(cluster.members[SMALL].log_file()).unwrap();
+    let log = cluster.members[SMALL].log();
     assert!(log.contains("the disk is full"), "the disk never filled up");
     assert_ne!(cluster.leader().await, SMALL);
     disk.grow("3g");

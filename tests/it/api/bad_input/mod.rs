@@ -35,7 +35,7 @@ async fn assert_healthy(cluster: &mut Cluster) {
     cluster.client(0).put("writes", "still work").await.unwrap();
     for member in 0..cluster.members.len() {
         assert_eq!(cluster.has_ended(member), None);
-        let log = std::fs::read_to_string(cluster.members[member].log_file()).unwrap();
+        let log = cluster.members[member].log();
         assert!(!log.contains("panicked"), "{log}");
     }
 }

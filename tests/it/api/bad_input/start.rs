@@ -235,7 +235,7 @@ async fn member_with_foreign_data_directory_does_not_mix_clusters() {
     cluster.client(healthy).put("writes", "still work").await.unwrap();
     let refusal = cluster.client(victim).get(SENTINEL.0).await.unwrap_err();
     assert!(refusal.message().contains("another cluster"), "{refusal}");
-    let log = std::fs::read_to_string(cluster.members[victim].log_file()).unwrap();
+    let log = cluster.members[victim].log();
     assert!(!log.contains("panicked"), "{log}");
 }
 

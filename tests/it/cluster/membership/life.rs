@@ -166,7 +166,7 @@ async fn removed_members_exit_and_log_the_reason() {
     }
     cluster.spawn(follower);
     assert_eq!(cluster.ends(follower).await.code(), Some(REMOVED));
-    let log = std::fs::read_to_string(cluster.members[absent].log_file()).unwrap();
+    let log = cluster.members[absent].log();
     assert!(log.contains("was removed from its cluster"), "{log}");
     let status = cluster.status(witness).await;
     assert_eq!(status.raft_term, term, "a removed member triggered an election");

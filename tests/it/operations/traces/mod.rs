@@ -200,6 +200,7 @@ async fn check_collector_failures(collector: Collector, reads: usize) {
     collector.proxy.set(Link::Cut);
     let mut cluster = start(1, &collector, &[TRACE_ALL]).await;
     cluster.await_logged(0, "dropped spans").await;
+    assert!(cluster.metric(0, "pontoon_trace_dropped_spans_total").await > 0);
 
     collector.proxy.set(Link::Hold);
     let client = kv(&cluster, 0);
