@@ -40,12 +40,13 @@ use pontoon_cli::terminal::{go_flags, output};
 use pontoon_cli::tools::cluster;
 use pontoon_cli::tools::cluster::playground::{self, Playground};
 use pontoon_store::progress::Reporter;
-use rustix::fs::Mode;
+use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::local_data::Files;
 use crate::config::{self, Dialect, Values};
 use crate::lifecycle::environment::Environment;
-use crate::process::log_queue;
+use crate::process::{log_queue, umask};
 use crate::server::resources::memory::{self, MemoryLimit};
 use crate::traces::Tracer;
 
@@ -79,7 +80,8 @@ enum Invocation {
 
 impl Invocation {
     fn starts_member(&self) -> bool {
-        matches!(self, Invocation::Serve(flags) if !flags.get_flag("version") && !flags.get_flag("print-config"))
+        let only_prints = |flags: &ArgMatches| flags.get_flag("version") || flags.get_flag("print-config");
+        matches!(self, Invocation::Serve(flags) if !only_prints(flags))
     }
 }
 
@@ -260,8 +262,7 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
 }
 
 async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
-    // Files contain keys, password hashes and values, so make every new file private to the user.
-    rustix::process::umask(Mode::from_raw_mode(0o077));
+    ignore_signals().context("cannot handle signals")?;
     let parse_time = |text: &str| text.parse().map(|time: Time| time.millis);
     let dialect = if Program::current().is_etcds() {
         Dialect::Etcd
@@ -312,6 +313,8 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
         }
     }
     logging::init(&log_settings)?;
+    // Only now, so that new directories for log files follow the inherited umask.
+    umask::restrict();
     for warning in warnings {
         tracing::warn!("{warning}");
     }
@@ -332,6 +335,16 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
         tracer.flush().await;
     }
     result.map_err(crate::lifecycle::restart_if_requested)
+}
+
+/// etcd ignores these signals. Log rotation scripts send the first two, and the kernel sends the third if a
+/// file exceeds `ulimit -f`. That write then fails with an error.
+fn ignore_signals() -> std::io::Result<()> {
+    for ignored in [Signal::USR1, Signal::USR2, Signal::XFSZ] {
+        // Tokio's handler stays installed without a listener.
+        drop(signal(SignalKind::from_raw(ignored.as_raw()))?);
+    }
+    Ok(())
 }
 
 /// Prints to stdout. `dispatch` gives a failure its own exit code.

@@ -208,6 +208,8 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     .concat();
     let clients = bind(&config.listen_client_urls, "--listen-client-urls", &all).await?;
     let metrics = bind(&config.listen_metrics_urls, "--listen-metrics-urls", &all).await?;
+    // A peer socket stays private, because it gives access to all data without authentication.
+    clients.iter().chain(&metrics).for_each(BoundListener::share);
     let peers = bind(&config.listen_peer_urls, "--listen-peer-urls", &all).await?;
     let jwt = wiring::jwt(config)?;
     let root_password = config

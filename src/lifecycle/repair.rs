@@ -32,7 +32,7 @@ use super::{cluster_key, peer_port};
 use crate::config::OnDivergence;
 use crate::journal::Event;
 use crate::port::listen::bind::Socket;
-use crate::process::log_queue;
+use crate::process::{log_queue, umask};
 use crate::raft::disk_space::{Usage, Use};
 use crate::raft::network::Peers;
 use crate::raft::open::{OpenError, Options};
@@ -127,7 +127,7 @@ pub fn restart_if_requested(error: anyhow::Error) -> anyhow::Error {
         command.arg0(name);
     }
     log_queue::flush();
-    let failed = command.args(arguments).env(VARIABLE, restart).exec();
+    let failed = umask::with_inherited(|| command.args(arguments).env(VARIABLE, restart).exec());
     error.context(format!("cannot restart ({failed})"))
 }
 

@@ -1,3 +1,4 @@
-//! State that belongs to the whole process, and must be dealt with before it exits or replaces itself.
+//! State that belongs to the whole process: the queues of the log, and the umask.
 
 pub mod log_queue;
+pub mod umask;

@@ -14,6 +14,7 @@ use flate2::write::GzEncoder;
 use parking_lot::Mutex;
 
 use crate::config::Rotation;
+use crate::process::umask;
 
 /// A log file. Each write should be one line, so that no rotation splits it.
 pub struct LogFile {
@@ -35,15 +36,15 @@ impl Current {
         if let Some(dir) = path.parent() {
             std::fs::create_dir_all(dir)?;
         }
-        let file = OpenOptions::new().create(true).append(true).open(path)?;
+        let file = open_shared(path, OpenOptions::new().append(true))?;
         let bytes = file.metadata()?.len();
         Ok(Current { file, bytes })
     }
 }
 
 impl LogFile {
-    /// Opens the file for appending, and creates it if necessary. Neither a full volume nor a named pipe without
-    /// a reader prevents the start.
+    /// Opens the file for appending, and creates it if necessary. Neither a full volume nor a named pipe
+    /// without a reader prevents the start.
     pub fn open(path: &Path, rotation: Option<Rotation>) -> anyhow::Result<LogFile> {
         let is_pipe = std::fs::metadata(path).is_ok_and(|file| file.file_type().is_fifo());
         let current = match (!is_pipe).then(|| Current::open(path)).transpose() {
@@ -105,6 +106,17 @@ impl Write for LogFile {
     }
 }
 
+/// Opens or creates a file. A new one follows the inherited umask, so that a log collector can read it.
+fn open_shared(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
+    let is_new = !path.exists();
+    let file = options.create(true).open(path)?;
+    if is_new {
+        // Some file systems have no permissions.
+        let _ = umask::share_file(&file);
+    }
+    Ok(file)
+}
+
 /// `a.log` becomes `a-2026-01-02T03-04-05.678.log`, as in etcd.
 fn rotated_name(path: &Path, time: SystemTime) -> PathBuf {
     let time = jiff::Timestamp::try_from(time).unwrap_or_default();
@@ -163,7 +175,8 @@ fn compress(file: &Path) -> io::Result<()> {
     let mut name = file.as_os_str().to_os_string();
     name.push(".gz");
     let part = file.with_extension("part");
-    let mut encoder = GzEncoder::new(File::create(&part)?, Compression::default());
+    let compressed = open_shared(&part, OpenOptions::new().write(true).truncate(true))?;
+    let mut encoder = GzEncoder::new(compressed, Compression::default());
     io::copy(&mut File::open(file)?, &mut encoder)?;
     encoder.finish()?;
     std::fs::rename(part, name)?;

@@ -17,6 +17,7 @@ use pontoon_transport::tls::ServerTls;
 use pontoon_transport::tls::keyring::Keyring;
 
 use super::socket::Listener;
+use crate::process::umask;
 
 /// A bound socket, before TLS is set up.
 pub struct BoundListener {
@@ -59,6 +60,15 @@ impl Socket {
 }
 
 impl BoundListener {
+    /// Lets other users connect to a Unix socket, as far as the inherited umask permits.
+    pub fn share(&self) {
+        if let Some((_, path)) = socket_path(&self.url)
+            && let Err(error) = umask::share_socket(path)
+        {
+            tracing::warn!(url = self.url, %error, "failed to set the permissions of a socket");
+        }
+    }
+
     /// Sets up TLS for `https://` URLs only. Fails if there are no certificates, as such a URL is never
     /// served unencrypted.
     pub fn encrypt(bound: Vec<BoundListener>, tls: Option<&Arc<ServerTls>>) -> anyhow::Result<Vec<Socket>> {

@@ -2,6 +2,7 @@
 
 mod changes_view;
 mod diagnostics;
+mod file_permissions;
 mod key_browser;
 mod logging;
 mod metrics;
@@ -9,6 +10,7 @@ mod page;
 mod page_driver;
 mod scenarios;
 mod settings;
+mod signals;
 mod slow_requests;
 #[cfg(feature = "otlp")]
 mod traces;

@@ -5,6 +5,8 @@ mod reads;
 mod sweep;
 
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -372,6 +374,9 @@ async fn member_restarts_to_load_a_snapshot_that_does_not_fit_alongside_its_stat
             .await
             .unwrap();
     }
+    let socket = cluster.dir().join("socket");
+    let url = format!("unix://{}", socket.display());
+    cluster.members[follower].env = vec![("PONTOON_LISTEN_METRICS_URLS".to_string(), url)];
     cluster.spawn(follower);
     cluster
         .await_logged(follower, "restarting to load a snapshot")
@@ -379,6 +384,12 @@ async fn member_restarts_to_load_a_snapshot_that_does_not_fit_alongside_its_stat
     cluster.client(leader).put("last", "v").await.unwrap();
     assert_equal_hashes(&cluster).await;
     assert!(!cluster.members[follower].log().contains("damaged"));
+    // The new process has inherited the umask with which the test created the member's directory.
+    let mode = |path: PathBuf| path.metadata().unwrap().mode() & 0o777;
+    assert_eq!(
+        mode(socket),
+        mode(cluster.dir().join(&cluster.members[follower].name))
+    );
 }
 
 #[test(multi_thread)]
