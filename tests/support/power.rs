@@ -116,7 +116,7 @@ impl Drop for PoweredCluster {
 fn change_boot_id(data_dir: &Path) {
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let marker = data_dir.join("member/pontoon/running");
-    if std::fs::read_to_string(&marker).is_ok_and(|stored| stored == boot_id) {
+    if std::fs::read_to_string(&marker).is_ok_and(|stored| stored.starts_with(&boot_id)) {
         let mut file = File::create(marker).unwrap();
         let written = file.write_all(b"00000000-0000-4000-8000-000000000000\n");
         written.and_then(|()| file.sync_all()).unwrap();

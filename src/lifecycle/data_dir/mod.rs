@@ -44,6 +44,7 @@ mod layout;
 mod member_file;
 mod migration;
 mod own_files;
+mod page_cache;
 pub mod restore;
 mod running_marker;
 mod skip_revisions;

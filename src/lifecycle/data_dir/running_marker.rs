@@ -1,15 +1,15 @@
 //! The `running` marker file, which determines whether the member may resume from the applied state on disk.
 //!
-//! The file exists while the member runs, and holds the machine's boot id. The next start finds one of these
-//! cases:
+//! The file exists while the member runs, and identifies the [page cache](super::page_cache) that holds its
+//! writes. The next start finds one of these cases:
 //!
 //! * **No file:** the last run shut down cleanly.
-//! * **The current boot id:** the process was killed. Everything that the storage engine wrote is on disk or
-//!   in the page cache. A volume that was mounted again has lost that cache, but the state's digest and
-//!   checksums then show the loss.
-//! * **Another boot id:** the machine crashed. sled's flush is not an fsync, so its files may have lost any
+//! * **The current boot and mount:** the process was killed. Everything that the storage engine wrote is on
+//!   disk or in the page cache.
+//! * **Another boot:** the machine crashed. sled's flush is not an fsync, so its files may have lost any
 //!   data, and the state must be rebuilt from the snapshot and the log. The file is left unchanged until the
 //!   rebuild is done, so that an interrupted start does not hide the loss.
+//! * **Another mount:** the volume may have failed and lost its cache. The state must also be rebuilt.
 //! * **An empty file:** the disk failed during the last run. The state must also be rebuilt.
 //! * **The word `opening`:** the process exited while opening the state, possibly because of corruption that
 //!   would crash it every time (sled panics on some kinds). The state is rebuilt.
@@ -17,9 +17,9 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use super::durable_fs::sync_dir;
+use super::page_cache::{boot_id, mount_id};
 use crate::journal::PreviousExit;
 
 const OPENING: &str = "opening";
@@ -28,7 +28,9 @@ const OPENING: &str = "opening";
 pub(super) fn last_run(dir: &Path) -> (PreviousExit, bool) {
     match std::fs::read_to_string(file(dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => (PreviousExit::Clean, true),
-        Ok(boot) if !boot.is_empty() && Some(&boot) == boot_id().as_ref() => (PreviousExit::Killed, true),
+        Ok(text) if boot_id().is_some_and(|boot| text.starts_with(&boot)) => {
+            (PreviousExit::Killed, Some(text) == page_cache_id(dir))
+        }
         Ok(text) if text == OPENING => (PreviousExit::Killed, false),
         _ => (PreviousExit::PowerCut, false),
     }
@@ -41,7 +43,14 @@ pub(super) fn write_opening(dir: &Path) -> io::Result<()> {
 
 /// Records that the state is open.
 pub(super) fn write(dir: &Path) -> io::Result<()> {
-    write_text(dir, &boot_id().unwrap_or_default())
+    write_text(dir, &page_cache_id(dir).unwrap_or_default())
+}
+
+/// Without this ID, every kill counts as a crash of the machine, which is safe but needs a rebuild.
+fn page_cache_id(dir: &Path) -> Option<String> {
+    // The state may be a link to another volume.
+    let mount = mount_id(&dir.join("state")).or_else(|| mount_id(dir))?;
+    Some(format!("{}{mount}\n", boot_id()?))
 }
 
 fn write_text(dir: &Path, text: &str) -> io::Result<()> {
@@ -61,20 +70,4 @@ pub(super) fn remove(dir: &Path) -> io::Result<()> {
 
 fn file(dir: &Path) -> PathBuf {
     dir.join("running")
-}
-
-/// Without a boot id, every kill counts as a crash of the machine, which is safe but needs a rebuild.
-fn boot_id() -> Option<String> {
-    if cfg!(target_os = "macos") {
-        // Calling `sysctlbyname` would need `unsafe`.
-        let output = Command::new("/usr/sbin/sysctl")
-            .args(["-n", "kern.bootsessionuuid"])
-            .output();
-        let output = output.ok().filter(|output| output.status.success())?;
-        String::from_utf8(output.stdout)
-            .ok()
-            .filter(|id| !id.trim().is_empty())
-    } else {
-        std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
-    }
 }

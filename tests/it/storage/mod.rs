@@ -13,6 +13,7 @@ mod read_cost;
 mod read_errors;
 mod rebuild;
 mod reclaim;
+mod remount;
 mod repair;
 mod rollback;
 mod space;
