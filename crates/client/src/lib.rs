@@ -62,6 +62,8 @@ mod cache;
 mod call;
 mod calls;
 mod client_error;
+#[doc(hidden)]
+pub mod clock;
 mod concurrency;
 mod endpoints;
 mod error;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rpds::RedBlackTreeMapSync;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
+use crate::clock::BootInstant;
 use crate::kv::Keys;
 use crate::pb::etcdserverpb::ResponseHeader;
 use crate::retry::Backoff;
@@ -66,7 +66,7 @@ impl Snapshot {
 
 pub(crate) enum Update {
     /// New contents, and the time when their read began.
-    Reset(Snapshot, Instant),
+    Reset(Snapshot, BootInstant),
     /// All events of one revision.
     Revision(ResponseHeader, Vec<Event>),
     /// Nothing else has changed up to this revision.
@@ -119,7 +119,7 @@ impl Mirror {
 
     async fn fetch(&mut self) -> Result<(), Error> {
         let Some(watch) = &mut self.watch else {
-            let began = Instant::now();
+            let began = BootInstant::now();
             let snapshot = self.read().await?;
             let request = self.keys.clone().watch(snapshot.revision() + 1);
             let history = History::of(snapshot.header);

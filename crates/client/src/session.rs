@@ -2,7 +2,7 @@
 //!
 //! The lease is renewed after a third of its TTL. The session is lost when the server reports that the lease
 //! is gone, or when the TTL has passed since the last successful renewal was *sent*: from then on the server
-//! may have expired the lease and deleted its keys.
+//! may have expired the lease and deleted its keys. That time includes a suspend of this machine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::clock::{BootInstant, sleep_until, timeout_at};
 use super::failover::{Connection, Retry, stub};
 use super::retry::Backoff;
 use super::{Client, ClientError, Error};
@@ -53,7 +54,7 @@ pub struct Session {
     client: Arc<Client>,
     lease: i64,
     /// When the lease may expire. The channel closes when renewals end.
-    expiry: watch::Receiver<Instant>,
+    expiry: watch::Receiver<BootInstant>,
     renewal_task: JoinHandle<()>,
     /// The runtime that revokes the lease if the session is dropped. Without it, the lease expires.
     revoker: Option<Handle>,
@@ -64,18 +65,22 @@ impl Session {
     pub async fn open(client: Arc<Client>, ttl: i64) -> Result<Session, ClientError> {
         // The TTL counts from the attempt that succeeds, so that a failover does not use it up.
         let grant = |connection: Arc<Connection>, request| async move {
-            let sent = Instant::now();
+            let sent = BootInstant::now();
             let response = stub!(LeaseClient, connection).lease_grant(request).await?;
             Ok(response.map(|granted| (granted, sent)))
         };
         let (granted, sent) = client
             .call(Retry::Idempotent, LeaseGrantRequest { ttl, id: 0 }, grant)
             .await?;
-        Ok(Session::adopt(client, &granted, sent))
+        Ok(Session::start(client, &granted, sent))
     }
 
     /// Keeps a lease alive that the caller has granted, with a request that it sent at `sent`.
     pub fn adopt(client: Arc<Client>, granted: &LeaseGrantResponse, sent: Instant) -> Session {
+        Session::start(client, granted, sent.into())
+    }
+
+    fn start(client: Arc<Client>, granted: &LeaseGrantResponse, sent: BootInstant) -> Session {
         let LeaseGrantResponse { id: lease, ttl, .. } = *granted;
         let (expiry_sender, expiry) = watch::channel(sent + seconds(ttl));
         let task_client = client.clone();
@@ -101,7 +106,8 @@ impl Session {
         self.lease
     }
 
-    /// The time at which the lease may expire, unless it is renewed before then.
+    /// The time at which the lease may expire, unless it is renewed before then. Do not store the result: a
+    /// suspend of this machine makes it earlier.
     pub fn expires_at(&self) -> std::time::Instant {
         self.expiry.borrow().into_std()
     }
@@ -112,7 +118,7 @@ impl Session {
         let mut expiry = self.expiry.clone();
         loop {
             let at = *expiry.borrow_and_update();
-            if !matches!(tokio::time::timeout_at(at, expiry.changed()).await, Ok(Ok(()))) {
+            if !matches!(timeout_at(at, expiry.changed()).await, Some(Ok(()))) {
                 return;
             }
         }
@@ -120,7 +126,7 @@ impl Session {
 
     /// Whether the lease may have expired.
     pub fn is_lost(&self) -> bool {
-        self.expiry.has_changed().is_err() || *self.expiry.borrow() <= Instant::now()
+        self.expiry.has_changed().is_err() || *self.expiry.borrow() <= BootInstant::now()
     }
 
     /// Revokes the lease, which deletes the attached keys.
@@ -145,17 +151,22 @@ impl Drop for Session {
 }
 
 /// Renews the lease until it is lost.
-async fn renew_until_lost(client: &Client, lease: i64, mut ttl: Duration, expiry: &watch::Sender<Instant>) {
+async fn renew_until_lost(
+    client: &Client,
+    lease: i64,
+    mut ttl: Duration,
+    expiry: &watch::Sender<BootInstant>,
+) {
     let mut latency = Duration::ZERO;
     loop {
         let deadline = *expiry.borrow();
-        tokio::time::sleep_until(deadline - ttl * 2 / 3).await;
-        let sent = Instant::now();
+        sleep_until(deadline - ttl * 2 / 3).await;
+        let sent = BootInstant::now();
         // On a slow link, leaving the endpoint would only add the time to connect to every renewal.
         let patience = (2 * latency).clamp(ttl / 6, ttl / 2);
-        match tokio::time::timeout_at(deadline, renew(client, lease, patience)).await {
+        match timeout_at(deadline, renew(client, lease, patience)).await {
             // After the deadline, the session has been reported as lost.
-            Ok(granted @ 1..) if Instant::now() < deadline => {
+            Some(granted @ 1..) if BootInstant::now() < deadline => {
                 latency = sent.elapsed();
                 ttl = seconds(granted);
                 expiry.send_replace(sent + ttl);

@@ -10,6 +10,7 @@ mod lock_command;
 mod namespace;
 mod restore;
 mod slow_member;
+mod suspend;
 mod watches;
 
 use pontoon::client::pb::etcdserverpb::CompactionRequest;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use pontoon_client::clock::{BootInstant, sleep_until, timeout_at};
 use pontoon_client::{ClientError, retry};
 use pontoon_proto::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
-use tokio::time::{Instant, timeout_at};
 
 use crate::terminal::args::{parse_decimal, parse_lease_id};
 use crate::terminal::context::Context;
@@ -158,15 +158,15 @@ fn print_renewal(context: &Context, response: &LeaseKeepAliveResponse) -> Result
 async fn keep_alive(context: &Context, id: i64) -> Result<(), CommandError> {
     let report = |error: &_| output::error_line(format!("keep-alive failed, retrying: {error}"));
     let mut limit = context.options.timeout.min(MAX_FIRST_RENEWAL);
-    let mut renewed = Instant::now();
+    let mut renewed = BootInstant::now();
     let mut has_renewed = false;
     loop {
-        let sent = Instant::now();
+        let sent = BootInstant::now();
         let renewal = retry(report, || context.client.lease_keep_alive_once(id));
         let response = match timeout_at(renewed + limit, renewal).await {
-            Ok(response) => response?,
-            Err(_) if Program::current().is_etcds() => break,
-            Err(_) => {
+            Some(response) => response?,
+            None if Program::current().is_etcds() => break,
+            None => {
                 let message =
                     format!("no member has renewed lease {id:016x} for {limit:?}, so it may have expired");
                 return Err(CommandError::new(Exit::Connection, message));
@@ -181,7 +181,7 @@ async fn keep_alive(context: &Context, id: i64) -> Result<(), CommandError> {
         print_renewal(context, &response)?;
         renewed = sent;
         limit = Duration::from_secs(response.ttl.unsigned_abs());
-        tokio::time::sleep_until(renewed + limit / 3).await;
+        sleep_until(renewed + limit / 3).await;
     }
     if context.format == OutputFormat::Simple {
         output::line(format!("lease {id:016x} expired or revoked."))?;

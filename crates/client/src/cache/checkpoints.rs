@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::freshness::Checkpoint;
+use crate::clock::BootInstant;
 use crate::watch::current_header;
 use crate::{Client, ClientError};
 
@@ -23,7 +24,7 @@ pub(crate) struct Checkpoints {
 impl Client {
     /// Reads a key that the client has permission for.
     pub(super) async fn checkpoint(&self, key: &Bytes) -> Result<Checkpoint, ClientError> {
-        let sent = Instant::now();
+        let sent = BootInstant::now();
         let header = current_header(self, key).await?;
         Ok(Checkpoint { sent, header })
     }

@@ -4,23 +4,22 @@
 //! linearizable read. Once the cache has reached the checkpoint's revision, it has every write that was
 //! acknowledged before that read was sent.
 
-use tokio::time::Instant;
-
+use crate::clock::BootInstant;
 use crate::pb::etcdserverpb::ResponseHeader;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Checkpoint {
-    pub sent: Instant,
+    pub sent: BootInstant,
     pub header: ResponseHeader,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Freshness {
-    pub current_at: Instant,
+    pub current_at: BootInstant,
     cluster_id: u64,
     /// The cache has every change up to this revision.
     revision: i64,
-    advanced_at: Instant,
+    advanced_at: BootInstant,
     /// The oldest checkpoint that is ahead of the cache. A cache that always lags would never reach the newest.
     pending: Option<Checkpoint>,
 }
@@ -37,7 +36,7 @@ impl Freshness {
         }
     }
 
-    pub fn advance(&mut self, revision: i64, now: Instant) {
+    pub fn advance(&mut self, revision: i64, now: BootInstant) {
         if revision > self.revision {
             self.revision = revision;
             self.advanced_at = now;
@@ -72,7 +71,7 @@ mod tests {
 
     #[test]
     fn only_a_reached_checkpoint_of_the_same_history_counts() {
-        let start = Instant::now();
+        let start = BootInstant::now();
         let at = |second| start + Duration::from_secs(second);
         let checkpoint = |second, cluster_id, revision| Checkpoint {
             sent: at(second),

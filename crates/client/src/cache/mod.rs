@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{timeout, timeout_at};
 use tonic::Status;
 
 pub(crate) use self::checkpoints::Checkpoints;
 use self::freshness::{Checkpoint, Freshness};
+use crate::clock::BootInstant;
 use crate::failover::Scope;
 use crate::kv::Keys;
 use crate::mirror::{Mirror, Update};
@@ -183,7 +184,7 @@ impl Shared {
             }
             self.freshness.send_modify(|freshness| match reset {
                 Some(reset) => *freshness = reset,
-                None => freshness.advance(revision, Instant::now()),
+                None => freshness.advance(revision, BootInstant::now()),
             });
         }
     }
@@ -205,7 +206,7 @@ impl Shared {
             count_only: true,
             ..self.range.clone()
         });
-        let sent = Instant::now();
+        let sent = BootInstant::now();
         let mut found = self
             .client
             .txn(Txn::new().when(none_is_newer).then(count).into())

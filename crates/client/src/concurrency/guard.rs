@@ -60,7 +60,8 @@ impl MutexGuard {
         self.session.lease()
     }
 
-    /// The time at which the lease may expire, unless it is renewed before then.
+    /// The time at which the lease may expire, unless it is renewed before then. Do not store the result: a
+    /// suspend of this machine makes it earlier.
     pub fn expires_at(&self) -> std::time::Instant {
         self.session.expires_at()
     }

@@ -8,7 +8,7 @@
 use std::time::{Duration, Instant};
 
 use pontoon_client::MutexGuard;
-use tokio::time::sleep;
+use pontoon_client::clock::{BootInstant, sleep_until};
 
 /// The longest time between SIGTERM and SIGKILL.
 pub const GRACE_PERIOD: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ impl<'a> Deadline<'a> {
         while !self.has_passed() {
             tokio::select! {
                 () = self.guard.lost() => return,
-                () = sleep(self.until_terminate()) => {}
+                () = sleep_until(BootInstant::now() + self.until_terminate()) => {}
             }
         }
     }

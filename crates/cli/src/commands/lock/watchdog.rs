@@ -22,14 +22,15 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pontoon_client::clock::{BootInstant, timeout_at};
 use rustix::process::{Pid, Signal, getppid};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::KEY_VARIABLE;
 use super::deadline::{Deadline, GRACE_PERIOD};
@@ -117,30 +118,33 @@ pub fn run() -> io::Result<()> {
 }
 
 /// Returns the processes of the last heartbeat, and the time by which they must be killed.
-async fn await_silence() -> io::Result<(BTreeSet<i32>, Instant)> {
+async fn await_silence() -> io::Result<(BTreeSet<i32>, BootInstant)> {
     let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
     let mut heartbeats = BufReader::new(input).lines();
     // No job starts before the first heartbeat.
-    let mut patience = Duration::MAX;
-    let mut last = (BTreeSet::new(), Instant::now());
-    while let Ok(Ok(Some(line))) = timeout(patience, heartbeats.next_line()).await {
+    let mut heartbeat = heartbeats.next_line().await;
+    let mut last = (BTreeSet::new(), BootInstant::now());
+    while let Ok(Some(line)) = heartbeat {
         let mut words = line.split(' ');
         let mut duration =
             || Duration::from_millis(words.next().and_then(|word| word.parse().ok()).unwrap_or(0));
-        patience = duration();
-        let kill_at = Instant::now() + duration();
+        let overdue_at = BootInstant::now() + duration();
+        let kill_at = BootInstant::now() + duration();
         last = (words.filter_map(|word| word.parse().ok()).collect(), kill_at);
+        heartbeat = timeout_at(overdue_at, heartbeats.next_line())
+            .await
+            .unwrap_or(Ok(None));
     }
     Ok(last)
 }
 
 /// Sends SIGTERM to the job, and SIGKILL after the grace period or at `kill_at`.
-async fn stop(mut known: BTreeSet<i32>, kill_at: Instant) {
-    let deadline = kill_at.min(Instant::now() + GRACE_PERIOD);
+async fn stop(mut known: BTreeSet<i32>, kill_at: BootInstant) {
+    let deadline = kill_at.min(BootInstant::now() + GRACE_PERIOD);
     for process in scan(&mut known) {
         process.signal(Signal::TERM);
     }
-    while Instant::now() < deadline && !scan(&mut known).is_empty() {
+    while BootInstant::now() < deadline && !scan(&mut known).is_empty() {
         sleep(POLL_INTERVAL).await;
     }
     // A suspended `lock` reaps no process, so the killed ones may stay in the table.
