@@ -6,7 +6,7 @@ use super::kind::items;
 use super::sources::Values;
 
 /// The gates of etcd 3.6 and later. All but the first control etcd's internals.
-const GATES: [&str; 11] = [
+const GATES: [&str; 12] = [
     "InitialCorruptCheck",
     "AllAlpha",
     "AllBeta",
@@ -14,6 +14,7 @@ const GATES: [&str; 11] = [
     "FastLeaseKeepAlive",
     "LeaseCheckpoint",
     "LeaseCheckpointPersist",
+    "NonBlockingDefrag",
     "PriorityRequest",
     "SetMemberLocalAddr",
     "StopGRPCServiceOnDefrag",

@@ -1,4 +1,4 @@
-//! Identity and version, the expiry of certificates, dropped log lines and spans, and the process metrics of Linux.
+//! Identity and version, certificate expiry, dropped log lines and spans, and the process metrics of Linux.
 
 use std::sync::atomic::Ordering;
 
@@ -57,7 +57,7 @@ fn feature_gates(page: &mut MetricsText, options: &HttpOptions) {
         "Whether a feature gate (--feature-gates) is enabled.",
     );
     for (gate, is_on) in &options.feature_gates {
-        let stage = if *gate == "TxnModeWriteWithSharedBuffer" {
+        let stage = if ["NonBlockingDefrag", "TxnModeWriteWithSharedBuffer"].contains(gate) {
             "BETA"
         } else {
             "ALPHA"

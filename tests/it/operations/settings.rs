@@ -40,6 +40,14 @@ fn print_config_rejects_invalid_settings() {
 
 #[test]
 #[ignore = "gate"]
+async fn feature_gate_of_etcd_3_8_is_accepted() {
+    let cluster = Cluster::start_with(1, &["--feature-gates=NonBlockingDefrag=true"]).await;
+    let name = r#"etcd_server_feature_enabled{name="NonBlockingDefrag",stage="BETA"}"#;
+    assert_eq!(cluster.metric(0, name).await, 1);
+}
+
+#[test]
+#[ignore = "gate"]
 fn etcd_version_is_the_first_line() {
     let version = run("etcd", &["--version"]).unwrap();
     assert!(
