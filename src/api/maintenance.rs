@@ -161,7 +161,9 @@ impl Service for Api {
         _: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
         match self.server.replica().housekeeping().defragment().await {
-            Ok(_) => Ok(Response::new(DefragmentResponse { header: None })),
+            Ok(_) => Ok(Response::new(DefragmentResponse {
+                header: self.header(),
+            })),
             Err(DefragmentError::Stopped) => Err(status(Error::Stopped)),
             Err(refused @ DefragmentError::NoRoom { .. }) => {
                 Err(Status::resource_exhausted(format!("pontoon: {refused}")))
@@ -227,14 +229,16 @@ impl Service for Api {
         Ok(response)
     }
 
-    /// Only the leader accepts this. The response has no header, as in etcd.
+    /// Only the leader accepts this.
     async fn move_leader(
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
         let to = request.into_inner().target_id;
         self.server.membership().move_leader(to).await.map_err(status)?;
-        Ok(Response::new(MoveLeaderResponse { header: None }))
+        Ok(Response::new(MoveLeaderResponse {
+            header: self.header(),
+        }))
     }
 
     /// A downgrade needs no preparation: an older build is accepted as long as it supports the cluster's

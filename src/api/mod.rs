@@ -251,10 +251,12 @@ fn unexpected() -> Status {
 
 /// The response header for `revision`.
 fn header(server: &Server, revision: i64) -> ResponseHeader {
+    let (raft_term, leader_id) = server.replica().term_and_leader_id();
     ResponseHeader {
         cluster_id: server.cluster_id(),
         member_id: server.member_id(),
         revision,
-        raft_term: server.term(),
+        raft_term,
+        leader_id,
     }
 }

@@ -162,7 +162,8 @@ impl WatchResponseBody {
         for message in messages {
             // Most batches have a single revision, so its header is encoded only once.
             if newest.replace(message.revision) != Some(message.revision) {
-                self.header.update(message.revision, self.server.term());
+                let (term, leader_id) = self.server.replica().term_and_leader_id();
+                self.header.update(message.revision, term, leader_id);
             }
             let begin = framed.len();
             framed.put_bytes(0, PREFIX_LEN);

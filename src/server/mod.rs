@@ -196,11 +196,6 @@ impl Server {
         self.replica.identity().member_id()
     }
 
-    /// The Raft term.
-    pub fn term(&self) -> u64 {
-        self.replica.term()
-    }
-
     pub fn status_reporter(&self) -> &StatusReporter {
         &self.status_reporter
     }

@@ -40,6 +40,16 @@ impl Replica {
         self.raft().server_metrics().borrow_watched().vote.leader_id.term
     }
 
+    /// The term and the leader's ID, or 0 without a leader. This runs for every response.
+    pub fn term_and_leader_id(&self) -> (u64, u64) {
+        // openraft keeps reporting a leader that has been lost.
+        let has_leader = self.health().has_leader();
+        let metrics = self.raft().server_metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = metrics.current_leader.filter(|_| has_leader);
+        (metrics.vote.leader_id.term, leader.unwrap_or(0))
+    }
+
     /// Waits until this member loses its leader or gets one. Never returns once it has stopped.
     pub async fn wait_leader_change(&self) {
         if is_injected(InjectedBug::RetrySpinsAfterStop) && !self.view().is_running() {

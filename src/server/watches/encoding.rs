@@ -14,8 +14,8 @@ use smallvec::SmallVec;
 const HEADER: u32 = 1;
 /// The longest varint field on the wire, with its key.
 pub(super) const MAX_VARINT_FIELD_LEN: usize = 11;
-/// The maximum size of an encoded header: a key, a length and four varints.
-pub(super) const MAX_HEADER_LEN: usize = 2 + 4 * MAX_VARINT_FIELD_LEN;
+/// The maximum size of an encoded header: a key, a length and five varints.
+pub(super) const MAX_HEADER_LEN: usize = 2 + 5 * MAX_VARINT_FIELD_LEN;
 
 /// Encoded events, each a complete protobuf field. The common case of one
 /// event needs no allocation.
@@ -35,6 +35,7 @@ impl EncodedHeader {
         let ids = ResponseHeader {
             revision: 0,
             raft_term: 0,
+            leader_id: 0,
             ..*header
         };
         let mut bytes = [0; MAX_HEADER_LEN];
@@ -45,15 +46,16 @@ impl EncodedHeader {
             ids_end: length,
             length,
         };
-        encoded.update(header.revision, header.raft_term);
+        encoded.update(header.revision, header.raft_term, header.leader_id);
         encoded
     }
 
-    /// Replaces the fields that follow the IDs.
-    pub fn update(&mut self, revision: i64, raft_term: u64) {
+    /// Replaces the fields that follow the cluster and member IDs.
+    pub fn update(&mut self, revision: i64, raft_term: u64, leader_id: u64) {
         let rest = ResponseHeader {
             revision,
             raft_term,
+            leader_id,
             ..ResponseHeader::default()
         };
         let mut room = &mut self.bytes[self.ids_end..];
@@ -135,9 +137,9 @@ mod tests {
             ..ResponseHeader::default()
         };
         let mut encoded = EncodedHeader::new(&header);
-        for (revision, term) in [(1, 1), (-1, u64::MAX), (300, 2), (0, 0)] {
-            encoded.update(revision, term);
-            (header.revision, header.raft_term) = (revision, term);
+        for (revision, term, leader) in [(1, 1, 7), (-1, u64::MAX, u64::MAX), (300, 2, 0), (0, 0, 0)] {
+            encoded.update(revision, term, leader);
+            (header.revision, header.raft_term, header.leader_id) = (revision, term, leader);
             let mut expected = Vec::new();
             message::encode(HEADER, &header, &mut expected);
             assert_eq!(encoded.as_slice(), expected);

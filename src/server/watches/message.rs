@@ -223,6 +223,7 @@ mod tests {
             member_id: 1 << 40,
             revision: 9,
             raft_term: 3,
+            leader_id: u64::MAX,
         };
         let events = vec![event("a", 0), event("b", 500)];
         let control = WatchResponse {

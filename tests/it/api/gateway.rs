@@ -136,6 +136,10 @@ fn comparable(path: &str, status: u16, body: &[u8]) -> (u16, Value) {
         let texts = names.map(|name| (name, body[name].is_string()));
         body = json!(texts);
     }
+    if path == "/v3/maintenance/defragment" && status == 200 {
+        // etcd sends no header before 3.8.
+        body = json!({});
+    }
     if path == "/v3/maintenance/hash" {
         body = json!(body["hash"].is_u64());
     }
@@ -170,7 +174,7 @@ fn comparable(path: &str, status: u16, body: &[u8]) -> (u16, Value) {
 fn strip(value: &mut Value) {
     match value {
         Value::Object(fields) => {
-            for name in ["cluster_id", "member_id", "raft_term"] {
+            for name in ["cluster_id", "member_id", "raft_term", "leader_id"] {
                 fields.remove(name);
             }
             fields.values_mut().for_each(strip);

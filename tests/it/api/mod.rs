@@ -10,6 +10,7 @@ mod gateway;
 mod grpc;
 pub mod history;
 mod http;
+mod leader_id;
 mod lease;
 mod maintenance;
 mod public_routes;

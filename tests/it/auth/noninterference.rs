@@ -34,7 +34,7 @@ const PACKAGES: [&str; 4] = ["etcdserverpb", "v3lockpb", "v3electionpb", "pontoo
 const VISIBLE: [&str; 4] = ["a", "a1", "b", "b1"];
 const LEASES: [i64; 2] = [101, 102];
 /// Fields that differ between clusters or over time.
-const VARYING: [&str; 15] = [
+const VARYING: [&str; 17] = [
     "timeMs",
     "nextTimeMs",
     "cluster_id",
@@ -48,6 +48,8 @@ const VARYING: [&str; 15] = [
     "raftIndex",
     "raftAppliedIndex",
     "leader",
+    "leader_id",
+    "leaderId",
     "token",
     "TTL",
 ];

@@ -181,9 +181,9 @@ impl Server {
                 text((stripped(r.header), is_leader, fits, r.errors, r.is_learner))
             }
             Call::Defragment => {
-                let r = self.maintenance.defragment(DefragmentRequest {}).await?;
-                // etcd sends no header.
-                text(r.into_inner().header.map(|_| ()))
+                self.maintenance.defragment(DefragmentRequest {}).await?;
+                // etcd sends no header before 3.8, for this call and for MoveLeader.
+                text(())
             }
             Call::Alarm(request) => {
                 let r = self.maintenance.alarm(request).await?.into_inner();
@@ -274,13 +274,12 @@ impl Server {
                         .len(),
                 )
             }
-            Call::MoveLeader(target_id) => text(stripped(
+            Call::MoveLeader(target_id) => {
                 self.maintenance
                     .move_leader(MoveLeaderRequest { target_id })
-                    .await?
-                    .into_inner()
-                    .header,
-            )),
+                    .await?;
+                text(())
+            }
         })
     }
 }

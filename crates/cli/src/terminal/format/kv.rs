@@ -236,6 +236,7 @@ mod tests {
             member_id: 2,
             revision: 3,
             raft_term: 4,
+            leader_id: 5,
         };
         RangeResponse {
             header: Some(header),

@@ -210,6 +210,7 @@ fn json_header(header: Option<&ResponseHeader>) -> Value {
     header.map_or(Value::Null, |header| json_object_omitempty(header_values(header)))
 }
 
+/// The fields that etcdctl 3.5 prints, which exclude the leader's ID.
 fn header_values(header: &ResponseHeader) -> Vec<(&'static str, Value)> {
     vec![
         ("cluster_id", json!(header.cluster_id)),
