@@ -25,6 +25,16 @@ pub async fn answers_are_etcds<T: PartialEq + std::fmt::Debug>(script: impl Asyn
     assert_eq!(ours, theirs, "Pontoon (left) and etcd {}", etcd.version);
 }
 
+/// Removes the second `RaftTerm` from `endpoint status -w fields`, which etcdctl prints before 3.5.34.
+pub fn without_repeated_term(printed: &str) -> String {
+    let mut previous = "";
+    let lines = printed.split_inclusive('\n').filter(|line| {
+        let follows_index = std::mem::replace(&mut previous, line).starts_with("\"RaftIndex\" : ");
+        !(follows_index && line.starts_with("\"RaftTerm\" : "))
+    });
+    lines.collect()
+}
+
 /// A running single-member etcd.
 pub struct Etcd {
     pub endpoint: String,

@@ -25,7 +25,7 @@ use bytes::Bytes;
 
 /// The version reported to clients by default. Clients use it to select features, so it is the etcd version
 /// that this server is compatible with.
-pub const ETCD_VERSION: &str = "3.5.24";
+pub const ETCD_VERSION: &str = "3.5.37";
 
 /// Whether this build has the optimization level of the `release` profile.
 #[doc(hidden)]

@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use crate::support::cluster::{BINARY, Cluster};
-use crate::support::etcd::Etcd;
+use crate::support::etcd::{Etcd, without_repeated_term};
 use crate::support::process::{kill_and_reap, signal};
 use crate::support::programs::require;
 
@@ -452,7 +452,7 @@ fn record_ids(printed: &str, known: &mut BTreeMap<&'static str, String>) {
 /// replaced.
 fn normalized(printed: &str, base: i64, all_numbers: bool) -> String {
     // Debian's build of etcdctl 3.4 uses different names for oneof fields.
-    let mut text = printed
+    let mut text = without_repeated_term(printed)
         .replace("\"ResponsePut\"", "\"response_put\"")
         .replace("\"ResponseRange\"", "\"response_range\"")
         .replace("\"ResponseDeleteRange\"", "\"response_delete_range\"");

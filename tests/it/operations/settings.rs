@@ -48,6 +48,15 @@ async fn feature_gate_of_etcd_3_8_is_accepted() {
 
 #[test]
 #[ignore = "gate"]
+async fn status_fields_are_those_of_etcd_3_5_37() {
+    let cluster = Cluster::start(1).await;
+    let fields = cluster.pontoon(0, &["endpoint", "status", "-w", "fields"]).await;
+    assert!(fields.contains(r#""Version" : "3.5.37""#), "{fields}");
+    assert_eq!(fields.matches("RaftTerm").count(), 1, "{fields}");
+}
+
+#[test]
+#[ignore = "gate"]
 fn etcd_version_is_the_first_line() {
     let version = run("etcd", &["--version"]).unwrap();
     assert!(

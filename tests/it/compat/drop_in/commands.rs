@@ -18,6 +18,7 @@ use super::forms::{Case, Server, Stdin, generate, samples};
 use super::store::Store;
 use super::{Programs, differences, free_url};
 use crate::support::cluster::machine;
+use crate::support::etcd::without_repeated_term;
 use crate::support::memory::memory_dir;
 use crate::support::process::{PATIENCE, free_listener, free_port, kill_and_reap};
 use crate::support::tls::Authority;
@@ -427,7 +428,7 @@ fn normalize_output(case: &Case, text: &str) -> String {
         };
     }
     // Debian's builds draw tables with a later library, and prompt for a password even without a terminal.
-    let text = text
+    let text = without_repeated_term(text)
         .replace('│', "|")
         .replace('─', "-")
         .replace(['┌', '┬', '┐', '├', '┼', '┤', '└', '┴', '┘'], "+");

@@ -76,7 +76,6 @@ impl Printable for PerEndpoint<EndpointStatus> {
                 .value("Leader", response.leader)
                 .value("IsLearner", response.is_learner)
                 .value("RaftIndex", response.raft_index)
-                .value("RaftTerm", response.raft_term)
                 .value("RaftAppliedIndex", response.raft_applied_index)
                 .value("Errors", format!("[{}]", quote_all(&response.errors)))
                 .text("Endpoint", endpoint)
