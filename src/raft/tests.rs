@@ -165,6 +165,22 @@ async fn stores_pass_openraft_conformance_suite() {
     Suite::test_all(Builder).await.unwrap();
 }
 
+/// Otherwise the leader counts its whole log as not yet stored on this member, and admits no further write.
+#[test(multi_thread)]
+async fn disk_report_of_an_empty_log_includes_the_applied_entries() {
+    let mut state_machine = Gapless(state_machine(Arc::new(SimFs::default())));
+    let log_id = crate::raft::entry::new_log_id(1, 1, 7);
+    let entry = Entry::new(log_id, openraft::EntryPayload::Blank);
+    let entries = futures::stream::iter([Ok((entry, None))]);
+    state_machine.apply(entries).await.unwrap();
+    let disk = state_machine.0.disk();
+    cluster::until("the report to include the entry", || {
+        disk.measure();
+        disk.report().last_index == 7
+    })
+    .await;
+}
+
 fn command(op: Op) -> CommandBytes {
     let command = Command {
         header: None,

@@ -287,8 +287,10 @@ impl Disk {
 }
 
 impl Contents {
+    /// The log is empty after a received snapshot, or after a purge to free space.
     fn last_index(&self) -> u64 {
-        self.log.wal().state().last.unwrap_or(0)
+        let applied = *self.applied.borrow();
+        self.log.wal().state().last.unwrap_or(applied)
     }
 
     fn unapplied_bytes(&self) -> u64 {
