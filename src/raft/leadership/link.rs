@@ -220,6 +220,11 @@ impl Link {
         self.progress.advanced_at
     }
 
+    /// Whether a large message has recently taken all the bandwidth to the peer.
+    pub(super) fn is_saturated(&self, now: Instant) -> bool {
+        (self.progress.slow_at).is_some_and(|at| now < at + self.timing.patience())
+    }
+
     /// The peer's heartbeat interval and election timeout, if it has reported them.
     pub(super) fn peer_timers(&self) -> Option<(Duration, Duration)> {
         let (_, report) = self

@@ -378,9 +378,12 @@ impl Machine {
         self.local.leader.is_some_and(|leader| leader.node_id == self.me)
     }
 
-    /// Whether this member's own tasks ran late recently. A late probe then does not indicate packet loss.
+    /// Whether this member's own tasks ran late recently, or its own traffic fills a link. A late probe then does
+    /// not indicate packet loss.
     fn is_busy(&self, now: Instant) -> bool {
-        self.is_late(now) || self.delayed_at.is_some_and(|at| now < at + 6 * MAX_TICK)
+        self.is_late(now)
+            || self.delayed_at.is_some_and(|at| now < at + 6 * MAX_TICK)
+            || self.links.values().any(|link| link.is_saturated(now))
     }
 
     /// Whether the next poll is overdue.

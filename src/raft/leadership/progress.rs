@@ -11,6 +11,9 @@
 //!
 //! A message that is sent again must get time to complete. But if it never does, the leader must be replaced,
 //! so the repeated bytes do not count for a commit.
+//!
+//! A slow message also fills the queues of its sender's uplink. Probes are then late, which must not count as
+//! packet loss: a transfer of leadership would only abort the message.
 
 use tokio::time::Instant;
 
@@ -24,6 +27,8 @@ pub(super) struct Progress {
     pub moved_at: Option<Instant>,
     /// When bytes last arrived for the first time.
     pub advanced_at: Option<Instant>,
+    /// When a message last was incomplete in two reports, and had grown between them.
+    pub slow_at: Option<Instant>,
 }
 
 impl Progress {
@@ -31,6 +36,9 @@ impl Progress {
     pub fn record(&mut self, now: Instant, after_index: u64, bytes: u64) {
         if bytes > 0 && bytes != self.bytes {
             self.moved_at = Some(now);
+        }
+        if (1..bytes).contains(&self.bytes) {
+            self.slow_at = Some(now);
         }
         if after_index != self.after_index {
             self.after_index = after_index;

@@ -62,7 +62,7 @@ async fn write(client: Arc<Client>, is_stopped: Arc<AtomicBool>) -> Result<(), C
 async fn lock(client: Arc<Client>, is_stopped: Arc<AtomicBool>) -> Result<(), ClientError> {
     let lease = client.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await?.id;
     while !is_stopped.load(Ordering::Relaxed) {
-        let name = "load".into();
+        let name = "lock".into();
         let key = client.lock(LockRequest { name, lease }).await?.key;
         assert_eq!(client.lease_keep_alive_once(lease).await?.ttl, 60);
         client.unlock(UnlockRequest { key }).await?;
