@@ -312,8 +312,12 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
             faulty_fs = Some(faulty_disk::follow_supervisor());
         }
     }
+    // New directories for log files follow the inherited umask, unless they are for data too.
+    let has_log = |dir: &std::path::Path| log_settings.has_file_in(dir);
+    if has_log(&config.data_dir) || config.wal_dir.as_deref().is_some_and(has_log) {
+        umask::restrict();
+    }
     logging::init(&log_settings)?;
-    // Only now, so that new directories for log files follow the inherited umask.
     umask::restrict();
     for warning in warnings {
         tracing::warn!("{warning}");

@@ -1,6 +1,6 @@
 //! The logging settings.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -21,6 +21,19 @@ pub struct Logging {
     pub outputs: Vec<LogOutput>,
     /// `--log-rotation-config-json`; `None` disables rotation.
     pub rotation: Option<Rotation>,
+}
+
+impl Logging {
+    /// Whether a log file is in this directory or below it. Neither needs to exist.
+    pub fn has_file_in(&self, dir: &Path) -> bool {
+        let Ok(dir) = std::path::absolute(dir) else {
+            return false;
+        };
+        self.outputs.iter().any(|output| match output {
+            LogOutput::File(path) => std::path::absolute(path).is_ok_and(|path| path.starts_with(&dir)),
+            LogOutput::Stderr | LogOutput::Stdout => false,
+        })
+    }
 }
 
 /// The format of log lines.

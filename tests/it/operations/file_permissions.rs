@@ -16,6 +16,16 @@ fn mode(path: &Path) -> String {
     )
 }
 
+fn spawn_with_umask_007(cluster: &Cluster) -> Process {
+    let member = cluster.command(0);
+    let mut command = Command::new("sh");
+    command
+        .args(["-c", r#"umask 007 && exec "$@""#, "sh"])
+        .current_dir(cluster.dir());
+    command.arg(member.get_program()).args(member.get_args());
+    Process::spawn(command, memory_dir())
+}
+
 #[test]
 #[ignore = "gate"]
 async fn sockets_and_logs_follow_the_umask_and_data_does_not() {
@@ -40,13 +50,7 @@ async fn sockets_and_logs_follow_the_umask_and_data_does_not() {
         r#"--log-rotation-config-json={"maxsize":1,"compress":true}"#,
     ]);
     std::fs::write(dir.join("full.log"), vec![b'\n'; 1 << 20]).unwrap();
-    let member = cluster.command(0);
-    let mut command = Command::new("sh");
-    command
-        .args(["-c", r#"umask 007 && exec "$@""#, "sh"])
-        .current_dir(&dir);
-    command.arg(member.get_program()).args(member.get_args());
-    let _process = Process::spawn(command, memory_dir());
+    let _process = spawn_with_umask_007(&cluster);
     cluster.await_serving(0).await;
 
     let compressed = wait_for(PATIENCE, "a rotation", || async { files_below(&dir, "gz").pop() }).await;
@@ -68,4 +72,15 @@ async fn sockets_and_logs_follow_the_umask_and_data_does_not() {
         let shared = std::fs::metadata(&file).map_or(0, |file| file.permissions().mode() & 0o077);
         assert_eq!(shared, 0, "{file:?}");
     }
+}
+
+#[test]
+#[ignore = "gate"]
+async fn data_directory_that_contains_the_log_is_private() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    let data_dir = cluster.members[0].data_dir();
+    cluster.set_flags(&[&format!("--log-outputs={}/member.log", data_dir.display())]);
+    let _process = spawn_with_umask_007(&cluster);
+    cluster.await_serving(0).await;
+    assert_eq!(mode(&data_dir), "700");
 }
