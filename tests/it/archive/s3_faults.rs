@@ -23,6 +23,10 @@ enum Fault {
     NoToken,
     /// Listings of segments are also truncated, and `start-after` is ignored, as in the first version of the API.
     NoPagination,
+    /// The first request for each listing gets an error page with status 200.
+    ErrorPage,
+    /// Every page of a listing has the same continuation token.
+    SameToken,
 }
 
 struct Bucket {
@@ -70,6 +74,9 @@ impl Bucket {
         }
         let url = percent_decode_str(url).decode_utf8_lossy();
         if let Some((_, query)) = url.split_once('?') {
+            if self.fault == Fault::ErrorPage && self.requested.lock().unwrap().insert(url.to_string()) {
+                return (200, String::new(), "<html>Please wait</html>".into());
+            }
             return (200, String::new(), self.list(query).into());
         }
         let Some(object) = self.objects.get(url.trim_prefix("/backups/")) else {
@@ -114,6 +121,9 @@ impl Bucket {
         entries.dedup();
         let is_truncated = entries.len() > limit;
         entries.truncate(limit);
+        if self.fault == Fault::SameToken {
+            entries.push("<NextContinuationToken>1</NextContinuationToken>".to_string());
+        }
         let entries = entries.concat();
         format!("<ListBucketResult><IsTruncated>{is_truncated}</IsTruncated>{entries}</ListBucketResult>")
     }
@@ -221,4 +231,21 @@ async fn listing_that_cannot_be_continued_fails_the_extraction() {
     let site = Site::start(Fault::NoPagination).await;
     let error = site.archive.extract_fails(&[]).await;
     assert!(error.contains("the server truncated a listing"), "{error}");
+}
+
+#[test]
+#[ignore = "gate"]
+async fn error_page_is_not_an_empty_listing() {
+    Site::start(Fault::ErrorPage)
+        .await
+        .assert_extracts_everything()
+        .await;
+}
+
+#[test]
+#[ignore = "gate"]
+async fn listing_that_repeats_a_page_fails_the_extraction() {
+    let site = Site::start(Fault::SameToken).await;
+    let error = site.archive.extract_fails(&[]).await;
+    assert!(error.contains("the server repeats a page"), "{error}");
 }

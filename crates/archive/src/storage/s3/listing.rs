@@ -1,7 +1,7 @@
 //! Lists objects completely or not at all. An incomplete listing looks like an archive that ends earlier, so a reader
 //! would restore an older revision, and the archiver could delete files that are still needed.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use object_store::ListResult;
 use object_store::aws::AmazonS3;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
@@ -22,7 +22,12 @@ pub async fn pages(
     loop {
         let page = store.list_paginated(prefix.as_deref(), options.clone()).await;
         let page = page.map_err(describe)?;
-        options.page_token = page.page_token.filter(|token| !token.is_empty());
+        let token = page.page_token.filter(|token| !token.is_empty());
+        ensure!(
+            token.is_none() || token != options.page_token,
+            "the server repeats a page of a listing: use a server that supports ListObjectsV2"
+        );
+        options.page_token = token;
         let needs_offset =
             options.page_token.is_none() && page.result.extensions.get::<Truncated>().is_some();
         if needs_offset {

@@ -40,6 +40,10 @@ impl HttpService for Inspector {
         if element(&xml, "IsTruncated").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             head.extensions.insert(Truncated);
         }
+        // Any other document, such as the error page of a proxy, would be parsed as an empty last page.
+        if head.status.is_success() && !xml.contains("ListBucketResult") {
+            head.status = StatusCode::BAD_GATEWAY;
+        }
         // S3 reports an idle connection with status 400, which is otherwise final.
         if head.status == StatusCode::BAD_REQUEST && element(&xml, "Code") == Some("RequestTimeout") {
             head.status = StatusCode::REQUEST_TIMEOUT;
