@@ -173,6 +173,9 @@ impl Server {
             Box::pin(credentials.ticket.reserve_response(bytes)).await?;
         }
         self.quota_guard.check_growth(growth(estimate))?;
+        if matches!(op, Op::Auth(_)) {
+            self.quota_guard.check_auth_growth(growth(estimate))?;
+        }
         let writer = Some(Writer {
             account,
             estimate,

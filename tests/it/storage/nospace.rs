@@ -459,3 +459,24 @@ async fn restart_with(cluster: &mut Cluster, member: usize, flags: &[&str]) {
     cluster.set_flags(flags);
     cluster.restart(member).await;
 }
+
+/// The quota and its alarm do not apply to roles.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn roles_do_not_fill_the_disk() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    cluster.limit_disk(0, 128);
+    cluster.restart(0).await;
+    let mut auth = AuthClient::new(channel(&cluster.members[0].client_url));
+    let mut number = 0;
+    let refusal = loop {
+        number += 1;
+        let name = format!("{number:032000}");
+        if let Err(refusal) = auth.role_add(AuthRoleAddRequest { name }).await {
+            break refusal;
+        }
+    };
+    assert!(refusal.message().contains("database space exceeded"), "{refusal}");
+    cluster.kill(0);
+    cluster.restart(0).await;
+}

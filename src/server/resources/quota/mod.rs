@@ -165,6 +165,15 @@ impl QuotaGuard {
         Ok(())
     }
 
+    /// Rejects a growing user or role if no quorum has disk space. The quota and its alarm exempt them, as in etcd.
+    pub fn check_auth_growth(&self, growth: Growth) -> Result<(), Error> {
+        let space = self.inner.replica.proposals().space().space();
+        if growth.memory > 0 && space.quorum_disk.room.is_exhausted() {
+            return Err(Error::NoSpace);
+        }
+        Ok(())
+    }
+
     /// Frees space, or else raises the alarm.
     async fn make_room(&self, alarm: &mut OwnAlarm) {
         let replica = &self.inner.replica;
