@@ -90,7 +90,13 @@ fn disk(status: &MemberStatus) -> Option<Finding> {
         Some(DiskShortage::Low) => ", which is too little for new data",
         Some(DiskShortage::Full) => ", so the member falls behind",
         Some(DiskShortage::NoRoomForSnapshot) => {
-            ", which is too little for the snapshot that the member needs"
+            return Some(Finding::warn(
+                Check::Space,
+                format!(
+                    "the disk has {free} left, which is too little for the snapshot that the member needs"
+                ),
+                "enlarge its disk, or replace the member: it keeps its old state until the snapshot is complete",
+            ));
         }
     };
     let next = "free disk space, or compact (--auto-compaction-retention)";
