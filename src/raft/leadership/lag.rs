@@ -28,11 +28,14 @@ pub struct Lags {
     stalled: Option<(u64, Instant)>,
     /// The index that a quorum has, and since when later entries have waited.
     uncommitted: Option<(u64, Instant)>,
+    /// The allowance when that wait began. The move that ends the wait must not extend it.
+    allowance: Duration,
 }
 
 impl Lags {
     /// `committed` is the highest commit index of any member, so a member that does not receive entries lags
-    /// too. `advanced_at` is the latest [progress](super::progress) of the uncommitted entries.
+    /// too. `advanced_at` is the latest [progress](super::progress) of the uncommitted entries, which counts for
+    /// at most `allowance`.
     pub fn update(
         &mut self,
         now: Instant,
@@ -40,6 +43,7 @@ impl Lags {
         local: &Local,
         committed: u64,
         advanced_at: Option<Instant>,
+        allowance: Duration,
     ) {
         let is_new = self.unapplied.back().is_none_or(|(last, _)| *last < committed);
         if is_new && self.unapplied.len() < MAX_PENDING {
@@ -51,11 +55,14 @@ impl Lags {
 
         let last = local.last_log_id.map_or(0, |log_id| log_id.index);
         let uncommitted = local.replicated.filter(|index| *index < last);
-        self.uncommitted = uncommitted.map(|index| waiting_since(self.uncommitted, index, now));
-        if let Some(((_, since), advanced_at)) = self.uncommitted.as_mut().zip(advanced_at) {
-            *since = advanced_at.max(*since);
+        let before = self.uncommitted;
+        self.uncommitted = uncommitted.map(|index| waiting_since(before, index, now));
+        if self.uncommitted != before {
+            self.allowance = allowance;
         }
-        self.commit = age(self.uncommitted.as_ref());
+        self.commit = self.uncommitted.map_or(Duration::ZERO, |(_, since)| {
+            now - advanced_at.map_or(since, |at| at.clamp(since, since + self.allowance))
+        });
 
         // The leader responds to a write when it has applied it. If the log is stalled too, the disk is the
         // cause, and not a large transaction.
@@ -116,7 +123,7 @@ mod tests {
                 applied,
                 ..Local::default()
             };
-            lags.update(start + second * SECOND, TIMING, &local, committed, None);
+            lags.update(start + second * SECOND, TIMING, &local, committed, None, SECOND);
             assert_eq!(lags.apply, lag * SECOND, "after {second} s");
         }
     }

@@ -184,6 +184,13 @@ impl Link {
         std::mem::replace(&mut self.leader_seen_at, is_leader.then_some(now)).map(Wait::Silence)
     }
 
+    /// Records that more of the leader's large message has arrived. Its heartbeats and responses may wait behind
+    /// that message in a router's queue, so the adaptive timeout starts over.
+    pub(super) fn record_arrival(&mut self, now: Instant) {
+        self.leader_seen_at = Some(now);
+        self.unanswered_since = None;
+    }
+
     /// Records that a probe is sent. A leader that has just started may not be reachable yet, so the wait
     /// counts only if it has responded before.
     pub(super) fn begin_wait(&mut self, now: Instant) {

@@ -235,6 +235,12 @@ impl Machine {
                 if let Some((leader, at)) = local.leader.zip(local.quorum_ack) {
                     self.record_contact(leader, at);
                 }
+                if let Some(leader) = local.leader.map(|leader| leader.node_id)
+                    && local.arriving_bytes.get(&leader) > self.local.arriving_bytes.get(&leader)
+                    && let Some(link) = self.links.get_mut(&leader)
+                {
+                    link.record_arrival(now);
+                }
                 self.local = *local;
             }
             Event::LeaderRequest(leader) => {
@@ -421,9 +427,10 @@ impl Machine {
         let committed = committed.fold(self.local.committed, u64::max);
         let awaited = self.local.awaited.iter();
         let advanced_at = awaited.filter_map(|id| self.link(*id)?.advanced_at()).max();
-        self.lags
-            .update(now, self.timing, &self.local, committed, advanced_at);
         let (moves, since_move) = self.placement.backoff(now);
+        let allowance = progress::allowance(self.timing, moves);
+        self.lags
+            .update(now, self.timing, &self.local, committed, advanced_at, allowance);
         let is_leader = self.is_leader();
         let is_blocked = self.track_blocked_writes(now);
         let error = self.links.values().find_map(|link| link.connect_error(now));

@@ -7,7 +7,7 @@
 //! | timer | restarts when |
 //! |---|---|
 //! | append streams, pings | any bytes of an incomplete message arrive |
-//! | failure to commit, and with it availability | a message gets further than ever before |
+//! | failure to commit, and with it availability | a message gets further than ever before, within the [`allowance`] |
 //!
 //! A message that is sent again must get time to complete. But if it never does, the leader must be replaced,
 //! so the repeated bytes do not count for a commit.
@@ -15,7 +15,18 @@
 //! A slow message also fills the queues of its sender's uplink. Probes are then late, which must not count as
 //! packet loss: a transfer of leadership would only abort the message.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
+
+use crate::raft::Timing;
+
+/// How long progress may put off the replacement of a leader that commits nothing. The replacement then comes
+/// when the waiting requests time out, as only the leader's link may be slow. If every link is, some entries
+/// must still get through, so the time doubles with each of the recent `moves` of leadership.
+pub(super) fn allowance(timing: Timing, moves: u32) -> Duration {
+    5 * timing.patience() * 2u32.pow(moves.min(16))
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
@@ -54,8 +65,6 @@ impl Progress {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -1,6 +1,6 @@
 //! Timeouts between members limit stalls, so a message may take as long as its link needs.
 
-use super::{await_links, await_local, put_through_each, term};
+use super::{await_links, put_through_each, term};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
@@ -45,23 +45,19 @@ async fn large_put_is_forwarded_without_making_the_follower_unavailable() {
     assert!(!cluster.members[followers[0]].log().contains("cannot serve"));
 }
 
-/// The entry takes twelve seconds. Its put times out, but the cluster goes on afterward.
+/// The entry would take twelve seconds, and block all writes for that long.
 #[test(multi_thread)]
 #[ignore = "timing"]
-async fn entry_that_outlasts_its_request_is_committed() {
+async fn leader_is_replaced_if_an_entry_outlasts_its_request() {
     let (cluster, leader, followers) = start().await;
     let before = term(&cluster, leader).await;
     followers
         .iter()
         .for_each(|member| cluster.set_link(*member, Link::Throttled(1)));
-    let refusal = cluster
-        .client(leader)
-        .put("large", &large_value())
-        .await
-        .unwrap_err();
-    assert_eq!(refusal.message(), "etcdserver: request timed out");
-    await_local(&cluster, leader, "large", &large_value()).await;
-    assert_eq!(term(&cluster, leader).await, before);
+    let put = cluster.client(leader).put("large", &large_value()).await;
+    assert_eq!(put.unwrap_err().message(), "etcdserver: request timed out");
+    let elected = format!("became leader in term {}", before + 1);
+    cluster.await_logged(followers[0], &elected).await;
 }
 
 #[test(multi_thread)]
