@@ -172,7 +172,7 @@ async fn check_promotion_to_leader(cluster: &mut Cluster, id: &Value) {
         let url = &cluster.members[0].client_url;
         let body = json!({"targetID": id}).to_string();
         let answer = post(url, "/v3/maintenance/transfer-leadership", &body).await;
-        (answer.status == 200).then(|| assert_eq!(answer.json(), json!({})))
+        (answer.status == 200).then(|| assert!(answer.json()["header"].is_object()))
     })
     .await;
     assert_eq!(cluster.leader().await, LEARNER);

@@ -250,10 +250,8 @@ async fn change_that_risks_the_quorum_is_rejected() {
         Code::FailedPrecondition,
         "etcdserver: bad leader transferee",
     );
-    assert_eq!(
-        move_leader(&cluster, leader, ids[leader]).await.unwrap(),
-        MoveLeaderResponse::default()
-    );
+    let unchanged = move_leader(&cluster, leader, ids[leader]).await.unwrap();
+    assert_eq!(unchanged.header.unwrap().leader_id, ids[leader]);
     let start = Instant::now();
     move_leader(&cluster, leader, ids[up]).await.unwrap();
     println!("moving the leader took {:?}", start.elapsed());
