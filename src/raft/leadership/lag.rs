@@ -50,8 +50,8 @@ impl Lags {
             self.unapplied.push_back((committed, now));
         }
         self.unapplied.retain(|(index, _)| *index > local.applied);
-        let age = |oldest: Option<&(u64, Instant)>| oldest.map_or(Duration::ZERO, |(_, since)| now - *since);
-        self.apply = age(self.unapplied.front());
+        let oldest = self.unapplied.front();
+        self.apply = oldest.map_or(Duration::ZERO, |(_, since)| now - *since);
 
         let last = local.last_log_id.map_or(0, |log_id| log_id.index);
         let uncommitted = local.replicated.filter(|index| *index < last);
