@@ -27,6 +27,8 @@ use crate::server::runtimes::LongWork;
 pub(super) const CONVERSION_COPIES: u64 = 4;
 /// Messages up to this size are converted inline, in the connection's task.
 pub(super) const SHORT_BYTES: usize = 16 << 10;
+/// A larger frame that has no reservation is converted in slices, because its copies might never fit.
+const SLICE_BYTES: usize = 1 << 20;
 
 /// Converts one message to text.
 pub(super) trait Converter: Send + 'static {
@@ -93,6 +95,7 @@ pub(super) async fn call(
         body: response.into_body(),
         frame: Bytes::new(),
         memory: None,
+        unsliced: None,
         ticket,
         long_work,
         len: 0,
@@ -120,6 +123,8 @@ pub(super) struct Responses {
     frame: Bytes,
     /// The memory of that frame, and of its conversion.
     memory: Option<Permit>,
+    /// The rest of a frame that is read in slices, and the memory of that frame.
+    unsliced: Option<(Bytes, Permit)>,
     ticket: Ticket,
     long_work: LongWork,
     /// The size of the current message, and the part of it that is unread.
@@ -224,26 +229,41 @@ impl Responses {
             // An idle stream holds nothing.
             self.frame = Bytes::new();
             self.memory = None;
-            let Some(frame) = self.body.frame().await.transpose()? else {
-                return Ok(None);
-            };
-            frame.trailers_ref().map(check_status).transpose()?;
-            self.frame = frame.into_data().unwrap_or_default();
-            self.memory = match self.ticket.take_piece() {
-                None => self.reserve_conversion().await.map_err(status)?,
-                reserved => reserved,
-            };
+            if self.unsliced.is_none() {
+                let Some(frame) = self.body.frame().await.transpose()? else {
+                    return Ok(None);
+                };
+                frame.trailers_ref().map(check_status).transpose()?;
+                self.accept(frame.into_data().unwrap_or_default())
+                    .map_err(status)?;
+            }
+            self.next_slice().await.map_err(status)?;
         }
         Ok(Some(self.frame.split_to(self.frame.len().min(max))))
     }
 
-    /// For a frame that its service has built without a reservation.
-    async fn reserve_conversion(&mut self) -> Result<Option<Permit>, Error> {
-        let len = self.frame.len();
-        if !self.ticket.try_reserve_piece(len) {
-            let _frame = self.ticket.account().overdraw(Demand::of(len as u64))?;
-            self.ticket.reserve_piece(len).await?;
+    /// Makes a frame the current one if its conversion has memory, and otherwise prepares it for slicing.
+    fn accept(&mut self, frame: Bytes) -> Result<(), Error> {
+        self.memory = self.ticket.take_piece();
+        if self.memory.is_some() {
+            self.frame = frame;
+        } else if frame.len() <= SLICE_BYTES && self.ticket.try_reserve_piece(frame.len()) {
+            (self.frame, self.memory) = (frame, self.ticket.take_piece());
+        } else {
+            let memory = self.ticket.account().overdraw(Demand::of(frame.len() as u64))?;
+            self.unsliced = Some((frame, memory));
         }
-        Ok(self.ticket.take_piece())
+        Ok(())
+    }
+
+    async fn next_slice(&mut self) -> Result<(), Error> {
+        let Some((rest, _)) = &mut self.unsliced else {
+            return Ok(());
+        };
+        let len = rest.len().min(SLICE_BYTES);
+        self.ticket.reserve_piece(len).await?;
+        (self.frame, self.memory) = (rest.split_to(len), self.ticket.take_piece());
+        self.unsliced.take_if(|(rest, _)| rest.is_empty());
+        Ok(())
     }
 }

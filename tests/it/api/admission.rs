@@ -262,6 +262,23 @@ async fn roles_cannot_outgrow_the_memory() {
     panic!("no role was refused");
 }
 
+/// The copies that a conversion of the whole response would need exceed the member's memory.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn large_list_of_roles_is_converted_to_json_in_slices() {
+    let cluster = Cluster::start_with(1, &["--memory-limit=128MiB"]).await;
+    let url = &cluster.members[0].client_url;
+    let mut auth = AuthClient::new(channel(url));
+    let mut added = 0;
+    for number in 0..300 {
+        let name = format!("{number}{}", "r".repeat(30_000));
+        added += usize::from(auth.role_add(AuthRoleAddRequest { name }).await.is_ok());
+    }
+    assert!(added >= 250, "only {added} roles fit");
+    let listed = crate::support::http::post(url, "/v3/auth/role/list", "{}").await;
+    assert_eq!(listed.json()["roles"].as_array().map(Vec::len), Some(added));
+}
+
 #[test(multi_thread)]
 #[ignore = "slow"]
 async fn shared_role_takes_no_memory_for_each_user() {
