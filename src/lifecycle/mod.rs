@@ -48,6 +48,8 @@ use self::conflicts::ConflictMonitor;
 use self::data_dir::{DataDir, etcd_takeover};
 use self::environment::Environment;
 use self::kubernetes::{Pod, monitor};
+#[cfg(test)]
+pub use self::repair::Reload;
 pub use self::repair::{Restart, restart_if_requested};
 use self::shutdown::Shutdown;
 use self::shutdown::decision::is_state_trusted_after_failure;

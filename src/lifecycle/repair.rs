@@ -19,7 +19,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use parking_lot::Mutex;
 use pontoon_proto::message;
+use pontoon_store::threads;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -27,7 +29,7 @@ use tonic::service::Routes;
 
 use super::bootstrap::{BootstrapConfig, StartupReporter};
 use super::cluster_key::service::KeySource;
-use super::data_dir::{DataDir, diverged};
+use super::data_dir::{DataDir, diverged, obsolete};
 use super::{cluster_key, peer_port};
 use crate::config::OnDivergence;
 use crate::journal::Event;
@@ -37,7 +39,7 @@ use crate::raft::disk_space::{Usage, Use};
 use crate::raft::network::Peers;
 use crate::raft::open::{OpenError, Options};
 use crate::raft::repair::{
-    Agreement, Divergence, RepairError, RepairService, RepairSource, Repaired, StartupRepair,
+    Agreement, Divergence, ObsoleteState, RepairError, RepairService, RepairSource, Repaired, StartupRepair,
 };
 use crate::raft::replica::Replica;
 
@@ -102,9 +104,9 @@ impl Restart {
     }
 }
 
-/// The error that ends a run when the member must release its memory to load a snapshot.
+/// The error that ends a run when the member must release its memory or its disk space to load a snapshot.
 #[derive(Debug, thiserror::Error)]
-#[error("start this member again to load the snapshot that it received")]
+#[error("start this member again to load the leader's snapshot")]
 pub struct Reload;
 
 /// If a run ended with a [`Restart`] or a [`Reload`], replaces this process by a new run of the same command.
@@ -160,6 +162,9 @@ pub struct Opener<'a> {
 
 impl Opener<'_> {
     pub async fn open(&self, options: Options) -> anyhow::Result<Replica> {
+        if let Some(state) = obsolete::read(self.data_dir.path())? {
+            self.replace_obsolete_state(&options, state).await?;
+        }
         let Some(divergence) = diverged::read(self.data_dir.path())? else {
             return self.open_and_repair(options).await;
         };
@@ -237,6 +242,23 @@ impl Opener<'_> {
         Ok(replica)
     }
 
+    /// Waits for as long as it takes, because this member has no state left to start with.
+    async fn replace_obsolete_state(&self, options: &Options, state: ObsoleteState) -> anyhow::Result<()> {
+        let (peer_urls, cloned) = (state.peer_urls.clone(), options.clone());
+        threads::spawn_blocking(move || state.discard(&cloned)).await??;
+        let mut reporter = StartupReporter::new(&self.bootstrap.status);
+        reporter.report("fetching a snapshot to replace its obsolete state");
+        let reporter = Mutex::new(reporter);
+        let repair = StartupRepair::without_timeout(move |problems| {
+            reporter
+                .lock()
+                .report(&format!("waiting for a snapshot: {problems}"));
+        });
+        let repaired = self.run_repair(repair, options, None, peer_urls).await?;
+        repaired.context("cannot replace the obsolete state")?;
+        Ok(obsolete::clear(self.data_dir.path())?)
+    }
+
     /// Serves the intact parts of the damaged files to other members, until the result is dropped.
     fn serve_copies(
         &self,
@@ -263,12 +285,30 @@ impl Opener<'_> {
         const REPLACE: &str = "If the other members have a quorum, move --data-dir aside and start this member \
              again. If no quorum can start, stop all members and run `pontoon recover --dry-run` on each, or \
              restore a backup with `pontoon snapshot restore`";
-        let bootstrap = self.bootstrap;
         // A repair can be slow, so clients get this as an error instead of waiting.
-        StartupReporter::new(&bootstrap.status).report(&format!("repairing damaged data: {what}"));
-        let mut peer_urls = bootstrap.known_peer_urls();
-        peer_urls.extend(self.restart.iter().flat_map(|restart| restart.peer_urls.clone()));
-        let repair = StartupRepair::default();
+        StartupReporter::new(&self.bootstrap.status).report(&format!("repairing damaged data: {what}"));
+        let peer_urls = self.restart.iter().flat_map(|restart| restart.peer_urls.clone());
+        let repaired = self.run_repair(StartupRepair::default(), options, divergence, peer_urls.collect());
+        repaired.await?.map_err(|error| match error {
+            RepairError::NoHealthyCopy(_) => {
+                anyhow!("{what}; {error}. Nothing was deleted. Start all members together, so that they can repair each other. {REPLACE}")
+            }
+            RepairError::VoteLost => anyhow!("{what}; {error}. Nothing was deleted. {REPLACE}"),
+            RepairError::Local(error) => anyhow::Error::new(error).context(format!("cannot repair {what}")),
+        })
+    }
+
+    /// Runs a repair with the members of the settings, and those at `more_urls`. The outer error is that of the
+    /// peer port.
+    async fn run_repair(
+        &self,
+        repair: StartupRepair,
+        options: &Options,
+        divergence: Option<&Divergence>,
+        more_urls: Vec<String>,
+    ) -> anyhow::Result<Result<Repaired, RepairError>> {
+        let bootstrap = self.bootstrap;
+        let peer_urls = [bootstrap.known_peer_urls(), more_urls].concat();
         // If this attempt fails or is interrupted, the next one may need the intact parts of the state.
         let on_state_read = || self.data_dir.keep_state_trusted();
         // The key may have changed while this member was down, and may change again.
@@ -284,17 +324,10 @@ impl Opener<'_> {
                 tokio::time::sleep(KEY_CHECK_INTERVAL).await;
             }
         };
-        let repaired = tokio::select! {
+        Ok(tokio::select! {
             biased;
             repaired = repair.run(options, divergence, peer_urls, &bootstrap.peer_urls, on_state_read) => repaired,
             never = follow_key => never,
-        };
-        repaired.map_err(|error| match error {
-            RepairError::NoHealthyCopy(_) => {
-                anyhow!("{what}; {error}. Nothing was deleted. Start all members together, so that they can repair each other. {REPLACE}")
-            }
-            RepairError::VoteLost => anyhow!("{what}; {error}. Nothing was deleted. {REPLACE}"),
-            RepairError::Local(error) => anyhow::Error::new(error).context(format!("cannot repair {what}")),
         })
     }
 }

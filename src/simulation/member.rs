@@ -135,14 +135,6 @@ impl Member {
         self.disk.set_capacity(Some(self.disk_bytes));
     }
 
-    /// Returns whether the disk was smaller.
-    pub fn enlarge_disk(&mut self, bytes: u64) -> bool {
-        let was_smaller = self.disk_bytes < bytes;
-        self.disk_bytes = self.disk_bytes.max(bytes);
-        self.restore_disk_size();
-        was_smaller
-    }
-
     /// Prepares a removed member to rejoin, with an empty disk and the settings of a newly added member.
     pub fn prepare_rejoin(&mut self) {
         self.replace_disk();

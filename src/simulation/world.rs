@@ -19,8 +19,8 @@ use super::plan::{Fault, LastingFault, Plan, Planned};
 use super::small_disks::writers::Writers;
 use super::trace::Trace;
 use crate::journal::Event;
-use crate::lifecycle::Removed;
 use crate::lifecycle::Restart;
+use crate::lifecycle::{Reload, Removed};
 use crate::server::members::join_token;
 
 /// How long the cluster may take to serve again once the faults are over.
@@ -373,6 +373,8 @@ impl World {
                 if is_removed {
                     self.record(&format!("{name} rejoins with an empty disk"));
                     self.members[number].prepare_rejoin();
+                } else if error.is::<Reload>() {
+                    // A real member replaces its process at once.
                 } else if self.may_fail[number] && is_read_error(&error) {
                     // The files are intact, so a later start must succeed.
                 } else if self.may_be_damaged[number] && is_repairable(&error) {

@@ -9,6 +9,7 @@
 //! running             present while the member runs, and after an unclean shutdown (see `running_marker`)
 //! diverged            present while the state is known to differ from the majority's (see `diverged`)
 //! diverged-state/     the last such state, for diagnosis
+//! obsolete            present while a snapshot replaces a state that had to be discarded (see `obsolete`)
 //! archives.json       the locations that archivers have registered
 //! archives-used.json  those of them that have held an archive
 //! voter-pools.json    the memory that the other voters have reported
@@ -43,6 +44,7 @@ pub mod initial_state;
 mod layout;
 mod member_file;
 mod migration;
+pub mod obsolete;
 mod own_files;
 mod page_cache;
 pub mod restore;

@@ -7,7 +7,7 @@ use pontoon_archive::backup::etcd_wal;
 
 use super::durable_fs::{ignore_missing, remove_dir, sync_dir};
 use super::member_file::{COPY, MemberFile};
-use super::{RESTORE_MARKER, archive_locations, initial_state, voter_pools};
+use super::{RESTORE_MARKER, archive_locations, initial_state, obsolete, voter_pools};
 
 /// The directory of the member's own files, relative to `--data-dir`.
 pub(super) const OWN_DIR: &str = "member/pontoon";
@@ -34,6 +34,7 @@ pub(super) fn discard(dir: &Path) -> io::Result<()> {
     for name in [
         archive_locations::FILE,
         archive_locations::USED_FILE,
+        obsolete::FILE,
         voter_pools::FILE,
         "running",
         COPY,

@@ -12,7 +12,7 @@ use crate::raft::repair::{Damage, DamageKind};
 pub struct Facts {
     /// Whether a signal has requested the shutdown, or has arrived since.
     pub is_signaled: bool,
-    /// Whether the member must release its memory to load a snapshot.
+    /// Whether the member must release its memory or its disk space to load a snapshot.
     pub needs_reload: bool,
     /// The damage that caused the shutdown, or any that is known after a failure.
     pub damage: Option<Damage>,

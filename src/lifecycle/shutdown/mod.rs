@@ -8,7 +8,7 @@ use futures::FutureExt;
 use tokio::time::Instant;
 
 use self::decision::{Facts, Next, decide};
-use super::data_dir::{DataDir, force_new_cluster};
+use super::data_dir::{DataDir, force_new_cluster, obsolete};
 use super::repair::{self, Reload, Restart};
 use super::rolled_back;
 use super::triggers::{Removed, ShutdownReason, Signals};
@@ -92,7 +92,12 @@ impl Shutdown<'_> {
         }
         match decision.next {
             Next::Exit => ended,
-            Next::Reload => Err(Reload.into()),
+            Next::Reload => {
+                if let Some(state) = replica.installer().obsolete_state() {
+                    obsolete::mark(data_dir.path(), state).context("cannot mark the state as obsolete")?;
+                }
+                Err(Reload.into())
+            }
             Next::Repair(damage) => Err(Restart::after(
                 damage,
                 replica,

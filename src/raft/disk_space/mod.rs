@@ -15,12 +15,14 @@ pub mod policy;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::peer::DiskReport;
 use pontoon_store::state::{Reader, SnapshotSource};
 use pontoon_store::storage::fs::Fs;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 pub use self::peers::PeerDisks;
 pub use self::policy::{DiskSpace, Policy, Usage, Use};
@@ -86,8 +88,9 @@ struct Ledger {
     /// The reservations that exist, and those that were dropped since the measurement began.
     held: u64,
     dropped: u64,
-    /// The last entry of a snapshot from the leader that did not fit, until that entry is applied.
-    refused_snapshot: Option<u64>,
+    /// The last entry of a snapshot from the leader that did not fit, and the time of the first refusal. It is set
+    /// until that entry is applied.
+    refused_snapshot: Option<(u64, Instant)>,
 }
 
 impl Ledger {
@@ -155,7 +158,7 @@ impl Disk {
         ledger.last_index = last_index;
         ledger.level = level;
         ledger.dropped -= dropped;
-        ledger.refused_snapshot.take_if(|last| *last <= applied);
+        ledger.refused_snapshot.take_if(|(last, _)| *last <= applied);
         let usage = ledger.usage();
         drop(ledger);
         if has_changed && self.contents.is_some() {
@@ -233,9 +236,20 @@ impl Disk {
     }
 
     /// Records that the leader's snapshot up to this entry did not fit. This member then counts as short of
-    /// space until it has applied that entry.
-    pub(super) fn record_refused_snapshot(&self, last_index: u64) {
-        self.ledger.lock().refused_snapshot = Some(last_index);
+    /// space until it has applied that entry. Returns the time since the first refusal.
+    pub(super) fn record_refused_snapshot(&self, last_index: u64) -> Duration {
+        let refused = &mut self.ledger.lock().refused_snapshot;
+        let since = refused.map_or_else(Instant::now, |(_, since)| since);
+        *refused = Some((last_index, since));
+        since.elapsed()
+    }
+
+    /// The space that the state, the snapshot and the log take.
+    pub(super) fn own_bytes(&self) -> u64 {
+        let snapshot = self.snapshots.current().map_or(0, |it| it.snapshot.file_bytes());
+        let contents = self.contents.as_ref();
+        let contents = contents.map_or(0, |it| it.reader.size() + it.log.wal().entry_bytes());
+        contents + snapshot + self.snapshots.stale_bytes()
     }
 
     /// Measures the disk, and checks that a use of `bytes` fits. Long tasks check their whole size first, and

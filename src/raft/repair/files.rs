@@ -358,7 +358,7 @@ impl Files {
     }
 }
 
-fn purge(wal: &Wal, snapshot: LogId) -> io::Result<()> {
+pub(super) fn purge(wal: &Wal, snapshot: LogId) -> io::Result<()> {
     LogStore::new(wal.clone()).reconcile_with_snapshot(&snapshot)?;
     wal.purge(snapshot.index, encode_log_id(&snapshot));
     Ok(())

@@ -32,6 +32,8 @@ use crate::tasks::erased;
 /// other members may be starting too.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval after the timeout. A snapshot that does not fit may be transferred each time.
+const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The names of other members, by peer URL.
 type Members = BTreeMap<String, String>;
@@ -40,9 +42,22 @@ type Members = BTreeMap<String, String>;
 #[derive(Clone, Default)]
 pub struct StartupRepair {
     files: Arc<Mutex<Option<Files>>>,
+    /// Set if the repair never gives up.
+    on_timeout: Option<OnTimeout>,
 }
 
+type OnTimeout = Arc<dyn Fn(&str) + Send + Sync>;
+
 impl StartupRepair {
+    /// A repair that continues after each timeout. `report` receives the reason that no member has provided a
+    /// snapshot.
+    pub fn without_timeout(report: impl Fn(&str) + Send + Sync + 'static) -> StartupRepair {
+        StartupRepair {
+            files: Arc::default(),
+            on_timeout: Some(Arc::new(report)),
+        }
+    }
+
     /// Repairs a member after [`OpenError::Damaged`](crate::raft::open::OpenError) or a `divergence`.
     /// `peer_urls` are tried in addition to those of the members that the log and the snapshot name;
     /// `own_urls` are not. `on_state_read` runs before the wait for other members.
@@ -129,7 +144,14 @@ impl StartupRepair {
                     round = Round::default();
                 }
                 RemoteStep::Finish(repaired) => return Ok(repaired),
-                RemoteStep::Fail(problems) => return Err(RepairError::NoHealthyCopy(problems)),
+                RemoteStep::Fail(problems) => {
+                    let Some(report) = &self.on_timeout else {
+                        return Err(RepairError::NoHealthyCopy(problems));
+                    };
+                    report(&problems);
+                    sleep(SLOW_RETRY_INTERVAL).await;
+                    round = Round::default();
+                }
             }
         }
     }

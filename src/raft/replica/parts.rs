@@ -192,6 +192,7 @@ impl Parts {
             log: log.clone(),
             snapshots: snapshots.clone(),
             disk: disk.clone(),
+            peer_disks: peer_disks.clone(),
             loader,
             reader: reader.clone(),
             applied: applied.clone(),
@@ -203,6 +204,7 @@ impl Parts {
             provenance: agreement.provenance.clone(),
             installing: Default::default(),
             needs_reload: Default::default(),
+            obsolete_state: Default::default(),
         });
         let transfers = Arc::new(Transfers {
             raft: raft.clone(),

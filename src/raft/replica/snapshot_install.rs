@@ -7,12 +7,14 @@
 //! waits for it, instead of filling the disk and the memory with another copy of the state.
 //!
 //! If the memory might not hold both states, the member stores the snapshot and restarts from it. To Raft, that is a
-//! crash in the middle of an install.
+//! crash in the middle of an install. If the disk cannot hold both, the member restarts without its
+//! [obsolete state](ObsoleteState), and then fetches the snapshot.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use pontoon_store::injected_bugs::{InjectedBug, is_injected};
 use pontoon_store::state::Reader;
@@ -27,14 +29,15 @@ use crate::journal::{Event, Id, Journal};
 use crate::metrics::Metrics;
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
 use crate::raft::capacity::Capacity;
-use crate::raft::disk_space::Disk;
+use crate::raft::disk_space::policy::RefusedSnapshot;
+use crate::raft::disk_space::{Disk, PeerDisks};
 use crate::raft::entry::from_wire_log_id;
 use crate::raft::fatal_error::{FatalErrorSignal, stopping};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::wire_vote;
-use crate::raft::repair::Provenance;
+use crate::raft::repair::{ObsoleteState, Provenance};
 use crate::raft::snapshot::SnapshotStore;
-use crate::raft::{Raft, Snapshot, Vote};
+use crate::raft::{LogId, Raft, Snapshot, Vote};
 
 /// Installs the leader's snapshots, one at a time.
 pub struct SnapshotInstaller {
@@ -42,6 +45,7 @@ pub struct SnapshotInstaller {
     pub(super) log: LogStore,
     pub(super) snapshots: Arc<SnapshotStore>,
     pub(super) disk: Arc<Disk>,
+    pub(super) peer_disks: Arc<PeerDisks>,
     pub(super) loader: SnapshotLoader,
     pub(super) reader: Reader,
     pub(super) applied: watch::Receiver<u64>,
@@ -55,6 +59,7 @@ pub struct SnapshotInstaller {
     pub(super) installing: Mutex<()>,
     /// See [`SnapshotInstaller::needs_reload`].
     pub(super) needs_reload: AtomicBool,
+    pub(super) obsolete_state: OnceLock<ObsoleteState>,
 }
 
 impl SnapshotInstaller {
@@ -91,17 +96,17 @@ impl SnapshotInstaller {
     ) -> Result<Vote, Status> {
         let began = Instant::now();
         let received = self.snapshots.receive(&self.disk, &head, first, &mut rest).await;
-        if let (Err(refusal), Some(last)) = (&received, head.last)
-            && refusal.code() == Code::ResourceExhausted
-        {
-            self.disk.record_refused_snapshot(last.index);
-        }
         self.record_snapshot_received(
             leader.leader_id.node_id,
             &head,
             received.as_ref().err(),
             began.elapsed(),
         );
+        if let (Err(refusal), Some(last)) = (&received, head.last)
+            && refusal.code() == Code::ResourceExhausted
+        {
+            self.make_room(leader, from_wire_log_id(last), head.size).await?;
+        }
         let received = received?;
         let _installing = self.installing.lock().await;
         let last = received.meta.last_log_id.map_or(0, |last| last.index);
@@ -133,10 +138,36 @@ impl SnapshotInstaller {
         let snapshots = self.snapshots.clone();
         let stored = threads::spawn_blocking(move || snapshots.mark_installed(&snapshot, &meta));
         stored.await.map_err(stopping)??;
+        Err(self.restart("--memory-limit is too low to load a snapshot alongside the current state"))
+    }
+
+    /// Records that a snapshot did not fit. Restarts this member, and fails, if it must discard its state.
+    async fn make_room(&self, leader: Vote, last: LogId, size: u64) -> Result<(), Status> {
+        let refused = RefusedSnapshot {
+            size,
+            refused_for: self.disk.record_refused_snapshot(last.index),
+            others_have_space: self.peer_disks.others_have_disk_space().await,
+            own_bytes: self.disk.own_bytes(),
+            is_ahead_of_log: last.index > *self.applied.borrow()
+                && self.log.log_id_at(last.index)? != Some(last),
+        };
+        // The log is about to be purged up to the snapshot, and must not get ahead of the vote.
+        let follows_sender = self.log.vote()? == Some(leader);
+        if !follows_sender || !self.disk.policy().must_discard_state(&self.disk.usage(), refused) {
+            return Ok(());
+        }
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
+        let nodes = metrics.membership_config.membership().nodes();
+        let peer_urls = nodes.flat_map(|(_, node)| node.peer_urls.iter().cloned());
+        self.obsolete_state
+            .get_or_init(|| ObsoleteState::new(last, peer_urls.collect()));
+        Err(self.restart("the disk has no room for the leader's snapshot alongside the obsolete state"))
+    }
+
+    fn restart(&self, reason: &str) -> Status {
         self.needs_reload.store(true, Ordering::Release);
-        let reason = "--memory-limit is too low to load a snapshot alongside the current state";
         self.failure.report(reason.to_string());
-        Err(Status::unavailable("it is restarting to load the snapshot"))
+        Status::unavailable("it is restarting to load the snapshot")
     }
 
     /// Journals and counts a snapshot that `from` sent.
@@ -167,8 +198,13 @@ impl SnapshotInstaller {
         &self.loader
     }
 
-    /// Whether this member has stopped in order to restart from a snapshot that it received.
+    /// Whether this member has stopped in order to restart from the leader's snapshot.
     pub fn needs_reload(&self) -> bool {
         self.needs_reload.load(Ordering::Acquire)
+    }
+
+    /// The state that this restart must discard first, if any.
+    pub fn obsolete_state(&self) -> Option<&ObsoleteState> {
+        self.obsolete_state.get()
     }
 }

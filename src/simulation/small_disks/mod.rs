@@ -26,7 +26,6 @@ use self::writers::Load;
 use super::member::Member;
 use super::support::rpc::put_request;
 use super::world::{Action, RECOVERY_LIMIT, World};
-use crate::journal::status::member::DiskShortage;
 
 pub const SCALE: usize = 64;
 pub const SEGMENT_BYTES: u64 = (1 << 20) / SCALE as u64;
@@ -117,8 +116,7 @@ impl World {
         Ok(())
     }
 
-    /// Waits until every member has caught up. A member that needs a snapshot keeps its old state until the new one
-    /// is complete. If its disk cannot hold both, the manual's remedy is to enlarge the disk.
+    /// Waits until every member has caught up.
     pub(super) fn await_lagging_members(&mut self) -> Result<(), String> {
         let (revision, limit) = (self.ledger.revision(), self.now + RECOVERY_LIMIT);
         for number in 0..self.members.len() {
@@ -126,12 +124,6 @@ impl World {
                 let replica = self.members[number].replica();
                 if replica.is_some_and(|replica| replica.reader().revision() >= revision) {
                     break;
-                }
-                let shortage = replica.and_then(|replica| replica.disk().shortage());
-                if matches!(shortage, Some(DiskShortage::NoRoomForSnapshot))
-                    && self.members[number].enlarge_disk(3 * self.plan.disk.bytes)
-                {
-                    self.record(&format!("enlarged the disk of m{number} for a snapshot"));
                 }
                 if self.now > limit {
                     return Err(self.with_disk_usage(&format!("m{number} did not catch up")));

@@ -392,6 +392,44 @@ async fn member_without_room_for_a_snapshot_clears_its_alarm() {
     assert!(!log.contains("received a snapshot"), "{log}");
 }
 
+/// The deletes that would free the member's disk are only in the snapshot, for which that disk has no room.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn member_with_a_full_disk_replaces_its_obsolete_state() {
+    const FULL: usize = 2;
+    let mut cluster = Cluster::prepare(3, &["--snapshot-count=20"]).await;
+    let _disk = SmallDisk::at(&cluster.members[FULL].data_dir(), "128m");
+    (0..3).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
+    let value = "v".repeat(1 << 20);
+    let mut client = cluster.client(0);
+    for number in 0..80 {
+        client.put(&format!("old/{number}"), &value).await.unwrap();
+    }
+    cluster.await_serving(FULL).await;
+    cluster.terminate(FULL).await;
+    for number in 0..50 {
+        client.put(&format!("new/{number}"), &value).await.unwrap();
+    }
+    let revision = delete(&cluster, "old/", "old0").await;
+    client.compact(revision).await.unwrap();
+    for member in 0..2 {
+        let missed = cluster.figure(member, "last").await.unwrap() + 10;
+        while cluster.figure(member, "first").await.unwrap() < missed {
+            delete(&cluster, &"x".repeat(1 << 20), "").await;
+        }
+    }
+
+    cluster.spawn(FULL);
+    let found = wait_for(4 * PATIENCE, "the member to catch up", || async {
+        cluster.client(FULL).get("new/49").await.ok()
+    });
+    assert_eq!(found.await, Some(value));
+    assert_eq!(cluster.client(FULL).get("old/0").await.unwrap(), None);
+    assert!(cluster.members[FULL].log().contains("obsolete state"));
+    assert!(!cluster.members[FULL].own_path("obsolete").exists());
+}
+
 /// The member cannot apply the deletes that would take it below its quota.
 #[test(multi_thread)]
 #[ignore = "needs root"]

@@ -40,6 +40,8 @@ use crate::raft::quorum::is_quorum;
 const NEW_TREE_FACTOR: u64 = 4;
 /// An entry adds at most this multiple of its size, unless it copies stored values or deletes a range.
 const MAX_ENTRY_FACTOR: u64 = 16;
+/// How long a member tries to make room for a snapshot by other means, before it discards its state.
+const MIN_REFUSAL_TIME: Duration = Duration::from_secs(15);
 
 /// The level of free disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -151,6 +153,20 @@ pub struct CurrentSnapshot {
     pub stale_bytes: u64,
     /// Its own file, which has the versions that were unsaved at its time.
     pub file_bytes: u64,
+}
+
+/// A snapshot from the leader that does not fit alongside this member's state.
+#[derive(Debug, Clone, Copy)]
+pub struct RefusedSnapshot {
+    pub size: u64,
+    /// The time since the first such refusal.
+    pub refused_for: Duration,
+    /// The space that this member's state, snapshot and log take.
+    pub own_bytes: u64,
+    /// This member never had the snapshot's last entry, so a quorum has committed it without this member.
+    pub is_ahead_of_log: bool,
+    /// A quorum of the other members has just responded, and has space.
+    pub others_have_space: bool,
 }
 
 /// One step of garbage collection.
@@ -285,6 +301,23 @@ impl Policy {
         (is_replay_large && current.is_outdated)
             || current.stale_bytes > 0
             || current.file_bytes > 2 * next_file + segment
+    }
+
+    /// Whether the member must discard its state in order to catch up. Otherwise the state would keep the space
+    /// for good: the deletes that free it are only in the snapshot. It is not the last copy of anything, because
+    /// a running quorum has every entry in it.
+    pub fn must_discard_state(&self, usage: &Usage, snapshot: RefusedSnapshot) -> bool {
+        let emptied = Usage {
+            free: usage.free.saturating_add(snapshot.own_bytes),
+            has_hard_links: usage.has_hard_links,
+            ..Usage::default()
+        };
+        snapshot.is_ahead_of_log
+            && snapshot.others_have_space
+            && snapshot.refused_for >= MIN_REFUSAL_TIME
+            // The restart writes a few small files first.
+            && usage.free >= self.floor(usage, Use::Snapshot)
+            && self.fits(&emptied, Use::Load, usage.received_bytes(snapshot.size))
     }
 
     /// Whether a defragmentation fits, and would free a part of sled's files, which have `tree_files` bytes.

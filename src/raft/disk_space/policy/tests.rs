@@ -83,6 +83,31 @@ fn promised_bytes_limit_every_use_but_not_the_level() {
 }
 
 #[test]
+fn state_is_discarded_only_if_that_is_safe_and_makes_room() {
+    let stuck = RefusedSnapshot {
+        size: 40 * MIB,
+        refused_for: MIN_REFUSAL_TIME,
+        own_bytes: 100 * MIB,
+        is_ahead_of_log: true,
+        others_have_space: true,
+    };
+    assert!(policy().must_discard_state(&usage(5), stuck));
+    assert!(!policy().must_discard_state(&usage(0), stuck));
+    let changes: [fn(&mut RefusedSnapshot); 5] = [
+        |it| it.size = 95 * MIB,
+        |it| it.refused_for /= 2,
+        |it| it.own_bytes = 40 * MIB,
+        |it| it.is_ahead_of_log = false,
+        |it| it.others_have_space = false,
+    ];
+    for change in changes {
+        let mut snapshot = stuck;
+        change(&mut snapshot);
+        assert!(!policy().must_discard_state(&usage(5), snapshot), "{snapshot:?}");
+    }
+}
+
+#[test]
 fn quorum_has_the_room_of_its_fullest_member() {
     let voters = [BTreeSet::from([1, 2, 3])];
     let room_of = |rooms: &[(u64, u64)]| {

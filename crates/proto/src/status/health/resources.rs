@@ -95,7 +95,7 @@ fn disk(status: &MemberStatus) -> Option<Finding> {
                 format!(
                     "the disk has {free} left, which is too little for the snapshot that the member needs"
                 ),
-                "enlarge its disk, or replace the member: it keeps its old state until the snapshot is complete",
+                "delete keys and compact, or enlarge its disk: the member catches up by itself once the live data fits",
             ));
         }
     };
