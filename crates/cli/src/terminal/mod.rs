@@ -18,6 +18,7 @@ pub mod output;
 pub(crate) mod password;
 pub mod program;
 pub(crate) mod requests;
+pub(crate) mod shell_quote;
 pub mod shown;
 pub(crate) mod signals;
 pub mod time;
