@@ -18,6 +18,7 @@ pub mod lock_queue;
 pub mod login_proof;
 pub mod message;
 pub mod pb;
+pub mod probe;
 #[cfg(feature = "status")]
 pub mod status;
 

@@ -1,9 +1,8 @@
 //! etcdctl's health check: whether a cluster can commit and has no active alarm.
 
-use bytes::Bytes;
 use pontoon_client::{Client, ClientError};
-use pontoon_proto::lock_queue::get_key;
 use pontoon_proto::pb::etcdserverpb::AlarmRequest;
+use pontoon_proto::probe;
 use tonic::Code;
 
 use super::format::alarm_name;
@@ -15,7 +14,7 @@ fn denied(error: &ClientError) -> bool {
 
 /// Checks that a linearizable read succeeds, which requires a quorum.
 pub async fn check_read(client: &Client) -> Result<(), ClientError> {
-    match client.range(get_key(&Bytes::from_static(b"health"))).await {
+    match client.range(probe::request()).await {
         Err(error) if !denied(&error) => Err(error),
         _ => Ok(()),
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::probe;
 use pontoon_transport::root_cause::root_cause;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -104,14 +104,10 @@ impl Search<'_> {
         }
     }
 
-    /// Reads the key that `etcdctl endpoint health` reads. This needs no token: a member checks permissions
-    /// only after it has reached a quorum, so a denial is as good as a result.
+    /// This needs no token: a member checks credentials only after it has reached a quorum, so a refusal is as
+    /// good as a result.
     async fn probe(&self, connection: Arc<Connection>) -> Finding {
-        let request = require_leader(Request::new(RangeRequest {
-            key: "health".into(),
-            count_only: true,
-            ..RangeRequest::default()
-        }));
+        let request = require_leader(Request::new(probe::request()));
         let Err(status) = stub!(KvClient, connection).range(request).await else {
             return Ok((connection, Health::Serving));
         };

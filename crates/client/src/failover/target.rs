@@ -6,6 +6,7 @@ use futures::{StreamExt, stream};
 use pontoon_proto::pb::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use pontoon_proto::probe;
 use pontoon_transport::root_cause::root_cause;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -37,10 +38,11 @@ impl Target {
     }
 }
 
-/// Creates a watch, which needs no token: the response has a header even if the watch is denied.
+/// Creates a watch, which needs no token: the response has a header even if the watch is refused.
 async fn cluster_id(channel: &Channel) -> Result<u64, Status> {
     let create = WatchCreateRequest {
-        key: "health".into(),
+        key: probe::KEY,
+        range_end: probe::KEY,
         ..WatchCreateRequest::default()
     };
     let request = WatchRequest {

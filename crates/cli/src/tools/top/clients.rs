@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use futures::{Stream, stream};
 use pontoon_client::Client;
+use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::{ClientActivity, ClientsRequest, ClientsResponse};
 use serde_json::{Value, json};
 
@@ -39,7 +40,16 @@ pub fn updates(client: Arc<Client>) -> impl Stream<Item = Clients> {
     stream::unfold((client, Duration::ZERO), |(client, pause)| async move {
         tokio::time::sleep(pause).await;
         let clients = read(&client).await.map_err(|error| error.message);
-        Some((clients, (client, REFRESH_INTERVAL)))
+        // Each further attempt would add a denial to the audit log.
+        let is_denied = clients
+            .as_ref()
+            .is_err_and(|error| error.contains(Error::PermissionDenied.text()));
+        let pause = if is_denied {
+            Duration::MAX
+        } else {
+            REFRESH_INTERVAL
+        };
+        Some((clients, (client, pause)))
     })
 }
 

@@ -6,6 +6,7 @@ use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::prefix_end;
+use pontoon_proto::probe::is_probe;
 
 use super::Auth;
 use super::grants::Grants;
@@ -142,6 +143,9 @@ impl Auth {
     }
 
     pub fn permit_range(&self, principal: &Principal<'_>, request: &RangeRequest) -> Result<(), Error> {
+        if is_probe(&request.key, &request.range_end) {
+            return self.permit_user(principal);
+        }
         self.permit_keys(principal, Access::Read, &request.key, &request.range_end)
     }
 
