@@ -87,6 +87,7 @@ extern crate pontoon_test;
 
 mod admission;
 mod api;
+mod audit;
 pub mod cli;
 mod config;
 #[cfg(feature = "count")]

@@ -228,14 +228,14 @@ groups:
           runbook: docs/operating/troubleshooting.md#keys-were-deleted
 
       - alert: PontoonCertificateExpires
-        expr: min by (job, instance, port) (pontoon_certificate_expiry_timestamp_seconds{job=~"pontoon.*"}) - time() < 14 * 86400
+        expr: min by (job, instance, port, kind) (pontoon_certificate_expiry_timestamp_seconds{job=~"pontoon.*"}) - time() < 14 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.port }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          summary: "A certificate ({{ $labels.kind }}) of the {{ $labels.port }} port of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: >-
-            New connections will fail once it expires. Replace the certificate and key files; the member reloads
-            them without a restart.
+            New connections will fail once it expires. Replace the files of the member's own certificate or of its
+            CA, which it reloads without a restart. For a client's certificate, the member's log has the name.
           runbook: docs/operating/troubleshooting.md#certificates
 
       - alert: PontoonWritesRefused

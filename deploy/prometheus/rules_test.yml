@@ -258,7 +258,7 @@ tests:
       - {series: 'pontoon_damaged_versions{job="pontoon", instance="n1"}', values: '1x120'}
       - {series: 'pontoon_digest_checked_index{job="pontoon", instance="n1"}', values: '7x120'}
       - {series: 'pontoon_certificate_expiry_timestamp_seconds{job="pontoon", instance="n1", port="client"}', values: '1300000x120'}
-      - {series: 'pontoon_certificate_expiry_timestamp_seconds{job="pontoon", instance="n1", port="peer"}', values: '1200000x120'}
+      - {series: 'pontoon_certificate_expiry_timestamp_seconds{job="pontoon", instance="n1", port="peer", kind="ca"}', values: '1200000x120'}
       - {series: 'grpc_server_handled_total{job="pontoon", instance="n1", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_code="ResourceExhausted"}', values: '0+1x120'}
       - {series: 'grpc_server_handled_total{job="pontoon", instance="n1", grpc_service="etcdserverpb.KV", grpc_method="Range", grpc_code="DataLoss"}', values: '0+1x120'}
       - {series: 'etcd_debugging_mvcc_slow_watcher_total{job="pontoon", instance="n1"}', values: '2x120'}
@@ -297,4 +297,4 @@ tests:
       # The alerts' message templates are expanded.
       - {expr: 'count(ALERTS{alertname="PontoonSlowPeer", To="b", instance="n1"})', eval_time: 28m, exp_samples: [{labels: '{}', value: 1}]}
       - {expr: 'count(ALERTS{alertname="PontoonAlarm", type="NOSPACE"})', eval_time: 28m, exp_samples: [{labels: '{}', value: 1}]}
-      - {expr: 'count(ALERTS{alertname="PontoonCertificateExpires", port="peer"})', eval_time: 28m, exp_samples: [{labels: '{}', value: 1}]}
+      - {expr: 'count(ALERTS{alertname="PontoonCertificateExpires", port="peer", kind="ca"})', eval_time: 28m, exp_samples: [{labels: '{}', value: 1}]}

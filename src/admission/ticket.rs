@@ -13,6 +13,7 @@ use super::account::{Account, Permit, Stepping, Transfer};
 use super::budget::Uploads;
 use super::fair_queue::{Demand, Need, SMALL_COST, UNLIMITED};
 use super::resource::Resource;
+use crate::audit::{Object, Outcome, Trail};
 use crate::traces::RequestSummary;
 
 /// A response builds its next piece once the client has no more than this left to read.
@@ -40,6 +41,7 @@ struct Inner {
     /// How many times its size a piece needs.
     copies: AtomicU64,
     summary: RequestSummary,
+    audit: Trail,
 }
 
 impl Ticket {
@@ -63,6 +65,7 @@ impl Ticket {
             has_sent: Notify::new(),
             copies: 1.into(),
             summary: RequestSummary::default(),
+            audit: Trail::default(),
         }))
     }
 
@@ -72,6 +75,29 @@ impl Ticket {
 
     pub fn summary(&self) -> &RequestSummary {
         &self.0.summary
+    }
+
+    /// Records the user that the request has authenticated as.
+    pub fn set_user(&self, user: &str) {
+        self.account().set_user(user);
+        self.audit().set_user(user);
+    }
+
+    pub fn audit(&self) -> &Trail {
+        &self.0.audit
+    }
+
+    /// Logs what the request has added to its [audit trail](Trail) since the last call, or else a denial of
+    /// the object that `denied` returns.
+    pub fn log_audit(
+        &self,
+        action: impl std::fmt::Display,
+        outcome: Outcome,
+        denied: impl FnOnce() -> Object,
+    ) {
+        let account = self.account();
+        let client = (account.address(), account.common_name());
+        self.audit().log(client, action, outcome, denied);
     }
 
     /// Adds memory for the request, unless that would mean waiting.

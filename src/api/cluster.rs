@@ -11,14 +11,30 @@ use pontoon_proto::pb::pontoon::peer::change_members_request::Change;
 use pontoon_proto::pb::pontoon::peer::{AddMember, PromoteMember, RemoveMember, UpdateMember};
 use tonic::{Request, Response, Status};
 
-use super::{Api, header, status};
+use super::{Api, credentials, header, status};
+use crate::admission::Ticket;
+use crate::audit::Object;
 use crate::server::members::key_change;
 
 impl Api {
     /// Changes the membership. Returns the id of an added member, and the members after the change.
-    async fn change_members(&self, change: Change) -> Result<(u64, Vec<Member>), Status> {
+    async fn change_members(&self, ticket: &Ticket, change: Change) -> Result<(u64, Vec<Member>), Status> {
+        ticket.audit().add_change(self.describe(&change));
         let id = self.server.membership().change(change).await.map_err(status)?;
         Ok((id, self.server.members()))
+    }
+
+    fn describe(&self, change: &Change) -> Object {
+        let member = |id: u64| {
+            let found = self.server.members().into_iter().find(|member| member.id == id);
+            Object::of_member(id).with("name", found.unwrap_or_default().name)
+        };
+        match change {
+            Change::Add(add) => Object::of("peer_urls", add.peer_urls.join(",")),
+            Change::Remove(remove) => member(remove.id),
+            Change::Update(update) => member(update.id).with("peer_urls", update.peer_urls.join(",")),
+            Change::Promote(promote) => member(promote.id),
+        }
     }
 
     /// The headers of this service have no revision, as in etcd.
@@ -75,12 +91,13 @@ impl Service for Api {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
+        let ticket = credentials(&request).ticket;
         let request = request.into_inner();
         let add = AddMember {
             peer_urls: check_urls(request.peer_ur_ls)?,
             is_learner: request.is_learner,
         };
-        let (id, members) = self.change_members(Change::Add(add)).await?;
+        let (id, members) = self.change_members(&ticket, Change::Add(add)).await?;
         Ok(Response::new(MemberAddResponse {
             header: self.header_of_cluster(),
             member: members.iter().find(|member| member.id == id).cloned(),
@@ -92,8 +109,11 @@ impl Service for Api {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
+        let ticket = credentials(&request).ticket;
         let id = request.into_inner().id;
-        let (_, mut members) = self.change_members(Change::Remove(RemoveMember { id })).await?;
+        let (_, mut members) = self
+            .change_members(&ticket, Change::Remove(RemoveMember { id }))
+            .await?;
         if id == self.server.member_id() {
             // A member that removes itself has not applied the change.
             members.retain(|member| member.id != id);
@@ -108,12 +128,13 @@ impl Service for Api {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
+        let ticket = credentials(&request).ticket;
         let request = request.into_inner();
         let update = UpdateMember {
             id: request.id,
             peer_urls: check_urls(request.peer_ur_ls)?,
         };
-        let (_, members) = self.change_members(Change::Update(update)).await?;
+        let (_, members) = self.change_members(&ticket, Change::Update(update)).await?;
         let header = self.header_of_cluster();
         Ok(Response::new(MemberUpdateResponse { header, members }))
     }
@@ -122,8 +143,11 @@ impl Service for Api {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
+        let ticket = credentials(&request).ticket;
         let id = request.into_inner().id;
-        let (_, members) = self.change_members(Change::Promote(PromoteMember { id })).await?;
+        let (_, members) = self
+            .change_members(&ticket, Change::Promote(PromoteMember { id }))
+            .await?;
         let header = self.header_of_cluster();
         Ok(Response::new(MemberPromoteResponse { header, members }))
     }

@@ -4,6 +4,7 @@ use pontoon_proto::pb::pontoon::client::diagnostics_server::Diagnostics as Servi
 use pontoon_proto::pb::pontoon::client::{
     ArchivesRequest, ArchivesResponse, ClientsRequest, ClientsResponse, UsageRequest, UsageResponse,
 };
+use pontoon_proto::prefix_end;
 use pontoon_store::state::{ReadSize, UsageScan};
 use tonic::{Request, Response, Status};
 
@@ -39,6 +40,7 @@ impl Service for Api {
             limit,
             by_next_byte,
         } = request.into_inner();
+        server.audit_read(&credentials.ticket, &prefix, &prefix_end(&prefix));
         let limit = if limit == 0 {
             MAX_CHILDREN
         } else {

@@ -14,6 +14,7 @@ use pontoon_store::state::{ReadError, ReadSize, Reader};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Api, credentials, history_follow, read_error, status};
+use crate::audit::Object;
 use crate::server::credentials::Credentials;
 
 /// A page of about 1 MiB, as structs and encoded. Larger values are an overdraft.
@@ -74,6 +75,7 @@ impl VisibleAuthors {
         let had_author = !(stamp.user.is_empty() && stamp.client.is_empty());
         stamp.user.clear();
         stamp.client.clear();
+        stamp.address.clear();
         had_author
     }
 }
@@ -87,6 +89,7 @@ impl Service for Api {
         request: Request<Streaming<FollowRequest>>,
     ) -> Result<Response<Self::FollowStream>, Status> {
         let credentials = credentials(&request);
+        credentials.ticket.audit().add_change(Object::default());
         let responses = history_follow::start(self.server.clone(), credentials, request.into_inner());
         Ok(super::encoded_stream::respond(responses.await?))
     }
@@ -102,6 +105,7 @@ impl Service for Api {
         }
         let key = request.key.clone();
         let range_end = request.range_end.clone();
+        self.server.audit_read(&credentials.ticket, &key, &range_end);
         let mut response = self
             .read_history(
                 credentials,
@@ -137,6 +141,7 @@ impl Service for Api {
         }
         let key = request.key.clone();
         let range_end = request.range_end.clone();
+        self.server.audit_read(&credentials.ticket, &key, &range_end);
         let mut response = self
             .read_history(
                 credentials,

@@ -5,6 +5,7 @@ use pontoon_proto::pb::pontoon::client::{CreateJoinTokenRequest, CreateJoinToken
 use tonic::{Request, Response, Status};
 
 use super::{Api, credentials, status};
+use crate::audit::Object;
 use crate::server::members::{join_token, key_change};
 
 /// A token must expire, because only the removal of a member revokes it.
@@ -17,6 +18,8 @@ impl Service for Api {
         request: Request<CreateJoinTokenRequest>,
     ) -> Result<Response<CreateJoinTokenResponse>, Status> {
         let ttl = request.get_ref().ttl;
+        let credentials = credentials(&request);
+        credentials.ticket.audit().add_change(Object::default());
         if !(1..=MAX_TTL_SECONDS).contains(&ttl) {
             return Err(Status::invalid_argument(
                 "a join token's TTL must be from 1s to 7d",
@@ -30,10 +33,7 @@ impl Service for Api {
         };
         self.server.barrier().wait_linearizable().await.map_err(status)?;
         // The policy was checked before the barrier, when this member may have had authentication disabled.
-        self.server
-            .permit_root(&credentials(&request))
-            .await
-            .map_err(status)?;
+        self.server.permit_root(&credentials).await.map_err(status)?;
         key_change::wait(replica).await;
         let Some(key) = keys.newest().filter(|_| keys.are_needed(replica.reader())) else {
             return Err(Status::failed_precondition(

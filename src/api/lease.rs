@@ -162,6 +162,9 @@ impl Service for Api {
         } else if request.keys {
             let keys = self.server.lease_keys(&creds, request.id).await;
             response.keys = keys.map_err(status)?;
+            for key in &response.keys {
+                self.server.audit_read(&creds.ticket, key, &[]);
+            }
         }
         response.header = self.header();
         Ok(Response::new(response))

@@ -27,6 +27,7 @@ use tonic::{Request, Response, Status};
 use super::stall_timeout::with_stall_timeout;
 use super::{Api, credentials, header, read_error, status, unexpected};
 use crate::admission::Resource;
+use crate::audit::Object;
 use crate::raft::apply::defragmenter::DefragmentError;
 use crate::server::credentials::Credentials;
 use crate::server::maintenance::backup::{BackupError, RunningBackup};
@@ -209,6 +210,7 @@ impl Service for Api {
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let creds = credentials(&request);
+        creds.ticket.audit().add_change(Object::default());
         let skips_damaged = request
             .metadata()
             .get(SKIP_DAMAGED)

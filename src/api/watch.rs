@@ -16,7 +16,9 @@ use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use http_body::{Body, Frame};
 use pontoon_proto::codec::ProtobufCodec;
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::WatchRequest;
+use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
+use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use pontoon_proto::probe::is_probe;
 use pontoon_transport::connection_task::spawn_inline;
 use pontoon_transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix};
 use tonic::codec::CompressionEncoding;
@@ -28,7 +30,7 @@ use super::streamed::Streamed;
 use super::watch_pieces::in_pieces;
 use super::{credentials, header, message_size_error, status, unknown_method};
 use crate::admission::Ticket;
-use crate::server::auth::Authenticator;
+use crate::audit::{Object, Outcome};
 use crate::server::credentials::Credentials;
 use crate::server::watches::{EncodedHeader, Messages, Requests, Responses};
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
@@ -56,10 +58,10 @@ impl WatchServer {
         let (requests, responses) = self.server.watches().open(creds.ticket.clone());
         let ticket = creds.ticket.clone();
         let end_status = Arc::new(OnceLock::new());
-        let authenticator = self.server.authenticator().clone();
+        let server = self.server.clone();
         let reason = end_status.clone();
         let (reader, reader_task) = abortable(async move {
-            let status = forward_requests(&authenticator, &creds, incoming, &requests).await;
+            let status = forward_requests(&server, &creds, incoming, &requests).await;
             reason.get_or_init(|| status);
             requests.end();
         });
@@ -80,7 +82,7 @@ impl WatchServer {
 /// Forwards requests until the client resets the stream, and returns the status to end with. A half-close
 /// does not end a watch.
 async fn forward_requests(
-    authenticator: &Authenticator,
+    server: &Server,
     creds: &Credentials,
     mut incoming: Streaming<WatchRequest>,
     requests: &Requests,
@@ -93,8 +95,13 @@ async fn forward_requests(
                 if requests_in_turn == 0 {
                     tokio::task::yield_now().await;
                 }
-                if let Err(error) = requests.send(authenticator.identify(creds).await, request).await {
-                    return status(error);
+                let caller = server.authenticator().identify(creds).await;
+                match (requests.send(caller, &request).await, request.request_union) {
+                    (Err(error), _) => return status(error),
+                    (Ok(rejection), Some(RequestUnion::CreateRequest(create))) => {
+                        audit(server, &creds.ticket, &create, rejection);
+                    }
+                    (Ok(_), _) => {}
                 }
             }
             Ok(None) => std::future::pending().await,
@@ -102,6 +109,21 @@ async fn forward_requests(
             Err(broken) => return message_size_error::rewrite_limit_status(broken),
         }
     }
+}
+
+/// Logs a watcher that touches an audited prefix, or that was denied.
+fn audit(server: &Server, ticket: &Ticket, request: &WatchCreateRequest, rejection: Option<String>) {
+    let WatchCreateRequest { key, range_end, .. } = request;
+    if is_probe(key, range_end) {
+        return;
+    }
+    let outcome = rejection.map_or(Outcome::Ok, |reason| {
+        Error::parse_reason(&reason).map_or(Outcome::Failed(None), Outcome::from)
+    });
+    server.audit_read(ticket, key, range_end);
+    ticket.log_audit("Watch.Watch", outcome, || {
+        Object::default().with_range(key, range_end)
+    });
 }
 
 /// The response body of one watch stream.

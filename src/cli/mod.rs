@@ -317,7 +317,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     if has_log(&config.data_dir) || config.wal_dir.as_deref().is_some_and(has_log) {
         umask::restrict();
     }
-    logging::init(&log_settings)?;
+    logging::init(&log_settings, &config.name)?;
     umask::restrict();
     for warning in warnings {
         tracing::warn!("{warning}");

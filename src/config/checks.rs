@@ -75,6 +75,8 @@ impl Values {
             auth_token: self.auth_token().with_context(|| self.label("auth-token"))?,
             auth_token_ttl: self.duration("auth-token-ttl"),
             root_password_file: self.optional("root-password-file"),
+            require_auth: self.boolean("require-auth"),
+            audit_reads: self.audited_prefixes()?,
             bcrypt_cost: self.bcrypt_cost().unwrap_or(DEFAULT_BCRYPT_COST),
             client_cert_auth: self.boolean("client-cert-auth"),
             lease_checkpoint_interval: self.duration("lease-checkpoint-interval"),
@@ -102,6 +104,7 @@ impl Values {
             tracing: self.tracing()?,
             http: HttpOptions {
                 gateway: self.boolean("enable-grpc-gateway"),
+                certificate_auth: self.boolean("http-client-cert-auth"),
                 page: self.boolean("enable-web-page"),
                 control: None,
                 is_compose: self.get("initial-cluster-token") == "pontoon-compose",
@@ -126,6 +129,12 @@ impl Values {
                 self.label("read-replica")
             );
         }
+        // Without it, nobody could authenticate as a root user who has no password.
+        for name in ["require-auth", "http-client-cert-auth"] {
+            if self.boolean(name) && !config.client_cert_auth {
+                bail!("{}: needs --client-cert-auth", self.label(name));
+            }
+        }
         if config.lease_checkpoint_interval < Duration::from_secs(1) {
             bail!("{}: must be at least 1s", self.label("lease-checkpoint-interval"));
         }
@@ -147,6 +156,19 @@ impl Values {
             bail!(problem);
         }
         Ok(config)
+    }
+
+    /// A pattern such as `secrets/*` would silently match nothing.
+    fn audited_prefixes(&self) -> anyhow::Result<Vec<String>> {
+        let prefixes = self.list("audit-reads");
+        ensure!(
+            prefixes
+                .iter()
+                .all(|prefix| prefix == "*" || !prefix.ends_with('*')),
+            "{}: expected prefixes, not patterns: remove the final *",
+            self.label("audit-reads")
+        );
+        Ok(prefixes)
     }
 
     fn max_feature_level(&self) -> anyhow::Result<Option<u32>> {

@@ -21,6 +21,8 @@ pub struct Logging {
     pub outputs: Vec<LogOutput>,
     /// `--log-rotation-config-json`; `None` disables rotation.
     pub rotation: Option<Rotation>,
+    /// `--audit-log-file`; `None` writes the audit log to `outputs`.
+    pub audit_file: Option<PathBuf>,
 }
 
 impl Logging {
@@ -29,10 +31,12 @@ impl Logging {
         let Ok(dir) = std::path::absolute(dir) else {
             return false;
         };
-        self.outputs.iter().any(|output| match output {
-            LogOutput::File(path) => std::path::absolute(path).is_ok_and(|path| path.starts_with(&dir)),
-            LogOutput::Stderr | LogOutput::Stdout => false,
-        })
+        let files = self.outputs.iter().filter_map(|output| match output {
+            LogOutput::File(path) => Some(path),
+            LogOutput::Stderr | LogOutput::Stdout => None,
+        });
+        let mut files = files.chain(&self.audit_file);
+        files.any(|path| std::path::absolute(path).is_ok_and(|path| path.starts_with(&dir)))
     }
 }
 
@@ -100,7 +104,14 @@ impl Values {
         let outputs: Vec<LogOutput> = self.list("log-outputs").into_iter().map(output).collect();
         let rotation = self.boolean("enable-log-rotation").then_some(self.rotation()?);
         let has_file = outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
-        if rotation.is_some() && !has_file {
+        let audit_file: Option<PathBuf> = self.optional("audit-log-file");
+        if audit_file
+            .clone()
+            .is_some_and(|path| outputs.contains(&LogOutput::File(path)))
+        {
+            bail!("{}: must differ from --log-outputs", self.label("audit-log-file"));
+        }
+        if rotation.is_some() && !has_file && audit_file.is_none() {
             bail!(
                 "{}: requires a file in --log-outputs",
                 self.label("enable-log-rotation")
@@ -111,6 +122,7 @@ impl Values {
             format,
             outputs,
             rotation,
+            audit_file,
         })
     }
 

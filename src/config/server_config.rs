@@ -43,6 +43,8 @@ pub struct HttpOptions {
     pub gateway: bool,
     /// `--cors`: the origins that may send requests, besides the members' pages; `*` allows all.
     pub cors: Vec<String>,
+    /// `--http-client-cert-auth`.
+    pub certificate_auth: bool,
     /// `--enable-web-page`.
     pub page: bool,
     /// The control API of `pontoon cluster`, if that started this member.
@@ -165,6 +167,8 @@ pub struct Config {
     pub auth_token: String,
     pub auth_token_ttl: Duration,
     pub root_password_file: Option<PathBuf>,
+    pub require_auth: bool,
+    pub audit_reads: Vec<String>,
     pub bcrypt_cost: u32,
     pub client_cert_auth: bool,
     pub lease_checkpoint_interval: Duration,

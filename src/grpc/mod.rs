@@ -3,9 +3,11 @@
 //! It counts calls, messages and bytes, applies the client's deadline, and rejects requests that a learner
 //! can't serve. Bodies are wrapped without allocating, so counting costs a few atomic additions per call.
 //! Each call also has a [`Timeline`], for its trace and for the warning if it is slow ([`slow_request`]).
+//! Only etcd's methods are counted, but the outcome of every call goes to the [`audit`] log.
 //!
 //! Every request acquires its memory before it is read ([`request_body`], [`read_ahead`]).
 
+mod audit;
 pub mod read_ahead;
 pub mod request_body;
 mod slow_request;
@@ -25,6 +27,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
+use self::audit::AuditedCall;
 use self::slow_request::SlowRequest;
 use crate::admission::Ticket;
 use crate::api::{
@@ -109,6 +112,7 @@ where
         if let Some(refusal) = refusal.or_else(|| self.yield_filter.refusal()) {
             return Box::pin(std::future::ready(Ok(Call::wrap_response(call, refusal))));
         }
+        let audit = AuditedCall::of(&request);
         let is_unary = call.as_ref().is_some_and(|call| call.calls.kind == "unary");
         let received = call.as_ref().map(Call::received);
         let unknown = call.is_none().then(|| path.to_string());
@@ -135,7 +139,7 @@ where
                 }
                 _ => response,
             };
-            Ok(Call::wrap_response(call, response))
+            Ok(audit.respond(Call::wrap_response(call, response)))
         })
     }
 }
@@ -332,11 +336,17 @@ pub struct CountedBody<B> {
     body: B,
     call: Option<Call>,
     messages: Option<MessageCounter>,
+    audit: Option<AuditedCall>,
 }
 
 impl<B> CountedBody<B> {
     fn new(body: B, call: Option<Call>, messages: Option<MessageCounter>) -> Self {
-        CountedBody { body, call, messages }
+        CountedBody {
+            body,
+            call,
+            messages,
+            audit: None,
+        }
     }
 
     /// The body of a response that is not gRPC.
@@ -363,6 +373,9 @@ where
                 if let Some(call) = &mut self.call {
                     call.response_bytes += data.len();
                 }
+            }
+            if let (Some(trailers), Some(audit)) = (frame.trailers_ref(), &self.audit) {
+                audit.check_trailers(trailers);
             }
             if let (Some(trailers), Some(call)) = (frame.trailers_ref(), &mut self.call) {
                 call.record_status(trailers);

@@ -7,7 +7,7 @@
 //! GET /ui/journal   {"<member>":[{"seq":1,"at":…,"kind":"started",…},…],…}
 //! GET /ui/events    the last two as server-sent events, for as long as the client stays connected:
 //!
-//! event: hello      data: {"member":"…","cluster":"…","auth":false,"control":null,"compose":false}
+//! event: hello      data: {"member":"…","cluster":"…","auth":false,"user":null,"control":null,"compose":false}
 //! event: members    data: as /ui/state, four times a second
 //! event: journal    data: as /ui/journal, new records only
 //! ```
@@ -28,6 +28,7 @@ use serde_json::json;
 use tonic::body::Body;
 
 use super::access::Grant;
+use super::credentials::CertificateUser;
 use super::query::Query;
 use super::response::{JSON, json_response, new_response, set_header, streamed_body, text_response};
 use crate::config::HttpOptions;
@@ -49,6 +50,7 @@ pub(super) async fn respond(
     path: &str,
     query: &Query,
     grant: Grant,
+    user: Option<CertificateUser>,
 ) -> Response<Body> {
     let Some(mut subscription) = server.cluster_monitor().subscribe() else {
         return text_response(StatusCode::SERVICE_UNAVAILABLE, TOO_MANY_SUBSCRIBERS);
@@ -77,6 +79,7 @@ pub(super) async fn respond(
                 control: options.control.clone(),
                 is_compose: options.is_compose,
                 grant,
+                user: user.map(|user| user.0.0),
                 subscription,
                 recent,
                 is_started: false,
@@ -136,6 +139,8 @@ struct EventStream {
     control: Option<String>,
     is_compose: bool,
     grant: Grant,
+    /// The user of the browser's certificate.
+    user: Option<String>,
     subscription: Subscription,
     /// The number of records per member to send initially.
     recent: usize,
@@ -172,6 +177,7 @@ impl EventStream {
             "control": self.control,
             "compose": self.is_compose,
             "auth": self.server.reader().auth().enabled(),
+            "user": self.user,
             "election_ms": self.server.replica().timing().election.as_millis() as u64,
         })
     }

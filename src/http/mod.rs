@@ -13,9 +13,11 @@
 //! checks, metrics and the cluster view read the member's state directly.
 //!
 //! Before a request is [routed](routes), [`access`] refuses it if a website may have sent it through a browser.
+//! [`credentials`] then verifies a password or accepts a certificate.
 
 mod access;
 mod cluster_view;
+mod credentials;
 mod debug_vars;
 mod gateway;
 mod health;
@@ -33,11 +35,14 @@ use std::time::Instant;
 
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
+use pontoon_proto::error::Error;
 use pontoon_store::state::ReadSize;
+use tonic::Status;
 use tonic::body::Body;
 
 pub use self::access::without_host_whitelist;
 use self::access::{Access, Grant, RecentMembers, Refusal};
+use self::credentials::CertificateUser;
 use self::gateway::Gateway;
 use self::kv::KvEndpoint;
 use self::query::Query;
@@ -106,25 +111,32 @@ impl Http {
         Box::pin(async move { Ok(self.respond(request).await.map(CountedBody::uncounted)) })
     }
 
-    async fn respond(&self, request: Request<RequestBody>) -> Response<Body> {
-        let access = Access {
+    async fn respond(&self, mut request: Request<RequestBody>) -> Response<Body> {
+        let mut access = Access {
+            is_strict: false,
             options: &self.options,
             members: &|| {
                 self.recent_members
                     .update(self.server.reader().members(), Instant::now())
             },
         };
+        let uses_ambient = self.has_ambient_credentials(&request) && access.trusts(&request);
+        if uses_ambient {
+            // The response is then for this user only.
+            access.is_strict = true;
+            self.accept_certificate(&mut request);
+        }
         let access_headers = access.response_headers(&request);
         // A metrics port allows few connections, so idle ones would block the probes.
         let is_last = self.kv.is_none() && request.version() < http::Version::HTTP_2;
         let mut response = match access.check(&request) {
             // The page's files have no data, and the page then shows why its other requests are refused.
             Err(Refusal::UnknownHost) if self.is_page_file(&request) => {
-                self.route(request, Grant::NoAnonymousKeys).await
+                self.route(request, Grant::NoAnonymousKeys, false).await
             }
             Err(refusal) => refusal.response(),
             Ok(_) if request.method() == Method::OPTIONS => Response::new(Body::empty()),
-            Ok(grant) => self.route(request, grant).await,
+            Ok(grant) => self.route(request, grant, uses_ambient).await,
         };
         response.headers_mut().extend(access_headers);
         add_date_header(response.headers_mut());
@@ -138,14 +150,16 @@ impl Http {
         is_read_only(request) && matches!(Endpoint::of(request.uri().path()), Some((Endpoint::Page, _)))
     }
 
-    async fn route(&self, mut request: Request<RequestBody>, grant: Grant) -> Response<Body> {
+    async fn route(
+        &self,
+        mut request: Request<RequestBody>,
+        grant: Grant,
+        uses_ambient: bool,
+    ) -> Response<Body> {
         let path = request.uri().path().to_string();
         let route = Endpoint::of(&path);
         if let Err(refused) = request.body_mut().admit().await {
-            return match route {
-                Some((Endpoint::Gateway, _)) => gateway::error_response(&refused),
-                _ => text_response(StatusCode::TOO_MANY_REQUESTS, format!("{}\n", refused.message())),
-            };
+            return refusal(route, StatusCode::TOO_MANY_REQUESTS, &refused);
         }
         if let Some(response) = redirect::response(request.uri()) {
             return response;
@@ -157,6 +171,16 @@ impl Http {
         let Some((endpoint, rest)) = route.filter(|(endpoint, _)| is_served(*endpoint)) else {
             return not_found();
         };
+        if uses_ambient
+            && matches!(endpoint, Endpoint::Gateway | Endpoint::Kv)
+            && let Err(error) = self.accept_password(&mut request).await
+        {
+            let refused = match error {
+                Error::AuthFailed => Status::unauthenticated(error.text()),
+                error => api::status(error),
+            };
+            return refusal(route, response::status_code(refused.code()), &refused);
+        }
         let server = &self.server;
         match endpoint {
             Endpoint::Gateway => self.gateway(rest, request).await,
@@ -168,7 +192,8 @@ impl Http {
             Endpoint::DebugVars => debug_vars::respond(server),
             Endpoint::Page => page::respond(server, self.options.control.as_deref(), &path),
             Endpoint::ClusterView => {
-                cluster_view::respond(server, &self.options, &path, &Query::of(&request), grant).await
+                let user = request.extensions_mut().remove::<CertificateUser>();
+                cluster_view::respond(server, &self.options, &path, &Query::of(&request), grant, user).await
             }
         }
     }
@@ -239,6 +264,14 @@ pub fn is_status_path(path: &str) -> bool {
         Endpoint::of(path),
         Some((Endpoint::Health | Endpoint::Version, _))
     )
+}
+
+/// An error in the format of the endpoint.
+fn refusal(route: Option<(Endpoint, &str)>, code: StatusCode, refused: &Status) -> Response<Body> {
+    match route {
+        Some((Endpoint::Gateway, _)) => gateway::error_response(refused),
+        _ => text_response(code, format!("{}\n", refused.message())),
+    }
 }
 
 fn not_found() -> Response<Body> {

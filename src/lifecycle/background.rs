@@ -13,6 +13,7 @@ use super::kubernetes::{scale_down, volume};
 use super::wiring;
 use crate::admission::{Budget, MemorySource};
 use crate::config::Config;
+use crate::server::auth::token_lifetime;
 use crate::server::maintenance::corruption::{Check, Checker, DIGEST_INTERVAL};
 use crate::server::maintenance::{compactor, feature_level, orphaned_alarms};
 use crate::server::resources::{memory, memory_plan};
@@ -36,6 +37,7 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
         erased::spawn(server.quota_guard().clone().measure()),
         erased::spawn(server.quota_guard().clone().watch()),
         erased::spawn(server.admission().clone().monitor(server.clone())),
+        erased::spawn(token_lifetime::run(server.clone(), config.auth_token_ttl)),
         erased::spawn(age_caches(server.clone())),
         erased::spawn(activity::record(server.clone())),
         erased::spawn(count_leader_changes(server.clone())),

@@ -218,7 +218,8 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
         .root_password_file
         .as_deref()
         .map(RootPassword::read)
-        .transpose()?;
+        .transpose()?
+        .or(config.require_auth.then_some(RootPassword::NONE));
     let pod = Pod::new(config)?.map(Arc::new);
     let dir = startup_check::open(config, pod.as_ref())?;
     let cluster_keys = cluster_key::open(config, &dir.data_dir)?;

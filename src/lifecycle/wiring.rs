@@ -26,7 +26,6 @@ use crate::raft::identity::Identity;
 use crate::raft::network::Peers;
 use crate::raft::open::Options;
 use crate::raft::peer_service::PeerInfo;
-use crate::server::StartupStatus;
 use crate::server::auth::TokenStore;
 use crate::server::auth::jwt::Jwt;
 use crate::server::components::{Components, Inputs};
@@ -35,6 +34,7 @@ use crate::server::member_status::ResourceReport;
 use crate::server::resources::instrumented_fs::InstrumentedFs;
 use crate::server::resources::memory;
 use crate::server::resources::quota::QuotaConfig;
+use crate::server::{CertificatesInUse, StartupStatus};
 use crate::traces::Traces;
 
 /// Opens the replica, which replays its log, and starts the components that depend on it.
@@ -94,6 +94,7 @@ pub async fn start(
     }
     data_dir.mark_opened()?;
 
+    let in_use = certificates.in_use();
     let inputs = Inputs {
         admission: environment.admission.clone(),
         tokens,
@@ -101,8 +102,8 @@ pub async fn start(
         lease_clock,
         quota: quota_config(config, data_dir, environment),
         memory: environment.memory.clone(),
-        certificates: certificates.presented(),
-        resources: resource_report(config, data_dir, certificates, environment),
+        certificates: in_use.clone(),
+        resources: resource_report(config, data_dir, certificates, in_use, environment),
     };
     Components::start(config, replica, inputs)
 }
@@ -184,19 +185,23 @@ fn resource_report(
     config: &Config,
     data_dir: &DataDir,
     certificates: &Certificates,
+    in_use: CertificatesInUse,
     environment: &Environment,
 ) -> ResourceReport {
     let space = quota_config(config, data_dir, environment);
-    let presented = certificates.presented();
     let cluster_keys = certificates.cluster_keys.clone();
-    Arc::new(move || Resources {
-        open_peer_port: cluster_keys.as_ref().and_then(|keys| keys.open_port()),
-        quota: space.quota.unwrap_or(0),
-        free_disk: space.free_bytes().ok(),
-        memory: memory::resident(),
-        memory_limit: Some(space.memory.plan().limit()).filter(|limit| *limit < memory::UNLIMITED),
-        index_limit: Some(space.index_limit()),
-        certificate_expires: presented.iter().map(|(_, tls)| tls.not_after()).min(),
+    Arc::new(move || {
+        let certificate = in_use.expiries().into_iter().min_by_key(|expiry| expiry.at);
+        Resources {
+            open_peer_port: cluster_keys.as_ref().and_then(|keys| keys.open_port()),
+            quota: space.quota.unwrap_or(0),
+            free_disk: space.free_bytes().ok(),
+            memory: memory::resident(),
+            memory_limit: Some(space.memory.plan().limit()).filter(|limit| *limit < memory::UNLIMITED),
+            index_limit: Some(space.index_limit()),
+            certificate_expires: certificate.as_ref().map(|expiry| expiry.at),
+            expiring_certificate: certificate.map(|expiry| expiry.description()),
+        }
     })
 }
 

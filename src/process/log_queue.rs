@@ -8,8 +8,8 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -21,6 +21,7 @@ const ORDERING_TIMEOUT: Duration = Duration::from_millis(200);
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(800);
 
 static QUEUES: Mutex<Vec<Arc<LogQueue>>> = Mutex::new(Vec::new());
+static BEFORE_FLUSH: OnceLock<fn()> = OnceLock::new();
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// The lines that wait for one output.
@@ -29,6 +30,7 @@ pub struct LogQueue {
     state: Mutex<State>,
     has_lines: Condvar,
     is_drained: Condvar,
+    has_written: Condvar,
 }
 
 #[derive(Default)]
@@ -38,6 +40,11 @@ struct State {
     bytes: usize,
     /// The lines that were dropped since the last report.
     dropped: u64,
+    /// The number of lines that were queued so far, and that were passed to the output.
+    queued: u64,
+    written: u64,
+    /// The number of the last line that the output refused.
+    last_failed: u64,
 }
 
 impl State {
@@ -78,7 +85,18 @@ impl LogQueue {
         self.enqueue(&mut self.state.lock(), text);
     }
 
+    /// Adds text even to a full queue, and waits until it is written. Returns false if that may have failed.
+    pub fn push_and_wait(&self, text: &[u8]) -> bool {
+        let mut state = self.state.lock();
+        self.enqueue(&mut state, text);
+        let number = state.queued;
+        self.has_written
+            .wait_while(&mut state, |state| state.written < number);
+        state.last_failed < number
+    }
+
     fn enqueue(&self, state: &mut State, line: &[u8]) {
+        state.queued += 1;
         state.bytes += line.len();
         state.lines.push_back(line.into());
         self.has_lines.notify_one();
@@ -94,7 +112,11 @@ impl LogQueue {
                 None => self.has_lines.wait(&mut state),
             }
         };
-        if MutexGuard::unlocked(&mut state, || write(&line)).is_err() {
+        let result = MutexGuard::unlocked(&mut state, || write(&line));
+        state.written += 1;
+        self.has_written.notify_all();
+        if result.is_err() {
+            state.last_failed = state.written;
             state.count_dropped_line();
         } else if state.lines.is_empty() && state.dropped > 0 {
             let dropped = std::mem::take(&mut state.dropped);
@@ -115,10 +137,16 @@ impl LogQueue {
 
 /// Waits until the queued lines are written, but gives up on outputs that are stalled.
 pub fn flush() {
+    BEFORE_FLUSH.get().inspect(|flush_source| flush_source());
     let deadline = Instant::now() + FLUSH_TIMEOUT;
     for queue in queues() {
         queue.wait_until_drained(deadline);
     }
+}
+
+/// Makes [`flush`] begin with a source of lines that has a queue of its own.
+pub fn before_flush(flush_source: fn()) {
+    BEFORE_FLUSH.get_or_init(|| flush_source);
 }
 
 /// The lines that were dropped since the start, summed over all outputs.

@@ -32,9 +32,9 @@ pub fn with_inherited<T>(exec: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Applies the inherited umask to a new file.
-pub fn share_file(file: &File) -> io::Result<()> {
-    inherited_permissions(0o666).map_or(Ok(()), |permissions| file.set_permissions(permissions))
+/// Gives a new file the permissions of `mode` that the inherited umask allows.
+pub fn share_file(file: &File, mode: u32) -> io::Result<()> {
+    inherited_permissions(mode as _).map_or(Ok(()), |permissions| file.set_permissions(permissions))
 }
 
 /// Applies the inherited umask to a new Unix socket.

@@ -23,8 +23,9 @@ use super::resources::memory::MemoryLimit;
 use super::resources::quota::{QuotaConfig, QuotaGuard};
 use super::runtimes::{LeaseRuntime, LongWork};
 use super::watches::{self, Watches};
-use super::{GRPC_OVERHEAD_BYTES, PresentedCertificates, Server, SingleCluster};
+use super::{CertificatesInUse, GRPC_OVERHEAD_BYTES, Server, SingleCluster};
 use crate::admission::{Admission, Resource};
+use crate::audit::Prefixes;
 use crate::config::Config;
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::Replica;
@@ -41,7 +42,7 @@ pub struct Inputs {
     pub lease_clock: Arc<LeaseClockHandle>,
     pub quota: QuotaConfig,
     pub memory: MemoryLimit,
-    pub certificates: PresentedCertificates,
+    pub certificates: CertificatesInUse,
     pub resources: ResourceReport,
 }
 
@@ -77,6 +78,9 @@ impl Components {
         Authenticator::limit_hashing(&inputs.admission);
         let proposer = Proposer::new(replica.clone(), proposal_limits(config, timeout), metrics.clone());
         let quota_guard = QuotaGuard::new(replica.clone(), proposer.clone(), barrier.clone(), inputs.quota);
+        if config.client_cert_auth {
+            inputs.certificates.limit_to_users(replica.reader());
+        }
         let status_reporter = StatusReporter {
             replica: replica.clone(),
             archives: Arc::default(),
@@ -88,13 +92,13 @@ impl Components {
             proposer,
             barrier,
             authenticator: Authenticator::new(
-                replica.reader().clone(),
+                &replica,
                 inputs.tokens,
                 inputs.jwt,
-                replica.applied(),
                 AuthSettings {
                     bcrypt_cost: config.bcrypt_cost,
                     by_certificate: config.client_cert_auth,
+                    token_bytes: inputs.memory.plan().token_bytes() as u64,
                 },
                 timeout,
             ),
@@ -114,6 +118,7 @@ impl Components {
             long_work: LongWork::start(config.bulk_read_cpu_percent, &inputs.admission)
                 .context("cannot start a thread")?,
             admission: inputs.admission,
+            audited_prefixes: Prefixes::new(&config.audit_reads),
             single_cluster: SingleCluster::default(),
             etcd_version: config.http.etcd_version,
             max_feature_level: config.max_feature_level,

@@ -215,6 +215,8 @@ fn op(op: Option<Op>) -> (&'static str, Option<Bytes>) {
         Some(Op::SetMember(_) | Op::UpdateMember(_) | Op::ClaimMember(_)) => ("member", None),
         Some(Op::Auth(_)) => ("auth change", None),
         Some(Op::Authenticate(_)) => ("authenticate", None),
+        Some(Op::RenewTokens(_)) => ("token renewal", None),
+        Some(Op::ExpireTokens(_)) => ("token expiry", None),
         Some(Op::LeaseGrant(_)) => ("lease grant", None),
         Some(Op::LeaseRevoke(_)) => ("lease revoke", None),
         Some(Op::LeaseExpire(_)) => ("lease expiry", None),

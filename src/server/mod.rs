@@ -7,6 +7,7 @@
 //! * [`components`]: starts the modules below on an open replica
 //! * [`runtimes`]: isolates votes and heartbeats from client requests, and short requests from long ones
 //! * [`auth`]: resolves a token, password or certificate to a user
+//! * [`audited`]: describes changes and reads for the audit log
 //! * [`proposals`]: writes through the log, forwarded to the leader, and retried where that is safe
 //! * [`read_barrier`]: linearizable reads
 //! * [`lessor`]: lease expiry; [`leader_request`]: the retries of reads and lease queries
@@ -21,7 +22,9 @@
 
 pub mod activity;
 pub mod archives;
+mod audited;
 pub mod auth;
+mod certificates;
 pub mod cluster_monitor;
 pub mod components;
 pub mod credentials;
@@ -48,12 +51,12 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_store::state::Reader;
 use pontoon_store::state::auth::{Auth, Principal};
-use pontoon_transport::tls::ServerTls;
 
 use self::archives::Archives;
 use self::auth::Authenticator;
+pub use self::certificates::CertificatesInUse;
 use self::cluster_monitor::ClusterMonitor;
-use self::credentials::Credentials;
+use self::credentials::{Credentials, VerifiedUser};
 use self::lessor::Lessor;
 use self::maintenance::backup::Backups;
 use self::member_status::StatusReporter;
@@ -67,7 +70,8 @@ use self::runtimes::LongWork;
 pub use self::single_cluster::SingleCluster;
 pub use self::startup_status::StartupStatus;
 use self::watches::Watches;
-use crate::admission::Admission;
+use crate::admission::{Admission, Ticket};
+use crate::audit::Prefixes;
 use crate::config::EtcdVersion;
 use crate::journal::Journal;
 use crate::metrics::Metrics;
@@ -80,9 +84,6 @@ pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 const MAX_AUTH_ATTEMPTS: usize = 5;
 /// How long a refused login waits for this member to catch up. Without a quorum, the refusal then stands.
 const LOGIN_CATCH_UP: Duration = Duration::from_secs(1);
-
-/// The certificates that a member presents, by port: `client` or `peer`.
-pub type PresentedCertificates = Arc<[(&'static str, Arc<ServerTls>)]>;
 
 /// The services' handle to a member. Cheap to clone.
 #[derive(Clone)]
@@ -100,9 +101,10 @@ pub struct Server {
     status_reporter: StatusReporter,
     metrics: Arc<Metrics>,
     memory: MemoryLimit,
-    certificates: PresentedCertificates,
+    certificates: CertificatesInUse,
     long_work: LongWork,
     admission: Arc<Admission>,
+    audited_prefixes: Prefixes,
     single_cluster: SingleCluster,
     etcd_version: EtcdVersion,
     max_feature_level: Option<u32>,
@@ -212,8 +214,7 @@ impl Server {
         &self.metrics
     }
 
-    /// The certificates that this member presents, by port: `client` or `peer`.
-    pub fn certificates(&self) -> &[(&'static str, Arc<ServerTls>)] {
+    pub fn certificates(&self) -> &CertificatesInUse {
         &self.certificates
     }
 
@@ -282,12 +283,36 @@ impl Server {
         name: &str,
         password: &str,
     ) -> Result<String, Error> {
-        let account = credentials.ticket.account();
+        let ticket = &credentials.ticket;
         let log_in = || {
             self.authenticator
-                .authenticate(account, &self.proposer, self.cluster_id(), name, password)
+                .authenticate(ticket.account(), &self.proposer, name, password)
         };
+        self.log_in_as(ticket, name, log_in).await
+    }
+
+    /// Verifies the password of a single request.
+    pub async fn verify_password(
+        &self,
+        ticket: &Ticket,
+        name: &str,
+        password: &str,
+    ) -> Result<VerifiedUser, Error> {
+        let log_in = || {
+            self.authenticator
+                .verify_password(ticket.account(), name, password)
+        };
+        self.log_in_as(ticket, name, log_in).await
+    }
+
+    async fn log_in_as<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        ticket: &Ticket,
+        name: &str,
+        log_in: impl Fn() -> F,
+    ) -> Result<T, Error> {
         let before = self.reader().auth();
+        ticket.audit().claim_user(name, before.user(name).is_ok());
         let outcome = log_in().await;
         // This member may not have applied the user, the password or `auth enable` yet.
         if matches!(outcome, Err(Error::AuthNotEnabled | Error::AuthFailed)) {

@@ -24,6 +24,11 @@ impl RequestSummary {
         self.range.get_or_init(|| [excerpt(key), excerpt(range_end)]);
     }
 
+    /// The key and the end of the range, or their beginnings.
+    pub fn range_bytes(&self) -> [&[u8]; 2] {
+        [0, 1].map(|at| self.range.get().map_or(&[][..], |range| &range[at]))
+    }
+
     /// The key and the end of the range, in printable ASCII.
     pub fn range(&self) -> [Option<String>; 2] {
         [0, 1].map(|at| {

@@ -23,6 +23,10 @@ impl Author {
         }
     }
 
+    pub fn token(&self) -> &str {
+        &self.token
+    }
+
     /// The same user, with a label on every write unless that is empty.
     pub fn labeled(&self, label: &str) -> Author {
         Author {

@@ -13,6 +13,14 @@ impl Stamp {
         }
     }
 
+    /// Where the change came from, for display: the client, and its address if that differs.
+    pub fn origin(&self) -> String {
+        match self.address.as_str() {
+            "" => self.client.clone(),
+            address => format!("{} ({address})", self.client),
+        }
+    }
+
     /// Whether `name` selects the author.
     pub fn is_by(&self, name: &str) -> bool {
         let is = |part: &str, text: Option<&str>| !part.is_empty() && text == Some(part);

@@ -118,6 +118,11 @@ impl Account {
         &self.0.address
     }
 
+    /// The common name in the client's certificate, if it has one.
+    pub fn common_name(&self) -> Option<&str> {
+        Some(self.name()).filter(|name| *name != self.address())
+    }
+
     /// The user of the connection's latest authenticated request.
     pub fn user(&self) -> Option<String> {
         Some(self.0.user.lock().clone()).filter(|user| !user.is_empty())

@@ -38,11 +38,12 @@ use pontoon_proto::pb::v3electionpb::{
 };
 use pontoon_proto::pb::v3lockpb::lock_server::Lock as LockService;
 use pontoon_proto::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use pontoon_proto::prefix_end;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-use super::Api;
+use super::{Api, credentials};
 use crate::tasks::erased;
 
 /// The number of leader changes buffered for a slow observer. While the buffer is full, further changes wait
@@ -143,7 +144,10 @@ impl ElectionService for Api {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let caller = self.queue_client(&request).await?;
-        let prefix = prefix(&request.into_inner().name);
+        let prefix = prefix(&request.get_ref().name);
+        // The reads begin only after the response has.
+        let ticket = credentials(&request).ticket;
+        self.server.audit_read(&ticket, &prefix, &prefix_end(&prefix));
         let (leaders, observed) = mpsc::channel(OBSERVE_BUFFER);
         erased::spawn(async move {
             let end = tokio::select! {

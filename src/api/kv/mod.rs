@@ -31,6 +31,7 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response as Applied;
+use pontoon_proto::probe::is_probe;
 use pontoon_store::state::auth::{Auth, Principal};
 use pontoon_store::state::{self, GcPace, OpCounts, ReadError, ReadSize, Reader};
 use prost::Message;
@@ -239,6 +240,12 @@ impl Api {
             return Err(error);
         }
         creds.ticket.summary().set_range(&request.key, &request.range_end);
+        if !is_probe(&request.key, &request.range_end) {
+            self.server
+                .audit_read(&creds.ticket, &request.key, &request.range_end);
+        } else if creds.token.is_none() {
+            creds.ticket.audit().mark_as_probe();
+        }
         state::check_range(&request).map_err(status)?;
         if !request.serializable {
             self.server.barrier().wait_linearizable().await.map_err(status)?;
@@ -250,6 +257,9 @@ impl Api {
 
     async fn put_as(&self, creds: &Credentials, request: PutRequest) -> Result<KvReply, Status> {
         creds.ticket.summary().set_range(&request.key, &[]);
+        if request.prev_kv {
+            self.server.audit_read(&creds.ticket, &request.key, &[]);
+        }
         state::check_put(&request).map_err(status)?;
         let applied = self.server.write_as(creds, Op::Put(request)).await;
         let Applied::Put(mut response) = applied.map_err(status)? else {
@@ -262,6 +272,10 @@ impl Api {
 
     async fn delete_as(&self, creds: &Credentials, request: DeleteRangeRequest) -> Result<KvReply, Status> {
         creds.ticket.summary().set_range(&request.key, &request.range_end);
+        if request.prev_kv {
+            self.server
+                .audit_read(&creds.ticket, &request.key, &request.range_end);
+        }
         state::check_delete_range(&request).map_err(status)?;
         let mut op = KvRequest::RequestDeleteRange(request.clone());
         let deferred = DeferredRanges::take(self.server.reader(), &mut op, true);
@@ -279,6 +293,7 @@ impl Api {
             creds.ticket.summary().set_range(key, range_end);
         }
         state::check_txn(&request, self.server.limits().txn_ops as usize).map_err(status)?;
+        self.server.audit_reads_of(&creds.ticket, &request);
         if !state::is_read_only(&request) {
             return self.write_txn(creds, request).await;
         }
@@ -390,6 +405,9 @@ impl Service for Api {
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let creds = credentials(&request);
         let request = request.into_inner();
+        creds.ticket.summary().set_range(&request.key, &request.range_end);
+        self.server
+            .audit_read(&creds.ticket, &request.key, &request.range_end);
         state::check_range(&request).map_err(status)?;
         if !state::is_in_key_order(&request) {
             // Clients fall back to Range.

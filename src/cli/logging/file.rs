@@ -1,14 +1,13 @@
 //! A log file with rotation. A full file is renamed with a timestamp, and a new one is started. Rotated files
 //! are compressed and removed in the background, as configured.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use anyhow::Context;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use parking_lot::Mutex;
@@ -20,6 +19,8 @@ use crate::process::umask;
 pub struct LogFile {
     path: PathBuf,
     rotation: Option<Rotation>,
+    /// The most permissions that its files may have.
+    max_mode: u32,
     /// `None` if the next write must open the file.
     current: Option<Current>,
     /// Held while rotated files are pruned.
@@ -32,11 +33,11 @@ struct Current {
 }
 
 impl Current {
-    fn open(path: &Path) -> io::Result<Current> {
+    fn open(path: &Path, max_mode: u32) -> io::Result<Current> {
         if let Some(dir) = path.parent() {
             std::fs::create_dir_all(dir)?;
         }
-        let file = open_shared(path, OpenOptions::new().append(true))?;
+        let file = open_shared(path, OpenOptions::new().append(true), max_mode)?;
         let bytes = file.metadata()?.len();
         Ok(Current { file, bytes })
     }
@@ -45,15 +46,18 @@ impl Current {
 impl LogFile {
     /// Opens the file for appending, and creates it if necessary. Neither a full volume nor a named pipe
     /// without a reader prevents the start.
-    pub fn open(path: &Path, rotation: Option<Rotation>) -> anyhow::Result<LogFile> {
+    pub fn open(path: &Path, rotation: Option<Rotation>, max_mode: u32) -> io::Result<LogFile> {
         let is_pipe = std::fs::metadata(path).is_ok_and(|file| file.file_type().is_fifo());
-        let current = match (!is_pipe).then(|| Current::open(path)).transpose() {
+        let current = match (!is_pipe).then(|| Current::open(path, max_mode)).transpose() {
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => None,
-            opened => opened.with_context(|| format!("--log-outputs {}", path.display()))?,
+            opened => opened?,
         };
         Ok(LogFile {
             path: path.to_path_buf(),
-            rotation,
+            // A pipe or a device such as /dev/stdout must not be renamed.
+            rotation: rotation
+                .filter(|_| std::fs::symlink_metadata(path).map_or(true, |file| file.is_file())),
+            max_mode,
             current,
             pruning: Arc::default(),
         })
@@ -65,7 +69,7 @@ impl LogFile {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let next = Current::open(&self.path)?;
+        let next = Current::open(&self.path, self.max_mode)?;
         let path = self.path.clone();
         let rotation = rotation.clone();
         let pruning = self.pruning.clone();
@@ -87,7 +91,7 @@ impl Write for LogFile {
         let mut current = self
             .current
             .take()
-            .map_or_else(|| Current::open(&self.path), Ok)?;
+            .map_or_else(|| Current::open(&self.path, self.max_mode), Ok)?;
         if let Some(rotation) = &self.rotation
             && current.bytes > 0
             && current.bytes + line.len() as u64 > rotation.bytes
@@ -107,12 +111,16 @@ impl Write for LogFile {
 }
 
 /// Opens or creates a file. A new one follows the inherited umask, so that a log collector can read it.
-fn open_shared(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
+fn open_shared(path: &Path, options: &mut OpenOptions, max_mode: u32) -> io::Result<File> {
     let is_new = !path.exists();
-    let file = options.create(true).open(path)?;
+    let file = options.create(true).mode(max_mode).open(path)?;
+    let metadata = file.metadata()?;
+    let mode = metadata.permissions().mode();
+    // Some file systems have no permissions, and the file may have another owner.
     if is_new {
-        // Some file systems have no permissions.
-        let _ = umask::share_file(&file);
+        let _ = umask::share_file(&file, max_mode);
+    } else if metadata.is_file() && mode & 0o666 & !max_mode != 0 {
+        let _ = file.set_permissions(Permissions::from_mode(mode & max_mode));
     }
     Ok(file)
 }
@@ -175,7 +183,8 @@ fn compress(file: &Path) -> io::Result<()> {
     let mut name = file.as_os_str().to_os_string();
     name.push(".gz");
     let part = file.with_extension("part");
-    let compressed = open_shared(&part, OpenOptions::new().write(true).truncate(true))?;
+    let mode = std::fs::metadata(file)?.permissions().mode() & 0o666;
+    let compressed = open_shared(&part, OpenOptions::new().write(true).truncate(true), mode)?;
     let mut encoder = GzEncoder::new(compressed, Compression::default());
     io::copy(&mut File::open(file)?, &mut encoder)?;
     encoder.finish()?;
@@ -226,7 +235,7 @@ mod tests {
     fn rotation_keeps_lines_whole_and_files_within_the_limit() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.log");
-        let mut log = LogFile::open(&path, Some(rotation(9, false))).unwrap();
+        let mut log = LogFile::open(&path, Some(rotation(9, false)), 0o666).unwrap();
         log.write_all(b"123456\n").unwrap();
         log.write_all(b"78\n").unwrap();
         assert_eq!(
@@ -243,7 +252,7 @@ mod tests {
         log.write_all(b"9\n").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"9\n");
         // After a restart, lines are appended to the same file.
-        let mut log = LogFile::open(&path, None).unwrap();
+        let mut log = LogFile::open(&path, None, 0o666).unwrap();
         log.write_all(b"a line longer than ten bytes\n").unwrap();
         assert!(std::fs::read(&path).unwrap().starts_with(b"9\na line"));
     }

@@ -8,6 +8,7 @@ mod output;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::panic::PanicHookInfo;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
@@ -21,8 +22,19 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use self::file::LogFile;
 use self::output::Output;
-use crate::config::{LogFormat, LogOutput, Logging};
+use crate::config::{LogFormat, LogOutput, Logging, Rotation};
 use crate::port::listen::refusals::H2Errors;
+
+/// The most permissions that a log file and an audit file may have.
+const LOG_MODE: u32 = 0o666;
+const AUDIT_MODE: u32 = 0o640;
+/// Bounds the audit files unless `--enable-log-rotation` is set.
+const AUDIT_ROTATION: Rotation = Rotation {
+    bytes: 100 << 20,
+    keep_for: None,
+    keep: Some(9),
+    compress: false,
+};
 
 static STDERR: OnceLock<Output> = OnceLock::new();
 
@@ -55,15 +67,16 @@ pub fn queue_panic(panic: &PanicHookInfo<'_>) -> bool {
     true
 }
 
-/// Initializes the log of a member.
-pub fn init(settings: &Logging) -> anyhow::Result<()> {
+/// Initializes the log and the audit log of the member with this name.
+pub fn init(settings: &Logging, member: &str) -> anyhow::Result<()> {
     let start = |output: &LogOutput| {
         let started = match output {
             LogOutput::Stderr => stderr(),
             LogOutput::Stdout => Output::stream("stdout", io::stdout()),
             LogOutput::File(path) => Output::start(
                 path.display().to_string(),
-                LogFile::open(path, settings.rotation.clone())?,
+                LogFile::open(path, settings.rotation.clone(), LOG_MODE)
+                    .with_context(|| format!("--log-outputs {}", path.display()))?,
             ),
         };
         started.context("cannot start a thread")
@@ -73,6 +86,15 @@ pub fn init(settings: &Logging) -> anyhow::Result<()> {
         .iter()
         .map(start)
         .collect::<anyhow::Result<_>>()?;
+    let audit_outputs = match &settings.audit_file {
+        Some(path) => vec![start_audit_file(path, settings.rotation.clone())?],
+        None => outputs.clone(),
+    };
+    for output in audit_outputs {
+        output
+            .receive_audit_log(member.to_string())
+            .context("cannot start a thread")?;
+    }
     let is_terminal = outputs.iter().all(|output| output.is_terminal);
     let is_pretty = match settings.format {
         LogFormat::Auto => settings.outputs == [LogOutput::Stderr] && is_terminal,
@@ -93,6 +115,13 @@ pub fn init(settings: &Logging) -> anyhow::Result<()> {
         subscriber.finish().with(h2_errors).init()
     }
     Ok(())
+}
+
+fn start_audit_file(path: &Path, rotation: Option<Rotation>) -> anyhow::Result<Output> {
+    let name = path.display().to_string();
+    let file = LogFile::open(path, Some(rotation.unwrap_or(AUDIT_ROTATION)), AUDIT_MODE);
+    let file = file.with_context(|| format!("--audit-log-file {name}"))?;
+    Output::start(name, file).context("cannot start a thread")
 }
 
 /// Initializes the log of an archiver, which is plain text on stderr.

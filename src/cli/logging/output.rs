@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use pontoon_cli::terminal::shown::shown_lines;
 
-use crate::process::log_queue::LogQueue;
+use crate::audit;
+use crate::process::log_queue::{self, LogQueue};
 
 /// The pause before a non-blocking pipe that was full is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -58,6 +59,27 @@ impl Output {
         } else {
             self.queue.push(line);
         }
+    }
+
+    /// Starts a thread that writes the audit log of the member with this name here.
+    pub fn receive_audit_log(self, member: String) -> io::Result<()> {
+        let events = audit::Queue::register();
+        log_queue::before_flush(audit::flush);
+        let write = move |text: &[u8]| {
+            if self.is_terminal {
+                self.queue.push_and_wait(shown_lines(text).as_bytes())
+            } else {
+                self.queue.push_and_wait(text)
+            }
+        };
+        let thread = std::thread::Builder::new().name("audit".to_string());
+        thread
+            .spawn(move || {
+                loop {
+                    events.write_next(&member, &write);
+                }
+            })
+            .map(drop)
     }
 
     /// Queues the reason for an exit, after the lines of all outputs.

@@ -13,6 +13,8 @@
 //!   cert-file: n1.pem                # --peer-cert-file
 //! ```
 //!
+//! A value that begins with `{config-dir}/` is a path in the file's directory, so that the directory can be moved.
+//!
 //! A key without a value is treated as unset. Unknown and repeated keys are errors, except in etcd's
 //! [`Dialect`]. Each value keeps its line number for error messages.
 //!
@@ -222,7 +224,10 @@ impl File<'_> {
     fn value(&self, kind: Kind, node: &Node) -> Option<String> {
         match node {
             Node::Nothing => Some(String::new()),
-            Node::Text(text) => Some(text.clone()),
+            Node::Text(text) => Some(match text.strip_prefix("{config-dir}/") {
+                Some(name) => self.path.with_file_name(name).display().to_string(),
+                None => text.clone(),
+            }),
             Node::Number(number) if self.form == Form::Yaml && matches!(kind, Kind::GoDuration) => {
                 Some(format!("{number}ns"))
             }

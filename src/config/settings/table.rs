@@ -380,6 +380,25 @@ pub const SETTINGS: &[Setting] = &[
          it with the password in this file",
     ),
     served(
+        "require-auth",
+        Bool,
+        "false",
+        "Enable authentication at startup, before serving clients. If the user root does not exist, create \
+         it without a password; needs --client-cert-auth",
+    ),
+    served(
+        "audit-reads",
+        List,
+        "",
+        "Key prefixes whose reads and watches are added to the audit log, comma-separated; * selects all keys",
+    ),
+    served(
+        "audit-log-file",
+        Text,
+        "",
+        "File for the audit log [default: the outputs of the log]",
+    ),
+    served(
         "bcrypt-cost",
         COUNT,
         "10",
@@ -552,6 +571,13 @@ pub const SETTINGS: &[Setting] = &[
         Bool,
         "false",
         "Require client certificates (mutual TLS); needs --trusted-ca-file",
+    ),
+    served(
+        "http-client-cert-auth",
+        Bool,
+        "false",
+        "A client certificate also authenticates its user over HTTP and in the web page; needs \
+         --client-cert-auth. Leave it off behind a reverse proxy, whose certificate would log in every visitor",
     ),
     served(
         "client-crl-file",
@@ -835,6 +861,8 @@ pub(super) const FORMERLY_EXPERIMENTAL: &[&str] = &[
 
 /// The settings that etcd does not have, besides those for restores.
 pub(super) const PONTOONS_OWN: &[&str] = &[
+    "audit-log-file",
+    "audit-reads",
     "auto-compaction-interval",
     "auto-recover-space",
     "bulk-read-cpu-percent",
@@ -843,6 +871,7 @@ pub(super) const PONTOONS_OWN: &[&str] = &[
     "disk-reserve-bytes",
     "enable-web-page",
     "founding-wait",
+    "http-client-cert-auth",
     "join",
     "join-token",
     "leader-priority",
@@ -856,6 +885,7 @@ pub(super) const PONTOONS_OWN: &[&str] = &[
     "read-replica-statefulset",
     "recover",
     "reported-etcd-version",
+    "require-auth",
     "root-password-file",
     "scrub-bytes-per-second",
     "service-account-dir",

@@ -11,6 +11,9 @@
 //!   ([`hosts`]). Programs use arbitrary hosts too, such as the name of a load balancer, so an unknown host
 //!   is denied only what a site could exploit: requests with an `Origin`, and anonymous GETs of keys.
 //!
+//! A browser also sends a client certificate or a stored password on behalf of any site. Those count only for a
+//! request that [`Access::trusts`], to which `--cors=*` does not apply.
+//!
 //! Browsers add an `Origin` to every request other than GET and HEAD, and to every WebSocket. gRPC needs no
 //! check: browsers use HTTP/2 only over TLS, and send its content type to another origin only after a preflight.
 
@@ -76,13 +79,29 @@ pub(super) enum Grant {
 }
 
 /// The rules of one port.
+#[derive(Clone, Copy)]
 pub(super) struct Access<'a> {
     pub options: &'a HttpOptions,
     /// Called only if needed, because it copies the member list.
     pub members: &'a (dyn Fn() -> Vec<MemberRecord> + Sync),
+    /// Whether `*` in `--cors` is ignored.
+    pub is_strict: bool,
 }
 
 impl Access<'_> {
+    /// Whether the request comes from a program, a member's page or a listed origin, and not from another site.
+    pub fn trusts<B>(&self, request: &Request<B>) -> bool {
+        let strict = Access {
+            is_strict: true,
+            ..*self
+        };
+        // A script, an image or a frame is requested without an `Origin`.
+        let site = request.headers().get("sec-fetch-site");
+        let is_embedded = !request.headers().contains_key(header::ORIGIN)
+            && site.is_some_and(|site| site != "same-origin" && site != "none");
+        !is_embedded && strict.check(request).is_ok()
+    }
+
     pub fn check<B>(&self, request: &Request<B>) -> Result<Grant, Refusal> {
         check_whitelist(self.options, request)?;
         let Some(origin) = request.headers().get(header::ORIGIN) else {
@@ -128,7 +147,7 @@ impl Access<'_> {
             set_header(&mut headers, header::VARY, "origin");
         }
         // A site embeds an image or a frame without an `Origin`, and could detect from it whether a key exists.
-        if is_read_only(request) && self.options.cors.is_empty() {
+        if is_read_only(request) && (self.is_strict || self.options.cors.is_empty()) {
             set_header(&mut headers, "cross-origin-resource-policy", "same-origin");
             set_header(&mut headers, header::X_FRAME_OPTIONS, "DENY");
         }
@@ -145,7 +164,7 @@ impl Access<'_> {
     }
 
     fn allows_any_origin(&self) -> bool {
-        self.options.cors.iter().any(|allowed| allowed == "*")
+        !self.is_strict && self.options.cors.iter().any(|allowed| allowed == "*")
     }
 
     fn is_listed(&self, origin: &HeaderValue) -> bool {

@@ -20,6 +20,7 @@ fn members() -> Vec<MemberRecord> {
 fn options(cors: &[&str], hosts: &[&str]) -> HttpOptions {
     HttpOptions {
         gateway: true,
+        certificate_auth: false,
         page: true,
         control: None,
         is_compose: false,
@@ -49,6 +50,7 @@ fn over_tls(mut request: Request<()>) -> Request<()> {
 
 fn access(options: &HttpOptions) -> Access<'_> {
     Access {
+        is_strict: false,
         options,
         members: &members,
     }
@@ -290,4 +292,21 @@ fn embedding_is_forbidden_unless_cors_is_set() {
             assert_eq!(headers.contains_key(name), is_forbidden, "{name} with {cors:?}");
         }
     }
+}
+
+#[test]
+fn wildcard_origin_is_not_trusted_with_ambient_credentials() {
+    let options = options(&["*", "https://app.example"], &[]);
+    let trusts = |origin: Option<&str>, site: &'static str| {
+        let mut request = over_tls(request("GET", "three.example", origin));
+        request
+            .headers_mut()
+            .insert("sec-fetch-site", HeaderValue::from_static(site));
+        access(&options).trusts(&request)
+    };
+    assert!(trusts(None, "none") && trusts(None, "same-origin"));
+    assert!(trusts(Some("https://three.example"), "same-origin"));
+    assert!(trusts(Some("https://app.example"), "cross-site"));
+    assert!(!trusts(Some("https://other.example"), "cross-site"));
+    assert!(!trusts(None, "cross-site") && !trusts(None, "same-site"));
 }

@@ -43,6 +43,7 @@ use tonic::{Code, Status};
 
 use self::json_pieces::{JsonResponses, parse_request};
 use self::protobuf_json::JsonObjectSplitter;
+use super::credentials::CertificateUser;
 use super::local_call;
 use super::response::{
     JSON, json_response, new_response, read_body, set_header, status_code, streamed_body, text_response,
@@ -50,6 +51,7 @@ use super::response::{
 use crate::admission::{Account, Ticket};
 use crate::grpc::Grpc;
 use crate::grpc::request_body::RequestBody;
+use crate::server::credentials::VerifiedUser;
 use crate::server::runtimes::LongWork;
 
 /// The start of every path in the annotations.
@@ -233,13 +235,19 @@ fn paths(method: &MethodDescriptor, annotation: &ExtensionDescriptor) -> Vec<Str
         .collect()
 }
 
-/// Wraps a message in a gRPC request on behalf of an HTTP request. As in etcd, the client's certificate is
-/// not passed on as a credential.
+/// Wraps a message in a gRPC request on behalf of an HTTP request. The client's certificate is passed on
+/// only if it [authenticates its user](super::credentials).
 pub fn grpc_request<T>(head: &Parts, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     *request.metadata_mut() = metadata(&head.headers);
     if let Some(ticket) = head.extensions.get::<Ticket>() {
         request.extensions_mut().insert(ticket.clone());
+    }
+    if let Some(CertificateUser(name)) = head.extensions.get() {
+        request.extensions_mut().insert(name.clone());
+    }
+    if let Some(user) = head.extensions.get::<VerifiedUser>() {
+        request.extensions_mut().insert(user.clone());
     }
     request
 }

@@ -61,7 +61,7 @@ pub(super) fn history_lines(changes: &[Change], keys_only: bool) -> String {
         let stamp = change.stamp.as_ref().unwrap_or(&unknown);
         let time = format_time(stamp.time_ms);
         let _ = write!(lines, "{}\t{}\t", kv.mod_revision, time.as_deref().unwrap_or("-"));
-        for name in [&stamp.user, &stamp.client] {
+        for name in [&stamp.user, &stamp.origin()] {
             match name.as_str() {
                 "" => lines.push('-'),
                 // A user who is named `-` must not look anonymous.
@@ -149,11 +149,11 @@ mod tests {
             ..Change::default()
         };
         let stamp = Stamp {
-            label: String::new(),
             time_ms: 1000,
             user: "-".to_string(),
             client: "a\tb".to_string(),
             cause: Cause::LeaseExpired.into(),
+            ..Stamp::default()
         };
         assert_eq!(
             history_lines(&[change(None), change(Some(stamp))], false),

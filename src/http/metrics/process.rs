@@ -71,10 +71,10 @@ fn certificates(page: &mut MetricsText, server: &Server) {
     page.head(
         "gauge",
         name,
-        "Expiry time of this port's certificate, in seconds since the Unix epoch.",
+        "Next expiry of this port's own certificate, its CAs or its clients' certificates, in seconds since the Unix epoch.",
     );
-    for (port, tls) in server.certificates() {
-        page.sample(name, &[("port", port)], tls.not_after());
+    for expiry in server.certificates().expiries() {
+        page.sample(name, &[("port", expiry.port), ("kind", expiry.kind)], expiry.at);
     }
 }
 

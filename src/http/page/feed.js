@@ -137,9 +137,13 @@ export class GatewayClient {
   }
 
   async logIn(name, password) {
-    // An expired token must not be sent along.
-    this.token = null;
-    this.token = (await this.call("/v3/auth/authenticate", { name, password })).token;
+    const { token } = await this.call("/v3/auth/authenticate", { name, password });
+    await this.actAs(name, token);
+  }
+
+  /** Without a token, the browser's certificate must authenticate the user. */
+  async actAs(name, token) {
+    this.token = token;
     Object.assign(this, await readPermissions(this, name));
     this.user = name;
   }

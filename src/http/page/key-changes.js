@@ -25,7 +25,7 @@ function parseChange({ kv, deleted = false, sub_revision: sub = 0, stamp, author
     time: hasTime ? formatMoment(date.getTime()) : "–",
     utc: hasTime && date.toISOString(),
     user: author(stamp?.user),
-    client: author(stamp?.client),
+    client: author(stamp?.address ? `${stamp.client} (${stamp.address})` : stamp?.client),
   };
 }
 

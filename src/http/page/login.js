@@ -1,12 +1,45 @@
-// The login dialog. The token is kept in memory only.
+// The user of the page: from the login dialog, from before a reload, or from the browser's certificate.
+//
+// The token is kept in the tab's session storage, which the browser discards with the tab.
 
 import { $, setText } from "./dom.js";
 
-/** Calls `onLogin` after each successful login. */
+const SESSION = "pontoon-session";
+
+/** Calls `onLogin` whenever the user has changed. */
 export function setUpLogin(feed, gateway, onLogin) {
-  feed.addEventListener("hello", ({ detail }) => ($("login-open").hidden = !detail.auth));
-  // A reload discards the token, and everything that the user has read.
-  $("logout").addEventListener("click", () => location.replace(location.pathname));
+  const showUser = () => {
+    setText($("login-open"), gateway.user);
+    // A certificate cannot be logged out.
+    $("logout").hidden = !gateway.token;
+    $("login-needed").hidden = true;
+    onLogin();
+  };
+  const session = JSON.parse(sessionStorage.getItem(SESSION));
+  // The views send their first requests before the member's `hello` event.
+  gateway.token = session?.token ?? null;
+
+  feed.addEventListener("hello", async ({ detail }) => {
+    $("login-open").hidden = !detail.auth;
+    if (!detail.auth || gateway.user) return;
+    const candidates = [session, detail.user && { user: detail.user, token: null }].filter(Boolean);
+    for (const { user, token } of candidates) {
+      try {
+        await gateway.actAs(user, token);
+        return showUser();
+      } catch (error) {
+        // After a network error, the next member's `hello` repeats this.
+        if (!error.kind) return;
+        sessionStorage.removeItem(SESSION);
+        gateway.token = null;
+      }
+    }
+  });
+  $("logout").addEventListener("click", () => {
+    sessionStorage.removeItem(SESSION);
+    // A reload discards everything that the user has read.
+    location.replace(location.pathname);
+  });
   gateway.onLoginRequired = () => ($("login-needed").hidden = false);
   for (const id of ["login-open", "login-now"]) $(id).addEventListener("click", () => $("login").showModal());
   $("login")
@@ -19,12 +52,10 @@ export function setUpLogin(feed, gateway, onLogin) {
       } catch (error) {
         return setText($("login-says"), error.message);
       }
+      sessionStorage.setItem(SESSION, JSON.stringify({ user: gateway.user, token: gateway.token }));
       $("password").value = "";
       setText($("login-says"), "");
-      setText($("login-open"), gateway.user);
-      $("logout").hidden = false;
-      $("login-needed").hidden = true;
       $("login").close();
-      onLogin();
+      showUser();
     });
 }

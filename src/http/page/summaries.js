@@ -94,7 +94,7 @@ export function describeAuthor({ oldest: { stamp, isHidden, time, label }, newes
   const user = isHidden ? (revisions > 1 ? "other users" : "another user") : stamp.user;
   const parts = [
     user && `by ${user}`,
-    stamp.client && `from ${stamp.client}`,
+    stamp.client && `from ${stamp.address ?? stamp.client}`,
     label && (parseUndoId(label) ? `as ${label}` : `with the label ${label}`),
     time && `at ${formatMoment(time)}`,
     newest.time - time >= 1000 && `for ${formatDuration(newest.time - time)}`,

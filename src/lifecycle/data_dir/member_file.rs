@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use pontoon_store::state::{EFFECT_LEVEL, HISTORY_LEVEL, LABEL_LEVEL, USER_REVISION_LEVEL};
+use pontoon_store::state::{EFFECT_LEVEL, HISTORY_LEVEL, LABEL_LEVEL, TOKEN_LEVEL, USER_REVISION_LEVEL};
 use serde::{Deserialize, Serialize};
 
 use super::durable_fs::{cannot_write, ignore_missing, replace_file};
@@ -22,8 +22,10 @@ const FORMAT_WITH_STAMPS: u32 = 2;
 const FORMAT_WITH_USER_REVISIONS: u32 = 3;
 /// The format whose log must be applied with effect limits.
 const FORMAT_WITH_EFFECT_LIMITS: u32 = 4;
-/// The newest format, whose log must be applied with labels. A member rejects anything newer.
-const FORMAT: u32 = 5;
+/// The format whose log must be applied with labels.
+const FORMAT_WITH_LABELS: u32 = 5;
+/// The newest format, whose state has tokens. A member rejects anything newer.
+const FORMAT: u32 = 6;
 
 pub(super) const COPY: &str = "member.copy";
 /// Begins the first line, which has the CRC-32C of all further lines.
@@ -173,7 +175,8 @@ impl MemberFile {
             HISTORY_LEVEL..USER_REVISION_LEVEL => FORMAT_WITH_STAMPS,
             USER_REVISION_LEVEL..EFFECT_LEVEL => FORMAT_WITH_USER_REVISIONS,
             EFFECT_LEVEL..LABEL_LEVEL => FORMAT_WITH_EFFECT_LIMITS,
-            LABEL_LEVEL.. => FORMAT,
+            LABEL_LEVEL..TOKEN_LEVEL => FORMAT_WITH_LABELS,
+            TOKEN_LEVEL.. => FORMAT,
         };
         if self.format >= needed {
             return Ok(());

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::voters::query_others;
 use super::{Pod, Scales};
+use crate::audit::{self, Event, Object, Outcome};
 use crate::config::pod_ordinal;
 use crate::raft::peer_service::PeerInfo;
 use crate::server::Server;
@@ -68,7 +69,11 @@ async fn remove_surplus(pod: &Pod, server: &Server, me: &PeerInfo, scales: &Scal
         }
         let removal = Change::Remove(RemoveMember { id: member.id });
         match server.membership().change(removal).await {
-            Ok(_) => tracing::info!(member = member.name, "removed a member after a scale-down"),
+            Ok(_) => {
+                let object = Object::of_member(member.id).with("name", &member.name);
+                audit::record(Event::of_cluster("Cluster.MemberRemove", object, Outcome::Ok));
+                tracing::info!(member = member.name, "removed a member after a scale-down");
+            }
             Err(error) => tracing::info!(member = member.name, %error, "deferred the removal of a member"),
         }
     }

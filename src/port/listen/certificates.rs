@@ -10,7 +10,7 @@ use pontoon_transport::tls::{ClientTls, Options, ServerTls};
 
 use super::bind::{BoundListener, Socket};
 use crate::config::{Config, Tls};
-use crate::server::PresentedCertificates;
+use crate::server::CertificatesInUse;
 use crate::server::members::ClusterKeys;
 
 /// The TLS configuration for each direction, or `None` where TLS is disabled.
@@ -75,13 +75,8 @@ impl Certificates {
         Ok(sockets)
     }
 
-    /// The certificates that this member presents, by port.
-    pub fn presented(&self) -> PresentedCertificates {
-        let ports = [("client", &self.clients), ("peer", &self.peers)];
-        ports
-            .into_iter()
-            .filter_map(|(port, tls)| Some((port, tls.clone()?)))
-            .collect()
+    pub fn in_use(&self) -> CertificatesInUse {
+        CertificatesInUse::new(self.clients.clone(), self.peers.clone(), self.to_peers.clone())
     }
 }
 

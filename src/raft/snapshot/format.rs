@@ -20,7 +20,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use pontoon_store::state::{EFFECT_LEVEL, HISTORY_LEVEL, LABEL_LEVEL, StoredRecord, USER_REVISION_LEVEL};
+use pontoon_store::state::{
+    EFFECT_LEVEL, HISTORY_LEVEL, LABEL_LEVEL, StoredRecord, TOKEN_LEVEL, USER_REVISION_LEVEL,
+};
 use pontoon_store::storage::fs::{File, Fs, in_file, is_damage, write_paced};
 use pontoon_store::storage::{DamagedBlock, ValuePointer};
 
@@ -29,8 +31,10 @@ use crate::raft::SnapshotMeta;
 use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
 
 const MAGIC: &[u8; 8] = b"PONTOON\x02";
-/// The newest format. Its stamps may have labels, and the log after it must be applied with them.
-const FORMAT: u32 = 6;
+/// The newest format. It may have tokens, and the log after it must be applied with them.
+const FORMAT: u32 = 7;
+/// Its stamps may have labels, and the log after it must be applied with them.
+const FORMAT_WITH_LABELS: u32 = 6;
 /// Has the content of format 4, but the log after it must be applied with effect limits.
 const FORMAT_WITH_EFFECT_LIMITS: u32 = 5;
 /// Differs from format 3 only in that it has the auth revisions of users.
@@ -73,6 +77,8 @@ impl Format {
             FORMAT_WITH_USER_REVISIONS
         } else if feature_level < LABEL_LEVEL {
             FORMAT_WITH_EFFECT_LIMITS
+        } else if feature_level < TOKEN_LEVEL {
+            FORMAT_WITH_LABELS
         } else {
             FORMAT
         })

@@ -3,11 +3,10 @@
 //! A client sends its password once and receives a token, which it sends with every later request. As in
 //! etcd, there are two kinds of tokens:
 //!
-//! * **Simple tokens** (the default) are granted through the log, so that every member has them, but are not
-//!   part of the state. Each member keeps them in memory ([`TokenStore`]) and drops tokens that have not been
-//!   used for a while. After a restart, clients must authenticate again, which etcd's clients do
-//!   automatically. A token's suffix is the index of the log entry that granted it, so a lagging member waits
-//!   until it has applied that entry instead of rejecting the token.
+//! * **Simple tokens** (the default) are granted through the log, and their hashes are part of the state. They
+//!   stay valid on every member for as long as they are in use ([`token_lifetime`]). Below feature level 8, each
+//!   member keeps them in memory instead ([`TokenStore`]). A token's suffix is the index of the log entry that
+//!   granted it, so a lagging member waits until it has applied that entry instead of rejecting the token.
 //! * **Signed tokens** ([`jwt`]) contain the user name and need no server-side state.
 //!
 //! A user with a public key sends a [`LoginProof`] in place of the password ([`key_login`]).
@@ -18,26 +17,31 @@ pub mod jwt;
 pub mod key_login;
 pub mod restored;
 pub mod root_password;
+pub mod token_lifetime;
 mod tokens;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use pontoon_proto::error::Error;
 use pontoon_proto::login_proof::LoginProof;
 use pontoon_proto::pb::pontoon::command::Authenticate;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
-use pontoon_store::state::Reader;
 use pontoon_store::state::auth::{Auth, Principal};
+use pontoon_store::state::{Reader, TOKEN_LEVEL};
 use pontoon_store::threads;
 use tokio::sync::watch;
 
 use self::jwt::{Claims, Jwt};
+use self::token_lifetime::TokenUse;
 pub use self::tokens::TokenStore;
 use super::credentials::{Caller, Credentials, VerifiedUser};
 use super::proposals::{OnBehalfOf, Proposer};
 use crate::admission::{Account, Admission, Resource};
+use crate::raft::identity::Identity;
+use crate::raft::replica::Replica;
 use crate::traces::{Phase, phase};
 
 /// The number of random letters in a token, as in etcd. 16 letters from an alphabet of 52 give more than 90
@@ -53,13 +57,17 @@ pub struct AuthSettings {
     pub bcrypt_cost: u32,
     /// `--client-cert-auth`: the common name of a client certificate is the user name.
     pub by_certificate: bool,
+    /// The memory that the stored tokens may take.
+    pub token_bytes: u64,
 }
 
 /// Resolves credentials to users. Cheap to clone.
 #[derive(Clone)]
 pub struct Authenticator {
     reader: Reader,
+    identity: Arc<Identity>,
     tokens: Arc<TokenStore>,
+    token_use: Arc<TokenUse>,
     /// Set if signed tokens are configured.
     jwt: Option<Arc<Jwt>>,
     applied: watch::Receiver<u64>,
@@ -69,20 +77,21 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// Checks credentials against the users that `reader` sees.
+    /// Checks credentials against the users that `replica` has applied.
     pub fn new(
-        reader: Reader,
+        replica: &Replica,
         tokens: Arc<TokenStore>,
         jwt: Option<Arc<Jwt>>,
-        applied: watch::Receiver<u64>,
         settings: AuthSettings,
         timeout: Duration,
     ) -> Self {
         Authenticator {
-            reader,
+            reader: replica.reader().clone(),
+            identity: replica.identity().clone(),
             tokens,
+            token_use: Arc::default(),
             jwt,
-            applied,
+            applied: replica.applied(),
             settings,
             timeout,
         }
@@ -102,6 +111,7 @@ impl Authenticator {
         let _phase = auth.enabled().then(|| phase(Phase::Auth));
         if let Some(verified) = credentials.verified_user.as_ref().filter(|_| auth.enabled()) {
             let current = auth.login_credentials(&verified.name);
+            credentials.ticket.set_user(&verified.name);
             return if current.is_some_and(|current| current.include(&verified.means)) {
                 Ok(Caller {
                     user: verified.name.clone(),
@@ -123,7 +133,7 @@ impl Authenticator {
             }),
             (None, None, _) => Ok(Caller::default()),
         }?;
-        credentials.ticket.account().set_user(&caller.user);
+        credentials.ticket.set_user(&caller.user);
         Ok(caller)
     }
 
@@ -137,12 +147,34 @@ impl Authenticator {
         Ok(means.map(|means| VerifiedUser { name, means }))
     }
 
+    /// Checks a password that a request carries in place of a token. Adds no log entry.
+    pub async fn verify_password(
+        &self,
+        account: &Account,
+        name: &str,
+        password: &str,
+    ) -> Result<VerifiedUser, Error> {
+        let auth = self.reader.auth();
+        self.check_password(account, &auth, name, password).await?;
+        Ok(VerifiedUser {
+            name: name.to_string(),
+            means: auth.login_credentials(name).ok_or(Error::AuthFailed)?,
+        })
+    }
+
     async fn simple_token_caller(&self, token: &str) -> Result<Caller, Error> {
-        self.wait_token_applied(token).await?;
+        let (secret, index) = token.rsplit_once('.').ok_or(Error::InvalidAuthToken)?;
+        self.wait_applied(index.parse().map_err(|_| Error::InvalidAuthToken)?)
+            .await?;
         // Read the revision first. If the user is deleted between the two reads, apply detects the stale
         // revision.
         let revision = self.reader.auth().revision();
-        let user = self.tokens.user(token).ok_or(Error::InvalidAuthToken)?;
+        let hash = token_lifetime::hash(self.identity.cluster_id(), secret);
+        let stored = self.reader.token_user(&hash);
+        let user = stored
+            .inspect(|_| self.token_use.record_use(hash))
+            .or_else(|| self.tokens.user(token))
+            .ok_or(Error::InvalidAuthToken)?;
         Ok(Caller { user, revision })
     }
 
@@ -163,11 +195,7 @@ impl Authenticator {
     }
 
     /// Waits until the entry that granted a token is applied here.
-    async fn wait_token_applied(&self, token: &str) -> Result<(), Error> {
-        let index = token
-            .rsplit_once('.')
-            .and_then(|(_, index)| index.parse::<u64>().ok());
-        let index = index.ok_or(Error::InvalidAuthToken)?;
+    async fn wait_applied(&self, index: u64) -> Result<(), Error> {
         if *self.applied.borrow() >= index {
             return Ok(());
         }
@@ -185,10 +213,10 @@ impl Authenticator {
         &self,
         account: &Account,
         proposer: &Proposer,
-        cluster_id: u64,
         name: &str,
         password: &str,
     ) -> Result<String, Error> {
+        let cluster_id = self.identity.cluster_id();
         let proof = LoginProof::parse(password);
         for _ in 0..MAX_LOGIN_ATTEMPTS {
             let auth = self.reader.auth();
@@ -209,10 +237,11 @@ impl Authenticator {
             if let (Some(jwt), None) = (&self.jwt, &key) {
                 return self.issue_jwt(jwt, name, auth.revision());
             }
+            let secret = random_secret();
             let login = Op::Authenticate(Authenticate {
                 name: name.to_string(),
-                secret: random_secret(),
                 key,
+                ..self.token_fields(&secret)
             });
             let unauthenticated = Principal {
                 user: "",
@@ -226,7 +255,7 @@ impl Authenticator {
                 Ok(Response::Authenticated(granted)) => {
                     return match &self.jwt {
                         Some(jwt) => self.issue_jwt(jwt, name, auth.revision()),
-                        None => Ok(granted.token),
+                        None => Ok(secret.clone() + granted.token.trim_prefix(secret.as_str())),
                     };
                 }
                 Ok(_) => return Err(Error::AuthFailed),
@@ -235,6 +264,23 @@ impl Authenticator {
             }
         }
         Err(Error::AuthOldRevision)
+    }
+
+    /// The fields of a login that identify its token. The secret enters the log only below [`TOKEN_LEVEL`].
+    fn token_fields(&self, secret: &str) -> Authenticate {
+        if self.reader.feature_level() < TOKEN_LEVEL {
+            return Authenticate {
+                secret: secret.to_string(),
+                ..Authenticate::default()
+            };
+        }
+        let hash = token_lifetime::hash(self.identity.cluster_id(), secret);
+        self.token_use.record_login(hash);
+        Authenticate {
+            token_hash: Bytes::copy_from_slice(&hash),
+            max_token_bytes: self.settings.token_bytes,
+            ..Authenticate::default()
+        }
     }
 
     /// Issues a signed token for a user who was verified at an auth revision. Such a token is valid at one

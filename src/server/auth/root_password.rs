@@ -1,4 +1,4 @@
-//! `--root-password-file`: enables authentication before a member serves its first client.
+//! `--root-password-file` and `--require-auth`: enable authentication before a member serves its first client.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,11 +18,14 @@ use crate::server::Server;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The password for the user `root`. It does not implement `Debug`, so that it cannot be logged.
-pub struct RootPassword(String);
+pub struct RootPassword(Option<String>);
 
 impl RootPassword {
+    /// The user authenticates with a certificate, until it is given a password.
+    pub const NONE: RootPassword = RootPassword(None);
+
     pub fn read(file: &Path) -> anyhow::Result<RootPassword> {
-        let password = read_password(file).map(RootPassword);
+        let password = read_password(file).map(Some).map(RootPassword);
         password.with_context(|| format!("--root-password-file {}", file.display()))
     }
 
@@ -44,10 +47,7 @@ impl RootPassword {
             _ if auth.enabled() => return Ok(()),
             Err(_) => Change::UserAdd(AuthUserAddRequest {
                 name: ROOT.to_string(),
-                hashed_password: server
-                    .authenticator()
-                    .hash_password(&Account::unlimited(), self.0.clone())
-                    .await?,
+                hashed_password: self.hash(server).await?,
                 ..Default::default()
             }),
             Ok(roles) if !roles.iter().any(|role| role == ROOT) => {
@@ -63,8 +63,19 @@ impl RootPassword {
             .propose(Op::Auth(AuthChange { change: Some(change) }))
             .await?;
         if is_last {
-            tracing::info!("enabled authentication, because --root-password-file is set");
+            tracing::info!("enabled authentication, because --root-password-file or --require-auth is set");
         }
         Ok(())
+    }
+
+    /// No password matches an empty hash.
+    async fn hash(&self, server: &Server) -> Result<String, Error> {
+        let Some(password) = self.0.clone() else {
+            return Ok(String::new());
+        };
+        server
+            .authenticator()
+            .hash_password(&Account::unlimited(), password)
+            .await
     }
 }

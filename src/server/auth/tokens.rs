@@ -1,4 +1,4 @@
-//! The simple tokens that a member holds.
+//! The simple tokens that were granted below feature level 8, which a member holds only in memory.
 //!
 //! Every login adds a token on every member. Tokens are not charged like stored data, because root must be able to
 //! log in to a full cluster. They have a fixed share of the memory instead. When that is full, the least recently

@@ -54,7 +54,7 @@ use self::awaited::AwaitedOutcome;
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
 use self::window::Place;
 use super::credentials::{Caller, Credentials};
-use super::{MAX_AUTH_ATTEMPTS, Server};
+use super::{MAX_AUTH_ATTEMPTS, Server, audited};
 use crate::admission::{Account, Permit, Resource, Ticket};
 use crate::metrics::Metrics;
 use crate::raft::CommandResult;
@@ -139,19 +139,26 @@ impl Proposer {
 
     /// Proposes a command on behalf of the cluster itself: not subject to permissions.
     pub async fn propose(&self, op: Op) -> Result<Response, Error> {
-        self.submit(OnBehalfOf::Cluster, None, op).await
+        let change = audited::describe(&op);
+        let result = self.submit(OnBehalfOf::Cluster, None, op).await;
+        audited::record_own(change, &result);
+        result
     }
 
     /// Like [`Proposer::propose`], for a follower that may be unable to apply the command. Makes one attempt,
     /// and returns the leader's response.
     pub async fn propose_without_applying(&self, op: Op) -> Result<Response, Error> {
+        let change = audited::describe(&op);
         let command = self.encode(op, self.header(OnBehalfOf::Cluster, None))?;
-        match tokio::time::timeout(self.limits.timeout, self.replica.forward_one(command)).await {
+        let result = match tokio::time::timeout(self.limits.timeout, self.replica.forward_one(command)).await
+        {
             Ok(Ok(reply)) => reply.response,
             Ok(Err(ProposeError::NotProposed(_))) => Err(Error::NoLeader),
             Ok(Err(ProposeError::NoSpace(_))) => Err(Error::NoSpace),
             Ok(Err(ProposeError::Unknown(_))) | Err(_) => Err(Error::Timeout),
-        }
+        };
+        audited::record_own(change, &result);
+        result
     }
 }
 
@@ -160,6 +167,9 @@ impl Server {
     /// checked again.
     pub async fn write_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
         self.long_work.throttle().note_other_request();
+        if let Some((_, object)) = audited::describe(&op) {
+            credentials.ticket.audit().add_change(object);
+        }
         let label = credentials.label.as_deref().map(str::parse::<Label>);
         let label = label.transpose().map_err(|_| Error::InvalidLabel)?;
         let account = credentials.ticket.account();
@@ -240,13 +250,16 @@ impl Proposer {
             OnBehalfOf::User(principal) => (false, principal.user, principal.revision),
         };
         let label = writer.and_then(|writer| writer.label);
+        let account = writer.map(|writer| writer.account);
+        let named = account.filter(|account| account.common_name().is_some());
         Header {
             id: rand::random(),
             max_txn_ops: self.limits.txn_ops,
             system,
             user: user.to_string(),
             auth_revision,
-            client: writer.map_or("", |writer| writer.account.name()).to_string(),
+            client: account.map_or("", Account::name).to_string(),
+            address: named.map_or("", Account::address).to_string(),
             label: label.map(Label::to_string).unwrap_or_default(),
             ..Header::default()
         }

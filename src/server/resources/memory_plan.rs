@@ -41,8 +41,10 @@ const MAX_BUFFERS: Fraction = Fraction(3, 16);
 /// A member that catches up fills all three stages. They take half the share of the buffers, because it also
 /// holds the entries that it is receiving, reading and writing.
 const MAX_STAGE: Fraction = Fraction(1, 32);
-/// Enough for 10,000 tokens with a limit of 128 MiB.
+/// Enough for 3,000 tokens with a limit of 128 MiB.
 const MAX_TOKENS: Fraction = Fraction(1, 64);
+/// Their expiry examines all tokens in one command.
+const MAX_TOKEN_BYTES: u64 = 32 * MIB;
 /// Caches allocate only as they fill, so oversized ones must not leave a small store without memory.
 const MIN_POOL: Fraction = Fraction(1, 4);
 /// The share of the pool for the footprint. Deletes use the rest until a compaction.
@@ -80,7 +82,7 @@ impl MemoryPlan {
 
     /// The memory for simple auth tokens.
     pub fn token_bytes(&self) -> usize {
-        usize::try_from(MAX_TOKENS.of(self.limit)).unwrap_or(usize::MAX)
+        usize::try_from(MAX_TOKEN_BYTES.min(MAX_TOKENS.of(self.limit))).unwrap_or(usize::MAX)
     }
 
     /// The size of all caches together.

@@ -225,26 +225,31 @@ pub struct Requests {
 
 impl Requests {
     /// Handles a client's request. If the caller could not be authenticated, a create request is rejected
-    /// with that error. An empty request is ignored.
-    pub async fn send(&self, caller: Result<Caller, Error>, request: WatchRequest) -> Result<(), Error> {
-        match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => self.create(caller, &create).await,
-            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id).await,
-            Some(RequestUnion::ProgressRequest(_)) => self.progress().await,
-            None => Ok(()),
+    /// with that error. An empty request is ignored. Returns the reason for a rejection.
+    pub async fn send(
+        &self,
+        caller: Result<Caller, Error>,
+        request: &WatchRequest,
+    ) -> Result<Option<String>, Error> {
+        match &request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => return self.create(caller, create).await,
+            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id).await?,
+            Some(RequestUnion::ProgressRequest(_)) => self.progress().await?,
+            None => {}
         }
+        Ok(None)
     }
 
-    /// Creates or rejects a watcher. Either way, one response with `created` is sent before any event.
+    /// Creates or rejects a watcher. Either way, one response with `created` is sent before any event. Returns
+    /// the reason for a rejection.
     pub async fn create(
         &self,
         caller: Result<Caller, Error>,
         request: &WatchCreateRequest,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<String>, Error> {
         self.queue.wait_for_room().await?;
         let admitted = self.admit(caller, request).await;
-        self.hub.create(self.stream, admitted, request, Instant::now());
-        Ok(())
+        Ok(self.hub.create(self.stream, admitted, request, Instant::now()))
     }
 
     async fn admit(

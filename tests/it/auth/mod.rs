@@ -1,9 +1,12 @@
 //! Authentication and authorization.
 
+mod audit;
 mod concurrent_changes;
+mod http_credentials;
 mod jwt;
 mod noninterference;
 mod permissions;
 mod rbac;
 mod root_password;
+pub mod tokens;
 mod user_keys;

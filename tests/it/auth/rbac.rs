@@ -418,8 +418,8 @@ async fn unknown_tokens_do_not_block_other_requests() {
 async fn await_token_expiry(cluster: &Cluster, ttl: Duration) {
     let token = log_in(cluster, 0, "alice", "a").await.unwrap();
     wait_for(PATIENCE, "a token to expire", || async {
-        // Each use renews the token, so the polling interval cannot be shorter.
-        tokio::time::sleep(ttl).await;
+        // Each use renews the token, so the polling interval must be longer than its TTL.
+        tokio::time::sleep(2 * ttl).await;
         let reads = (0..cluster.members.len()).map(|member| get(cluster, member, Some(&token), "a"));
         let reads = futures::future::join_all(reads).await;
         let mut errors = reads.into_iter().map(Result::err);

@@ -14,6 +14,8 @@
 //! transaction that exceeded its effect limit by copying those values, and a put.
 //! `data-dir-5-killed.tar.gz` has format 5 and a snapshot of format 6. Its first put had a label while the level
 //! was held at 6. The 60 labeled puts after it are in its snapshot and its log.
+//! `data-dir-6-killed.tar.gz` has format 6 and a snapshot of format 7, with one token in its snapshot and another in
+//! its log.
 //! `data-dir-0.4.0.tar.gz` has the keys, lease, user and role of the format 1 fixtures. 0.4.0 wrote it, and
 //! was killed.
 //! `data-dir-0.5.0.tar.gz` and `data-dir-0.6.0.tar.gz` are the same for those releases. The second versions of
@@ -30,6 +32,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::api::history::{all_changes, summaries};
+use crate::auth::tokens::is_valid;
 use crate::faults::crash::{assert_members_equal, await_progress, check_history};
 use crate::faults::failover::move_leader;
 use crate::storage::backup::{all, fill, succeeds};
@@ -354,6 +357,23 @@ async fn format_5_data_directory_opens_with_its_labels() {
                 .log()
                 .contains("cannot lower the cluster's level")
         );
+    }
+}
+
+/// Both with the stored applied state, and without it.
+#[test]
+async fn format_6_data_directory_opens_with_its_tokens() {
+    for is_state_deleted in [false, true] {
+        let mut cluster = Cluster::prepare(1, &[]).await;
+        unpack("data-dir-6-killed.tar.gz", &cluster.members[0].data_dir());
+        if is_state_deleted {
+            std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
+        }
+        cluster.spawn(0);
+        for token in ["QojfBsAxkhKSPhSi.7", "JvLrgxRtdVVzYBRx.33"] {
+            assert!(is_valid(&cluster, 0, token).await, "{token}");
+        }
+        assert!(!is_valid(&cluster, 0, "abcdefghijklmnop.1").await);
     }
 }
 

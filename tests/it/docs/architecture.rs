@@ -32,7 +32,8 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Modules that any module may import.
-const COMMON: [&str; 6] = [
+const COMMON: [&str; 7] = [
+    "audit",
     "fraction",
     "process",
     "tasks",

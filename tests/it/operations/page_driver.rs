@@ -64,12 +64,12 @@ impl Page {
         self.browser.go(&format!("{}/#/{route}", self.url)).await;
     }
 
-    /// Loads the current URL from scratch.
+    /// Loads the current URL from scratch, which keeps the login.
     pub async fn reload(&self) {
         let address = self.browser.run("return location.href").await;
         self.browser.go("about:blank").await;
         self.browser.go(address.as_str().unwrap()).await;
-        self.log_in().await;
+        self.shows("#login-open", "root").await;
     }
 
     /// Checks that the view fits a wide and a narrow window. Saves screenshots in both themes if

@@ -88,7 +88,7 @@ async fn url_scheme_selects_tls_for_each_listener() {
     let page = get(&metrics[0], "/metrics").await.text();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     for port in ["client", "peer"] {
-        let name = format!("pontoon_certificate_expiry_timestamp_seconds{{port=\"{port}\"}} ");
+        let name = format!("pontoon_certificate_expiry_timestamp_seconds{{port=\"{port}\",kind=\"own\"}} ");
         let ends = page.lines().find_map(|line| line.strip_prefix(&name));
         let ends: u64 = ends.and_then(|ends| ends.parse().ok()).unwrap();
         assert!(ends > now.as_secs(), "{port}: {ends}");

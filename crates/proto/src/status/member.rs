@@ -199,8 +199,11 @@ pub struct Resources {
     /// The footprint above which the member raises NOSPACE.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub index_limit: Option<u64>,
-    /// The earliest expiry of its certificates, in seconds since the Unix epoch.
+    /// The earliest expiry of the certificates that it depends on, in seconds since the Unix epoch.
     pub certificate_expires: Option<i64>,
+    /// Which certificate that is, such as "its peer CA".
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiring_certificate: Option<String>,
     /// Why its peer port needs no credentials, although its clients do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_peer_port: Option<String>,

@@ -94,7 +94,18 @@ pub(super) fn apply_op(
             if let Some(login) = &request.key {
                 auth::accept_key_login(write, &request.name, login)?;
             }
+            if !request.token_hash.is_empty() {
+                auth::tokens::grant(write, position.index, request, auth.revision());
+            }
             Ok(Response::Authenticated(granted))
+        }
+        Some(Op::RenewTokens(request)) => {
+            auth::tokens::renew(write, position.index, &request.hashes);
+            Ok(Response::Done(Done {}))
+        }
+        Some(Op::ExpireTokens(request)) => {
+            auth::tokens::expire(write, request.until_index);
+            Ok(Response::Done(Done {}))
         }
         Some(Op::LeaseGrant(request)) => Ok(Response::LeaseGrant(lease::grant(
             write, request, position, leases,
@@ -125,10 +136,12 @@ pub(super) fn apply_op(
     }
 }
 
-/// Returns a command's effect on auth tokens. It depends only on the command and its response, so it is the
+/// Returns a command's effect on the tokens in memory. It depends only on the command and its response, so it is the
 /// same on every member.
 pub(super) fn token_change(op: Option<&Op>, response: &Result<Response, Error>) -> Option<TokenChange> {
-    if let Ok(Response::Authenticated(granted)) = response {
+    if let (Some(Op::Authenticate(login)), Ok(Response::Authenticated(granted))) = (op, response)
+        && login.token_hash.is_empty()
+    {
         return Some(TokenChange::Granted(granted.clone()));
     }
     let Some(Op::Auth(AuthChange { change })) = op.filter(|_| response.is_ok()) else {

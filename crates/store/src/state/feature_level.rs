@@ -19,7 +19,7 @@
 //! | 5 | an auth revision for each user ([`USER_REVISION_LEVEL`]); dates for recovery ([`RECOVERY_LEVEL`]) |
 //! | 6 | a limit on the effect of a command ([`EFFECT_LEVEL`]) |
 //! | 7 | labels in stamps ([`LABEL_LEVEL`]) |
-//! | 8 | members authenticate each other ([`PEER_AUTH_LEVEL`]) |
+//! | 8 | members authenticate each other ([`PEER_AUTH_LEVEL`]); stored tokens ([`TOKEN_LEVEL`]); [`ADDRESS_LEVEL`] |
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
@@ -49,6 +49,10 @@ pub const EFFECT_LEVEL: u32 = 6;
 pub const LABEL_LEVEL: u32 = 7;
 /// The first level at which members authenticate each other once clients need credentials.
 pub const PEER_AUTH_LEVEL: u32 = 8;
+/// The first level at which simple tokens are part of the state.
+pub const TOKEN_LEVEL: u32 = 8;
+/// The first level at which a stamp has the address of a client with a certificate.
+pub const ADDRESS_LEVEL: u32 = 8;
 
 /// The command that raises the cluster's level.
 pub fn raise_command(level: u32) -> Op {

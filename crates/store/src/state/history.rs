@@ -11,6 +11,7 @@ use pontoon_proto::pb::pontoon::client::{
 use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
 
+use super::feature_level::ADDRESS_LEVEL;
 use super::outcome::header;
 use super::{LABEL_LEVEL, ReadError, Reader, clock};
 use crate::mvcc::{EncodedStamp, KeyRange, Revision, Version, Versions};
@@ -43,22 +44,30 @@ impl Stamper {
         } else {
             ""
         };
+        let new_address = if feature_level >= ADDRESS_LEVEL {
+            header.address.as_str()
+        } else {
+            ""
+        };
         let Stamp {
             time_ms,
             user,
             client,
             cause,
             label,
+            address,
         } = &mut self.last;
         if (*time_ms, *cause) != (header.time_ms, new_cause)
             || *user != header.user
             || *client != header.client
             || label != new_label
+            || address != new_address
         {
             (*time_ms, *cause) = (header.time_ms, new_cause);
             user.clone_from(&header.user);
             client.clone_from(&header.client);
             new_label.clone_into(label);
+            new_address.clone_into(address);
             self.encoded = None;
         }
         Some(

@@ -32,8 +32,8 @@ pub struct ApplyOutcome {
     pub counts: OpCounts,
 }
 
-/// A change to the set of valid auth tokens. Tokens are not part of the replicated state: each member keeps
-/// them in memory and updates them from the log.
+/// A change to the tokens that were granted below [`TOKEN_LEVEL`](super::TOKEN_LEVEL). They are not part of the
+/// replicated state: each member keeps them in memory and updates them from the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenChange {
     /// A user authenticated and received this token.

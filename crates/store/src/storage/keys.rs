@@ -7,6 +7,8 @@
 //! | `A` | empty | `pontoon.command.AuthStatus` | `A` |
 //! | `K` | user name, zero byte, public key | signing time of the key's last login, i64 | `K alice 00 …` |
 //! | `R` | role name | `authpb.Role` | `R admin` |
+//! | `T` | empty | the memory of all tokens, u64, big-endian | `T` |
+//! | `T` | the hash of a token | `pontoon.command.TokenRecord` | `T 9f86d081…` |
 //! | `U` | user name | `authpb.User` | `U alice` |
 //! | `V` | user name, or empty for all | the first valid auth revision, u64, big-endian | `V alice` |
 //! | `c` | empty | where the clock went backwards (`state/clock.rs`) | `c` |
@@ -38,6 +40,7 @@ const PARENT: u8 = b'p';
 const AUTH_STATUS: u8 = b'A';
 const KEY_LOGIN: u8 = b'K';
 const ROLE: u8 = b'R';
+const TOKEN: u8 = b'T';
 const USER: u8 = b'U';
 const VALID_FROM: u8 = b'V';
 const REMOVED: u8 = b'r';
@@ -134,6 +137,19 @@ pub fn key_login(name: &str, blob: &[u8]) -> Bytes {
     [&name_key(KEY_LOGIN, name)[..], &[0], blob].concat().into()
 }
 
+pub fn token(hash: &[u8]) -> Bytes {
+    [&[TOKEN], hash].concat().into()
+}
+
+/// The key of the memory that all tokens take.
+pub fn token_total() -> Bytes {
+    Bytes::from_static(&[TOKEN])
+}
+
+pub fn tokens() -> Range<Bytes> {
+    after(&token_total())..prefix_range(TOKEN).end
+}
+
 fn name_key(prefix: u8, name: &str) -> Bytes {
     let mut key = BytesMut::with_capacity(1 + name.len());
     key.put_u8(prefix);
@@ -194,7 +210,7 @@ pub fn alarms() -> Range<Bytes> {
 
 /// The key spaces of unversioned records, which are small and kept entirely in memory. A new key space must
 /// be added here, or it is not loaded when the store is opened.
-pub fn records() -> [Range<Bytes>; 12] {
+pub fn records() -> [Range<Bytes>; 13] {
     [
         alarms(),
         prefix_range(CLOCK),
@@ -206,6 +222,7 @@ pub fn records() -> [Range<Bytes>; 12] {
         prefix_range(AUTH_STATUS),
         prefix_range(KEY_LOGIN),
         roles(),
+        prefix_range(TOKEN),
         users(),
         valid_from_records(),
     ]

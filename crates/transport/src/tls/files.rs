@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::chain::Roots;
-use super::x509::Fields;
+use super::expiry::Expiry;
 
 /// The TLS files of one side of a connection. An empty path means that the file is not configured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -40,13 +40,10 @@ impl Files {
         certificates(&self.cert)
     }
 
-    /// The expiry of the certificate, in seconds since the Unix epoch.
-    pub(crate) fn not_after(&self) -> anyhow::Result<i64> {
-        let chain = self.chain()?;
-        let context = || format!("{}: no certificate", self.cert.display());
-        let validity = Fields::split(&chain[0]).and_then(|fields| fields.decode_validity());
-        let (_, not_after) = validity.with_context(context)?;
-        Ok(not_after)
+    /// The expiry of the certificates. Unreadable ones are left out.
+    pub fn expiry(&self) -> Expiry {
+        let [chain, authorities] = [&self.cert, &self.ca].map(|path| certificates(path).unwrap_or_default());
+        Expiry::of(&chain, &authorities)
     }
 
     /// The private key.

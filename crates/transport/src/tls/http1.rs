@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::files::Reloading;
 use super::verifier::Verifier;
-use super::{Admission, ClientTls, Files, HandshakeThread, Protocol, client_config};
+use super::{Admission, ClientTls, Files, HandshakeThread, Loaded, Protocol, client_config};
 
 impl ClientTls {
     /// Offers only HTTP/1.1, and verifies servers against the CAs in the file `ca`.
@@ -17,7 +17,7 @@ impl ClientTls {
         let config = Reloading::new(files, |files| {
             let mut config = client_config(None, &Protocol::default(), Arc::new(Verifier::new(files)?))?;
             Arc::make_mut(&mut config).alpn_protocols = vec![b"http/1.1".to_vec()];
-            Ok(config)
+            Ok(Loaded::new(config, files.expiry()))
         })?;
         Ok(ClientTls {
             config,

@@ -18,6 +18,7 @@ mod certificate;
 mod chain;
 mod cluster_key;
 mod ecdsa;
+mod expiry;
 pub mod files;
 mod handshake_thread;
 mod http1;
@@ -53,6 +54,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 pub use self::admission::Admission;
 use self::admission::common_name;
 pub use self::cluster_key::ClusterKey;
+use self::expiry::ClientExpiries;
+pub use self::expiry::Expiry;
 pub use self::files::Files;
 use self::files::{Reloading, is_unset};
 use self::handshake_thread::HandshakeThread;
@@ -88,17 +91,24 @@ impl From<Files> for Options {
 
 /// The server side of TLS.
 pub struct ServerTls {
-    certificate: Reloading<LoadedCertificate>,
+    certificate: Reloading<Loaded<ServerConfig>>,
+    clients: ClientExpiries,
     admission: Admission,
     thread: HandshakeThread,
 }
 
-/// A configuration and the expiry of its certificate.
+/// The configuration that one version of the files gives.
 #[derive(Clone)]
-struct LoadedCertificate {
-    config: Arc<ServerConfig>,
-    /// The expiry, in seconds since the Unix epoch.
-    not_after: i64,
+struct Loaded<C> {
+    config: Arc<C>,
+    expiry: Arc<Expiry>,
+}
+
+impl<C> Loaded<C> {
+    fn new(config: Arc<C>, expiry: Expiry) -> Loaded<C> {
+        let expiry = Arc::new(expiry);
+        Loaded { config, expiry }
+    }
 }
 
 /// An accepted connection, with or without TLS.
@@ -118,11 +128,9 @@ impl ServerTls {
         let protocol = options.protocol;
         Ok(ServerTls {
             certificate: Reloading::new(options.files, move |files| {
-                Ok(LoadedCertificate {
-                    config: server_config(files, &protocol)?,
-                    not_after: files.not_after()?,
-                })
+                Ok(Loaded::new(server_config(files, &protocol)?, files.expiry()))
             })?,
+            clients: ClientExpiries::default(),
             admission: options.admission,
             thread: HandshakeThread::default(),
         })
@@ -134,9 +142,14 @@ impl ServerTls {
         Ok(ServerTls { thread, ..self })
     }
 
-    /// The expiry of the current certificate, in seconds since the Unix epoch.
-    pub fn not_after(&self) -> i64 {
-        self.certificate.get().not_after
+    pub fn expiry(&self) -> Arc<Expiry> {
+        self.certificate.get().expiry
+    }
+
+    /// The common name and the expiry of the client certificate that expires next, among the names that
+    /// `is_wanted` selects.
+    pub fn next_client_expiry(&self, now: i64, is_wanted: impl Fn(&str) -> bool) -> Option<(String, i64)> {
+        self.clients.next(now, is_wanted)
     }
 
     /// Performs the handshake. Returns the client's common name, if it presented a certificate.
@@ -180,6 +193,9 @@ impl ServerTls {
         self.admission.check_name(certificate)?;
         self.admission.check_address(certificate, remote).await?;
         let name = certificate.and_then(common_name).map(CommonName);
+        if let Some((CommonName(name), certificate)) = name.as_ref().zip(certificate) {
+            self.clients.record(name, certificate);
+        }
         Ok((stream, name))
     }
 }
@@ -230,7 +246,7 @@ fn key_pair(
 
 /// The client side of TLS.
 pub struct ClientTls {
-    config: Reloading<Arc<ClientConfig>>,
+    config: Reloading<Loaded<ClientConfig>>,
     admission: Admission,
     thread: HandshakeThread,
 }
@@ -259,7 +275,8 @@ impl ClientTls {
             config: Reloading::new(options.files, move |files| {
                 let verifier = verifier(files)?;
                 let own = (!is_unset(&files.cert)).then(|| certified_key(files, &protocol.provider()));
-                client_config(own.transpose()?, &protocol, verifier)
+                let config = client_config(own.transpose()?, &protocol, verifier)?;
+                Ok(Loaded::new(config, files.expiry()))
             })?,
             admission: options.admission,
             thread: HandshakeThread::default(),
@@ -273,9 +290,13 @@ impl ClientTls {
         Ok(ClientTls { thread, ..self })
     }
 
+    pub fn expiry(&self) -> Arc<Expiry> {
+        self.config.get().expiry
+    }
+
     async fn connect(self: Arc<Self>, host: String, stream: Stream) -> io::Result<client::TlsStream<Stream>> {
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
-        let stream = TlsConnector::from(self.config.get())
+        let stream = TlsConnector::from(self.config.get().config)
             .connect(name, stream)
             .await
             .map_err(with_plain_reason)?;

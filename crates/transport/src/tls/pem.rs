@@ -9,7 +9,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::chain::Roots;
 use super::files::Reloading;
 use super::verifier::Verifier;
-use super::{Admission, ClientTls, Files, HandshakeThread, Protocol, client_config, key_pair};
+use super::{
+    Admission, ClientTls, Expiry, Files, HandshakeThread, Loaded, Protocol, client_config, key_pair,
+};
 
 /// Certificates and a key in PEM format.
 #[derive(Clone, Copy, Default)]
@@ -33,8 +35,11 @@ impl ClientTls {
             key_pair(certificates(cert, &names[0])?, key, names, &protocol.provider())
         });
         let config = client_config(own.transpose()?, &protocol, Arc::new(verifier))?;
+        let [chain, authorities] = [pem.cert_and_key.map(|(cert, _)| cert), pem.ca]
+            .map(|pem| certificates(pem.unwrap_or_default(), "").unwrap_or_default());
+        let loaded = Loaded::new(config, Expiry::of(&chain, &authorities));
         Ok(ClientTls {
-            config: Reloading::new(Files::default(), move |_| Ok(config.clone()))?,
+            config: Reloading::new(Files::default(), move |_| Ok(loaded.clone()))?,
             admission: Admission::default(),
             thread: HandshakeThread::default(),
         })

@@ -7,7 +7,8 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::peer;
 use tokio::time::Instant;
 
-use super::{MembershipManager, Refusal};
+use super::{MembershipManager, Refusal, record_own_change};
+use crate::audit::Object;
 use crate::raft::membership::{Change, MembershipStatus};
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::{Node, Role};
@@ -55,6 +56,13 @@ impl MembershipManager {
                 (Role::Joining, None)
             }
         };
+        let object = Object::of_member(id)
+            .with("name", &request.name)
+            .with("peer_urls", request.peer_urls.join(","))
+            .with(
+                "replaces",
+                instead_of.map(|old| format!("{old:x}")).unwrap_or_default(),
+            );
         let node = Node {
             name: request.name.into(),
             peer_urls: request.peer_urls.into(),
@@ -63,6 +71,7 @@ impl MembershipManager {
         tracing::info!(member = %node, id = format!("{id:x}"), "adding a member that starts with an empty directory");
         let change = Change::Add { id, node, instead_of };
         let added = self.replica.change_membership(&change, deadline).await;
+        record_own_change("Cluster.MemberAdd", object, &added);
         added
             .map(|_| id)
             .map_err(|error| Refusal::from(error).into_text())

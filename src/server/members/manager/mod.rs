@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::catch_up::{CatchUpTracker, is_incomplete};
 use super::checks::{MemberEntry, MemberTable};
 use super::{RETRY, Rules, failed_outcome};
+use crate::audit::{self, Object};
 use crate::raft::identity::random_id;
 use crate::raft::membership::{Change, MembershipStatus};
 use crate::raft::peer_service::MembershipRequest;
@@ -294,9 +295,29 @@ impl MembershipManager {
         };
         tracing::info!(?change, "changing the membership");
         let deadline = Instant::now() + self.rules.timeout;
-        if let Err(error) = self.replica.change_membership(&change, deadline).await {
+        let result = self.replica.change_membership(&change, deadline).await;
+        match change {
+            Change::Promote(id) => record_own_change("Cluster.MemberPromote", Object::of_member(id), &result),
+            Change::Replace { old, new } => {
+                let object = Object::of_member(new).with("replaces", format!("{old:x}"));
+                record_own_change("Cluster.MemberPromote", object, &result);
+            }
+            Change::Remove(id) => record_own_change("Cluster.MemberRemove", Object::of_member(id), &result),
+            Change::Add { .. } | Change::LeaveJoint => {}
+        }
+        if let Err(error) = result {
             // The next tick or the next leader retries.
             tracing::debug!(?error, ?change, "deferred a membership change");
         }
     }
+}
+
+/// Logs a change that no client has requested, unless it had no effect.
+fn record_own_change(action: &str, object: Object, result: &Result<u64, ProposeError>) {
+    let outcome = match result {
+        Ok(_) => audit::Outcome::Ok,
+        Err(ProposeError::Unknown(_)) => audit::Outcome::Unknown(None),
+        Err(ProposeError::NotProposed(_) | ProposeError::NoSpace(_)) => return,
+    };
+    audit::record(audit::Event::of_cluster(action, object, outcome));
 }

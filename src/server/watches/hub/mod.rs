@@ -164,14 +164,14 @@ impl Hub {
     }
 
     /// Creates a watcher, or sends the reason for rejecting it. `admitted` has its owner and its memory, or
-    /// such a reason.
+    /// such a reason. Returns the reason, if any.
     pub fn create(
         &self,
         stream: u64,
         admitted: Result<(Owner, Permit), Error>,
         request: &WatchCreateRequest,
         now: Instant,
-    ) {
+    ) -> Option<String> {
         let mut registry = self.lock();
         self.recheck_permissions(&mut registry);
         // From here on, the feed receives every change. This happens under the lock, so that no change is
@@ -182,10 +182,10 @@ impl Hub {
             created: true,
             ..WatchResponse::default()
         };
-        let Some(queue) = registry.streams.get(&stream).map(|stream| stream.queue.clone()) else {
-            return;
-        };
-        match registry.validate(stream, admitted, request) {
+        let queue = registry.streams.get(&stream)?.queue.clone();
+        let validated = registry.validate(stream, admitted, request);
+        let rejection = validated.as_ref().err().cloned();
+        match validated {
             Ok(mut watcher) => {
                 response.watch_id = watcher.id;
                 queue.push(Message::control(revision, response));
@@ -207,6 +207,7 @@ impl Hub {
             }
         }
         self.feed.set_has_watchers(!registry.watchers.is_empty());
+        rejection
     }
 
     /// Removes a watcher and sends a confirmation. An unknown id gets no response.

@@ -129,7 +129,7 @@ pub(super) fn stamp_cells(stamp: &Stamp, author_hidden: bool) -> [String; 4] {
     [
         time,
         author(&stamp.user),
-        author(&stamp.client),
+        author(&stamp.origin()),
         shown(&stamp.label),
     ]
 }
@@ -162,6 +162,7 @@ pub(super) fn json_stamp(stamp: &Stamp) -> Value {
         ("time_ms", json!(stamp.time_ms)),
         ("user", json!(stamp.user)),
         ("client", json!(stamp.client)),
+        ("address", json!(stamp.address)),
         ("label", json!(stamp.label)),
         ("cause", json!(stamp.cause().as_str_name())),
     ])

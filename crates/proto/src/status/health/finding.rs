@@ -29,6 +29,7 @@ pub enum Check {
     Repair,
     Space,
     Memory,
+    Certificates,
     CatchUp,
     Nospace,
     Archive,

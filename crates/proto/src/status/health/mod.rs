@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::archive::is_archive_late;
 pub use self::finding::{Check, Finding, Verdict};
-pub use self::resources::{MAX_USED_PERCENT, MIN_CERTIFICATE_DAYS, is_short_of_space};
+pub use self::resources::{MAX_USED_PERCENT, MIN_CERTIFICATE_DAYS, expiring_certificate, is_short_of_space};
 use super::cluster::MemberSnapshot;
 use super::member::MemberStatus;
 

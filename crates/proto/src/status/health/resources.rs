@@ -21,7 +21,7 @@ pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
         let others = [memory(status), snapshot, cleared_alarm(status)];
         for mut finding in space.into_iter().chain(others).flatten() {
             finding.found = format!("{}: {}", member.label(), finding.found);
-            if finding.check == Check::Space {
+            if matches!(finding.check, Check::Space | Check::Certificates) {
                 health.warnings.push(finding.found.clone());
             }
             health.findings.push(finding.about(member.id));
@@ -112,13 +112,21 @@ fn disk(status: &MemberStatus) -> Option<Finding> {
 
 fn certificate(status: &MemberStatus) -> Option<Finding> {
     let left_s = status.resources.certificate_expires? - (status.now / 1000) as i64;
+    let name = status.resources.expiring_certificate.as_deref();
+    expiring_certificate(name.unwrap_or("its certificate"), left_s)
+}
+
+/// The warning about a certificate with this many seconds left, if it deserves one.
+pub fn expiring_certificate(name: &str, left_s: i64) -> Option<Finding> {
     let found = match left_s.div_euclid(DAY_S as i64) {
         MIN_CERTIFICATE_DAYS.. => return None,
-        days @ 0.. => format!("its certificate expires in {days} days"),
-        _ => "its certificate has expired".to_string(),
+        0 => format!("{name} expires within a day"),
+        days @ 1.. => format!("{name} expires in {days} days"),
+        _ => format!("{name} has expired"),
     };
-    let next = "to renew a certificate, replace its file, which is reloaded automatically";
-    Some(Finding::warn(Check::Space, found, next))
+    let next =
+        "renew it, for example with pontoon cert, and replace its file, which members reload automatically";
+    Some(Finding::warn(Check::Certificates, found, next))
 }
 
 fn memory(status: &MemberStatus) -> Option<Finding> {

@@ -80,11 +80,11 @@ fn each_reported_problem_gives_one_finding() {
         ),
         (
             json!({"certificate_expires": 1}),
-            "warn space: n3: its certificate has expired",
+            "warn certificates: n3: its certificate has expired",
         ),
         (
             json!({"certificate_expires": NOW_MS / 1000 + 3 * 86_400}),
-            "warn space: n3: its certificate expires in 3 days",
+            "warn certificates: n3: its certificate expires in 3 days",
         ),
         (archive(0, 0), "warn archive: a has no working archiver"),
         (

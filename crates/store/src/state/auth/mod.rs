@@ -9,7 +9,7 @@
 //! Users and roles are stored in etcd's format (`authpb`), so backups can contain them unchanged.
 //!
 //! [`permit`] authorizes commands, [`grants`] combines the key ranges of several roles, [`login`] manages
-//! credentials, and [`footprint`] estimates the memory.
+//! credentials, [`tokens`] stores their tokens, and [`footprint`] estimates the memory.
 
 mod footprint;
 mod grants;
@@ -17,6 +17,7 @@ mod login;
 mod permit;
 #[cfg(test)]
 mod tests;
+pub(super) mod tokens;
 mod validity;
 
 use std::fmt;

@@ -60,6 +60,8 @@ impl Auth {
                 Op::Compact(_)
                 | Op::Alarm(_)
                 | Op::Auth(_)
+                | Op::RenewTokens(_)
+                | Op::ExpireTokens(_)
                 | Op::SetMember(_)
                 | Op::UpdateMember(_)
                 | Op::ClaimMember(_)

@@ -219,6 +219,7 @@ fn key_login_rejects_replay_and_is_revoked_with_the_key() {
             name: "alice".to_string(),
             secret: "abc".to_string(),
             key: Some(login),
+            ..Authenticate::default()
         };
         let header = fixture.header("");
         fixture.apply(header, Op::Authenticate(login)).map(drop)

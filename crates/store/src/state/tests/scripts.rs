@@ -176,7 +176,7 @@ fn parse_op(name: &str, args: &mut Args) -> Op {
         "authenticate" => Op::Authenticate(Authenticate {
             name: args.word(),
             secret: "secret".to_string(),
-            key: None,
+            ..Authenticate::default()
         }),
         _ => Op::Auth(AuthChange {
             change: Some(parse_auth_change(name, args)),
