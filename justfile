@@ -42,7 +42,7 @@ lint-docs:
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
 lint-scripts:
     shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-image-swap,check-readme-compose,copy-dependencies,install-crates,run-suite,setup,test-programs}.sh \
-        tests/kubernetes/{forward-api-server,kubeadm/shim/systemctl}
+        crates/cli/src/tools/init/install-service.sh tests/kubernetes/{forward-api-server,kubeadm/shim/systemctl}
     actionlint
     ruff check --extend-exclude 'bench/**/test_*' bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
     cd bench && mypy --strict --follow-imports=skip --scripts-are-modules --exclude /test_ {{ typed_bench_scripts }} ../scripts/package.py

@@ -15,7 +15,7 @@ pub const ETCDCTL_EXAMPLE: &[&str] = &["etcdctl put hello world", "etcdctl get h
 
 /// Each heading with its commands.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Server", &["serve", "cluster"]),
+    ("Server", &["init", "serve", "cluster"]),
     (
         "Keys",
         &["get", "put", "del", "txn", "watch", "ls", "tree", "du", "exists"],
@@ -46,7 +46,10 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Backup and migration",
         &["snapshot", "archive", "recover", "import", "make-mirror"],
     ),
-    ("Authentication", &["auth", "user", "role", "login-proof"]),
+    (
+        "Authentication",
+        &["auth", "user", "role", "cert", "profile", "login-proof"],
+    ),
     ("Load and fault tests", &["bench", "check", "chaos"]),
     ("Other", &["version", "options", "completion", "man"]),
 ];

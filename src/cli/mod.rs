@@ -37,8 +37,8 @@ use pontoon_cli::terminal::global_options::GlobalOptions;
 use pontoon_cli::terminal::program::Program;
 use pontoon_cli::terminal::time::Time;
 use pontoon_cli::terminal::{go_flags, output};
-use pontoon_cli::tools::cluster;
 use pontoon_cli::tools::cluster::playground::{self, Playground};
+use pontoon_cli::tools::{cluster, init};
 use pontoon_store::progress::Reporter;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -54,6 +54,9 @@ use crate::traces::Tracer;
 #[derive(Subcommand)]
 enum PontoonCommand {
     Cluster(cluster::Args),
+    Init(init::Args),
+    #[command(subcommand)]
+    Cert(init::CertCommand),
     Recover(recover::Args),
     #[command(subcommand)]
     Archive(archive::Command),
@@ -236,6 +239,8 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
         }
         Invocation::Subcommand(command, global) => match command {
             PontoonCommand::Cluster(args) => cluster::run(args).await,
+            PontoonCommand::Init(args) => init::run(&args).map_err(Into::into),
+            PontoonCommand::Cert(command) => init::run_cert(command).map_err(Into::into),
             PontoonCommand::Recover(args) => recover::run(args),
             PontoonCommand::Archive(command) => {
                 let result = archive::run(&global, command).await;

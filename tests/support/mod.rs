@@ -24,6 +24,7 @@ pub mod process;
 pub mod programs;
 pub mod proxy;
 pub mod rpc;
+pub mod secure_site;
 pub mod small_disk;
 pub mod ties;
 pub mod tls;

@@ -8,5 +8,6 @@ mod noninterference;
 mod permissions;
 mod rbac;
 mod root_password;
+mod secure_cluster;
 pub mod tokens;
 mod user_keys;

@@ -361,6 +361,10 @@ fn run_steps(page: &Path, steps: &[Block], dir: &Path, port: u16, localize: impl
     let script = typed.collect::<String>() + ":";
     let mut command = shell(dir, &Ports(CLIENT_PORTS), &script);
     command.env("PONTOONCTL_ENDPOINTS", format!("127.0.0.1:{port}"));
+    // It would replace the profile's endpoints.
+    if script.contains("PONTOONCTL_PROFILE") {
+        command.env_remove("PONTOONCTL_ENDPOINTS");
+    }
     // The README passes --endpoints to etcdctl, which rejects a flag if the matching variable is also set.
     if !page.ends_with("README.md") {
         command.env("ETCDCTL_ENDPOINTS", format!("127.0.0.1:{port}"));
@@ -432,6 +436,20 @@ async fn manual_pages_produce_the_documented_output() {
         blocks.extend(runnable_blocks(&page, |_| true));
         follow(&page, &blocks);
     }
+}
+
+#[test]
+#[ignore = "gate"]
+async fn secure_cluster_with_two_teams_takes_at_most_twelve_commands() {
+    let _ports = PORTS.lock().await;
+    let _machine = machine().await;
+    let page = root().join("docs/operating/secure-cluster.md");
+    let blocks = runnable_blocks(&page, |block| block.kind.is_empty());
+    let commands = Vec::from_iter(blocks[..2].iter().flat_map(|block| block.text.lines()));
+    let count = |text: &str| commands.iter().filter(|line| line.contains(text)).count();
+    assert_eq!((count("pontoon serve"), count("pontoon cert user")), (3, 2));
+    assert!(commands.len() <= 12, "{commands:#?}");
+    follow(&page, &blocks);
 }
 
 /// Returns all Markdown files in the repository.

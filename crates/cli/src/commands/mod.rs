@@ -18,6 +18,7 @@ mod lock;
 mod maintenance;
 mod member;
 mod member_id;
+mod profile;
 mod shell_words;
 pub mod snapshot;
 mod txn;
@@ -89,6 +90,8 @@ pub enum Command {
     #[command(subcommand)]
     Role(auth::RoleCommand),
     LoginProof(auth::user_keys::LoginProofArgs),
+    /// Print the selected profile as etcdctl's variables, and unpack its certificates into FILE.d/
+    Profile,
     MakeMirror(mirror::Args),
     Import(import::Args),
     Check(check::Args),
@@ -178,6 +181,7 @@ impl Command {
             Self::User(command) => auth::run_user(&patient().await?, command).await,
             Self::Role(command) => auth::run_role(&patient().await?, command).await,
             Self::LoginProof(args) => auth::user_keys::login_proof(global, args).await,
+            Self::Profile => profile::print_variables(global),
             Self::MakeMirror(args) => mirror::run(&patient().await?, args).await,
             Self::Import(args) => import::run(&tool().await?, args).await,
             Self::Check(args) => return check::run(&context().await?, args).await,

@@ -8,13 +8,14 @@ use pontoon_client::{Client, Identity, Label, Options};
 use pontoon_proto::pb::etcdserverpb::Member;
 use pontoon_transport::address::is_encrypted;
 use pontoon_transport::dns::{Resolver, parse_servers};
-use pontoon_transport::tls::{ClientTls, Files};
+use pontoon_transport::tls::{ClientTls, Files, Pem};
 
 use super::client_urls::replace_loopback_urls;
 use super::error::{CommandError, Exit};
 use super::format::{self, OutputFormat, Printable, Style};
 use super::global_options::GlobalOptions;
 use super::log_fields::EscapedFields;
+use super::profile::Profile;
 use super::program::Program;
 use super::{output, password};
 
@@ -65,9 +66,14 @@ impl Context {
         wait: Wait,
         key_user: Option<&str>,
     ) -> Result<Context, CommandError> {
-        let endpoints = global.endpoints().await?;
+        let profile = global.read_profile()?;
+        let endpoints = global.endpoints(&profile).await?;
         let identity = global.identity(key_user)?;
-        let tls = global.tls(&endpoints)?;
+        let tls = if profile.has_certificates() {
+            Some(global.tls_of_profile(&profile, &endpoints)?)
+        } else {
+            global.tls(&endpoints)?
+        };
         let format = OutputFormat::parse(&global.write_out)?;
         // As in etcdctl, zero means no limit.
         let limit = |duration: Duration| {
@@ -84,6 +90,10 @@ impl Context {
             keepalive_timeout: limit(global.keepalive_timeout),
             login: match &identity {
                 Some(_) => None,
+                None if global.user.is_none() => {
+                    let password = global.password.clone().or(profile.password);
+                    login(or_empty(&profile.user), or_empty(&password))?
+                }
                 None => login(or_empty(&global.user), or_empty(&global.password))?,
             },
             identity,
@@ -228,12 +238,58 @@ impl GlobalOptions {
         tls(files, skip_verify, use_tls)
     }
 
-    /// `--endpoints`, or the endpoints discovered by DNS. Fails if DNS returns no allowed endpoint, because
+    /// Uses the profile's certificates, except for those that an option replaces.
+    fn tls_of_profile(
+        &self,
+        profile: &Profile,
+        endpoints: &[String],
+    ) -> Result<Arc<ClientTls>, CommandError> {
+        if self.insecure_skip_tls_verify {
+            return Err(CommandError::bad_arguments(
+                "--insecure-skip-tls-verify cannot be combined with a profile's certificates",
+            ));
+        }
+        // It would reach a cluster that the profile's CA has not verified.
+        if let Some(endpoint) = endpoints.iter().find(|endpoint| endpoint.starts_with("http://")) {
+            return Err(CommandError::bad_arguments(format!(
+                "the profile has certificates, but the endpoint {endpoint} does not use TLS"
+            )));
+        }
+        let invalid = |problem: String| CommandError::new(Exit::Certificate, problem);
+        let read = |file: &Option<String>, inline: &Option<String>| match or_empty(file) {
+            "" => Ok(inline.clone().map(String::into_bytes)),
+            file => std::fs::read(file)
+                .map(Some)
+                .map_err(|error| invalid(format!("cannot read {file}: {error}"))),
+        };
+        let ca = read(&self.cacert, &profile.cacert)?;
+        let (cert, key) = (
+            read(&self.cert, &profile.cert)?,
+            read(&self.key_file, &profile.key)?,
+        );
+        if cert.is_some() != key.is_some() {
+            return Err(unpaired_certificate());
+        }
+        let tls = ClientTls::from_pem(Pem {
+            ca: ca.as_deref(),
+            cert_and_key: cert.as_deref().zip(key.as_deref()),
+        });
+        tls.map(Arc::new)
+            .map_err(|error| invalid(format!("--profile: {error:#}")))
+    }
+
+    /// `--endpoints`, the profile's endpoints, or those discovered by DNS. Fails if DNS returns no allowed endpoint, because
     /// the default endpoint could belong to another cluster.
-    async fn endpoints(&self) -> Result<Vec<String>, CommandError> {
+    async fn endpoints(&self, profile: &Profile) -> Result<Vec<String>, CommandError> {
         let domain = or_empty(&self.discovery_srv);
         if domain.is_empty() {
-            let endpoints = self.endpoints.iter().map(|endpoint| endpoint.trim().to_string());
+            let is_from_profile = !profile.endpoints.is_empty() && !self.given.contains_key("endpoints");
+            let endpoints = if is_from_profile {
+                &profile.endpoints
+            } else {
+                &self.endpoints
+            };
+            let endpoints = endpoints.iter().map(|endpoint| endpoint.trim().to_string());
             let mut endpoints = Vec::from_iter(endpoints.filter(|endpoint| !endpoint.is_empty()));
             // etcdctl applies the scheme of the first endpoint to all of them.
             if Program::current().is_etcds() && endpoints.first().is_some_and(|first| is_encrypted(first)) {
@@ -288,9 +344,7 @@ pub fn tls(files: Files, skip_verify: bool, use_tls: bool) -> Result<Option<Arc<
         return Ok(None);
     }
     if files.cert.is_empty() != files.key.is_empty() {
-        return Err(CommandError::bad_arguments(
-            "a client certificate and its key must be given together",
-        ));
+        return Err(unpaired_certificate());
     }
     let tls = if skip_verify && Program::current().is_etcds() && !files.ca.is_empty() {
         // etcdctl reads the CA even if it does not use it.
@@ -302,6 +356,10 @@ pub fn tls(files: Files, skip_verify: bool, use_tls: bool) -> Result<Option<Arc<
     };
     tls.map(|tls| Some(Arc::new(tls)))
         .map_err(|error| CommandError::new(Exit::Certificate, format!("{error:#}")))
+}
+
+fn unpaired_certificate() -> CommandError {
+    CommandError::bad_arguments("a client certificate and its key must be given together")
 }
 
 pub fn login(user: &str, password: &str) -> Result<Option<(String, String)>, CommandError> {

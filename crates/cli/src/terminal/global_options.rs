@@ -3,6 +3,7 @@
 use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::path::Path;
 use std::time::Duration;
 
 use clap::parser::ValueSource;
@@ -13,7 +14,11 @@ use super::args::{parse_go_bool, parse_go_duration};
 use super::error::CommandError;
 use super::format::OutputFormat;
 use super::output;
+use super::profile::{Profile, REPLACED_OPTIONS};
 use super::program::Program;
+
+/// The prefixes of variables, in the order of their precedence.
+const PREFIXES: [&str; 2] = ["PONTOONCTL_", "ETCDCTL_"];
 
 /// The options that all client commands accept, before or after the subcommand.
 #[derive(Parser)]
@@ -27,6 +32,9 @@ pub struct GlobalOptions {
         value_delimiter = ','
     )]
     pub(super) endpoints: Vec<String>,
+    /// File with the endpoints and credentials, as `pontoon cert user` writes it
+    #[arg(long, value_name = "FILE")]
+    pub(crate) profile: Option<String>,
     /// User to authenticate as, NAME:PASSWORD; prompts for the password if it is omitted
     #[arg(long, value_name = "VALUE")]
     pub(super) user: Option<String>,
@@ -114,7 +122,7 @@ pub(super) enum Source {
 
 impl GlobalOptions {
     /// Takes each option from the command line, then from `PONTOONCTL_…` or `ETCDCTL_…` in the environment,
-    /// and falls back to its default. `matches` are those of the root command, and `disabled` has the switches
+    /// and falls back to its default. A profile hides the variables that rank below its own source. `matches` are those of the root command, and `disabled` has the switches
     /// that it sets to false.
     ///
     /// Clap's `env` is not used: it supports only one variable per option, and it counts a variable as an
@@ -122,12 +130,19 @@ impl GlobalOptions {
     pub fn resolve(matches: &ArgMatches, disabled: &[String]) -> Result<GlobalOptions, clap::Error> {
         let mut words = vec![OsString::from(Program::current().name())];
         let mut given = BTreeMap::new();
-        for arg in GlobalOptions::command().get_arguments() {
+        let command = GlobalOptions::command();
+        let above_profile = prefixes_above_profile(matches, &command);
+        for arg in command.get_arguments() {
             let name = arg.get_long().unwrap_or_default();
+            let prefixes = if REPLACED_OPTIONS.contains(&name) {
+                above_profile
+            } else {
+                &PREFIXES
+            };
             let (value, source) = match flag_value(matches, arg) {
                 Some(value) => (value, Source::Flag),
                 None if disabled.iter().any(|switch| switch == name) => continue,
-                None => match variable_value(arg) {
+                None => match variable_value(arg, prefixes) {
                     Some(value) => (value.into(), Source::Variable),
                     None => continue,
                 },
@@ -163,6 +178,12 @@ impl GlobalOptions {
         &self.connection_arguments
     }
 
+    /// The contents of `--profile`, or an empty profile.
+    pub(crate) fn read_profile(&self) -> Result<Profile, CommandError> {
+        let path = self.profile.as_deref().filter(|path| !path.is_empty());
+        path.map_or_else(|| Ok(Profile::default()), |path| Profile::read(Path::new(path)))
+    }
+
     pub(crate) fn has_user(&self) -> bool {
         self.user.as_ref().is_some_and(|user| !user.is_empty())
     }
@@ -190,10 +211,23 @@ fn flag_value(matches: &ArgMatches, arg: &Arg) -> Option<OsString> {
     Some(Vec::from_iter(values).join(OsStr::new(",")))
 }
 
-/// Pontoon's variables take precedence over etcdctl's. As in etcdctl, an empty one is unset.
-fn variable_value(arg: &Arg) -> Option<String> {
+/// The prefixes of the variables that take precedence over the profile, or all of them if there is none.
+fn prefixes_above_profile(matches: &ArgMatches, command: &clap::Command) -> &'static [&'static str] {
+    let mut arguments = command.get_arguments();
+    let profile = arguments
+        .find(|arg| arg.get_id() == "profile")
+        .expect("it is a global option");
+    match flag_value(matches, profile) {
+        Some(path) if !path.is_empty() => &[],
+        None if variable_value(profile, &PREFIXES).is_some() => &PREFIXES[..1],
+        _ => &PREFIXES,
+    }
+}
+
+/// As in etcdctl, an empty variable is unset.
+fn variable_value(arg: &Arg, prefixes: &[&str]) -> Option<String> {
     let name = arg.get_long()?.to_uppercase().replace('-', "_");
-    let (variable, value) = ["PONTOONCTL_", "ETCDCTL_"].iter().find_map(|prefix| {
+    let (variable, value) = prefixes.iter().find_map(|prefix| {
         let variable = format!("{prefix}{name}");
         let value = std::env::var(&variable).ok().filter(|value| !value.is_empty())?;
         Some((variable, value))

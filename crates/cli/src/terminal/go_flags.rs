@@ -22,7 +22,7 @@ use super::output;
 use super::program::Program;
 
 /// The subcommands of etcdctl whose abbreviations also match one of Pontoon's. etcdctl's take precedence.
-const ETCDCTL_NAMES: [&str; 13] = [
+const ETCDCTL_NAMES: [&str; 14] = [
     "add",
     "check",
     "compaction",
@@ -33,6 +33,7 @@ const ETCDCTL_NAMES: [&str; 13] = [
     "lease",
     "list",
     "lock",
+    "put",
     "revoke-role",
     "role",
     "txn",

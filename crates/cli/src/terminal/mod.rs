@@ -16,6 +16,8 @@ pub(crate) mod health;
 pub mod log_fields;
 pub mod output;
 pub(crate) mod password;
+pub(crate) mod private_file;
+pub(crate) mod profile;
 pub mod program;
 pub(crate) mod requests;
 pub(crate) mod shell_quote;

@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod doctor;
 pub mod events;
 pub mod import;
+pub mod init;
 pub(crate) mod metrics;
 pub mod mirror;
 mod replication;

@@ -77,6 +77,7 @@ const VICTIM_USER: &str = "pontoon user add u$N:pw; pontoon role add r$N";
 const VICTIM_ROLE: &str = r#"pontoon role add r$N; pontoon role grant-permission r$N read "$X""#;
 const VICTIM_MEMBER: &str =
     "pontoon member add new --learner --peer-urls http://127.0.0.1:$PORT | awk 'NR == 1 { print $2 }' > id";
+const SECURE_SITE: &str = "pontoon init n1=127.0.0.1 --dir site$N";
 const DISABLE_AUTH: &str = "pontoon auth disable --user root:secret";
 const REMOVE_MEMBER: &str =
     "pontoon member remove $(pontoon member list | awk -F, '/unstarted/ { print $1 }')";
@@ -187,6 +188,12 @@ pub fn rows() -> Vec<Row> {
         row("role grant-permission r$N write k").before(VICTIM_ROLE),
         row("role revoke-permission r$N \"$X\"").before(VICTIM_ROLE).verbatim(),
         row("login-proof root").exits(&[128]),
+        row("init n1=127.0.0.1 --dir site$N").offline(),
+        row("init occupied=127.0.0.1").exits(&[1]).offline(),
+        row("cert member n2 127.0.0.2 --dir site$N").before(SECURE_SITE).offline(),
+        row("cert user ann --dir site$N").before(SECURE_SITE).offline(),
+        row("cert ca --dir site$N").before(SECURE_SITE).offline(),
+        row("profile --profile site$N/root.profile").before(SECURE_SITE).offline(),
 
         row("import --from $SELF --to $OTHER --until-caught-up").exits(&[1]),
         row("import --from $OTHER --until-caught-up --resume").exits(&[1]),

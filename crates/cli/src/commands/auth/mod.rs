@@ -14,7 +14,7 @@ use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::{range_name, role_lines};
 use crate::terminal::program::Program;
-use crate::terminal::shown::for_terminal;
+use crate::terminal::shown::{for_terminal, shown};
 use crate::terminal::{output, password};
 
 /// Manage authentication: enable, disable, status
@@ -106,6 +106,9 @@ pub struct UserAddArgs {
     /// an alias unless --cert is given
     #[arg(long, value_name = "VALUE")]
     public_key: Option<String>,
+    /// Also create a role of the same name that may read and write this prefix, and grant it; can be repeated
+    #[arg(long, value_name = "PREFIX", value_parser = bytes_parser())]
+    grant_prefix: Vec<Bytes>,
     #[command(flatten)]
     input: PasswordInput,
     #[arg(from_global)]
@@ -307,6 +310,9 @@ async fn user_add(context: &Context, args: UserAddArgs) -> Result<(), CommandErr
         (None, None) if keys.is_some() => (username.clone(), String::new()),
         (None, None) => (username.clone(), args.input.read(username)?),
     };
+    if !args.grant_prefix.is_empty() {
+        check_own_role(context, &name, &args.grant_prefix).await?;
+    }
     let request = AuthUserAddRequest {
         name: name.clone(),
         password,
@@ -315,7 +321,47 @@ async fn user_add(context: &Context, args: UserAddArgs) -> Result<(), CommandErr
     };
     let response = context.client.user_add(request).await?;
     context.print_line(format!("User {name} created"), &response)?;
+    if !args.grant_prefix.is_empty() {
+        add_own_role(context, &name, args.grant_prefix).await?;
+    }
     user_keys::add(context, &name, keys.unwrap_or_default()).await
+}
+
+/// Refuses a `--grant-prefix` that would grant more than it names.
+async fn check_own_role(context: &Context, name: &str, prefixes: &[Bytes]) -> Result<(), CommandError> {
+    // An unset shell variable would otherwise grant all keys.
+    if prefixes.iter().any(Bytes::is_empty) {
+        return Err(CommandError::bad_arguments("--grant-prefix: must not be empty"));
+    }
+    let roles = context.client.role_list(AuthRoleListRequest {}).await?.roles;
+    if name == "root" || roles.iter().any(|role| role == name) {
+        return Err(CommandError::other(format!(
+            "--grant-prefix: the role {} exists already: add the user without this option, and use grant-role",
+            shown(name)
+        )));
+    }
+    Ok(())
+}
+
+async fn add_own_role(context: &Context, name: &str, prefixes: Vec<Bytes>) -> Result<(), CommandError> {
+    let client = &context.client;
+    client.role_add(AuthRoleAddRequest { name: name.into() }).await?;
+    for (key, range_end) in prefixes.into_iter().map(prefix_range) {
+        let perm = Some(Permission {
+            perm_type: Type::Readwrite.into(),
+            key,
+            range_end,
+        });
+        let name = name.to_string();
+        client
+            .role_grant_permission(AuthRoleGrantPermissionRequest { name, perm })
+            .await?;
+    }
+    let (user, role) = (name.to_string(), name.to_string());
+    let response = client
+        .user_grant_role(AuthUserGrantRoleRequest { user, role })
+        .await?;
+    context.print_line(format!("Role {name} is granted to user {name}"), &response)
 }
 
 async fn user_get(context: &Context, name: String, detail: bool) -> Result<(), CommandError> {

@@ -157,8 +157,8 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
              grant-permission ROLE readwrite KEY.",
         ),
         Error::InvalidAuthToken => (
-            "The token was unused for longer than --auth-token-ttl, or was issued before the member \
-             restarted.",
+            "The token was unused for longer than --auth-token-ttl, or its user's password or \
+             keys have changed.",
             "Authenticate again. etcd's clients do this automatically.",
         ),
         Error::Compacted => (

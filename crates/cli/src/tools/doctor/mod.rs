@@ -14,12 +14,13 @@ mod report;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use pontoon_proto::status::health::{Check, Finding, Verdict};
+use pontoon_proto::status::health::{Check, Finding, Verdict, expiring_certificate};
 
 use self::cluster_view::ClusterView;
 use self::report::Findings;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, failure_if};
+use crate::terminal::time::Time;
 
 const LONG_ABOUT: &str = "\
 Check this machine and the cluster for problems, and suggest fixes.
@@ -44,6 +45,7 @@ pub struct Args {
 
 pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     let mut findings = vec![machine::open_files()];
+    findings.extend(own_certificates(context));
     if let Some(dir) = args.data_dir.filter(|dir| !dir.is_empty()).map(PathBuf::from) {
         let check_disk = move || [machine::disk_syncs(&dir), machine::free_space(&dir)];
         let disk_findings = tokio::task::spawn_blocking(check_disk).await;
@@ -79,4 +81,18 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     let findings = Findings(findings);
     context.print(findings.lines().into_bytes(), &findings)?;
     Ok(failure_if(findings.worst() == Verdict::Fail))
+}
+
+/// Checks the certificates that this command uses.
+fn own_certificates(context: &Context) -> Vec<Finding> {
+    let Some(expiry) = context.options.tls.as_ref().map(|tls| tls.expiry()) else {
+        return Vec::new();
+    };
+    let now = Time::now().millis / 1000;
+    let certificates = [
+        ("this client's certificate", expiry.own),
+        ("this client's CA", expiry.authority(now)),
+    ];
+    let check = |(name, at): (_, Option<i64>)| expiring_certificate(name, at? - now);
+    certificates.into_iter().filter_map(check).collect()
 }
