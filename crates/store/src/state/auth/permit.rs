@@ -173,7 +173,10 @@ impl Auth {
         lease_keys: LeaseKeys<'_>,
     ) -> Result<(), Error> {
         match &op.request {
-            Some(Request::RequestRange(request)) => self.permit_range(principal, request),
+            // A probe is no exception here. Transactions are checked during apply, where all releases must agree.
+            Some(Request::RequestRange(request)) => {
+                self.permit_keys(principal, Access::Read, &request.key, &request.range_end)
+            }
             Some(Request::RequestPut(request)) => self.permit_put(principal, request, lease_keys),
             Some(Request::RequestDeleteRange(request)) => self.permit_delete_range(principal, request),
             Some(Request::RequestTxn(request)) => self.permit_txn(principal, request, lease_keys),
