@@ -26,6 +26,19 @@ pub fn configure_for_member() {
     }
 }
 
+/// Switches between the configured purge delay and none.
+pub struct PurgeDelay(c_long);
+
+impl PurgeDelay {
+    pub fn configured() -> PurgeDelay {
+        PurgeDelay(mimalloc::option_get(mi_option_purge_delay))
+    }
+
+    pub fn set_enabled(&self, is_enabled: bool) {
+        mimalloc::option_set(mi_option_purge_delay, if is_enabled { self.0 } else { 0 });
+    }
+}
+
 /// Allows huge pages again, because the programs that commands such as `lock` run inherit the setting.
 pub fn configure_for_client() {
     // Huge pages affect only speed, so a command also runs where the kernel refuses this.

@@ -9,12 +9,16 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 
+use super::allocator::PurgeDelay;
 use crate::server::resources::memory::{self, MemoryLimit};
 use crate::server::resources::memory_plan::SUPPORTED_LIMIT;
 
 /// Above this share of the limit, freed memory is returned at once. mimalloc would keep it until thousands of further
 /// allocations, so a few dozen large entries could fill a small member while it replays its log.
 const RELEASE_PERCENT: u64 = 70;
+/// With less free memory than this, every thread returns its pages as it frees them. A member that catches up on
+/// large entries would otherwise keep 25 MiB that no other thread can release.
+const MIN_HEADROOM_FOR_DELAY: u64 = 48 << 20;
 /// The error is logged above this share of the limit, and again after the use has fallen below the second.
 const WARN_PERCENT: u64 = 90;
 const RELIEVED_PERCENT: u64 = 75;
@@ -38,6 +42,7 @@ pub fn start(limit: MemoryLimit, is_fixed: bool) -> io::Result<()> {
 }
 
 fn watch(current: &MemoryLimit, is_fixed: bool) {
+    let purge_delay = PurgeDelay::configured();
     let mut has_warned = false;
     let mut refreshed_at = Instant::now();
     loop {
@@ -51,6 +56,7 @@ fn watch(current: &MemoryLimit, is_fixed: bool) {
             std::thread::sleep(REFRESH_INTERVAL);
             continue;
         };
+        purge_delay.set_enabled(used + MIN_HEADROOM_FOR_DELAY <= limit);
         has_warned &= used > limit / 100 * RELIEVED_PERCENT;
         if !has_warned && used > limit / 100 * WARN_PERCENT {
             has_warned = true;
