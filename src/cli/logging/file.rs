@@ -3,7 +3,7 @@
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -30,6 +30,8 @@ pub struct LogFile {
 struct Current {
     file: File,
     bytes: u64,
+    /// Its device and inode.
+    id: (u64, u64),
 }
 
 impl Current {
@@ -38,8 +40,20 @@ impl Current {
             std::fs::create_dir_all(dir)?;
         }
         let file = open_shared(path, OpenOptions::new().append(true), max_mode)?;
-        let bytes = file.metadata()?.len();
-        Ok(Current { file, bytes })
+        let metadata = file.metadata()?;
+        Ok(Current {
+            file,
+            bytes: metadata.len(),
+            id: (metadata.dev(), metadata.ino()),
+        })
+    }
+
+    /// Whether another process has moved or deleted the file, as logrotate does.
+    fn has_left(&self, path: &Path) -> bool {
+        match std::fs::metadata(path) {
+            Ok(metadata) => (metadata.dev(), metadata.ino()) != self.id,
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        }
     }
 }
 
@@ -73,10 +87,11 @@ impl LogFile {
         let path = self.path.clone();
         let rotation = rotation.clone();
         let pruning = self.pruning.clone();
+        let max_mode = self.max_mode;
         let prune = move || {
             let _guard = pruning.lock();
             // Failures are retried at the next rotation.
-            let _ = prune(&path, &rotation, SystemTime::now());
+            let _ = prune(&path, &rotation, max_mode, SystemTime::now());
         };
         let _ = std::thread::Builder::new()
             .name("log-files".to_string())
@@ -91,6 +106,7 @@ impl Write for LogFile {
         let mut current = self
             .current
             .take()
+            .filter(|current| !current.has_left(&self.path))
             .map_or_else(|| Current::open(&self.path, self.max_mode), Ok)?;
         if let Some(rotation) = &self.rotation
             && current.bytes > 0
@@ -144,7 +160,7 @@ fn parts(path: &Path) -> (String, String) {
 }
 
 /// Removes rotated files that exceed the count or age limit, and compresses the rest.
-fn prune(path: &Path, rotation: &Rotation, now: SystemTime) -> io::Result<()> {
+fn prune(path: &Path, rotation: &Rotation, max_mode: u32, now: SystemTime) -> io::Result<()> {
     for (newer, file) in rotated_files(path)?.into_iter().enumerate() {
         let age = now
             .duration_since(std::fs::metadata(&file)?.modified()?)
@@ -153,7 +169,7 @@ fn prune(path: &Path, rotation: &Rotation, now: SystemTime) -> io::Result<()> {
         if exceeds_count || rotation.keep_for.is_some_and(|limit| age > limit) {
             std::fs::remove_file(&file)?;
         } else if rotation.compress && file.extension().is_none_or(|extension| extension != "gz") {
-            compress(&file)?;
+            compress(&file, max_mode)?;
         }
     }
     Ok(())
@@ -179,12 +195,11 @@ fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(names.into_iter().map(|name| path.with_file_name(name)).collect())
 }
 
-fn compress(file: &Path) -> io::Result<()> {
+fn compress(file: &Path, max_mode: u32) -> io::Result<()> {
     let mut name = file.as_os_str().to_os_string();
     name.push(".gz");
     let part = file.with_extension("part");
-    let mode = std::fs::metadata(file)?.permissions().mode() & 0o666;
-    let compressed = open_shared(&part, OpenOptions::new().write(true).truncate(true), mode)?;
+    let compressed = open_shared(&part, OpenOptions::new().write(true).truncate(true), max_mode)?;
     let mut encoder = GzEncoder::new(compressed, Compression::default());
     io::copy(&mut File::open(file)?, &mut encoder)?;
     encoder.finish()?;
@@ -258,6 +273,19 @@ mod tests {
     }
 
     #[test]
+    fn moved_or_deleted_file_is_recreated() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let path = dir.path().join("a.log");
+        let mut log = LogFile::open(&path, None, 0o666).unwrap();
+        std::fs::rename(&path, dir.path().join("a.log.1")).unwrap();
+        log.write_all(b"1\n").unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"1\n");
+        std::fs::remove_file(&path).unwrap();
+        log.write_all(b"2\n").unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"2\n");
+    }
+
+    #[test]
     fn prune_keeps_and_compresses_the_newest_files() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.log");
@@ -268,7 +296,7 @@ mod tests {
         for other in ["a.log", "a-notes.log", "ab.log"] {
             std::fs::write(dir.path().join(other), "mine").unwrap();
         }
-        prune(&path, &rotation(2, true), SystemTime::now()).unwrap();
+        prune(&path, &rotation(2, true), 0o666, SystemTime::now()).unwrap();
         let left = rotated_files(&path).unwrap();
         assert_eq!(left.len(), 2, "{left:?}");
         let mut newest = String::new();
@@ -288,9 +316,15 @@ mod tests {
             keep_for: Some(Duration::from_secs(60)),
             ..rotation(9, false)
         };
-        prune(&path, &rotation, SystemTime::now()).unwrap();
+        prune(&path, &rotation, 0o666, SystemTime::now()).unwrap();
         assert_eq!(rotated_files(&path).unwrap().len(), 1);
-        prune(&path, &rotation, SystemTime::now() + Duration::from_secs(61)).unwrap();
+        prune(
+            &path,
+            &rotation,
+            0o666,
+            SystemTime::now() + Duration::from_secs(61),
+        )
+        .unwrap();
         assert_eq!(rotated_files(&path).unwrap().len(), 0);
     }
 }
