@@ -90,9 +90,10 @@ impl Components {
         let server = Server {
             lessor: Lessor::new(replica.clone(), primary_lessor.clone(), &lease_runtime, timeout),
             proposer,
-            barrier,
+            barrier: barrier.clone(),
             authenticator: Authenticator::new(
                 &replica,
+                barrier,
                 inputs.tokens,
                 inputs.jwt,
                 AuthSettings {

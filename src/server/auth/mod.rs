@@ -39,6 +39,7 @@ use self::token_lifetime::TokenUse;
 pub use self::tokens::TokenStore;
 use super::credentials::{Caller, Credentials, VerifiedUser};
 use super::proposals::{OnBehalfOf, Proposer};
+use super::read_barrier::ReadBarrier;
 use crate::admission::{Account, Admission, Resource};
 use crate::raft::identity::Identity;
 use crate::raft::replica::Replica;
@@ -71,8 +72,9 @@ pub struct Authenticator {
     /// Set if signed tokens are configured.
     jwt: Option<Arc<Jwt>>,
     applied: watch::Receiver<u64>,
+    barrier: ReadBarrier,
     settings: AuthSettings,
-    /// How long to wait for the entry that granted a token.
+    /// How long to wait for the auth revision of a signed token.
     timeout: Duration,
 }
 
@@ -80,6 +82,7 @@ impl Authenticator {
     /// Checks credentials against the users that `replica` has applied.
     pub fn new(
         replica: &Replica,
+        barrier: ReadBarrier,
         tokens: Arc<TokenStore>,
         jwt: Option<Arc<Jwt>>,
         settings: AuthSettings,
@@ -92,6 +95,7 @@ impl Authenticator {
             token_use: Arc::default(),
             jwt,
             applied: replica.applied(),
+            barrier,
             settings,
             timeout,
         }
@@ -194,18 +198,22 @@ impl Authenticator {
         }
     }
 
-    /// Waits until the entry that granted a token is applied here.
+    /// Waits until the entry that granted a token is applied here, or else until this member is current. A token from
+    /// before a restore has an index that the new log may never reach.
     async fn wait_applied(&self, index: u64) -> Result<(), Error> {
         if *self.applied.borrow() >= index {
             return Ok(());
         }
         let mut applied = self.applied.clone();
-        let waited = tokio::time::timeout(self.timeout, applied.wait_for(|applied| *applied >= index));
-        match Box::pin(waited).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(Error::Stopped),
-            Err(_) => Err(Error::InvalidAuthToken),
-        }
+        Box::pin(async {
+            let reached = async { applied.wait_for(|applied| *applied >= index).await.map(drop) };
+            tokio::select! {
+                biased;
+                reached = reached => reached.map_err(|_| Error::Stopped),
+                current = self.barrier.wait_linearizable() => current,
+            }
+        })
+        .await
     }
 
     /// Issues a token for a user name and a password. The password may be a [`LoginProof`] for this cluster.

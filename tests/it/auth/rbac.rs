@@ -382,36 +382,16 @@ async fn election_observe_ends_when_permission_is_revoked() {
     assert_rejected(end.unwrap().map(drop), Code::Unknown, DENIED);
 }
 
+/// As after a restore. A client logs in again only if it gets this error before its deadline.
 #[test(multi_thread)]
-#[ignore = "slow"]
-async fn unknown_tokens_do_not_block_other_requests() {
-    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
-    let (root, _) = enable_auth(&cluster).await;
-    let reads = || TxnRequest {
-        success: vec![op(Op::RequestRange(RangeRequest {
-            key: "b".into(),
-            ..Default::default()
-        }))],
-        ..Default::default()
-    };
-    // The server waits for an unknown token, since another member may have just issued it. Send more such
-    // requests than there are threads for long reads.
+#[ignore = "gate"]
+async fn token_from_beyond_the_log_is_refused_without_a_timeout() {
+    // Requests time out after 65 seconds.
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost=4", "--election-timeout=30000"]).await;
+    enable_auth(&cluster).await;
     let unknown = format!("x.{}", u64::MAX);
-    let waiting: Vec<_> = (0..100)
-        .map(|_| {
-            let mut kv = kv(&cluster, 0);
-            let request = with(Some(&unknown), reads());
-            tokio::spawn(async move { kv.txn(request).await })
-        })
-        .collect();
-    for _ in 0..10 {
-        kv(&cluster, 0).txn(with(Some(&root), reads())).await.unwrap();
-    }
-    assert!(waiting.iter().all(|waiting| !waiting.is_finished()));
-    for waiting in waiting {
-        let answer = waiting.await.unwrap();
-        assert_rejected(answer.map(drop), Code::Unauthenticated, BAD_TOKEN);
-    }
+    let response = tokio::time::timeout(PATIENCE, get(&cluster, 0, Some(&unknown), "a")).await;
+    assert_rejected(response.unwrap(), Code::Unauthenticated, BAD_TOKEN);
 }
 
 /// Waits until a new token has expired on every member, and with it all idle tokens that are older.
