@@ -129,6 +129,8 @@ impl Http {
         let access_headers = access.response_headers(&request);
         // A metrics port allows few connections, so idle ones would block the probes.
         let is_last = self.kv.is_none() && request.version() < http::Version::HTTP_2;
+        // hyper omits the body only for HTTP/1.
+        let omits_body = request.method() == Method::HEAD && request.version() >= http::Version::HTTP_2;
         let mut response = match access.check(&request) {
             // The page's files have no data, and the page then shows why its other requests are refused.
             Err(Refusal::UnknownHost) if self.is_page_file(&request) => {
@@ -140,6 +142,9 @@ impl Http {
         };
         response.headers_mut().extend(access_headers);
         add_date_header(response.headers_mut());
+        if omits_body {
+            *response.body_mut() = Body::empty();
+        }
         if is_last {
             set_header(response.headers_mut(), header::CONNECTION, "close");
         }

@@ -228,6 +228,10 @@ async fn certificate_authenticates_over_http_but_not_for_other_sites() {
         plain == "hunter2"
     };
     assert!(reads_secret(&site, ""));
+    assert!(
+        site.run(&format!("{curl} --http2 --head {url}/kv/secret"))
+            .starts_with("HTTP/2 200")
+    );
     assert!(reads_secret(&site, &format!("-H 'Origin: {url}'")));
     assert!(!reads_secret(&site, "-H 'Origin: https://other.example'"));
     assert!(!reads_secret(&site, "-H 'Sec-Fetch-Site: cross-site'"));
