@@ -17,7 +17,7 @@ use super::{Event, Object, Outcome};
 
 const WINDOW: Duration = Duration::from_secs(10);
 const MAX_FAILURES: u32 = 10;
-/// The different objects that a client's counts distinguish.
+/// The different objects that a client's counts distinguish. Further ones keep only their audited prefix.
 const MAX_COUNTED_OBJECTS: usize = 16;
 /// The room for all events, and the further room for changes.
 const SHARED_BYTES: usize = 2 << 20;
@@ -152,7 +152,7 @@ impl Activity {
     fn count(&mut self, mut event: Event) -> usize {
         if self.counted.len() >= MAX_COUNTED_OBJECTS && self.count_of(&event).is_none() {
             event.client = client_of(&event);
-            event.object = Object::default();
+            event.object.keep_only("prefix");
         }
         if let Some(count) = self.count_of(&event) {
             *count += 1;
@@ -209,6 +209,25 @@ mod tests {
         let counts = buffer.take(now + WINDOW);
         assert_eq!((counts.len(), total(&counts)), (MAX_COUNTED_OBJECTS + 1, 99_990));
         assert_eq!(buffer.window_end(), None);
+    }
+
+    #[test]
+    fn counts_keep_the_audited_prefix() {
+        let (mut buffer, now) = (Buffer::default(), Instant::now());
+        let denied = |object| Event {
+            object,
+            outcome: Outcome::Denied(Error::PermissionDenied),
+            ..read("a", "bob", 0)
+        };
+        (0..100).for_each(|key| buffer.add(denied(Object::of("key", key.to_string())), now));
+        let prefix = Object::of("prefix", "secrets/");
+        buffer.add(denied(prefix.clone().with("key", "secrets/db")), now);
+        assert!(
+            buffer
+                .take(now + WINDOW)
+                .iter()
+                .any(|event| event.object == prefix)
+        );
     }
 
     #[test]

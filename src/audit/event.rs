@@ -107,6 +107,10 @@ impl Object {
         self.with("key", key).with("range_end", range_end)
     }
 
+    pub(super) fn keep_only(&mut self, field: &str) {
+        self.0.retain(|(name, _)| *name == field);
+    }
+
     pub fn of_member(id: u64) -> Object {
         Object::of("member_id", format!("{id:x}"))
     }

@@ -16,6 +16,12 @@ impl Prefixes {
         self.0.is_empty()
     }
 
+    /// Is the same for the same prefixes in any order.
+    pub fn checksum(&self) -> Option<u32> {
+        let checksums = self.0.iter().map(|prefix| crc32c::crc32c(prefix.as_bytes()));
+        checksums.reduce(u32::wrapping_add)
+    }
+
     /// The prefixes that have a key within a range.
     pub fn overlapping(&self, key: &[u8], range_end: &[u8]) -> impl Iterator<Item = &str> {
         let overlaps = move |prefix: &&str| {

@@ -49,7 +49,12 @@ impl AuditedCall {
         });
         self.ticket.log_audit(action, outcome, || {
             let [key, range_end] = self.ticket.summary().range_bytes();
-            Object::default().with_range(key, range_end)
+            if self.uri.path().ends_with("/Txn") {
+                // Another of its keys may have caused the denial.
+                Object::of("first_key", key)
+            } else {
+                Object::default().with_range(key, range_end)
+            }
         });
     }
 }

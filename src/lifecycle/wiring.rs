@@ -14,6 +14,7 @@ use super::data_dir::{DataDir, RestoreOrigin, aside, force_new_cluster, voter_po
 use super::environment::Environment;
 use super::kubernetes::Pod;
 use super::repair;
+use crate::audit::Prefixes;
 use crate::config::{self, Config};
 use crate::journal::status::member::Resources;
 use crate::journal::{Event, Journal};
@@ -190,9 +191,11 @@ fn resource_report(
 ) -> ResourceReport {
     let space = quota_config(config, data_dir, environment);
     let cluster_keys = certificates.cluster_keys.clone();
+    let audit_reads = Prefixes::new(&config.audit_reads).checksum();
     Arc::new(move || {
         let certificate = in_use.expiries().into_iter().min_by_key(|expiry| expiry.at);
         Resources {
+            audit_reads,
             open_peer_port: cluster_keys.as_ref().and_then(|keys| keys.open_port()),
             quota: space.quota.unwrap_or(0),
             free_disk: space.free_bytes().ok(),

@@ -16,6 +16,7 @@ use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Value, json};
 
 use crate::support::author::Author;
+use crate::support::cli::pontoon;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::post;
 use crate::support::process::wait_for;
@@ -264,4 +265,18 @@ async fn flood_of_failed_logins_is_counted_and_hides_no_other_event() {
     let total: u64 = failures.iter().map(|line| line["count"].as_u64().unwrap()).sum();
     assert_eq!(total, 301);
     assert!(failures.len() < 100, "{} lines", failures.len());
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn doctor_warns_if_a_member_audits_other_prefixes() {
+    let mut cluster = Cluster::start_with(2, &["--audit-reads=a/,b/"]).await;
+    for (flag, differs) in [("--audit-reads=b/,a/", false), ("--audit-reads=", true)] {
+        cluster.terminate(1).await;
+        cluster.set_flags(&[flag]);
+        cluster.restart(1).await;
+        let report = pontoon(&["doctor", "--endpoints", &cluster.members[1].client_url]).stdout;
+        let report = String::from_utf8(report).unwrap();
+        assert_eq!(report.contains("--audit-reads differs"), differs, "{report}");
+    }
 }

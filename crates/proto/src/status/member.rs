@@ -207,6 +207,9 @@ pub struct Resources {
     /// Why its peer port needs no credentials, although its clients do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_peer_port: Option<String>,
+    /// A checksum of `--audit-reads`, whose prefixes are not public.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub audit_reads: Option<u32>,
 }
 
 /// The link to another member.

@@ -1,6 +1,6 @@
 //! The shared verdict on the members' reports, and the checks that need a direct query.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_proto::pb::etcdserverpb::StatusResponse;
 use pontoon_proto::status::cluster::MemberSnapshot;
@@ -30,7 +30,7 @@ pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
     let election = cluster.last_election().filter(|_| health.spare.is_some());
     let election = election.map(|headline| Finding::ok(Check::Election, headline));
     findings.extend(election);
-    let direct = [urls, other_clusters, lag, versions, clocks, disks, files];
+    let direct = [urls, other_clusters, lag, versions, audit, clocks, disks, files];
     findings.extend(direct.iter().filter_map(|check| check(cluster)));
     findings
 }
@@ -203,6 +203,29 @@ fn versions(cluster: &ClusterView) -> Option<Finding> {
         found += &format!(", held by --max-feature-level of {holding}; waiting features: {waiting}");
     }
     Some(Finding::ok(Check::Versions, found))
+}
+
+fn audit(cluster: &ClusterView) -> Option<Finding> {
+    let mut groups = BTreeMap::<_, Vec<String>>::new();
+    for member in &cluster.members {
+        if let Some(status) = member.running().filter(|status| !status.is_joining()) {
+            groups
+                .entry(status.resources.audit_reads)
+                .or_default()
+                .push(member.label());
+        }
+    }
+    let names = Vec::from_iter(groups.values().map(|names| names.join(", ")));
+    (names.len() > 1).then(|| {
+        Finding::warn(
+            Check::Audit,
+            format!(
+                "--audit-reads differs between these groups of members: {}",
+                names.join("; ")
+            ),
+            "give all members the same prefixes, because each logs only the reads that it serves",
+        )
+    })
 }
 
 fn clocks(cluster: &ClusterView) -> Option<Finding> {

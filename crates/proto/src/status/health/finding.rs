@@ -40,6 +40,7 @@ pub enum Check {
     Disk,
     Login,
     Access,
+    Audit,
     Start,
     Urls,
     Election,
