@@ -129,7 +129,12 @@ pub fn run_cert(command: CertCommand) -> Result<(), CommandError> {
         }
         CertCommand::Ca { dir, new_keys } => {
             Site::open(&dir)?.renew_authorities(new_keys)?;
-            output::line("Renewed both CAs. To distribute them, renew every member and every profile.")
+            output::line(if new_keys {
+                "Replaced both CAs. Old and new certificates do not accept each other: renew every member and \
+                 profile, copy the files to all members at once, and then restart them one at a time."
+            } else {
+                "Renewed both CAs. To distribute them, renew every member and every profile."
+            })
         }
     }
 }
@@ -147,7 +152,8 @@ fn cert_member(name: &str, host: Option<&str>, common: &Common) -> Result<(), Co
     if !site.path(name).exists() {
         site.add_member(&member, common.days)?;
         return output::line(format!(
-            "Wrote {dir}. Copy it to the member's machine.\n{}",
+            "Wrote {dir}. Add any settings that you gave the other members, such as audit-reads, and copy it to \
+             the member's machine.\n{}",
             how_to_start(&site, name)
         ));
     }
