@@ -21,7 +21,8 @@ use crate::raft::apply::state_machine::rewrite_snapshot;
 use crate::raft::disk_space::policy::CurrentSnapshot;
 use crate::raft::disk_space::{Disk, DiskSpace, PeerDisks};
 use crate::raft::leadership::Link;
-use crate::raft::log::purge::{self, Constraints};
+use crate::raft::log::purge::{self, Constraints, Purge};
+use crate::raft::log::stalled::StalledMembers;
 use crate::raft::network::Peers;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::snapshot::policy::{Observation, SnapshotPolicy};
@@ -71,19 +72,27 @@ impl Housekeeping {
 
     async fn poll(&self, snapshot_count: u64, limits: purge::Limits) -> Result<(), Fatal<Types>> {
         let mut policy = SnapshotPolicy::new(snapshot_count, self.budget);
+        let mut stalled = StalledMembers::default();
         loop {
             let request = tokio::time::timeout_at(tick::next(POLL_INTERVAL), self.reclaim.notified());
             let is_disk_low = request.await.is_ok() || self.disk.is_low();
             let metrics = self.raft.metrics().borrow_watched().clone();
             metrics.running_state?;
             let current = self.snapshots.current();
+            let applied = metrics.last_applied.map_or(0, |log_id| log_id.index);
+            let stalled_at = stalled.poll(
+                applied,
+                self.reader.size_in_use(),
+                &self.lagging_with_low_disks(applied),
+            );
             let seen = Observation {
                 written: self.wal.bytes_written(),
-                applied: metrics.last_applied.map_or(0, |log_id| log_id.index),
+                applied,
                 snapshot: current.as_ref().and_then(|current| current.meta.last_log_id),
                 size: current.map_or(0, |current| current.snapshot.size()),
                 stale: self.snapshots.stale_bytes(),
-                is_urgent: self.is_snapshot_urgent(),
+                is_urgent: self.is_snapshot_urgent()
+                    || (stalled_at.is_some() && applied > self.snapshot_index()),
             };
             // A new snapshot needs a new entry, which an idle cluster does not write and a full disk refuses.
             if policy.is_due(&seen) && !self.rewrite_snapshot().await {
@@ -96,7 +105,14 @@ impl Housekeeping {
                 needed_after: self.log_needed_after(is_disk_low).await,
                 is_disk_low,
             };
-            if let Some(purge) = purge::decide(&self.wal, needs, limits, self.budget) {
+            let past_stalled = stalled_at
+                .filter(|index| *index < covered.index)
+                .map(|index| Purge {
+                    upto: index + 1,
+                    is_forced: true,
+                });
+            if let Some(purge) = past_stalled.or_else(|| purge::decide(&self.wal, needs, limits, self.budget))
+            {
                 self.raft.trigger().purge_log(purge.upto).await?;
                 self.peers.send_snapshots_before(&purge);
             }
@@ -242,6 +258,25 @@ impl Housekeeping {
         let responding = known.filter(|(id, _)| health.link(*id, Link::is_down) != Some(true));
         let positions = responding.chain(self.peers.snapshots_in_transit());
         positions.filter(is_retained_for).map(|(_, index)| index).min()
+    }
+
+    /// On a leader that has space, the members with a low disk that need entries from its log, with their last entries.
+    fn lagging_with_low_disks(&self, applied: u64) -> Vec<(u64, u64)> {
+        if self.disk.is_low() {
+            return Vec::new();
+        }
+        let first = self.wal.state().first;
+        let is_low = |id| {
+            self.peers
+                .health()
+                .peer_report(id)
+                .is_some_and(|report| report.disk_is_low)
+        };
+        let membership = self.view.membership_status();
+        let positions = membership.matched.iter().map(|(id, index)| (*id, *index));
+        positions
+            .filter(|(id, index)| (first..=applied).contains(&(index + 1)) && is_low(*id))
+            .collect()
     }
 
     /// Whether a follower can retain entries for another member without falling behind itself.

@@ -430,6 +430,33 @@ async fn member_with_a_full_disk_replaces_its_obsolete_state() {
     assert!(!cluster.members[FULL].own_path("obsolete").exists());
 }
 
+/// The member refuses the puts that precede the delete, and the leader would retain them for it forever.
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn running_member_with_a_full_disk_catches_up_after_a_delete_and_a_compaction() {
+    const FULL: usize = 2;
+    let mut cluster = Cluster::prepare(3, &[]).await;
+    let _disk = SmallDisk::at(&cluster.members[FULL].data_dir(), "128m");
+    (0..3).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
+    let name = cluster.members[0].name.clone();
+    cluster.pontoon(0, &["move-leader", &name]).await;
+    let value = "v".repeat(1 << 20);
+    let mut client = cluster.client(0);
+    for (prefix, count) in [("old", 130), ("new", 50)] {
+        for number in 0..count {
+            client.put(&format!("{prefix}/{number}"), &value).await.unwrap();
+        }
+    }
+    let revision = delete(&cluster, "old/", "old0").await;
+    client.compact(revision).await.unwrap();
+
+    let found = wait_for(4 * PATIENCE, "the member to catch up", || async {
+        cluster.client(FULL).get("new/49").await.ok()
+    });
+    assert_eq!(found.await, Some(value));
+}
+
 /// The member cannot apply the deletes that would take it below its quota.
 #[test(multi_thread)]
 #[ignore = "needs root"]
