@@ -433,6 +433,16 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
+        // A member that waits for a snapshot has no other way to learn of its removal.
+        if self
+            .replica
+            .reader()
+            .is_removed(request.target.unwrap_or_default().sender)
+        {
+            return Err(Status::permission_denied(
+                "the requesting member was removed from the cluster",
+            ));
+        }
         let replica = self.replica.clone();
         let chunks = self.run_in_background(async move {
             let current = replica.repair().snapshot_for_repair(request.min_index).await?;
