@@ -158,7 +158,7 @@ impl Values {
         Ok(config)
     }
 
-    /// A pattern such as `secrets/*` would silently match nothing.
+    /// A pattern such as `secrets/*`, or a mistyped list, would silently match nothing.
     fn audited_prefixes(&self) -> anyhow::Result<Vec<String>> {
         let prefixes = self.list("audit-reads");
         ensure!(
@@ -166,6 +166,12 @@ impl Values {
                 .iter()
                 .all(|prefix| prefix == "*" || !prefix.ends_with('*')),
             "{}: expected prefixes, not patterns: remove the final *",
+            self.label("audit-reads")
+        );
+        ensure!(
+            !prefixes.iter().any(|prefix| prefix.contains([' ', '"', '\''])),
+            "{}: separate the prefixes with commas, without quotes or spaces; to audit keys that have those, give a \
+             shorter prefix",
             self.label("audit-reads")
         );
         Ok(prefixes)

@@ -48,6 +48,18 @@ impl Current {
         })
     }
 
+    /// Appends all or nothing, because a JSON parser stops at a line that a full volume has truncated.
+    fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        let before = self.file.metadata()?.len();
+        if let Err(error) = self.file.write_all(lines) {
+            // A pipe cannot be truncated.
+            let _ = self.file.set_len(before);
+            return Err(error);
+        }
+        self.bytes += lines.len() as u64;
+        Ok(())
+    }
+
     /// Whether another process has moved or deleted the file, as logrotate does.
     fn has_left(&self, path: &Path) -> bool {
         match std::fs::metadata(path) {
@@ -116,9 +128,8 @@ impl Write for LogFile {
             current = self.begin_next(rotation).unwrap_or(current);
         }
         let current = self.current.insert(current);
-        let count = current.file.write(line)?;
-        current.bytes += count as u64;
-        Ok(count)
+        current.append(line)?;
+        Ok(line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

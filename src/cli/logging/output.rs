@@ -65,18 +65,26 @@ impl Output {
     pub fn receive_audit_log(self, member: String) -> io::Result<()> {
         let events = audit::Queue::register();
         log_queue::before_flush(audit::flush);
-        let write = move |text: &[u8]| {
-            if self.is_terminal {
+        let mut was_written = true;
+        let mut write = move |text: &[u8]| {
+            let is_written = if self.is_terminal {
                 self.queue.push_and_wait(shown_lines(text).as_bytes())
             } else {
                 self.queue.push_and_wait(text)
+            };
+            // The record of the gap is lost too if the member exits before this output works again.
+            if std::mem::replace(&mut was_written, is_written) && !is_written {
+                tracing::error!(
+                    "failed to write the audit log: events are lost until its output works again"
+                );
             }
+            is_written
         };
         let thread = std::thread::Builder::new().name("audit".to_string());
         thread
             .spawn(move || {
                 loop {
-                    events.write_next(&member, &write);
+                    events.write_next(&member, &mut write);
                 }
             })
             .map(drop)

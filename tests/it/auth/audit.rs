@@ -21,6 +21,7 @@ use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::post;
 use crate::support::process::wait_for;
 use crate::support::rpc::{channel, enable_auth, op};
+use crate::support::small_disk::SmallDisk;
 use crate::support::watcher::watch;
 
 const KEY: &str = "secrets/db/1";
@@ -279,4 +280,47 @@ async fn doctor_warns_if_a_member_audits_other_prefixes() {
         let report = String::from_utf8(report).unwrap();
         assert_eq!(report.contains("--audit-reads differs"), differs, "{report}");
     }
+}
+
+#[test]
+fn mistyped_prefixes_are_refused() {
+    for prefixes in ["secrets/*", "a/ b/", "\"a/\",b/"] {
+        let output = pontoon(&["serve", "--print-config", "--audit-reads", prefixes]);
+        assert!(
+            String::from_utf8(output.stderr)
+                .unwrap()
+                .starts_with("pontoon: --audit-reads"),
+            "{prefixes}"
+        );
+    }
+}
+
+#[test(multi_thread)]
+#[ignore = "needs root"]
+async fn full_volume_leaves_whole_lines_and_a_record_of_the_gap() {
+    let disk = SmallDisk::new("16k");
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    let file = disk.path().join("audit.log");
+    cluster.set_flags(&["--audit-reads=*", &format!("--audit-log-file={}", file.display())]);
+    cluster.restart(0).await;
+    for _ in 0..200 {
+        cluster.client(0).get("a").await.unwrap();
+    }
+    cluster.await_logged(0, "failed to write the audit log").await;
+    disk.grow("1m");
+    cluster.client(0).get("a").await.unwrap();
+    cluster.terminate(0).await;
+    let text = std::fs::read_to_string(file).unwrap();
+    let lines = Vec::from_iter(
+        text.lines()
+            .map(|line| serde_json::from_str::<Value>(line).unwrap()),
+    );
+    assert!(lines.iter().any(|line| line["action"] == "Audit.Gap"));
+    assert!(
+        lines
+            .iter()
+            .map(|line| line["count"].as_u64().unwrap())
+            .sum::<u64>()
+            > 200
+    );
 }
