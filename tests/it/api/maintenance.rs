@@ -56,7 +56,7 @@ async fn defragment(cluster: &Cluster, member: usize) {
     let mut client = maintenance(cluster, member);
     let response = client.defragment(DefragmentRequest::default());
     let response = tokio::time::timeout(PATIENCE, response).await.unwrap();
-    assert_eq!(response.unwrap().into_inner().header, None);
+    assert!(response.unwrap().into_inner().header.is_some());
 }
 
 async fn hash_kv(cluster: &Cluster, member: usize, revision: i64) -> Result<HashKvResponse, Status> {
