@@ -36,6 +36,8 @@ const NO_EFFECT: u64 = 1;
 const MAX_EFFECT: Fraction = Fraction(3, 5);
 /// A state up to this share of the pool leaves room to load the largest snapshot.
 const SMALL_STATE: Fraction = Fraction(1, 8);
+/// The buffers and caches of a second engine grow with its snapshot, up to about this size.
+const SECOND_ENGINE_BYTES: u64 = 16 << 20;
 /// The number of deleted keys that may await a compaction after the pool is exhausted.
 const MAX_OVERDRAWN_KEYS: u64 = 100_000;
 
@@ -114,8 +116,8 @@ impl Capacity {
     /// Whether this member must release its state before it loads a snapshot.
     ///
     /// The snapshot's footprint is unknown until it is loaded. The sender's is no bound, because the snapshot is older.
-    pub fn must_release_state(&self) -> bool {
-        self.reader.footprint() > SMALL_STATE.of(self.pool())
+    pub fn must_release_state(&self, snapshot_bytes: u64) -> bool {
+        self.reader.footprint() + SECOND_ENGINE_BYTES.min(snapshot_bytes / 2) > SMALL_STATE.of(self.pool())
     }
 }
 

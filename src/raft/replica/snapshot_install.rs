@@ -113,7 +113,7 @@ impl SnapshotInstaller {
         let applied = *self.applied.borrow();
         self.provenance
             .record_snapshot(leader.leader_id.node_id, applied, last);
-        if self.capacity.must_release_state() {
+        if self.capacity.must_release_state(head.size) {
             return self.install_by_restart(leader, received).await;
         }
         let loader = &self.loader;
