@@ -387,7 +387,12 @@ async fn member_without_room_for_a_snapshot_clears_its_alarm() {
     cluster.set_flags(&["--quota-backend-bytes=8MiB", "--disk-reserve-bytes=1MiB"]);
     cluster.spawn(FULL);
     cluster.await_logged(FULL, "no room for a snapshot").await;
-    await_writes(&cluster, 0).await;
+    wait_for(PATIENCE, "writes to resume", || async {
+        // With the space that it frees meanwhile, it could discard its state and load the snapshot.
+        fill_volume(&disk, 2);
+        cluster.client(0).put("small", "v").await.ok()
+    })
+    .await;
     let log = cluster.members[FULL].log();
     assert!(!log.contains("received a snapshot"), "{log}");
 }
