@@ -1,6 +1,7 @@
 //! Completes the [audit trail](crate::audit::Trail) of a call with its outcome.
 
-use http::{HeaderMap, Request, Response, Uri};
+use http::uri::PathAndQuery;
+use http::{HeaderMap, Request, Response};
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
 use tonic::{Code, Status};
@@ -13,7 +14,7 @@ use crate::audit::{Object, Outcome};
 /// A call of any service. If it is dropped before its response, its outcome is unknown.
 pub(super) struct AuditedCall {
     ticket: Ticket,
-    uri: Uri,
+    path: Option<PathAndQuery>,
     has_responded: bool,
 }
 
@@ -21,7 +22,7 @@ impl AuditedCall {
     pub fn of<B>(request: &Request<B>) -> AuditedCall {
         AuditedCall {
             ticket: request.extensions().get().cloned().unwrap_or_default(),
-            uri: request.uri().clone(),
+            path: request.uri().path_and_query().cloned(),
             has_responded: false,
         }
     }
@@ -42,14 +43,15 @@ impl AuditedCall {
     }
 
     fn log(&self, outcome: Outcome) {
+        let path = || self.path.as_ref().map_or("", PathAndQuery::path);
         // `/etcdserverpb.KV/Range` becomes `KV.Range`.
         let action = std::fmt::from_fn(|out| {
-            let name = self.uri.path().rsplit('.').next().unwrap_or_default();
+            let name = path().rsplit('.').next().unwrap_or_default();
             out.write_str(&name.replace('/', "."))
         });
         self.ticket.log_audit(action, outcome, || {
             let [key, range_end] = self.ticket.summary().range_bytes();
-            if self.uri.path().ends_with("/Txn") {
+            if path().ends_with("/Txn") {
                 // Another of its keys may have caused the denial.
                 Object::of("first_key", key)
             } else {
