@@ -8,7 +8,6 @@ use tonic::{Code, Status};
 
 use super::CountedBody;
 use crate::admission::Ticket;
-use crate::api::optional_header;
 use crate::audit::{Object, Outcome};
 
 /// A call of any service. If it is dropped before its response, its outcome is unknown.
@@ -70,7 +69,9 @@ impl Drop for AuditedCall {
 }
 
 fn outcome(headers: &HeaderMap) -> Outcome {
-    let has_failed = optional_header(headers, &Status::GRPC_STATUS).is_some_and(|code| code != "0");
+    let has_failed = headers
+        .iter()
+        .any(|(name, code)| code != "0" && name == Status::GRPC_STATUS);
     let Some(status) = has_failed.then(|| Status::from_header_map(headers)).flatten() else {
         return Outcome::Ok;
     };

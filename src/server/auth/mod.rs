@@ -172,14 +172,21 @@ impl Authenticator {
             .await?;
         // Read the revision first. If the user is deleted between the two reads, apply detects the stale
         // revision.
-        let revision = self.reader.auth().revision();
+        let auth = self.reader.auth();
+        let revision = auth.revision();
+        if let Some(recent) = self.token_use.recent_caller(secret)
+            && auth.is_still_authenticated(&recent.user, recent.revision)
+        {
+            return Ok(Caller { revision, ..recent });
+        }
         let hash = token_lifetime::hash(self.identity.cluster_id(), secret);
-        let stored = self.reader.token_user(&hash);
-        let user = stored
-            .inspect(|_| self.token_use.record_use(hash))
-            .or_else(|| self.tokens.user(token))
-            .ok_or(Error::InvalidAuthToken)?;
-        Ok(Caller { user, revision })
+        let Some(user) = self.reader.token_user(&hash) else {
+            let user = self.tokens.user(token).ok_or(Error::InvalidAuthToken)?;
+            return Ok(Caller { user, revision });
+        };
+        let caller = Caller { user, revision };
+        self.token_use.record_use(secret, hash, caller.clone());
+        Ok(caller)
     }
 
     /// Rejects a token with an older auth revision. If this member has not applied the token's revision yet,

@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use foldhash::HashSet;
+use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{ExpireTokens, RenewTokens};
@@ -26,6 +26,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::server::Server;
+use crate::server::credentials::Caller;
 
 const PERIODS_PER_TTL: u32 = 10;
 /// A renewal may be a period older than the last use, and the next one may take a period to commit.
@@ -59,6 +60,9 @@ pub(super) struct TokenUse {
 struct State {
     /// The tokens that need no further renewal in this period.
     current: HashSet<TokenHash>,
+    /// Those that have been used, by their secret, so that further requests need no hash and no lookup. Each
+    /// caller has an auth revision at which its token was valid.
+    callers: HashMap<String, Caller>,
     /// The tokens to renew. Each was valid, so they are no more than the stored ones.
     pending: HashSet<TokenHash>,
 }
@@ -67,9 +71,14 @@ impl State {
     /// Returns whether the token is new in this period.
     fn remember(&mut self, hash: TokenHash) -> bool {
         if self.current.len() >= MAX_REMEMBERED {
-            self.current.clear();
+            self.forget();
         }
         self.current.insert(hash)
+    }
+
+    fn forget(&mut self) {
+        self.current.clear();
+        self.callers.clear();
     }
 }
 
@@ -79,12 +88,18 @@ impl TokenUse {
         self.state.lock().remember(hash);
     }
 
-    pub fn record_use(&self, hash: TokenHash) {
+    /// The caller of a token that has been used in this period. A change of the user may have ended it since.
+    pub fn recent_caller(&self, secret: &str) -> Option<Caller> {
+        self.state.lock().callers.get(secret).cloned()
+    }
+
+    pub fn record_use(&self, secret: &str, hash: TokenHash, caller: Caller) {
         let mut state = self.state.lock();
         if state.remember(hash) {
             state.pending.insert(hash);
             self.has_pending.notify_one();
         }
+        state.callers.insert(secret.to_string(), caller);
     }
 
     fn pending(&self) -> Vec<TokenHash> {
@@ -122,7 +137,7 @@ async fn expire(server: &Server, period: Duration) {
     let replica = server.replica();
     let mut applied_indexes = VecDeque::new();
     loop {
-        server.authenticator.token_use.state.lock().current.clear();
+        server.authenticator.token_use.state.lock().forget();
         if replica.health().has_leader() {
             applied_indexes.push_back(*replica.applied().borrow());
         }
