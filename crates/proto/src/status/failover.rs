@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster::{Election, Failover, Leadership, MemberSnapshot};
-use super::event::{Event, Id, LeaderLossReason, PreviousExit, Record, TransferReason};
+use super::event::{Event, Id, LeaderLossReason, PreviousExit, ProblemKind, Record, TransferReason};
 use super::time_of_day;
 
 /// The clocks of members may differ this much before their events are no longer related to each other.
@@ -211,7 +211,13 @@ impl<'a> History<'a> {
         let was_superseded = any(LeaderLossReason::Superseded)
             && followers().all(|loss| loss.why == LeaderLossReason::Superseded);
 
-        let problem = self.problem(leader, at, noticed_at);
+        // A leader that cannot commit is the symptom of another fault, and its description explains nothing.
+        let (symptoms, causes): (Vec<_>, Vec<_>) = self
+            .problems(leader, at, noticed_at)
+            .into_iter()
+            .partition(|(kind, _)| *kind == ProblemKind::CannotCommit);
+        let problem = causes.last().map(|(_, description)| *description);
+        let could_commit = symptoms.is_empty();
         let because =
             |what: &str, otherwise: &str| format!("{what} because {}", problem.unwrap_or(otherwise));
         let transferred = "transferred leadership";
@@ -235,10 +241,11 @@ impl<'a> History<'a> {
                 "was replaced because its entries reached no majority".to_string()
             }
             None if any(LeaderLossReason::Unfit) => because("was replaced", "it was unhealthy"),
-            None if was_superseded && problem.is_none() => transferred.to_string(),
+            None if was_superseded && problem.is_none() && could_commit => transferred.to_string(),
             None if !was_superseded && self.has_died(leader, at) => "crashed".to_string(),
             None if problem.is_some() => because("lost leadership", ""),
             None if followers().next().is_none() => "lost contact with the majority".to_string(),
+            None if !could_commit => because("lost leadership", "its entries reached no majority"),
             None => "stopped responding".to_string(),
         };
         Some(Failover {
@@ -251,8 +258,8 @@ impl<'a> History<'a> {
         })
     }
 
-    /// The last problem of the leader that was reported, and not cleared, by the time of the failover.
-    fn problem(&self, leader: Id, at: u64, noticed_at: u64) -> Option<&'a str> {
+    /// The problems of the leader that were reported, and not cleared, by the time of the failover, oldest first.
+    fn problems(&self, leader: Id, at: u64, noticed_at: u64) -> Vec<(ProblemKind, &'a str)> {
         let until = noticed_at.saturating_add(PROBLEM_DELAY_MS);
         let mut open = Vec::new();
         for (_, record) in self.records.iter().take_while(|(_, record)| record.at < until) {
@@ -266,7 +273,7 @@ impl<'a> History<'a> {
                 _ => {}
             }
         }
-        open.last().map(|(_, description)| *description)
+        open
     }
 
     /// Whether the leader's process recorded a later term, without a restart in between.
@@ -311,7 +318,7 @@ mod tests {
     use crate::status::event::LeaderLossReason::{
         CannotCommit, Crashed, NoMajority, Silent, Superseded, Unfit,
     };
-    use crate::status::event::{Problem, ProblemKind};
+    use crate::status::event::Problem;
 
     /// The time, the member that records the event, and the event.
     type Step = (u64, u64, Event);
@@ -380,6 +387,23 @@ mod tests {
             why: None,
         };
         (at, 2, kind(problem))
+    }
+
+    #[test]
+    fn leader_that_cannot_commit_is_not_its_own_cause() {
+        let cannot_commit = |problem| {
+            Event::Problem(Problem {
+                problem: ProblemKind::CannotCommit,
+                ..problem
+            })
+        };
+        let alone = [problem(9000, cannot_commit), lost(10_000, 1, NoMajority)];
+        assert!(headline(&alone).starts_with("n1 lost contact with the majority;"));
+        let with_followers = [alone[0].clone(), lost(10_000, 2, Silent), lost(10_000, 3, Silent)];
+        assert!(
+            headline(&with_followers)
+                .starts_with("n1 lost leadership because its entries reached no majority;")
+        );
     }
 
     #[test]
