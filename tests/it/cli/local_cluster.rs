@@ -257,3 +257,21 @@ async fn member_that_cannot_start_stops_the_cluster() {
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("a member did not start"), "{stderr}");
 }
+
+#[test]
+#[ignore = "gate"]
+fn printed_commands_work_after_the_suggested_kill() {
+    let playground = Playground::start();
+    let banner = playground.output();
+    let run = |line: &str| {
+        let script = format!("pontoon() {{ '{BINARY}' \"$@\"; }}; {line}");
+        let output = Command::new("sh").args(["-c", &script]).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+    };
+    let lines = || banner.lines().map(str::trim);
+    run(lines().find(|line| line.starts_with("kill ")).unwrap());
+    // The example in the help uses the default endpoint, which is the first member's.
+    run(&format!("pontoon get hello --endpoints {}", playground.url(1)));
+    let commands = lines().filter(|line| line.starts_with("pontoon ") && !line.contains("--follow"));
+    assert_eq!(commands.inspect(|line| run(line)).count(), 4);
+}

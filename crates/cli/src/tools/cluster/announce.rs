@@ -1,5 +1,6 @@
 //! The messages that `pontoon cluster` prints.
 
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::ExitStatus;
@@ -14,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::local_cluster::LocalCluster;
 use super::member::{Member, ProcessState};
 use crate::terminal::output::error_line;
+use crate::terminal::shell_quote::shell_quote;
 
 const LOG_TAIL_LINES: usize = 10;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,23 +46,30 @@ pub fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
     // A member may have been killed during the start.
     let is_running = |member: &Member| member.state().0 != ProcessState::Stopped;
     let first_running = members.iter().position(is_running).unwrap_or(0);
-    let first = &ports[first_running];
-    let last = &ports[members.iter().rposition(is_running).unwrap_or(0)];
     let all = ports.join(",");
     let link = link(cluster, &members[first_running]);
-    let pid = members[first_running].pid.display();
+    // The first member is the default endpoint, so commands without --endpoints need it.
+    let voters = Vec::from_iter(members.iter().filter(|it| !it.is_read_replica));
+    let kill = match &voters[..] {
+        [_, _, .., last] if voters.iter().all(|it| is_running(it)) => {
+            let pid = shell_quote(last.pid.as_os_str().as_bytes());
+            format!("  kill -9 \"$(cat {pid})\"      # crash one member; the others keep serving\n")
+        }
+        _ => String::new(),
+    };
+    let quoted_dir = shell_quote(dir.as_os_str().as_bytes());
     let dir = dir.display();
     format!(
         "A cluster of {count} is ready. Its data and logs are in {dir}.\n\n\
          {each}\n\
          Monitor it and inject faults in a browser:\n  {link}\n\n\
          In another terminal:\n  \
-         pontoon put hello world --endpoints {first}\n  \
-         pontoon get hello --endpoints {last}\n  \
-         pontoon endpoint status -w table --endpoints {all}\n  \
-         pontoon top --cluster {dir} --endpoints {all}\n  \
-         pontoon events --follow --endpoints {all}\n  \
-         kill -9 $(cat {pid})      crash one member; the others keep serving\n\n\
+         pontoon put hello world --endpoints {all}\n  \
+         pontoon get hello --endpoints {all}\n  \
+         pontoon doctor --endpoints {all}\n  \
+         pontoon top --cluster {quoted_dir} --endpoints {all}\n  \
+         pontoon events --follow --endpoints {all}\n\
+         {kill}\n\
          Ctrl-C stops the cluster; the same command restarts it.\n"
     )
 }
