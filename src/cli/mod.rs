@@ -17,7 +17,6 @@ mod help;
 mod local_data;
 mod logging;
 mod memory_monitor;
-mod partial_file;
 mod recover;
 mod reference;
 mod runtime;

@@ -10,9 +10,9 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
-use pontoon_archive::backup::Backup;
+use anyhow::{Context, bail, ensure};
 use pontoon_archive::backup::etcd_wal::{self, EtcdWal};
+use pontoon_archive::backup::{self, Backup, OpenError};
 
 use super::durable_fs::{DirLock, create_dir_durably, ignore_missing, sync_dir};
 use super::etcd_fence::{self, EtcdFence};
@@ -29,7 +29,7 @@ const MEMBER_ENTRIES: [&str; 3] = ["member", "member.toml", "wal"];
 /// The options of a restore.
 #[derive(Debug, Clone)]
 pub struct Restore {
-    /// The backup.
+    /// The backup, which may be a pipe.
     pub file: PathBuf,
     /// `--skip-hash-check`.
     pub skip_hash_check: bool,
@@ -57,8 +57,7 @@ impl Restore {
         let root = &self.data_dir;
         let target = UnfinishedRestore::begin(root, self.wal_dir.as_deref())?;
         let file = || self.file.display().to_string();
-        let opened = Backup::open_and_read(&self.file, self.skip_hash_check, RestoreSummary::of);
-        let (backup, summary) = opened.with_context(file)?;
+        let (backup, summary) = self.open(&target.dir).with_context(file)?;
         if let Some(wal) = etcd_wal::directory_for(&self.file) {
             EtcdWal::read(&wal, backup.consistent_index().with_context(file)?)?.check_applied()?;
         }
@@ -85,6 +84,14 @@ impl Restore {
         };
         write().with_context(|| format!("cannot restore into {}", root.display()))?;
         Ok(summary)
+    }
+
+    fn open(&self, scratch: &Path) -> anyhow::Result<(Backup, RestoreSummary)> {
+        let file = backup::open_input(&self.file, scratch)?;
+        match Backup::read_file(file, self.skip_hash_check, RestoreSummary::of) {
+            Err(error @ OpenError::NoChecksum) => bail!("{error}: use --skip-hash-check to accept it"),
+            opened => Ok(opened?),
+        }
     }
 }
 

@@ -17,9 +17,10 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::bolt::{Bucket, Database};
+use super::packed::Packed;
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CHECKSUM, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, META, ROLES,
-    SCHEDULED, SECTOR, SOURCE, STAMPS, USERS, corrupt, parse_revision_key,
+    SCHEDULED, SECTOR, SOURCE, STAMPS, USERS, corrupt, input, parse_revision_key,
 };
 
 type Pair = (Bytes, Bytes);
@@ -32,11 +33,16 @@ const CHUNK: usize = 1 << 20;
 /// An error from opening a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The file has no checksum, so it is not a snapshot.
+    #[error("it is empty")]
+    Empty,
+    #[error(transparent)]
+    Packed(#[from] Packed),
     #[error(
-        "it has no checksum, as is normal for a file copied from an etcd data directory: use \
-         --skip-hash-check to accept it"
+        "it is not a backup, as it has no valid bbolt header; if it is compressed or encrypted, unpack it first"
     )]
+    NotADatabase,
+    /// The file is a whole database, but not a snapshot.
+    #[error("it has no checksum, as is normal for a file copied from an etcd data directory")]
     NoChecksum,
     /// The contents do not match the checksum.
     #[error("its checksum is wrong: the file is damaged or truncated")]
@@ -95,15 +101,21 @@ impl Backup {
         Backup::read_file(File::open(path)?, skip_hash_check, read)
     }
 
-    fn read_file<T>(
+    /// Like [`open_and_read`](Self::open_and_read), for a file that is already open.
+    pub fn read_file<T>(
         file: File,
         skip_hash_check: bool,
         read: impl FnOnce(&Backup) -> io::Result<T>,
     ) -> Result<(Backup, T), OpenError> {
         let mut size = file.metadata()?.len();
+        let mut head = vec![0; size.min(input::HEAD_BYTES) as usize];
+        file.read_exact_at(&mut head, 0)?;
+        input::check_head(&head)?;
         if size % SECTOR == CHECKSUM as u64 {
             size -= CHECKSUM as u64;
         } else if !skip_hash_check {
+            // A truncated backup has no checksum either, and skipping the check would not help.
+            Database::open((file, size))?;
             return Err(OpenError::NoChecksum);
         }
         let parse = || -> io::Result<(Backup, T)> {

@@ -12,7 +12,9 @@ mod etcd_member_change;
 pub mod etcd_members;
 pub mod etcd_wal;
 mod hash;
+mod input;
 mod load;
+mod packed;
 mod save;
 mod stream;
 #[cfg(test)]
@@ -22,6 +24,7 @@ use std::io;
 
 pub use bolt::Layout;
 use bytes::Bytes;
+pub use input::{STDIN, open_input};
 pub use load::{Backup, OpenError, RESTORED_LOG_INDEX, Totals};
 use pontoon_store::mvcc::Revision;
 pub use save::{BackupWriter, Origin};

@@ -238,15 +238,14 @@ fn corruption_and_missing_checksum_give_different_errors() {
         open_error(&whole[..whole.len() - CHECKSUM]),
         Some(OpenError::NoChecksum)
     );
-    assert_matches!(
-        open_error(&whole[..whole.len() / 2]),
-        Some(OpenError::NoChecksum | OpenError::Checksum)
-    );
-    assert_matches!(open_error(b""), Some(OpenError::NoChecksum));
+    let half = open_error(&whole[..whole.len() / 2]).unwrap();
+    assert!(half.to_string().contains("truncated"), "{half}");
+    assert_matches!(open_error(b""), Some(OpenError::Empty));
+    assert_matches!(open_error(b"\x1f\x8b\x08"), Some(OpenError::Packed(_)));
     std::fs::write(&path, &whole[..whole.len() - CHECKSUM]).unwrap();
     assert!(Backup::open(&path, true).is_ok());
     std::fs::write(&path, b"no backup").unwrap();
-    assert_matches!(Backup::open(&path, true).err(), Some(OpenError::Io(_)));
+    assert_matches!(Backup::open(&path, true).err(), Some(OpenError::NotADatabase));
 }
 
 #[test]

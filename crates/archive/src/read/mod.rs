@@ -156,7 +156,7 @@ impl TimelineReader<'_> {
 }
 
 /// Creates a file that is deleted when it is closed, so that no decrypted data is left behind.
-fn temporary_file(directory: &Path) -> Result<File> {
+pub(crate) fn temporary_file(directory: &Path) -> Result<File> {
     let path = directory.join(format!(".pontoon-{:016x}", rand::random::<u64>()));
     let create = || -> io::Result<File> {
         let file = File::options()

@@ -14,12 +14,12 @@ pub enum Command {
         /// Save each damaged version that has no copy as a deletion of its key, and list those versions
         #[arg(long)]
         skip_damaged: bool,
-        /// Backup file
+        /// Backup file; - for standard output
         file: PathBuf,
     },
     /// Verify a backup, and show its revision, key count and size
     Status {
-        /// Backup file
+        /// Backup file; - for standard input
         file: PathBuf,
     },
     Hashkv(HashArgs),
@@ -37,7 +37,7 @@ pub struct HashArgs {
     /// Hash up to this revision; the latest if omitted
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub rev: Option<i64>,
-    /// Backup file
+    /// Backup file; - for standard input
     pub file: PathBuf,
 }
 
@@ -74,6 +74,6 @@ pub struct RestoreArgs {
     /// Accepted for compatibility with etcdutl; has no effect
     #[arg(long, value_name = "VALUE", hide = true)]
     pub initial_memory_map_size: Option<u64>,
-    /// Backup file
+    /// Backup file; - for standard input
     pub file: PathBuf,
 }

@@ -2,6 +2,7 @@
 
 mod etcd;
 mod nightly;
+mod pipeline;
 mod restore;
 mod revisions;
 mod save;

@@ -344,7 +344,7 @@ async fn damaged_files_and_used_directories_are_rejected() {
     assert!(refused(&whole[..whole.len() / 1024 * 512 + 32], &[]).contains("its checksum is wrong"));
     assert!(refused(&whole[..whole.len() - 32], &[]).contains("--skip-hash-check"));
     assert!(refused(&whole[..8192], &["--skip-hash-check"]).contains("truncated"));
-    assert!(refused(b"PK\x03\x04", &["--skip-hash-check"]).contains("has no valid bbolt header"));
+    assert!(refused(b"other", &["--skip-hash-check"]).contains("has no valid bbolt header"));
     let stderr = fails(&["snapshot", "status", text(&damaged)]);
     assert!(stderr.contains("has no valid bbolt header"), "{stderr}");
     let stderr = fails(&[

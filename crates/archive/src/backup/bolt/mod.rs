@@ -27,7 +27,7 @@ mod read;
 mod tests;
 mod write;
 
-pub use read::{Bucket, Database};
+pub use read::{Bucket, Database, has_header};
 pub use write::{Layout, Tree, Writer};
 
 /// The page size of written files. Readers use the page size in the meta page.

@@ -74,23 +74,32 @@ pub struct Bucket {
     inline: Option<Bytes>,
 }
 
+/// Whether a file with this beginning has a valid meta page.
+pub fn has_header(head: &Bytes) -> io::Result<bool> {
+    Ok(newest_meta(head)?.is_some())
+}
+
+fn newest_meta(source: &impl Source) -> io::Result<Option<Meta>> {
+    let mut newest: Option<Meta> = None;
+    // The first meta page is at offset 0. The second is one page later, but the page size is stored only
+    // in the meta pages, so try every supported size.
+    for offset in [0].into_iter().chain(PAGE_SIZES) {
+        let meta = read_meta(source, offset)?.filter(|meta| offset == 0 || offset == meta.page_size);
+        if let Some(meta) = meta
+            && newest
+                .as_ref()
+                .is_none_or(|newest| newest.transaction < meta.transaction)
+        {
+            newest = Some(meta);
+        }
+    }
+    Ok(newest)
+}
+
 impl<S: Source> Database<S> {
     /// Opens a file using its newest valid meta page.
     pub fn open(source: S) -> io::Result<Self> {
-        let mut newest: Option<Meta> = None;
-        // The first meta page is at offset 0. The second is one page later, but the page size is stored only
-        // in the meta pages, so try every supported size.
-        for offset in [0].into_iter().chain(PAGE_SIZES) {
-            let meta = read_meta(&source, offset)?.filter(|meta| offset == 0 || offset == meta.page_size);
-            if let Some(meta) = meta
-                && newest
-                    .as_ref()
-                    .is_none_or(|newest| newest.transaction < meta.transaction)
-            {
-                newest = Some(meta);
-            }
-        }
-        let meta = newest.ok_or_else(|| corrupt("it has no valid bbolt header"))?;
+        let meta = newest_meta(&source)?.ok_or_else(|| corrupt("it has no valid bbolt header"))?;
         match meta.pages.checked_mul(meta.page_size) {
             Some(used) if used <= source.size() => Ok(Database { source, meta }),
             _ => Err(corrupt("it is truncated")),
