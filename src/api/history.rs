@@ -157,7 +157,13 @@ impl Service for Api {
         &self,
         request: Request<RevisionAtRequest>,
     ) -> Result<Response<RevisionAtResponse>, Status> {
-        let time_ms = request.get_ref().time_ms;
+        let RevisionAtRequest {
+            mut time_ms,
+            min_age_ms,
+        } = *request.get_ref();
+        if min_age_ms > 0 {
+            time_ms = time_ms.min(self.server.journal().now() as i64 - min_age_ms);
+        }
         let read = move |reader: &Reader, _: &VisibleAuthors| reader.revision_at(time_ms);
         let mut response = self
             .read_history(credentials(&request), Auth::permit_user, read)

@@ -20,6 +20,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Keys",
         &["get", "put", "del", "txn", "watch", "ls", "tree", "du", "exists"],
     ),
+    ("Configuration files", &["export", "apply"]),
     (
         "History and undo",
         &["history", "diff", "revert", "restore-namespace"],

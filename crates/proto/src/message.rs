@@ -220,26 +220,26 @@ messages! {
     Topic::TimeNotRecorded => {
         time_not_recorded(revision, time) =
             ["no time is recorded for revision"]
-            " {revision} or earlier, so {time} cannot be resolved; use --rev {revision} for the last of \
-             those revisions";
+            " {revision} or earlier, so {time} cannot be resolved; with `pontoon get`, `diff` or `revert`, \
+             use --rev {revision} for the last of those revisions";
     }
     Topic::FutureStamp => {
         future_stamp(revision, time) =
             "revision {revision} "
             ["has a recorded time in the future"]
             ", {time}, so the leader's clock or this machine's is unreliable; find the revision with \
-             `pontoon history KEY`, and use --rev";
+             `pontoon history KEY`, and use --rev with `get`, `diff` or `revert`";
     }
     Topic::RevertConflict => {
         revert_conflict(command) =
             ["a key in the plan was changed concurrently"]
-            ", so nothing was written\nTo revert the other keys: {command}";
+            ", so nothing was written\nTo write the other keys: {command}";
     }
     Topic::RevertTooLarge => {
         revert_value_too_large(key) =
             "the value of {key} "
             ["is too large for one transaction"]
-            "; raise the members' --max-request-bytes, or restore this key with `pontoon put`";
+            "; raise the members' --max-request-bytes, or write this key with `pontoon put`";
         revert_needs_batches() =
             "The plan " ["is too large for one transaction"] ". In batches, it is not atomic.";
         revert_too_large(command) =

@@ -61,7 +61,10 @@ impl KvEndpoint {
         if time_ms > now_ms + MAX_CLOCK_SKEW_MS {
             return Err(message::future_time());
         }
-        let query = request.message(RevisionAtRequest { time_ms });
+        let query = request.message(RevisionAtRequest {
+            time_ms,
+            min_age_ms: 0,
+        });
         let found = self.history_client().revision_at(query).await?.into_inner();
         check_resolved(&found, now_ms)?;
         let mut response = self.read(request, found.revision).await?;

@@ -147,7 +147,13 @@ async fn queries_match_the_full_history_after_compaction_and_restore() {
 
     let mut history = HistoryClient::new(channel(url));
     let mut revision_at = async |time_ms| {
-        let found = history.revision_at(RevisionAtRequest { time_ms }).await.unwrap();
+        let found = history
+            .revision_at(RevisionAtRequest {
+                time_ms,
+                min_age_ms: 0,
+            })
+            .await
+            .unwrap();
         (found.get_ref().outcome(), found.get_ref().revision)
     };
     assert_eq!(revision_at(0).await, (Outcome::Found, 1));

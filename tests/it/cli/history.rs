@@ -549,3 +549,25 @@ async fn etcd_supports_revisions_but_not_times() {
     cli.ok(&format!("{revert} --in-batches"));
     assert_eq!(cli.ok("get k --prefix --count-only").out, "200\n");
 }
+
+#[test]
+#[ignore = "timing"]
+async fn compaction_keeps_the_history_of_a_period() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    let mut client = cluster.client(0);
+    client.put("k", "oldest").await.unwrap();
+    client.put("k", "old").await.unwrap();
+    let written = cli.time_of("k").await;
+    assert_has(&cli.ok("compaction --keep 1h").out, "nothing to compact");
+    assert_has(&cli.fails("compaction --keep 1M"), "ambiguous");
+    assert_has(&cli.fails("compaction --keep 1000"), "expected a duration");
+
+    let is_old = || async { (Timestamp::now() > written + Duration::from_secs(2)).then_some(()) };
+    wait_for(PATIENCE, "the versions to age", is_old).await;
+    client.put("k", "new").await.unwrap();
+    assert_eq!(cli.ok("compaction --keep 2s").out, "compacted revision 3\n");
+    assert_eq!(cli.ok("get k --rev 3").out, "k\nold\n");
+    assert_has(&cli.fails("get k --rev 2"), "compacted");
+    assert_has(&cli.ok("compaction --keep 1h").out, "nothing to compact");
+}

@@ -1,5 +1,6 @@
 //! The `pontoon` command and its tools.
 
+mod apply;
 mod bench;
 mod chaos;
 mod commands;

@@ -7,14 +7,10 @@ use std::process::ExitCode;
 use bytes::Bytes;
 use pontoon_client::ClientError;
 use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use pontoon_proto::pb::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
-};
+use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse};
 
 use super::history::resolve;
-use crate::terminal::args::{
-    OPEN_END, bytes_parser, is_serializable, parse_decimal, parse_lease_id, prefix_range,
-};
+use crate::terminal::args::{OPEN_END, bytes_parser, is_serializable, parse_lease_id, prefix_range};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit, failure_if};
 use crate::terminal::format::{OutputFormat, Style, delete_lines, pair_lines, put_lines};
@@ -146,17 +142,6 @@ pub struct DelArgs {
     /// Accepted for compatibility with etcdctl: RANGE_END alone selects a range
     #[arg(long)]
     range: bool,
-}
-
-/// Delete the history before a revision
-#[derive(clap::Args)]
-#[command(visible_alias = "compact")]
-pub struct CompactionArgs {
-    /// The oldest revision to keep
-    revision: String,
-    /// Wait until the space is reclaimed
-    #[arg(long)]
-    physical: bool,
 }
 
 fn key_range(
@@ -363,14 +348,4 @@ pub fn del_request(args: DelArgs) -> Result<DeleteRangeRequest, CommandError> {
 pub async fn del(context: &Context, args: DelArgs) -> Result<(), CommandError> {
     let response = context.client.delete_range(del_request(args)?).await?;
     context.print(delete_lines(&response, context.style), &response)
-}
-
-pub async fn compaction(context: &Context, args: CompactionArgs) -> Result<(), CommandError> {
-    let revision = parse_decimal("revision", &args.revision).map_err(|error| error.in_etcd(Exit::Error))?;
-    let request = CompactionRequest {
-        revision,
-        physical: args.physical,
-    };
-    context.client.compact(request).await?;
-    output::line(format!("compacted revision {revision}"))
 }

@@ -11,6 +11,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Change;
 
 use super::snapshot;
+use crate::terminal::args::prefix_range;
 use crate::terminal::error::CommandError;
 use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::time::Time;
@@ -50,6 +51,11 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
+    pub fn of_prefix(prefix: Bytes) -> KeyRange {
+        let (key, range_end) = prefix_range(prefix);
+        KeyRange { key, range_end }
+    }
+
     pub fn contains(&self, key: &[u8]) -> bool {
         match &self.range_end[..] {
             b"" => *key == self.key,

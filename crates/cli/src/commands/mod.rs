@@ -6,6 +6,7 @@
 mod auth;
 mod browse;
 mod check;
+mod compaction;
 mod du;
 mod endpoint;
 mod explain;
@@ -54,12 +55,14 @@ pub enum Command {
     Put(kv::PutArgs),
     Del(kv::DelArgs),
     Txn(txn::Args),
-    Compaction(kv::CompactionArgs),
+    Compaction(compaction::Args),
     Watch(watch::Args),
     Ls(browse::LsArgs),
     Tree(browse::TreeArgs),
     Du(du::Args),
     Exists(browse::ExistsArgs),
+    Export(history::export::Args),
+    Apply(history::apply::Args),
     History(history::list::Args),
     Diff(history::diff::Args),
     Revert(history::revert::Args),
@@ -147,14 +150,18 @@ impl Command {
             Self::Put(args) => kv::put(&context().await?, args).await,
             Self::Del(args) => kv::del(&context().await?, args).await,
             Self::Txn(args) => txn::run(&patient().await?, args).await,
-            Self::Compaction(args) => kv::compaction(&context().await?, args).await,
+            Self::Compaction(args) => compaction::run(&context().await?, args).await,
             Self::Watch(args) => watch::run(&patient().await?, args).await,
             Self::Ls(args) => browse::ls(&context().await?, args).await,
             Self::Tree(args) => browse::tree(&context().await?, args).await,
             Self::Du(args) => du::run(&context().await?, args).await,
             Self::Exists(args) => return browse::exists(&context().await?, args).await,
             Self::History(args) => history::list::run(&context().await?, args, local_data).await,
-            Self::Diff(args) => history::diff::run(&context().await?, args).await,
+            Self::Export(args) => history::export::run(&context().await?, args).await,
+            Self::Apply(args) => {
+                return history::apply::run(&context().await?, global, args, local_data).await;
+            }
+            Self::Diff(args) => return history::diff::run(&context().await?, args).await,
             Self::Revert(args) => {
                 return history::revert::run(&context().await?, global, args, local_data).await;
             }

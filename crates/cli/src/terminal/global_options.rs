@@ -50,7 +50,7 @@ pub struct GlobalOptions {
     pub(super) write_out: String,
     /// Label to record with each write, by which `history --label` and `revert --label` select it
     #[arg(long, value_name = "VALUE")]
-    pub(super) write_label: Option<Label>,
+    pub(crate) write_label: Option<Label>,
     /// Print bytes in hexadecimal
     #[arg(long)]
     pub(super) hex: bool,

@@ -19,6 +19,7 @@ pub(crate) mod password;
 pub(crate) mod private_file;
 pub(crate) mod profile;
 pub mod program;
+pub(crate) mod progress;
 pub(crate) mod requests;
 pub(crate) mod shell_quote;
 pub mod shown;

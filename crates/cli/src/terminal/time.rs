@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::civil::{self, DateTime};
@@ -42,13 +43,8 @@ impl Time {
             now
         } else if let Some(seconds) = text.strip_prefix('@') {
             Timestamp::from_second(seconds.parse().map_err(|_| EXPECTED)?).map_err(|_| EXPECTED)?
-        } else if let Ok(ago) = pontoon_proto::duration::parse(duration) {
-            if duration
-                .split(|c: char| !c.is_alphabetic())
-                .any(|unit| unit == "M")
-            {
-                return Err("the unit M is ambiguous: use m for minutes, or months".to_string());
-            }
+        } else if pontoon_proto::duration::parse(duration).is_ok() {
+            let ago = parse_age(duration)?;
             now.checked_sub(ago).map_err(|_| "the duration is too long")?
         } else if text.ends_with(']') {
             let zoned: jiff::ZonedDateTime = text.parse().map_err(|error: jiff::Error| error.to_string())?;
@@ -79,6 +75,15 @@ impl fmt::Display for Time {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&format_time(self.millis))
     }
+}
+
+/// Parses a duration that reaches into the past.
+pub fn parse_age(text: &str) -> Result<Duration, String> {
+    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return Err("the unit M is ambiguous: use m for minutes, or months".to_string());
+    }
+    pontoon_proto::duration::parse(text)
+        .map_err(|error| format!("{error}; expected a duration such as 15m or 7d"))
 }
 
 /// Formats milliseconds since the Unix epoch as RFC 3339, such as `2026-12-20T09:14:03.120Z`.

@@ -221,7 +221,7 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
         Error::NoSpace => (
             "The keys and their history have reached --quota-backend-bytes or their share of --memory-limit, \
              the disk is nearly full, or an operator has raised the NOSPACE alarm.",
-            "Enlarge the quota or the disk, or delete keys and run pontoon compaction REVISION. Compaction \
+            "Enlarge the quota or the disk, or delete keys and run pontoon compaction --keep 1h. Compaction \
              discards the history that an undo needs: if you still have to revert a change, compact only up \
              to a revision before it. A running member clears its own alarm once it is below 90% of the \
              quota. For any other alarm, or with --auto-recover-space=false, run pontoon defrag --cluster \

@@ -7,7 +7,7 @@ use pontoon_proto::pb::pontoon::client::Change;
 use super::Keys;
 use crate::terminal::output;
 
-/// As in `page/canary.js`.
+/// As in `page/canary-settings.js`.
 const PREFIX: &str = "pontoon/canary/";
 
 pub struct CanaryFilter {

@@ -20,6 +20,14 @@ impl Difference {
         (then.as_ref().map(content) != now.as_ref().map(content)).then_some(Difference { key, then, now })
     }
 
+    pub fn reversed(self) -> Difference {
+        Difference {
+            key: self.key,
+            then: self.now,
+            now: self.then,
+        }
+    }
+
     /// The Kubernetes objects in `then` and `now`.
     pub fn objects(&self) -> Result<[Option<Object>; 2], Unreadable> {
         let read = |pair: &Option<KeyValue>| match pair {

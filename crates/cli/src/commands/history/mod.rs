@@ -3,12 +3,18 @@
 //! Pontoon's History service lists versions ([`list`]), selects them by author or label, and finds the revision at a
 //! time ([`resolve`]). `diff` and `revert` otherwise use ordinary reads and transactions, so with `--rev`
 //! they also work against etcd.
+//!
+//! [`export`], [`apply`] and `diff --file` compare and write states in the same way, with a [`key_file`] in place
+//! of an earlier revision.
 
+pub mod apply;
 mod by_label;
 mod canary;
 pub mod diff;
 mod differences;
+pub mod export;
 mod filter;
+mod key_file;
 pub mod list;
 mod namespace_deletions;
 mod pairs;
@@ -24,7 +30,7 @@ use serde_json::Value;
 use tonic::Code;
 
 use super::KeyRange;
-use crate::terminal::args::{bytes_parser, prefix_range};
+use crate::terminal::args::bytes_parser;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::Printable;
 use crate::terminal::output;
@@ -58,12 +64,11 @@ impl Keys {
     }
 
     fn range(&self) -> KeyRange {
-        let (key, range_end) = if self.is_prefix() {
-            prefix_range(self.key())
+        if self.is_prefix() {
+            KeyRange::of_prefix(self.key())
         } else {
-            (self.key(), Bytes::new())
-        };
-        KeyRange { key, range_end }
+            key_span(&self.key(), &self.key())
+        }
     }
 
     /// Call this when nothing was found: a forgotten `--prefix` would look like there was no change.

@@ -58,6 +58,18 @@ impl<'a> Pairs<'a> {
         self.revision
     }
 
+    /// The number of pairs in the range, if they are from a cluster.
+    pub fn count(&self) -> usize {
+        match &self.source {
+            Source::Cluster(pager) => pager.count() as usize,
+            Source::Backup(_) | Source::Exhausted => 0,
+        }
+    }
+
+    pub fn is_between_pages(&self) -> bool {
+        self.page.is_empty()
+    }
+
     pub fn cluster_id(&self) -> Option<u64> {
         self.cluster_id
     }

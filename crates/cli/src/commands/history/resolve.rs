@@ -3,6 +3,8 @@
 //! Times come from the leaders' clocks, which may have been wrong. So the user always sees the revision and
 //! its recorded time, and a result that a clock in the future has distorted is rejected.
 
+use std::time::Duration;
+
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::revision_at_response::Outcome;
 use pontoon_proto::pb::pontoon::client::{RevisionAtRequest, RevisionAtResponse};
@@ -45,6 +47,35 @@ pub(super) fn report_archived(time: Time, revision: i64, is_selective: bool) -> 
         Err(before_first_write(time))
     } else {
         Ok(())
+    }
+}
+
+/// Returns the oldest revision that the last `period` of history needs, or `None` if nothing precedes it.
+pub async fn start_of_period(context: &Context, period: Duration) -> Result<Option<i64>, CommandError> {
+    let min_age_ms = i64::try_from(period.as_millis()).unwrap_or(i64::MAX);
+    let time = Time {
+        millis: Time::now().millis - min_age_ms,
+    };
+    // The earlier of the two clocks counts, so that one clock that is ahead cannot shorten the period.
+    let request = RevisionAtRequest {
+        time_ms: time.millis,
+        min_age_ms,
+    };
+    let found = context.client.revision_at(request).await.map_err(service_error)?;
+    if period.is_zero() {
+        return Ok(found.header.map(|header| header.revision));
+    }
+    match found.outcome() {
+        Outcome::Found if found.revision > 1 => {
+            output::error_line(format!("keeping the history from {}", describe(&found)));
+            Ok(Some(found.revision))
+        }
+        Outcome::Found | Outcome::Compacted => Ok(None),
+        Outcome::NotRecorded => Err(CommandError::other(format!(
+            "the revisions up to {0} have no recorded time, so their age is unknown; to discard them, run pontoon \
+             compaction {0}",
+            found.revision
+        ))),
     }
 }
 
@@ -104,7 +135,10 @@ pub(super) fn reject_future(time: Time) -> Result<(), CommandError> {
 
 async fn look_up(context: &Context, time: Time) -> Result<RevisionAtResponse, CommandError> {
     reject_future(time)?;
-    let request = RevisionAtRequest { time_ms: time.millis };
+    let request = RevisionAtRequest {
+        time_ms: time.millis,
+        min_age_ms: 0,
+    };
     let found = context.client.revision_at(request).await.map_err(service_error)?;
     check_successor(&found, Time::now())?;
     if let revision @ 1.. = found.clock_set_back_revision {

@@ -70,8 +70,13 @@ pub fn print_selection_notes(scope: &Scope, totals: &Totals) {
 
 /// Fails if the plan would write a Kubernetes object that cannot be read, or that would have no namespace. Otherwise
 /// returns whether the plan has several writes that each need their own revision.
-pub async fn check_kubernetes(context: &Context, totals: &Totals) -> Result<bool, CommandError> {
-    if let Some((key, reason)) = &totals.unreadable {
+pub async fn check_kubernetes(
+    context: &Context,
+    scope: &Scope,
+    totals: &Totals,
+) -> Result<bool, CommandError> {
+    // A file names each value, as a put does, so it may have any bytes under any key.
+    if let Some((key, reason)) = totals.unreadable.as_ref().filter(|_| !scope.is_file()) {
         return Err(unreadable_error(key, *reason));
     }
     for name in totals.needed_namespaces.difference(&totals.created_namespaces) {
@@ -100,8 +105,8 @@ pub async fn check_kubernetes(context: &Context, totals: &Totals) -> Result<bool
     let has_several = totals.writes_objects && totals.writes() > 1;
     if has_several {
         output::error_line(
-            "Each Kubernetes object needs its own revision, so this revert is not atomic. Stop the controller manager \
-             first, or it will react to the partly reverted state.",
+            "Each Kubernetes object needs its own revision, so this plan is not atomic. Stop the controller manager \
+             first, or it will react to a part of the changes.",
         );
     }
     Ok(has_several)

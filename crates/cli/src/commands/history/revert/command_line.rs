@@ -1,9 +1,11 @@
-//! The commands that a revert suggests, ready to paste into a shell.
+//! The commands that a revert or an apply suggests, ready to paste into a shell.
 //!
 //! They use revisions, because a time such as `15m` would drift. They name the cluster, because another
 //! shell, or the same address at another time, can lead to another one.
 
 use std::os::unix::ffi::OsStrExt;
+
+use pontoon_client::Label;
 
 use super::Args;
 use super::bounds::Revisions;
@@ -14,86 +16,133 @@ use super::undo_id::UndoId;
 use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::shell_quote::shell_quote;
 
-pub struct CommandLines {
-    /// The words before and after the options that vary.
+/// A command, as the words before and after the options that vary.
+#[derive(Clone)]
+pub struct Line {
     start: String,
     end: String,
-    /// The options that select the same plan again.
-    same_plan: String,
 }
 
-impl CommandLines {
-    pub fn new(global: &GlobalOptions, args: &Args, cluster_id: u64, revisions: Revisions) -> CommandLines {
-        let mut start = "pontoon revert".to_string();
+impl Line {
+    pub fn new(command: &str, operand: &[u8], global: &GlobalOptions, cluster_id: u64) -> Line {
+        let mut start = format!("pontoon {command}");
         let options = global.connection_arguments().iter();
         let mut end: String = options
             .map(|word| format!(" {}", shell_quote(word.as_bytes())))
             .collect();
         end += &format!(" --cluster-id={cluster_id:x}");
-        end += &archive_options(args);
-        let key = shell_quote(args.keys.key());
-        if args.keys.key().starts_with(b"-") {
-            end += &format!(" -- {key}");
+        if operand.starts_with(b"-") && operand != b"-" {
+            end += &format!(" -- {}", shell_quote(operand));
         } else {
-            start += &format!(" {key}");
+            start += &format!(" {}", shell_quote(operand));
         }
+        Line { start, end }
+    }
+
+    /// Adds options, each of which begins with a space.
+    pub fn add(&mut self, options: &str) {
+        self.start += options;
+    }
+
+    fn with(&self, options: &str) -> String {
+        format!("{}{options}{}", self.start, self.end)
+    }
+}
+
+/// The label of the writes of a run, and of those that resume it.
+pub struct RunLabel {
+    pub label: Label,
+    /// The revision at which the first run was planned.
+    pub planned_at: i64,
+    /// Whether the user has chosen the label, so that other writes may have it too.
+    pub is_shared: bool,
+}
+
+impl From<UndoId> for RunLabel {
+    fn from(id: UndoId) -> RunLabel {
+        RunLabel {
+            label: id.label(),
+            planned_at: id.planned_at,
+            is_shared: false,
+        }
+    }
+}
+
+pub struct CommandLines {
+    /// Selects the same plan again.
+    pub same_plan: Line,
+    /// Reverts the same keys.
+    pub revert: Line,
+    /// Makes an undo write, instead of only printing its plan.
+    pub undo_options: &'static str,
+}
+
+impl CommandLines {
+    pub fn of_revert(
+        global: &GlobalOptions,
+        args: &Args,
+        cluster_id: u64,
+        revisions: Revisions,
+    ) -> CommandLines {
+        let mut revert = Line::new("revert", &args.keys.key(), global, cluster_id);
+        revert.end.insert_str(0, &archive_options(args));
         if args.keys.is_prefix() {
-            start += " --prefix";
+            revert.add(" --prefix");
         }
         match args.leases() {
             Leases::Skip => {}
-            Leases::Reattach => start += " --with-leases",
-            Leases::Regrant(ttl) => start += &format!(" --regrant-leases={ttl}"),
+            Leases::Reattach => revert.add(" --with-leases"),
+            Leases::Regrant(ttl) => revert.add(&format!(" --regrant-leases={ttl}")),
         }
-        let target = match &args.from {
-            Some(file) => format!("--from={}", shell_quote(file.as_os_str().as_bytes())),
-            None => format!("--rev {}", revisions.target),
-        };
+        let mut same_plan = revert.clone();
+        same_plan.add(&match &args.from {
+            Some(file) => option("from", file.as_os_str().as_bytes()),
+            None => format!(" --rev {}", revisions.target),
+        });
+        same_plan.add(&format!(" --keep-after {}", revisions.keep_after));
+        same_plan.add(&selection_options(args));
         CommandLines {
-            start,
-            end,
-            same_plan: format!(
-                "{target} --keep-after {}{}",
-                revisions.keep_after,
-                selection_options(args)
-            ),
+            same_plan,
+            revert,
+            undo_options: "",
         }
-    }
-
-    /// Makes [`apply`](Self::apply) continue with the label of this run.
-    pub fn resume_as(&mut self, id: UndoId) {
-        self.same_plan += &format!(" --resume={id}");
     }
 
     /// Applies what remains of the plan.
     pub fn apply(&self, in_batches: bool) -> String {
-        let batches = if in_batches { " --in-batches" } else { "" };
-        format!("{} {}{batches} --yes{}", self.start, self.same_plan, self.end)
+        self.same_plan.with(if in_batches {
+            " --in-batches --yes"
+        } else {
+            " --yes"
+        })
     }
 
-    /// Plans the undo of all runs that had this label.
-    pub fn undo_label(&self, id: UndoId) -> String {
-        format!("{} --rev {} --label={id}{}", self.start, id.planned_at, self.end)
+    /// Undoes all runs that had this label. `last` is the revision of their last write, once that is known.
+    pub fn undo_label(&self, run: &RunLabel, last: Option<i64>) -> String {
+        let mut options = format!(" --rev {}", run.planned_at);
+        if let Some(last) = last.filter(|_| run.is_shared) {
+            options += &format!(" --keep-after {last}");
+        }
+        options += &option("label", run.label.as_str().as_bytes());
+        self.revert.with(&(options + self.undo_options))
     }
 
-    /// Plans the undo of some revisions, if there are any. Without `is_selectable`, it includes those in between.
+    /// Undoes some revisions, if there are any. Without `is_selectable`, it includes those in between, and therefore
+    /// only prints its plan.
     pub fn undo_revisions(&self, revisions: &RevisionList, is_selectable: bool) -> Option<String> {
         let (first, last) = revisions.bounds()?;
-        let list = if is_selectable {
-            format!(" --revisions={revisions}")
-        } else {
-            String::new()
-        };
-        Some(format!(
-            "{} --rev {} --keep-after {last}{list}{}",
-            self.start,
-            first - 1,
-            self.end
-        ))
+        let mut options = format!(" --rev {} --keep-after {last}", first - 1);
+        if is_selectable {
+            options += &format!(" --revisions={revisions}");
+        }
+        if is_selectable || !revisions.has_gaps() {
+            options += self.undo_options;
+        }
+        Some(self.revert.with(&options))
     }
 }
 
-fn option(name: &str, value: &[u8]) -> String {
+pub fn option(name: &str, value: &[u8]) -> String {
     format!(" --{name}={}", shell_quote(value))
 }
 

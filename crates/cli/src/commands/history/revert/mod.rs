@@ -1,27 +1,30 @@
 //! `revert`: writes the earlier values of keys back.
 //!
 //! A revert is not a special operation. It compares the target state with the current one, prints the
-//! resulting [`plan`], and writes it with ordinary transactions ([`apply`]). Permissions, quotas and watches
+//! resulting [`plan`], and writes it with ordinary transactions ([`batches`]). Permissions, quotas and watches
 //! work as for any write, and a revert can itself be reverted. With a [`selection`], it undoes only
 //! some of the changes since the target. Its own writes have a unique label ([`undo_id`]).
 //!
 //! A plan can be larger than memory. It depends only on fixed revisions, so a revert in batches computes it
 //! twice with the same result: once to print it, and once to apply it. Only leases can end in between.
+//!
+//! [`apply`](super::apply) uses the public modules, with a file as the target.
 
-mod apply;
-mod backup_source;
+pub(super) mod backup_source;
+mod batches;
 mod bounds;
 mod cautions;
-mod command_line;
-mod history;
+pub(super) mod command_line;
+pub(super) mod history;
 pub mod namespace;
-mod plan;
-mod policy;
+pub(super) mod plan;
+pub(super) mod policy;
+pub(super) mod preview;
 mod report;
 mod revision_list;
 mod rule;
-mod run;
-mod selection;
+pub(super) mod run;
+pub(super) mod selection;
 mod trace;
 mod undo_id;
 mod writer;
@@ -29,22 +32,19 @@ mod writer;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use pontoon_proto::message;
-
-use self::apply::{Batch, Batches, DEFAULT_REQUEST_BYTES};
 use self::command_line::CommandLines;
 use self::history::{Archived, Records};
 use self::plan::{Current, Plan, Scope, ShortLease, Target};
 use self::policy::Leases;
-use self::report::{Totals, print_error};
-use self::run::{Run, Work};
+use self::preview::Preview;
+use self::report::Totals;
+use self::run::Run;
 use self::selection::Selection;
 use self::undo_id::UndoId;
-use self::writer::Write;
 use super::canary::CanaryFilter;
 use super::filter::Filter;
 use super::search::Search;
-use super::{Keys, count_keys, resolve};
+use super::{Keys, resolve};
 use crate::commands::{ArchiveOptions, IntervalQuery, LocalData, Point};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, failure_if};
@@ -52,8 +52,6 @@ use crate::terminal::global_options::GlobalOptions;
 use crate::terminal::output;
 use crate::terminal::time::{Time, format_time};
 
-/// A larger plan is not kept in memory, and needs `--in-batches` whatever the server's limits are.
-const MAX_TRANSACTION_BYTES: usize = 32 << 20;
 /// Changes with one label are assumed to be at most this far apart.
 const MAX_DEPLOYMENT_PAUSE_MS: i64 = 10 * 60 * 1000;
 
@@ -255,93 +253,55 @@ pub async fn run(
     if let Some(matches) = plan.matches() {
         cautions::check_matches(context, &scope, matches, revisions.target).await?;
     }
-    let mut commands = CommandLines::new(global, &args, plan.cluster_id(), revisions);
+    let mut commands = CommandLines::of_revert(global, &args, plan.cluster_id(), revisions);
 
-    let Printed {
-        totals,
-        whole_plan,
-        undoes_after,
-    } = match print_plan(context, &scope, &mut plan).await {
-        Err(error) if args.yes => {
-            return Err(print_error(
-                error,
-                "cannot print the plan, so nothing was written",
-            ));
-        }
-        printed => printed?,
-    };
-    // A watch that is resumed after one object would miss the others of its revision.
-    let one_by_one = cautions::check_kubernetes(context, &totals).await?;
-    print_lease_advice(&totals, plan.short_lease.as_ref());
+    let preview = Preview::print(context, &scope, &mut plan, args.yes).await?;
+    let totals = &preview.totals;
+    print_lease_advice(totals, plan.short_lease.as_ref());
     let has_selection = !scope.selection.is_everything();
     if has_selection {
-        cautions::print_selection_notes(&scope, &totals);
+        cautions::print_selection_notes(&scope, totals);
     }
-    let is_risky = cautions::warn_of_lost_keys(context, &scope, &totals, &plan).await?;
+    let is_risky = cautions::warn_of_lost_keys(context, &scope, totals, &plan).await?;
     if totals.writes() == 0 {
         if totals.skip > 0 {
-            let skipped = count_keys(totals.skip);
-            output::error_line(format!(
-                "Nothing was written: skipped {skipped}, and no other key differs."
-            ));
+            preview.print_all_skipped();
         } else {
             output::error_line("Nothing to revert.");
             args.keys.suggest_prefix();
         }
         if let Some(id) = args.resume {
-            output::error_line(format!("To undo this revert: {}", commands.undo_label(id)));
+            output::error_line(format!(
+                "To undo this revert: {}",
+                commands.undo_label(&id.into(), None)
+            ));
         }
         return Ok(failure_if(args.yes && totals.skip > 0));
     }
     // A label must not claim a later start than the undo has.
-    let resumed = args.resume.filter(|id| id.after <= undoes_after);
-    let id = resumed.unwrap_or_else(|| UndoId::new(undoes_after, revisions.now));
+    let resumed = args.resume.filter(|id| id.after <= preview.undoes_after);
+    let id = resumed.unwrap_or_else(|| UndoId::new(preview.undoes_after, revisions.now));
     // With `--keep-after`, the user has seen the warnings, or has chosen the interval.
     let applies = args.yes && !(is_risky && has_selection && args.keep_after.is_none());
     if scope.records == Records::Labels && (applies || resumed.is_some()) {
-        commands.resume_as(id);
+        commands.same_plan.add(&format!(" --resume={id}"));
     }
     if !applies {
-        if one_by_one {
-            print_apply_command(&commands, true);
-        } else {
-            print_next_step(context, &commands, whole_plan.as_ref(), args.in_batches).await?;
-        }
+        preview
+            .print_next_step(context, &commands, args.in_batches)
+            .await?;
         return Ok(failure_if(args.yes));
     }
-    let work = if args.in_batches || one_by_one {
-        let current = Current {
-            revision: revisions.now,
-            cluster_id: Some(plan.cluster_id()),
-        };
-        let plan = Plan::new(&context.client, local_data, &scope, current).await?;
-        if plan.revisions() != revisions {
-            return Err(CommandError::other(
-                "--from: the file was replaced after the plan was printed; run the command again",
-            ));
-        }
-        Work::InBatches(Box::new(Batches {
-            plan,
-            writes: totals.writes(),
-            one_by_one,
-        }))
-    } else {
-        Work::AtOnce(whole_plan)
-    };
     let run = Run {
         context,
+        local_data,
         scope: &scope,
         commands: &commands,
+        cluster_id: plan.cluster_id(),
         revisions,
-        id,
+        label: id.into(),
     };
-    match totals.skip + run.apply(work).await? {
-        0 => Ok(ExitCode::SUCCESS),
-        skipped => Err(CommandError::other(format!(
-            "the revert is incomplete: it skipped {}, and wrote the others",
-            count_keys(skipped)
-        ))),
-    }
+    run.write(preview, args.in_batches).await
 }
 
 fn print_lease_advice(totals: &Totals, short_lease: Option<&ShortLease>) {
@@ -366,66 +326,4 @@ fn print_lease_advice(totals: &Totals, short_lease: Option<&ShortLease>) {
              --regrant-leases=3600. They then expire after that many seconds.",
         );
     }
-}
-
-struct Printed {
-    totals: Totals,
-    /// The writes, unless they exceed [`MAX_TRANSACTION_BYTES`].
-    whole_plan: Option<Batch>,
-    /// See [`UndoId::after`].
-    undoes_after: i64,
-}
-
-async fn print_plan(context: &Context, scope: &Scope, plan: &mut Plan<'_>) -> Result<Printed, CommandError> {
-    let mut totals = Totals::default();
-    let mut whole_plan = Some(Batch::default());
-    let mut undoes_after = if matches!(scope.target, Target::Backup(_)) {
-        0
-    } else {
-        i64::MAX
-    };
-    while let Some(step) = plan.next().await? {
-        report::add_step(context, &mut totals, &step, plan.revisions())?;
-        let Some(write) = Write::of(&step) else { continue };
-        undoes_after = undoes_after.min(step.current_until);
-        if let Some(batch) = &mut whole_plan {
-            batch.add(write);
-        }
-        whole_plan = whole_plan.filter(|batch| batch.bytes() <= MAX_TRANSACTION_BYTES);
-    }
-    report::print_totals(context, &totals, plan.revisions(), &scope.selection)?;
-    Ok(Printed {
-        totals,
-        whole_plan,
-        undoes_after,
-    })
-}
-
-async fn print_next_step(
-    context: &Context,
-    commands: &CommandLines,
-    whole_plan: Option<&Batch>,
-    in_batches: bool,
-) -> Result<(), CommandError> {
-    let needs_batches = match whole_plan {
-        Some(batch) => batch.has_too_many_operations(&context.client).await?,
-        None => true,
-    };
-    if needs_batches {
-        output::error_line(message::revert_needs_batches());
-    } else if !in_batches && whole_plan.is_some_and(|batch| batch.bytes() > DEFAULT_REQUEST_BYTES) {
-        output::error_line(
-            "The plan exceeds the default --max-request-bytes, so it may need --in-batches, which is not \
-             atomic.",
-        );
-    }
-    print_apply_command(commands, in_batches || needs_batches);
-    Ok(())
-}
-
-fn print_apply_command(commands: &CommandLines, in_batches: bool) {
-    output::error_line(format!(
-        "Nothing was written. To apply this plan: {}",
-        commands.apply(in_batches)
-    ));
 }

@@ -1,4 +1,4 @@
-//! Finds the keys that a revert affects, and gathers the facts that the [`policy`] needs about each.
+//! Finds the keys that a revert or an apply affects, and gathers the facts that the [`policy`] needs about each.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::path::PathBuf;
@@ -16,6 +16,7 @@ use super::policy::{self, Action, Facts, Leases, Reason};
 use super::selection::{Matches, Selection};
 use super::trace::{Tracer, Traces};
 use crate::commands::history::differences::{Difference, Differences};
+use crate::commands::history::key_file::{KeyFile, is_drift};
 use crate::commands::history::key_span;
 use crate::commands::history::pairs::Pairs;
 use crate::commands::{KeyRange, LocalData};
@@ -45,6 +46,33 @@ pub enum Target {
     Revision(i64),
     Backup(PathBuf),
     Archive(Archived),
+    /// The file of `apply`. With `prunes`, the other keys of its prefix are deleted.
+    File {
+        file: KeyFile,
+        prunes: bool,
+    },
+}
+
+/// The words for a run in its messages.
+pub struct Words {
+    pub noun: &'static str,
+    pub doing: &'static str,
+    pub done: &'static str,
+}
+
+impl Scope {
+    pub fn is_file(&self) -> bool {
+        matches!(self.target, Target::File { .. })
+    }
+
+    pub fn words(&self) -> Words {
+        let (noun, doing, done) = if self.is_file() {
+            ("deployment", "Applying", "Applied")
+        } else {
+            ("revert", "Reverting", "Reverted")
+        };
+        Words { noun, doing, done }
+    }
 }
 
 pub struct Step {
@@ -122,14 +150,21 @@ impl<'a> Plan<'a> {
                 local_data.backup_pairs(file, &|key| range.contains(key))?,
             )),
             Target::Archive(archived) => Ok(Pairs::of_backup(archived.pairs())),
+            Target::File { file, .. } => Ok(Pairs::of_backup(file.state())),
         };
         let now = current.pairs(client, range).await?;
         // Another cluster may lack that revision, which would be a misleading error.
         let then = then?;
+        let keep_after = scope.keep_after.unwrap_or(now.revision());
         let revisions = Revisions {
-            target: then.revision(),
+            // A file has no revision. It replaces the state that the user has reviewed.
+            target: if scope.is_file() {
+                keep_after
+            } else {
+                then.revision()
+            },
             now: now.revision(),
-            keep_after: scope.keep_after.unwrap_or(now.revision()),
+            keep_after,
         };
         let mut plan = Plan {
             client,
@@ -150,7 +185,7 @@ impl<'a> Plan<'a> {
             // Only the history shows that an interrupted run was taken back, so that its keys must be restored again.
             Target::Revision(_) => !scope.selection.is_everything() || scope.is_resumed,
             Target::Archive(_) => true,
-            Target::Backup(_) => false,
+            Target::Backup(_) | Target::File { .. } => false,
         };
         // A revision in the future fails here in either case.
         if revisions.keep_after > revisions.now || (revisions.keep_after < revisions.now && !uses_history) {
@@ -332,12 +367,17 @@ impl<'a> Plan<'a> {
             self.has_lease_ended(now.lease).await?;
             return Ok(None);
         }
-        Ok(Difference::between(key, then, now))
+        let difference = Difference::between(key, then, now);
+        Ok(match self.scope.target {
+            Target::File { prunes, .. } => difference.filter(|difference| is_drift(difference, prunes)),
+            _ => difference,
+        })
     }
 
     /// Fills in the `writers` of the group's steps.
     async fn name_writers(&mut self) -> Result<(), CommandError> {
-        let discards_anyones = self.scope.selection.is_everything();
+        // Replacing earlier values is the purpose of a deployment, and no reason for a note.
+        let discards_anyones = self.scope.selection.is_everything() && !self.scope.is_file();
         let is_named = |step: &&mut Step| match step.action {
             Action::Skip(reason) => matches!(reason, Reason::Changed | Reason::Overwritten),
             _ => discards_anyones,

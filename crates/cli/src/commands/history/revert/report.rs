@@ -1,4 +1,4 @@
-//! Prints a revert's plan and its result on stdout.
+//! Prints a plan and its result on stdout.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -9,12 +9,11 @@ use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use serde_json::json;
 
-use super::apply::Applied;
+use super::batches::Applied;
 use super::bounds::Revisions;
-use super::plan::Step;
+use super::command_line::RunLabel;
+use super::plan::{Scope, Step};
 use super::policy::{Action, Reason};
-use super::selection::Selection;
-use super::undo_id::UndoId;
 use crate::commands::history::differences::Difference;
 use crate::commands::history::{Record, count_keys};
 use crate::kubernetes::keys::{DEFAULT_PREFIX, Place};
@@ -200,7 +199,7 @@ pub fn print_totals(
     context: &Context,
     totals: &Totals,
     revisions: Revisions,
-    selection: &Selection,
+    scope: &Scope,
 ) -> Result<(), CommandError> {
     let Totals {
         create,
@@ -219,16 +218,19 @@ pub fn print_totals(
             output::write(format!("{action:<6}  ... and {unlisted} more; -w json lists all\n").as_bytes())?;
         }
     }
-    let goal = if selection.is_everything() {
-        "restore".to_string()
+    let target = revisions.target;
+    let goal = if scope.is_file() {
+        format!("apply the file to revision {target}")
+    } else if scope.selection.is_everything() {
+        format!("restore revision {target}")
     } else {
-        format!("undo the changes {} after", selection.describe())
+        format!(
+            "undo the changes {} after revision {target}",
+            scope.selection.describe()
+        )
     };
-    let line = format!(
-        "Plan to {goal} revision {}: {create} to create, {update} to update, {delete} to delete, {skip} \
-         skipped",
-        revisions.target
-    );
+    let line =
+        format!("Plan to {goal}: {create} to create, {update} to update, {delete} to delete, {skip} skipped");
     let record = json!({"plan": {
         "target_revision": revisions.target,
         "keep_after": revisions.keep_after,
@@ -258,16 +260,17 @@ pub fn print_conflict(context: &Context, key: &[u8]) -> Result<(), CommandError>
 
 pub fn print_applied(
     context: &Context,
+    done: &str,
     applied: &Applied,
     planned_at: i64,
-    id: Option<UndoId>,
+    label: Option<&RunLabel>,
 ) -> Result<(), CommandError> {
     let keys = count_keys(applied.keys);
     let (first, revision) = applied.revisions.bounds().unwrap_or_default();
     let mut line = match applied.transactions {
-        0 => "Reverted no keys".to_string(),
-        1 => format!("Reverted {keys} at revision {revision}"),
-        count => format!("Reverted {keys} in {count} transactions, up to revision {revision}"),
+        0 => format!("{done} no keys"),
+        1 => format!("{done} {keys} at revision {revision}"),
+        count => format!("{done} {keys} in {count} transactions, up to revision {revision}"),
     };
     if applied.skipped > 0 {
         line += &format!("; skipped {} that changed concurrently", applied.skipped);
@@ -278,7 +281,7 @@ pub fn print_applied(
         "transactions": applied.transactions,
         "revision": revision,
         "undo_revision": planned_at.max(first - 1),
-        "label": id.map(|id| id.to_string()),
+        "label": label.map(|run| run.label.as_str()),
     }});
     context.print_line(line, &Record(record))
 }

@@ -1,23 +1,26 @@
 //! Applies a plan that has been printed, and reports how to finish it or take it back.
 
+use std::process::ExitCode;
+
 use pontoon_proto::error::Error;
 use pontoon_proto::message;
 
-use super::apply::{self, Applied, Batch, Batches};
+use super::batches::{self, Applied, Batch, Batches};
 use super::bounds::Revisions;
 use super::cautions::NO_LABELS;
-use super::command_line::CommandLines;
+use super::command_line::{CommandLines, RunLabel};
 use super::history::Records;
-use super::plan::{Scope, Target};
+use super::plan::{Current, Plan, Scope, Target, Words};
+use super::preview::Preview;
 use super::report::{self, print_error};
-use super::undo_id::UndoId;
 use super::writer::{Failure, Limit, Writer};
+use crate::commands::LocalData;
 use crate::commands::history::count_keys;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
 
-pub enum Work<'a> {
+enum Work<'a> {
     /// The writes, unless they were too large to keep.
     AtOnce(Option<Batch>),
     InBatches(Box<Batches<'a>>),
@@ -25,16 +28,53 @@ pub enum Work<'a> {
 
 pub struct Run<'a> {
     pub context: &'a Context,
+    pub local_data: &'a dyn LocalData,
     pub scope: &'a Scope,
     pub commands: &'a CommandLines,
+    pub cluster_id: u64,
     pub revisions: Revisions,
-    pub id: UndoId,
+    pub label: RunLabel,
 }
 
 impl Run<'_> {
+    /// Writes the plan. Fails if any key is skipped.
+    pub async fn write(&self, preview: Preview, in_batches: bool) -> Result<ExitCode, CommandError> {
+        let work = if in_batches || preview.one_by_one {
+            Work::InBatches(Box::new(Batches {
+                plan: self.plan_again().await?,
+                writes: preview.totals.writes(),
+                one_by_one: preview.one_by_one,
+            }))
+        } else {
+            Work::AtOnce(preview.whole_plan)
+        };
+        match preview.totals.skip + self.apply(work).await? {
+            0 => Ok(ExitCode::SUCCESS),
+            skipped => Err(CommandError::other(format!(
+                "the {} is incomplete: it skipped {}, and wrote the others",
+                self.scope.words().noun,
+                count_keys(skipped)
+            ))),
+        }
+    }
+
+    async fn plan_again(&self) -> Result<Plan<'_>, CommandError> {
+        let current = Current {
+            revision: self.revisions.now,
+            cluster_id: Some(self.cluster_id),
+        };
+        let plan = Plan::new(&self.context.client, self.local_data, self.scope, current).await?;
+        if plan.revisions() != self.revisions {
+            return Err(CommandError::other(
+                "--from: the file was replaced after the plan was printed; run the command again",
+            ));
+        }
+        Ok(plan)
+    }
+
     /// Returns the number of planned writes that were skipped.
-    pub async fn apply(&self, work: Work<'_>) -> Result<usize, CommandError> {
-        let client = self.context.client.with_label(&self.id.label());
+    async fn apply(&self, work: Work<'_>) -> Result<usize, CommandError> {
+        let client = self.context.client.with_label(&self.label.label);
         let mut writer = Writer::new(&client, self.revisions.now, self.scope.leases);
         let mut applied = Applied::default();
         let result = match work {
@@ -49,21 +89,29 @@ impl Run<'_> {
             ));
         }
         result.map_err(|error| self.warn_against_compaction(error))?;
-        report::print_applied(self.context, &applied, self.revisions.now, self.label())?;
-        if let Some(undo) = self.undo(&applied).filter(|_| applied.keys > 0) {
-            output::error_line(format!("To undo this revert: {undo}"));
+        let Words { noun, done, .. } = self.scope.words();
+        report::print_applied(
+            self.context,
+            done,
+            &applied,
+            self.revisions.now,
+            self.recorded_label(),
+        )?;
+        let last = applied.revisions.bounds().map(|(_, last)| last);
+        if let Some(undo) = self.undo(&applied, last).filter(|_| applied.keys > 0) {
+            output::error_line(format!("To undo this {noun}: {undo}"));
         }
         Ok(applied.skipped)
     }
 
-    /// The label that the history records.
-    fn label(&self) -> Option<UndoId> {
-        (self.scope.records == Records::Labels).then_some(self.id)
+    fn recorded_label(&self) -> Option<&RunLabel> {
+        (self.scope.records == Records::Labels).then_some(&self.label)
     }
 
-    fn undo(&self, applied: &Applied) -> Option<String> {
-        if let Some(id) = self.label() {
-            return Some(self.commands.undo_label(id));
+    /// `last` is the revision of the last write, unless a later one may have been applied without a response.
+    fn undo(&self, applied: &Applied, last: Option<i64>) -> Option<String> {
+        if let Some(label) = self.recorded_label() {
+            return Some(self.commands.undo_label(label, last));
         }
         let is_selectable = self.scope.records != Records::Nothing;
         if !is_selectable && applied.revisions.has_gaps() {
@@ -90,6 +138,10 @@ impl Run<'_> {
                 let mut error = CommandError::from(error);
                 error.message += "\nThe plan may or may not have been applied. It is safe to retry: ";
                 error.message += &commands.apply(false);
+                if let Some(label) = self.recorded_label() {
+                    error.message +=
+                        &format!("\nTo take it back instead: {}", commands.undo_label(label, None));
+                }
                 error
             }
             Failure::Request(error) => error.into(),
@@ -106,16 +158,17 @@ impl Run<'_> {
         applied: &mut Applied,
     ) -> Result<(), CommandError> {
         let resume = self.commands.apply(true);
+        let Words { noun, doing, .. } = self.scope.words();
         // Printed first, so that it is available however the process ends.
         output::error_line(format!(
-            "Reverting in batches. This is not atomic: clients can see a partly reverted state.\n\
+            "{doing} in batches. This is not atomic: clients can see a part of the changes.\n\
              To resume after an interruption: {resume}"
         ));
         match self.scope.records {
             Records::Labels => {
                 output::error_line(format!(
                     "To take it back instead: {}",
-                    self.commands.undo_label(self.id)
+                    self.commands.undo_label(&self.label, None)
                 ));
             }
             Records::Authors => output::error_line(format!(
@@ -128,15 +181,15 @@ impl Run<'_> {
             printed.map_err(|error| print_error(error, "cannot print a skipped key"))
         };
         let writes = batches.writes;
-        let result = apply::in_batches(writer, batches, applied, on_skip).await;
+        let result = batches::in_batches(writer, batches, applied, on_skip).await;
         result.map_err(|mut error| {
             let total = count_keys(writes);
             error.message += &format!(
-                "\nThe revert stopped after {} of {total}. To resume: {resume}",
+                "\nThe {noun} stopped after {} of {total}. To resume: {resume}",
                 applied.keys
             );
-            if let Some(undo) = self.undo(applied) {
-                let what = if self.label().is_some() {
+            if let Some(undo) = self.undo(applied, None) {
+                let what = if self.recorded_label().is_some() {
                     "it back instead"
                 } else {
                     "its acknowledged writes back"

@@ -21,7 +21,7 @@ use crate::terminal::error::CommandError;
 use crate::terminal::shown::shown;
 
 // A doc comment would replace the help of the command.
-#[derive(clap::Args, Clone)]
+#[derive(clap::Args, Clone, Default)]
 pub struct Selection {
     #[command(flatten)]
     pub writers: Writers,

@@ -217,7 +217,10 @@ impl<'a> Source<'a> {
         } else {
             let start = self
                 .client
-                .revision_at(RevisionAtRequest { time_ms })
+                .revision_at(RevisionAtRequest {
+                    time_ms,
+                    min_age_ms: 0,
+                })
                 .await?
                 .revision;
             let request = keys_request(&self.range, start + 1..deletion.began);

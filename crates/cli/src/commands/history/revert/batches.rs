@@ -4,7 +4,6 @@
 //! and are halved whenever the server rejects one, which it does before writing anything.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use pontoon_client::Client;
@@ -18,11 +17,11 @@ use crate::commands::history::count_keys;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::quote;
 use crate::terminal::output;
+use crate::terminal::progress::KeyProgress;
 
 /// The defaults of `--max-txn-ops` and `--max-request-bytes`.
 const DEFAULT_OPERATIONS: usize = 128;
 pub const DEFAULT_REQUEST_BYTES: usize = 3 << 19;
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What has been written.
 #[derive(Default)]
@@ -146,7 +145,7 @@ pub async fn in_batches(
     let mut pending = Batch::default();
     let mut max_writes = if batches.one_by_one { 1 } else { DEFAULT_OPERATIONS };
     let mut max_bytes = DEFAULT_REQUEST_BYTES;
-    let mut last_report = Instant::now();
+    let mut progress = KeyProgress::start("wrote", total);
     loop {
         while pending.writes.len() < max_writes
             && pending.bytes < max_bytes
@@ -155,6 +154,7 @@ pub async fn in_batches(
             pending.add(write);
         }
         if pending.writes.is_empty() {
+            drop(progress);
             // Nothing else can make this plan differ from the printed one.
             if let ended @ 1.. = total.saturating_sub(applied.keys + applied.skipped) {
                 applied.skipped += ended;
@@ -171,7 +171,10 @@ pub async fn in_batches(
                 let count = writes.len();
                 applied.add_transaction(count, &committed);
                 pending.remove_first(count);
-                committed.raced.iter().try_for_each(|key| on_skip(key))?;
+                committed
+                    .raced
+                    .iter()
+                    .try_for_each(|key| progress.suspend(|| on_skip(key)))?;
             }
             Err(Failure::TooLarge(Limit::Operations)) if writes.len() > 1 => max_writes = writes.len() / 2,
             Err(Failure::TooLarge(Limit::Bytes)) if writes.len() > 1 => {
@@ -186,15 +189,12 @@ pub async fn in_batches(
                 for key in writer.changed_keys(writes).await? {
                     pending.remove(&key);
                     applied.skipped += 1;
-                    on_skip(&key)?;
+                    progress.suspend(|| on_skip(&key))?;
                 }
             }
             Err(Failure::Request(error)) => return Err(error.into()),
         }
-        if last_report.elapsed() >= PROGRESS_INTERVAL {
-            output::error_line(format!("reverted {} of {}", applied.keys, count_keys(total)));
-            last_report = Instant::now();
-        }
+        progress.set(applied.keys);
     }
 }
 
