@@ -19,9 +19,11 @@
 //! | `rev=` | reads at this revision; with `history`, omits older changes; with `watch`, starts there. To resume a watch, use the last line's revision plus one |
 //! | `at=` | reads at the revision that was current at this RFC 3339 time |
 //! | `before=` | with `history`, continues at the position in the header `Pontoon-Next` |
+//! | `after=` | with `prefix`, continues a list at the position in the header `Pontoon-Next` |
 //! | `limit=` | limits the number of lines; the header `Pontoon-More: true` means that there are more |
 //! | `serializable` | reads locally, without the read barrier |
-//! | `ttl=` | attaches a new lease with this TTL in seconds |
+//! | `ttl=` | attaches a new lease with this TTL in seconds, and returns it in the header `Pontoon-Lease` |
+//! | `renew=` | renews this lease of the key, and writes nothing |
 //! | `lease=` | attaches an existing lease (hexadecimal, as etcdctl prints it) |
 //!
 //! The `ETag` of a value is its mod revision. `If-Match: "7"` makes a request conditional on it, and
@@ -30,9 +32,10 @@
 //! store.
 //!
 //! [`request`] parses parameters and preconditions, [`lines`] implements the text format, [`list`] serves
-//! `?prefix`, and [`history`] serves `?history` and `at=`.
+//! `?prefix`, [`lease`] serves the parameters for leases, and [`history`] serves `?history` and `at=`.
 
 mod history;
+mod lease;
 mod lines;
 mod list;
 mod request;
@@ -44,18 +47,18 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use pontoon_proto::error::Error;
 use pontoon_proto::message::{self, Topic};
 use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
-use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RequestOp,
-    ResponseHeader, ResponseOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    Compare, DeleteRangeRequest, PutRequest, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use prost::Message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
+use self::lease::set_lease_header;
 use self::lines::{cancel_status, watch_lines};
 use self::list::merge_field;
 use self::request::{Expected, KvRequest};
@@ -114,6 +117,9 @@ impl KvEndpoint {
                 Some(time) => self.read_at(request, time).await,
                 None => self.read(request, request.number("rev")?.unwrap_or(0)).await,
             },
+            Method::PUT | Method::POST if request.query.get("renew").is_some() => {
+                self.renew(request, body).await
+            }
             Method::PUT | Method::POST => self.put(request, body).await,
             Method::DELETE => self.delete(request).await,
             _ => Ok(text_response(
@@ -184,11 +190,7 @@ impl KvEndpoint {
         }
         headers.insert("pontoon-create-revision", kv.create_revision.into());
         headers.insert("pontoon-version", kv.version.into());
-        if kv.lease != 0 {
-            // In hexadecimal, as etcdctl prints it.
-            let lease = HeaderValue::from_str(&format!("{:x}", kv.lease));
-            headers.extend(lease.ok().map(|lease| (LEASE, lease)));
-        }
+        set_lease_header(headers, kv.lease);
         Ok(with_revision_header(response, reply.header.as_ref()))
     }
 
@@ -220,10 +222,9 @@ impl KvEndpoint {
         let Some(header) = done? else {
             return Ok(precondition_failed());
         };
-        Ok(with_revision_header(
-            text_response(StatusCode::OK, "OK\n"),
-            header.as_ref(),
-        ))
+        let mut response = text_response(StatusCode::OK, "OK\n");
+        set_lease_header(response.headers_mut(), lease);
+        Ok(with_revision_header(response, header.as_ref()))
     }
 
     async fn delete(&self, request: &KvRequest) -> KvResult {
@@ -272,30 +273,6 @@ impl KvEndpoint {
         };
         let done = self.kv().txn(request.message(txn)).await?.into_inner();
         Ok(done.succeeded.then_some(done))
-    }
-
-    /// The lease to attach: a given one, a new one, or 0 for none.
-    async fn lease(&self, request: &KvRequest) -> Result<i64, Status> {
-        if let Some(id) = request.query.get("lease") {
-            return i64::from_str_radix(id, 16).map_err(|_| message::bad_lease_id());
-        }
-        let Some(ttl) = request.number("ttl")? else {
-            return Ok(0);
-        };
-        let grant = LeaseGrantRequest { ttl, id: 0 };
-        let granted = LeaseClient::new(self.grpc.clone())
-            .lease_grant(request.message(grant))
-            .await?;
-        Ok(granted.into_inner().id)
-    }
-
-    /// Revokes the lease of a key that was not written.
-    async fn drop_lease(&self, request: &KvRequest, id: i64) {
-        if id != 0 {
-            let revoke = request.message(LeaseRevokeRequest { id });
-            // If this fails, the lease expires on its own.
-            let _ = LeaseClient::new(self.grpc.clone()).lease_revoke(revoke).await;
-        }
     }
 
     async fn watch(&self, request: &KvRequest) -> KvResult {
@@ -394,8 +371,9 @@ fn parameters(method: &Method) -> &'static [&'static str] {
             "watch",
             "history",
             "before",
+            "after",
         ],
-        Method::PUT | Method::POST => &["ttl", "lease"],
+        Method::PUT | Method::POST => &["ttl", "lease", "renew"],
         _ => &["prefix"],
     }
 }
@@ -414,8 +392,6 @@ fn kv_status_code(status: &Status) -> StatusCode {
 fn lines_response(lines: impl Stream<Item = Result<Vec<u8>, Status>> + Send + 'static) -> Response<Body> {
     text_response(StatusCode::OK, "").map(|_| streamed_body(lines))
 }
-
-const LEASE: http::HeaderName = http::HeaderName::from_static("pontoon-lease");
 
 fn etag(mod_revision: i64) -> String {
     format!("\"{mod_revision}\"")

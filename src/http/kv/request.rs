@@ -13,7 +13,11 @@ use crate::http::gateway::grpc_request;
 use crate::http::query::Query;
 
 /// Pairs of parameters that contradict each other.
-const CONFLICTS: [(&str, &str); 7] = [
+const CONFLICTS: [(&str, &str); 11] = [
+    ("renew", "ttl"),
+    ("renew", "lease"),
+    ("after", "watch"),
+    ("after", "history"),
     ("ttl", "lease"),
     ("limit", "watch"),
     ("history", "watch"),
@@ -45,7 +49,9 @@ impl KvRequest {
     /// Rejects combinations of parameters and headers in which one would have to be ignored.
     pub(super) fn check_combination(&self) -> Result<(), Status> {
         let has = |name: &str| match name {
-            "at" | "rev" | "before" | "limit" | "ttl" | "lease" => self.query.get(name).is_some(),
+            "at" | "rev" | "before" | "after" | "limit" | "ttl" | "lease" | "renew" => {
+                self.query.get(name).is_some()
+            }
             switch => self.query.is_set(switch),
         };
         if let Some((one, other)) = CONFLICTS.into_iter().find(|&(one, other)| has(one) && has(other)) {
@@ -56,7 +62,7 @@ impl KvRequest {
         }
         let many = ["prefix", "watch", "history"].into_iter().find(|name| has(name));
         if many.is_none()
-            && let Some(name) = ["keys", "limit"].into_iter().find(|name| has(name))
+            && let Some(name) = ["keys", "limit", "after"].into_iter().find(|name| has(name))
         {
             return Err(Status::invalid_argument(format!(
                 "{name} does not apply to a single key; remove it, or add the parameter prefix"
@@ -64,7 +70,7 @@ impl KvRequest {
         }
         let mut preconditions = [header::IF_MATCH, header::IF_NONE_MATCH].into_iter();
         match (
-            many,
+            many.or(has("renew").then_some("renew")),
             preconditions.find(|name| self.head.headers.contains_key(name)),
         ) {
             (Some("prefix"), Some(_)) => return Err(message::precondition_on_prefix()),

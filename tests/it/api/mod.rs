@@ -10,6 +10,7 @@ mod gateway;
 mod grpc;
 pub mod history;
 mod http;
+mod http_pages;
 mod leader_id;
 mod lease;
 mod maintenance;
