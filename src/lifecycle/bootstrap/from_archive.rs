@@ -25,8 +25,27 @@ use super::config::BootstrapConfig;
 use crate::config::ArchiveSource;
 use crate::lifecycle::data_dir::DataDir;
 
+/// The options of `pontoon archive` that its errors name, and what replaces them for a member. A member's
+/// `--key-file` is its TLS key.
+const OPTIONS: [(&str, &str); 3] = [
+    ("--key-file", "--restore-key-file"),
+    ("--instance-credentials", "--restore-instance-credentials"),
+    ("--rev", "pontoon archive extract --rev"),
+];
+
 /// Extracts the archive into the data directory, and returns the file with the initial state.
 pub(super) async fn extract(
+    source: &ArchiveSource,
+    config: &BootstrapConfig,
+    data_dir: &DataDir,
+) -> anyhow::Result<PathBuf> {
+    extract_state(source, config, data_dir).await.map_err(|error| {
+        let replace = |text: String, (theirs, ours)| text.replace::<&str>(theirs, ours);
+        anyhow::Error::msg(OPTIONS.into_iter().fold(format!("{error:#}"), replace))
+    })
+}
+
+async fn extract_state(
     source: &ArchiveSource,
     config: &BootstrapConfig,
     data_dir: &DataDir,

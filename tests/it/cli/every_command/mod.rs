@@ -3,6 +3,7 @@
 //! - It destroys nothing that its user did not name: everything in the [`site`] survives every row.
 //! - It exits with 0 only if it did all that it was asked to, which includes printing.
 //! - Stored bytes never control a terminal, and other outputs get them unchanged.
+//! - An option that it recommends is its own, unless the text names another command or the members.
 //!
 //! `PONTOON_COMMANDS=get,lease` selects the rows that begin with one of these words.
 
@@ -105,6 +106,21 @@ fn assert_code(row: &Row, outcome: &Outcome) {
     );
 }
 
+fn assert_options_exist(row: &Row, stderr: &str) {
+    let is_name =
+        |word: &&str| word.chars().all(|c| c.is_ascii_lowercase() || c == '-') && !word.starts_with('-');
+    let names = Vec::from_iter(row.line.split(' ').take_while(is_name).take(2));
+    let help = |count| String::from_utf8(pontoon(&[&names[..count], &["--help"]].concat()).stdout).unwrap();
+    let help = String::from_iter((0..=names.len()).map(help));
+    let is_about_others = |line: &&str| line.contains("pontoon ") || line.contains("members'");
+    for line in stderr.lines().filter(|line| !is_about_others(line)) {
+        let words = line.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
+        for option in words.filter(|word| word.starts_with("--")) {
+            assert!(help.contains(option), "{}: {line}", row.line);
+        }
+    }
+}
+
 #[test]
 fn every_command_has_a_row() {
     let page = String::from_utf8(pontoon(&["reference", "commands"]).stdout).unwrap();
@@ -144,6 +160,7 @@ async fn no_command_destroys_other_data_or_succeeds_without_its_output() {
         }
         let outcome = run(site, row, Stdout::File).await;
         assert_code(row, &outcome);
+        assert_options_exist(row, &outcome.stderr);
         assert!(
             !row.is_verbatim || contains(&outcome.stdout, CONTROLS),
             "{}",

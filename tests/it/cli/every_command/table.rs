@@ -73,6 +73,8 @@ impl Row {
 }
 
 const VICTIM_KEY: &str = r#"pontoon put victim "$X""#;
+const VICTIM_FILE: &str =
+    r#"pontoon put victim "$X"; printf 'prefix: victim\nkeys:\n  victim: new\n' > victim.yaml"#;
 const VICTIM_USER: &str = "pontoon user add u$N:pw; pontoon role add r$N";
 const VICTIM_ROLE: &str = r#"pontoon role add r$N; pontoon role grant-permission r$N read "$X""#;
 const VICTIM_MEMBER: &str =
@@ -101,6 +103,7 @@ pub fn rows() -> Vec<Row> {
         row("txn < long.txt").before(r"printf '\n\n\nput k v\n\n' > long.txt").exits(&[3]),
         row("txn < bad.txt").before(r#"echo "$X" > bad.txt"#).exits(&[3]).quotes(),
         row("compaction $(wc -l < compactions)").before("echo >> compactions"),
+        row("compaction --keep 1h"),
         row("watch app/ --prefix --rev 21").until("2J").verbatim(),
         row("ls app/").verbatim(),
         row("tree app/").verbatim(),
@@ -108,6 +111,11 @@ pub fn rows() -> Vec<Row> {
         row("exists \"app/$X\""),
         row("exists absent").exits(&[1]),
 
+        row("export app/"),
+        row("apply victim.yaml").before(VICTIM_FILE),
+        row("apply victim.yaml --prune --yes").before(VICTIM_FILE),
+        row("apply empty --prune --yes").before(": > empty").exits(&[3]),
+        row("diff --file victim.yaml").before(VICTIM_FILE).exits(&[1]),
         row("history app/ --prefix").quotes(),
         row("history app/ --prefix --summary").quotes(),
         row("history app/ --prefix --archive archive").quotes().offline(),
@@ -116,6 +124,8 @@ pub fn rows() -> Vec<Row> {
         row("revert victim --rev 20 --yes").before(VICTIM_KEY),
         row("revert leased/ --prefix --rev 20 --yes").exits(&[1]).quotes(),
         row("revert app/ --prefix --from other.db --yes").exits(&[1]),
+        row("revert app/ --prefix --from bare.db").before("head -c -32 backup.db > bare.db").exits(&[1]),
+        row("revert app/ --prefix --from occupied").exits(&[6]),
         row("restore-namespace shop --rev 9 --resume --yes"),
         row("restore-namespace shop --from other.db --yes").exits(&[1]),
 
@@ -156,8 +166,10 @@ pub fn rows() -> Vec<Row> {
         row("move-leader $NAME").quotes(),
 
         row("snapshot save new.db"),
+        row("snapshot save -").exits(&[0, 128]),
         row("snapshot save occupied").exits(&[128]),
         row("snapshot status backup.db").offline(),
+        row("snapshot status - < backup.db").offline(),
         row("snapshot hashkv backup.db").offline(),
         row("snapshot restore backup.db --data-dir restored$N").offline(),
         row("snapshot restore backup.db --data-dir occupied").exits(&[1]),
@@ -203,6 +215,7 @@ pub fn rows() -> Vec<Row> {
 
         row("events").quotes(),
         row("top -w json"),
+        row("top < /dev/null"),
         row("top").until("owned").on_terminal(),
         row("doctor").exits(&[0, 1]),
         row("explain no-space").offline(),
