@@ -28,7 +28,7 @@ impl Tally {
             &self.waits,
             &self.refusals,
         ];
-        counts.iter().any(|count| count.0.load(Relaxed) > 0)
+        counts.iter().any(|count| count.get() > 0)
     }
 
     /// Returns the counts since the last call.
@@ -53,6 +53,11 @@ impl Count {
     #[inline]
     pub fn add(&self, amount: u64) {
         self.0.fetch_add(amount, Relaxed);
+    }
+
+    #[inline]
+    pub(super) fn get(&self) -> u64 {
+        self.0.load(Relaxed)
     }
 
     fn take(&self) -> u64 {

@@ -87,15 +87,20 @@ impl Ticket {
         &self.0.audit
     }
 
-    /// Logs what the request has added to its [audit trail](Trail) since the last call, or else a denial of
-    /// the object that `denied` returns.
-    pub fn log_audit(
+    /// Counts an error for the client, and logs what the request has added to its [audit trail](Trail) since the last
+    /// call, or else a denial of the object that `denied` returns.
+    pub fn record_outcome(
         &self,
         action: impl std::fmt::Display,
         outcome: Outcome,
         denied: impl FnOnce() -> Object,
     ) {
         let account = self.account();
+        if outcome != Outcome::Ok
+            && let Some(error) = self.audit().describe_error(&action, outcome)
+        {
+            account.count_error(&error);
+        }
         let client = (account.address(), account.common_name());
         self.audit().log(client, action, outcome, denied);
     }

@@ -29,7 +29,7 @@ const fn policy(method: Method) -> Policy {
     match method {
         Authenticate | AuthStatus | DiscoveryIdentify => Policy::Unauthenticated,
 
-        ClusterMemberList | MaintenanceStatus | DiagnosticsUsage | DiagnosticsArchives => Policy::User,
+        ClusterMemberList | MaintenanceStatus | DiagnosticsUsage | DiagnosticsLargestPrefix | DiagnosticsArchives => Policy::User,
 
         ClusterMemberAdd
         | ClusterMemberRemove

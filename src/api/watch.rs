@@ -121,7 +121,7 @@ fn audit(server: &Server, ticket: &Ticket, request: &WatchCreateRequest, rejecti
         Error::parse_reason(&reason).map_or(Outcome::Failed(None), Outcome::from)
     });
     server.audit_read(ticket, key, range_end);
-    ticket.log_audit("Watch.Watch", outcome, || {
+    ticket.record_outcome("Watch.Watch", outcome, || {
         Object::default().with_range(key, range_end)
     });
 }

@@ -148,7 +148,7 @@ impl Outcome {
             .map_or_else(|error| Outcome::from(*error), |_| Outcome::Ok)
     }
 
-    fn describe(self) -> (&'static str, Option<Error>) {
+    pub(super) fn describe(self) -> (&'static str, Option<Error>) {
         match self {
             Outcome::Ok => ("ok", None),
             Outcome::Denied(error) => ("denied", Some(error)),

@@ -58,6 +58,25 @@ impl Trail {
         }
     }
 
+    /// Such as "Auth.Authenticate as ann: authentication failed". Returns `None` for a probe, which is meant to fail.
+    pub fn describe_error(&self, action: impl std::fmt::Display, outcome: Outcome) -> Option<String> {
+        let state = self.0.lock();
+        let cause = match outcome.describe() {
+            _ if state.is_probe => return None,
+            (_, Some(error)) => error.text().trim_start_matches("etcdserver: "),
+            ("unknown", None) => "canceled, timed out or unavailable",
+            (word, None) => word,
+        };
+        // The name of an unknown user may be a password that was typed into the wrong field.
+        Some(match outcome {
+            _ if state.is_unknown_user => format!("{action} as an unknown user: {cause}"),
+            Outcome::Denied(_) if !state.user.is_empty() => {
+                format!("{action} as {}: {cause}", excerpt(&state.user))
+            }
+            _ => format!("{action}: {cause}"),
+        })
+    }
+
     /// Logs the objects that were added since the last call. Without any, it logs only a denial, with the object
     /// that `denied` returns.
     pub fn log(

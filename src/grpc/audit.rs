@@ -48,7 +48,7 @@ impl AuditedCall {
             let name = path().rsplit('.').next().unwrap_or_default();
             out.write_str(&name.replace('/', "."))
         });
-        self.ticket.log_audit(action, outcome, || {
+        self.ticket.record_outcome(action, outcome, || {
             let [key, range_end] = self.ticket.summary().range_bytes();
             if path().ends_with("/Txn") {
                 // Another of its keys may have caused the denial.

@@ -15,6 +15,7 @@ mod slow_request;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -33,12 +34,16 @@ use crate::admission::Ticket;
 use crate::api::{
     self, LearnerFilter, RequireLeader, RequireLeaderService, Services, YieldFilter, optional_header,
 };
+use crate::metrics::call_table::Load;
 use crate::metrics::{MethodCalls, Metrics};
 use crate::server::Server;
 use crate::traces::Timeline;
 
 static CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
+/// A stream can last for days, so it counts for its client whenever it has sent this much.
+const COUNTED_STREAM_BYTES: usize = 64 << 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// A response of the client port, gRPC or not.
@@ -80,6 +85,7 @@ impl Grpc {
             timeline: Timeline::of_call(&self.metrics.traces, &calls.service, &calls.method, headers),
             ticket: request.extensions().get().cloned().unwrap_or_default(),
             response_bytes: 0,
+            counted_bytes: 0,
             is_over: false,
         })
     }
@@ -206,6 +212,8 @@ struct Call {
     timeline: Timeline,
     ticket: Ticket,
     response_bytes: usize,
+    /// The part of the response that has been counted for the client.
+    counted_bytes: usize,
     is_over: bool,
 }
 
@@ -240,10 +248,32 @@ impl Call {
         }
     }
 
+    fn add_response_bytes(&mut self, bytes: usize) {
+        self.response_bytes += bytes;
+        if self.response_bytes - self.counted_bytes >= COUNTED_STREAM_BYTES && self.calls.kind != "unary" {
+            self.count_for_client(Load {
+                requests: 0,
+                bytes: 0,
+            });
+        }
+    }
+
+    /// Counts `load`, and the bytes of the response that are new.
+    fn count_for_client(&mut self, mut load: Load) {
+        load.bytes += (self.response_bytes - self.counted_bytes) as u64;
+        self.counted_bytes = self.response_bytes;
+        let range = self.ticket.summary().range_bytes();
+        self.ticket.account().count_call(&self.calls.method, range, load);
+    }
+
     fn end(&mut self, code: Code) {
         if std::mem::replace(&mut self.is_over, true) {
             return;
         }
+        // A stream has received its bytes over a longer time than the table covers.
+        let received = self.ticket.summary().received_bytes.load(Relaxed);
+        let bytes = if self.calls.kind == "unary" { received } else { 0 };
+        self.count_for_client(Load { requests: 1, bytes });
         if let Some(counter) = self.calls.handled.get(code as usize) {
             counter.increment();
         }
@@ -371,7 +401,7 @@ where
             if let (Some(data), Some(messages)) = (frame.data_ref(), &mut self.messages) {
                 messages.scan(data);
                 if let Some(call) = &mut self.call {
-                    call.response_bytes += data.len();
+                    call.add_response_bytes(data.len());
                 }
             }
             if let (Some(trailers), Some(audit)) = (frame.trailers_ref(), &self.audit) {
@@ -411,6 +441,7 @@ mod tests {
             timeline: Timeline::default(),
             ticket: Ticket::default(),
             response_bytes: 0,
+            counted_bytes: 0,
             is_over: false,
         }
     }

@@ -1,7 +1,7 @@
 //! The state of the cluster as this member sees it, for the web page and for `pontoon events`.
 //!
 //! ```text
-//! GET /ui/charts    [{"at":…,"rate":…,"p50":…,"p99":…,"memory":…,"keys":…},…]
+//! GET /ui/charts    [{"at":…,"rate":…,"p50":…,"p99":…,"memory":…,"keys":…,"bytes":…},…]
 //! GET /ui/state     {"now":…,"members":[{"id":"…","name":"node1","here":true,"figures":{…}},…],
 //!                    "leadership":{"failovers":[…],"headline":"node2 crashed; …"}}
 //! GET /ui/journal   {"<member>":[{"seq":1,"at":…,"kind":"started",…},…],…}

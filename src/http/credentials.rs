@@ -45,7 +45,7 @@ impl Http {
         let (name, password) = decoded.split_once(':').unwrap_or_default();
         let ticket: Ticket = request.extensions().get().cloned().unwrap_or_default();
         let verified = self.server.verify_password(&ticket, name, password).await;
-        ticket.log_audit("Auth.Authenticate", Outcome::of(&verified), Object::default);
+        ticket.record_outcome("Auth.Authenticate", Outcome::of(&verified), Object::default);
         request.extensions_mut().insert(verified?);
         Ok(())
     }

@@ -192,10 +192,14 @@ fn resource_report(
     let space = quota_config(config, data_dir, environment);
     let cluster_keys = certificates.cluster_keys.clone();
     let audit_reads = Prefixes::new(&config.audit_reads).checksum();
+    let max_feature_level = config.max_feature_level.unwrap_or(0);
+    let auto_compaction = Some(config.auto_compaction.is_some());
     Arc::new(move || {
         let certificate = in_use.expiries().into_iter().min_by_key(|expiry| expiry.at);
         Resources {
             audit_reads,
+            auto_compaction,
+            max_feature_level,
             open_peer_port: cluster_keys.as_ref().and_then(|keys| keys.open_port()),
             quota: space.quota.unwrap_or(0),
             free_disk: space.free_bytes().ok(),

@@ -4,11 +4,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use pontoon_proto::pb::pontoon::client::ClientActivity;
 use pontoon_proto::pb::pontoon::peer::{ActivityReply, ChartSample};
 use tokio::time::Instant;
 
-use super::ClientTable;
+use super::{ClientTable, Heaviest};
 
 /// The time between two calls of [`Activity::record`].
 pub const INTERVAL: Duration = Duration::from_secs(5);
@@ -23,9 +22,9 @@ pub struct Activity(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     /// Newest first, like the samples.
-    intervals: VecDeque<Vec<ClientActivity>>,
+    intervals: VecDeque<Heaviest>,
     /// The sum of the intervals.
-    clients: Vec<ClientActivity>,
+    sum: Heaviest,
     samples: VecDeque<(Instant, ChartSample)>,
 }
 
@@ -35,13 +34,23 @@ impl Activity {
         let clients = clients.heaviest(MAX_CLIENTS);
         let mut state = self.0.lock();
         // Only the newest interval has the current values.
-        for row in state.intervals.front_mut().into_iter().flatten() {
+        for row in state
+            .intervals
+            .front_mut()
+            .into_iter()
+            .flat_map(|it| &mut it.clients)
+        {
             (row.connections, row.watches, row.memory_bytes) = (0, 0, 0);
         }
         state.intervals.push_front(clients);
         state.intervals.truncate(CLIENT_INTERVALS);
-        state.clients =
-            ClientTable::from_iter(state.intervals.iter().flatten().cloned()).heaviest(MAX_CLIENTS);
+        let mut sum = ClientTable::default();
+        state
+            .intervals
+            .iter()
+            .cloned()
+            .for_each(|interval| sum.add_all(interval));
+        state.sum = sum.heaviest(MAX_CLIENTS);
         state.samples.push_front((Instant::now(), sample));
         state.samples.truncate(CHART_INTERVALS);
     }
@@ -56,7 +65,8 @@ impl Activity {
             .map(|(at, sample)| ((now - *at).as_millis() as u64, sample));
         let recent = ages.filter(|(age_ms, _)| *age_ms < max_age_ms);
         ActivityReply {
-            clients: state.clients.clone(),
+            clients: state.sum.clients.clone(),
+            hot_keys: state.sum.hot_keys.clone(),
             samples: recent
                 .map(|(age_ms, sample)| ChartSample {
                     age_ms,
@@ -69,6 +79,8 @@ impl Activity {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb::pontoon::client::ClientActivity;
+
     use super::*;
 
     #[test(start_paused)]

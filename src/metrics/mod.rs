@@ -10,17 +10,22 @@
 //!
 //! - [`instruments`]: the counter and histogram types
 //! - [`activity`]: recent clients, and samples for charts
+//! - [`call_table`]: the methods, keys and errors of those clients
+//! - [`trends`]: the growth of the store, and recent fsync times
 //! - [`health_checks`]: health check results
 //! - [`method_calls`]: client calls
 //! - [`peer_traffic`]: traffic between members
 
 pub mod activity;
 mod agreement;
+pub mod call_table;
 mod client_table;
 mod health_checks;
 pub mod instruments;
+pub mod key_name;
 pub mod method_calls;
 pub mod peer_traffic;
+pub mod trends;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +33,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use pontoon_proto::pb;
 
-pub use self::client_table::ClientTable;
+pub use self::client_table::{ClientId, ClientTable, Heaviest};
 pub use self::health_checks::HealthChecks;
 pub use self::instruments::{Counter, Histogram};
 pub use self::method_calls::{GRPC_CODES, MethodCalls};
@@ -102,6 +107,8 @@ pub struct Metrics {
     pub scrubbed_bytes: Counter,
     /// Recent clients, and samples for charts.
     pub activity: activity::Activity,
+    /// Recent changes that the health checks use.
+    pub trends: parking_lot::Mutex<trends::Trends>,
     /// When this member last cleared its own NOSPACE alarm.
     pub nospace_cleared: arc_swap::ArcSwapOption<tokio::time::Instant>,
     /// The progress of the divergence check.
@@ -177,6 +184,7 @@ impl Metrics {
             versions_reclaimed: Counter::default(),
             scrubbed_bytes: Counter::default(),
             activity: activity::Activity::default(),
+            trends: parking_lot::Mutex::default(),
             nospace_cleared: arc_swap::ArcSwapOption::empty(),
             agreement: agreement::Agreement::default(),
             watch_events: Counter::default(),

@@ -9,8 +9,10 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Server;
+use super::resources::fd_limit;
 use crate::metrics::activity::INTERVAL;
-use crate::metrics::{ClientTable, Metrics};
+use crate::metrics::trends::Size;
+use crate::metrics::{ClientTable, Heaviest, Metrics};
 use crate::tasks::erased;
 
 const INTERVAL_MS: u64 = INTERVAL.as_millis() as u64;
@@ -29,8 +31,19 @@ pub async fn record(server: Server) {
         tokio::time::sleep(Duration::from_millis(nearest_slot(now) + INTERVAL_MS - now)).await;
         let totals = Totals::of(metrics);
         let durations = totals.durations.iter().zip(&before.durations);
+        let size = Size {
+            bytes: server.reader().size(),
+            revision: server.reader().revision(),
+        };
+        let open_files = fd_limit::open_files();
+        {
+            let mut trends = metrics.trends.lock();
+            trends.record(size, metrics.wal_syncs.cumulative());
+            trends.open_files = open_files;
+        }
         let sample = ChartSample {
             age_ms: 0,
+            store_bytes: size.bytes,
             rate: (totals.requests - before.requests) as f64 / (totals.at - before.at).as_secs_f64(),
             durations: durations.map(|(now, before)| now - before).collect(),
             memory_bytes: server.status_reporter().resources().memory.unwrap_or(0),
@@ -73,14 +86,18 @@ pub async fn clients(server: &Server) -> ClientsResponse {
     let mut missing_members = Vec::new();
     for member in server.reader().members() {
         match replies.remove(&member.id) {
-            Some(reply) => reply.clients.into_iter().for_each(|row| table.add(row)),
+            Some(ActivityReply {
+                clients, hot_keys, ..
+            }) => table.add_all(Heaviest { clients, hot_keys }),
             None if member.name.is_empty() => {}
             None => missing_members.push(member.name),
         }
     }
+    let Heaviest { clients, hot_keys } = table.summarize(SHOWN_CLIENTS);
     ClientsResponse {
         header: None,
-        clients: table.heaviest(SHOWN_CLIENTS),
+        clients,
+        hot_keys,
         missing_members,
     }
 }
@@ -96,6 +113,8 @@ pub struct ChartPoint {
     /// Of the member that uses the most.
     memory: Option<u64>,
     keys: u64,
+    /// The size of the largest store.
+    bytes: Option<u64>,
 }
 
 /// The points after a time, oldest first. Times are milliseconds since the Unix epoch, by this member's clock.
@@ -131,6 +150,7 @@ fn combine(samples: impl Iterator<Item = ChartSample>, now: u64) -> Vec<ChartPoi
         sum.rate += sample.rate;
         sum.memory_bytes = sum.memory_bytes.max(sample.memory_bytes);
         sum.keys = sum.keys.max(sample.keys);
+        sum.store_bytes = sum.store_bytes.max(sample.store_bytes);
         add_counts(&mut sum.durations, sample.durations.into_iter());
     }
     let point = |(at, sum): (u64, ChartSample)| ChartPoint {
@@ -140,6 +160,7 @@ fn combine(samples: impl Iterator<Item = ChartSample>, now: u64) -> Vec<ChartPoi
         p99: quantile(&sum.durations, 0.99),
         memory: Some(sum.memory_bytes).filter(|bytes| *bytes > 0),
         keys: sum.keys,
+        bytes: Some(sum.store_bytes).filter(|bytes| *bytes > 0),
     };
     slots.into_iter().map(point).collect()
 }
@@ -178,6 +199,7 @@ mod tests {
             durations: durations.into(),
             memory_bytes,
             keys: 7,
+            store_bytes: 9,
         };
         let samples = [
             sample(6000, [0; 3], 0),

@@ -92,7 +92,16 @@ impl StatusReporter {
             description: journal.describe_problem(&problem),
             problem,
         };
+        let trends = counters.trends.lock();
+        let (growth, open_files) = (trends.growth(), trends.open_files);
+        let fsync_p99_ms = trends.fsync_p99_ms(&counters.wal_syncs.cumulative());
+        drop(trends);
         MemberStatus {
+            version: Some(concat!("pontoon ", env!("CARGO_PKG_VERSION")).to_string()),
+            feature_level: reader.feature_level(),
+            growth,
+            fsync_p99_ms,
+            open_files,
             run: journal.run_id(),
             now: journal.now(),
             role: progress.role,

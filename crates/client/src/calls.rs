@@ -17,9 +17,10 @@ use pontoon_proto::pb::pontoon::client::join_tokens_client::JoinTokensClient;
 use pontoon_proto::pb::pontoon::client::user_keys_client::UserKeysClient;
 use pontoon_proto::pb::pontoon::client::{
     AddKeyRequest, AddKeyResponse, ArchivesRequest, ArchivesResponse, ClientsRequest, ClientsResponse,
-    CreateJoinTokenRequest, CreateJoinTokenResponse, IdentifyRequest, IdentifyResponse, ListHistoryRequest,
-    ListHistoryResponse, ListKeysRequest, ListKeysResponse, RevisionAtRequest, RevisionAtResponse,
-    RevokeKeyRequest, RevokeKeyResponse, SummarizeRequest, SummarizeResponse, UsageRequest, UsageResponse,
+    CreateJoinTokenRequest, CreateJoinTokenResponse, IdentifyRequest, IdentifyResponse, LargestPrefixRequest,
+    LargestPrefixResponse, ListHistoryRequest, ListHistoryResponse, ListKeysRequest, ListKeysResponse,
+    RevisionAtRequest, RevisionAtResponse, RevokeKeyRequest, RevokeKeyResponse, SummarizeRequest,
+    SummarizeResponse, UsageRequest, UsageResponse,
 };
 use pontoon_proto::pb::v3electionpb::election_client::ElectionClient;
 use pontoon_proto::pb::v3electionpb::{
@@ -92,6 +93,8 @@ calls! {
     summarize_history(HistoryClient, summarize, SummarizeRequest) -> SummarizeResponse, Idempotent;
     /// Measures the children of a prefix. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
     usage(DiagnosticsClient, usage, UsageRequest) -> UsageResponse, Idempotent;
+    /// Finds the prefix that takes the most space. etcd and Pontoon 0.6.0 respond with `UNIMPLEMENTED`.
+    largest_prefix(DiagnosticsClient, largest_prefix, LargestPrefixRequest) -> LargestPrefixResponse, Idempotent;
 }
 
 calls! {

@@ -1,11 +1,12 @@
 //! The account of one client connection, its permits, and the member's table of accounts. These refer to each
 //! other, so that a permit or an account can release itself.
 
+mod calls;
 mod permit;
 mod table;
 
 use std::fmt;
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hash};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Weak};
@@ -24,6 +25,7 @@ use super::fair_queue::{Demand, Grant, LAST, Need, Owner, SMALL_COST};
 use super::pool::Pool;
 use super::resource::Resource;
 use super::tally::Tally;
+use crate::metrics::ClientId;
 
 /// The name is stored with every version, so it is truncated to X.509's limit for a common name.
 const MAX_NAME_CHARS: usize = 64;
@@ -68,6 +70,8 @@ struct Inner {
     /// The calls of [`Account::record_burst`] in the current poll.
     bursts: AtomicU32,
     tally: Tally,
+    /// Selects the [sample](calls) of a busy connection.
+    sampled_calls: AtomicU64,
     is_evicted: AtomicBool,
     connection: AtomicWaker,
 }
@@ -96,6 +100,7 @@ impl Account {
             read_time: AtomicU64::default(),
             bursts: AtomicU32::default(),
             tally: Tally::default(),
+            sampled_calls: AtomicU64::default(),
             is_evicted: AtomicBool::default(),
             connection: AtomicWaker::new(),
         });
@@ -393,7 +398,7 @@ pub(super) fn weight_of(took: Duration) -> u64 {
     took.min(MAX_WEIGHED_TIME).as_micros() as u64
 }
 
-fn hash(client: &str) -> u64 {
+fn hash(client: impl Hash) -> u64 {
     foldhash::quality::FixedState::default().hash_one(client)
 }
 
@@ -410,15 +415,21 @@ impl fmt::Debug for Account {
 }
 
 impl Inner {
+    fn client_id(&self) -> ClientId {
+        let common_name = if self.name == self.address { "" } else { &self.name };
+        [
+            self.user.lock().clone(),
+            self.address.clone(),
+            common_name.to_string(),
+        ]
+    }
+
     fn take_activity(&self) -> ClientActivity {
+        let [user, address, common_name] = self.client_id();
         ClientActivity {
-            user: self.user.lock().clone(),
-            address: self.address.clone(),
-            common_name: if self.name == self.address {
-                String::new()
-            } else {
-                self.name.clone()
-            },
+            user,
+            address,
+            common_name,
             ..self.tally.take()
         }
     }

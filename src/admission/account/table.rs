@@ -9,6 +9,7 @@ use super::{Account, WeakAccount};
 use crate::admission::pool::{self, Pool};
 use crate::admission::resource::Resource;
 use crate::metrics::ClientTable;
+use crate::metrics::call_table::CallTables;
 
 /// The pools and accounts of one member. A pool is unlimited until its capacity is set.
 #[derive(Default)]
@@ -18,6 +19,7 @@ pub struct Admission {
     pub(super) last_account: AtomicU64,
     /// The remaining activity of the connections that have closed.
     pub(super) closed: Mutex<ClientTable>,
+    pub(super) calls: Mutex<CallTables>,
     /// Connections that were closed to free their memory.
     pub evictions: crate::metrics::Counter,
     pub(super) eviction_warning: Mutex<pool::Warning>,
@@ -34,6 +36,8 @@ impl Admission {
         self.accounts()
             .values()
             .for_each(|account| table.add(account.take_activity()));
+        let calls = std::mem::take(&mut *self.calls.lock());
+        calls.move_into(&mut table);
         table
     }
 

@@ -106,9 +106,7 @@ fn process(page: &mut MetricsText) {
         "Memory mapped.",
         memory("VmSize:"),
     );
-    let open = std::fs::read_dir("/proc/self/fd").map_or(0, |files| files.count());
-    let limits = read("/proc/self/limits");
-    let most = field(&limits, "Max open files").unwrap_or(0);
+    let (open, most) = crate::server::resources::fd_limit::open_files().unwrap_or_default();
     page.gauge("process_open_fds", "File descriptors in use.", open);
     page.gauge(
         "process_max_fds",

@@ -32,6 +32,12 @@ pub fn max_connections() -> usize {
     limit.map_or(usize::MAX, |limit| client_share(limit) as usize)
 }
 
+/// The open file descriptors and their limit, if the platform reports both.
+pub fn open_files() -> Option<(u64, u64)> {
+    let open = std::fs::read_dir("/proc/self/fd").ok()?.count() as u64;
+    Some((open, getrlimit(Resource::Nofile).current?))
+}
+
 /// The number of descriptors available to clients.
 fn client_share(limit: u64) -> u64 {
     limit

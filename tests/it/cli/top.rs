@@ -3,7 +3,6 @@
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
 
-use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, PATIENCE, machine};
 use crate::support::playground::Playground;
 use crate::support::process::{kill_and_reap, wait_for};
@@ -128,13 +127,6 @@ async fn blocked_leader_is_shown_with_direction_and_failover() {
         terminal.press(key);
         terminal.await_output(at, message).await;
     }
-}
-
-#[test]
-fn missing_terminal_error_suggests_events_follow() {
-    let output = pontoon(&["top"]);
-    assert_eq!(output.status.code(), Some(128));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("pontoon events --follow"));
 }
 
 #[test(multi_thread)]

@@ -94,6 +94,20 @@ pub struct MemberStatus {
     /// How its client port is open to other machines. Not reported while it starts, or by 0.6.0 and earlier.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exposure: Option<Exposure>,
+    /// Such as `pontoon 0.7.0`. This field and the next four are not reported by 0.6.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// The cluster's feature level, as far as it has applied the log.
+    pub feature_level: u32,
+    /// The recent growth of `bytes`, if there is any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub growth: Option<Growth>,
+    /// An upper bound for the 99th percentile of the log's fsync times in the last five minutes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fsync_p99_ms: Option<u64>,
+    /// The open file descriptors, and their limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub open_files: Option<(u64, u64)>,
     /// Machine resources and settings.
     #[serde(flatten)]
     pub resources: Resources,
@@ -114,6 +128,17 @@ impl MemberStatus {
     pub fn is_joining(&self) -> bool {
         (self.unavailable.as_ref()).is_some_and(|reason| reason.starts_with(Error::NotInCluster.text()))
     }
+}
+
+/// The rate at which a store has kept growing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Growth {
+    /// The rate.
+    pub bytes_per_hour: u64,
+    /// The time for which it was measured.
+    pub period_s: u64,
+    /// The revision at the start of that time.
+    pub after_revision: i64,
 }
 
 /// The latest report of an archiver. Times are milliseconds since the Unix epoch, or 0.
@@ -210,6 +235,11 @@ pub struct Resources {
     /// A checksum of `--audit-reads`, whose prefixes are not public.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audit_reads: Option<u32>,
+    /// Whether `--auto-compaction-retention` is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auto_compaction: Option<bool>,
+    /// `--max-feature-level`, or 0.
+    pub max_feature_level: u32,
 }
 
 /// The link to another member.

@@ -21,6 +21,8 @@ pub struct UsageScan {
     ranges: VecDeque<KeyRange>,
     /// The versions of the first remaining key are listed up to this revision.
     listed_until: Option<Revision>,
+    /// Versions up to this revision are not counted.
+    after_revision: i64,
     batch: Batch,
     limit: usize,
     largest: Vec<KeyUsage>,
@@ -44,6 +46,7 @@ impl UsageScan {
             view,
             ranges: ranges.into(),
             listed_until: None,
+            after_revision: 0,
             batch: Batch {
                 prefix_len,
                 ..Batch::default()
@@ -58,6 +61,12 @@ impl UsageScan {
     /// Groups the keys by their next byte instead, and names each group by its longest common prefix.
     pub fn by_next_byte(mut self, is_enabled: bool) -> UsageScan {
         self.batch.by_next_byte = is_enabled;
+        self
+    }
+
+    /// Counts only the versions after a revision, which shows the growth since then.
+    pub fn after_revision(mut self, revision: i64) -> UsageScan {
+        self.after_revision = revision.min(self.view.revision);
         self
     }
 
@@ -96,7 +105,9 @@ impl UsageScan {
             }
             // One key may have more versions than there is room for, so a slice can end within a key.
             versions.readable_since(self.view.compacted, |readable| {
-                let start = readable.partition_point(|meta| Some(meta.revision) <= after);
+                let start = readable.partition_point(|meta| {
+                    Some(meta.revision) <= after || meta.revision.main <= self.after_revision
+                });
                 let end = readable.partition_point(|meta| meta.revision.main <= self.view.revision);
                 let stop = end.min(start + room);
                 for (at, meta) in readable.iter().enumerate().take(stop).skip(start) {

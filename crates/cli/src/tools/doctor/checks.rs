@@ -1,38 +1,46 @@
 //! The shared verdict on the members' reports, and the checks that need a direct query.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use pontoon_proto::pb::etcdserverpb::StatusResponse;
+use pontoon_client::Client;
+use pontoon_proto::pb::pontoon::client::LargestPrefixRequest;
 use pontoon_proto::status::cluster::MemberSnapshot;
 use pontoon_proto::status::event::ProblemKind::Partitioned;
-use pontoon_proto::status::health::{Check, Finding, MAX_USED_PERCENT, Verdict, assess};
+use pontoon_proto::status::health::{Check, Finding, MAX_CLOCK_DIFFERENCE_S, Verdict, assess, clock_warning};
 use pontoon_proto::status::member::reported_problems;
 
 use super::cluster_view::ClusterView;
-use super::machine::SYNC_FAILS_ABOVE;
-use super::probe::{MemberMetrics, Probe};
-
-/// A larger clock skew breaks certificate validation and makes logs hard to compare. The protocol does not
-/// depend on clocks.
-const MAX_CLOCK_DIFFERENCE_S: i64 = 2;
-/// A busy member may be this far behind.
-const MAX_LAG_ENTRIES: u64 = 5000;
-
-/// The features that `--max-feature-level` can hold back, each with its level.
-const FEATURES: [(u32, &str); 1] = [(7, "labels on writes, which undos need in order to stack")];
+use super::probe::Probe;
 
 pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
     let health = assess(&cluster.members);
     let mut findings = health.findings;
+    // The direct check also covers this machine's clock.
+    findings.retain(|finding| finding.check != Check::Clocks);
     for finding in &mut findings {
         add_evidence(cluster, finding);
     }
     let election = cluster.last_election().filter(|_| health.spare.is_some());
     let election = election.map(|headline| Finding::ok(Check::Election, headline));
     findings.extend(election);
-    let direct = [urls, other_clusters, lag, versions, audit, clocks, disks, files];
-    findings.extend(direct.iter().filter_map(|check| check(cluster)));
+    findings.extend(
+        [urls, other_clusters, clocks]
+            .iter()
+            .filter_map(|check| check(cluster)),
+    );
     findings
+}
+
+/// Adds the prefix that takes the space, or that is growing, to a finding that requests it.
+pub async fn add_largest_prefix(client: &Client, finding: &mut Finding) {
+    let Some(after_revision) = finding.data_after_revision.take() else {
+        return;
+    };
+    finding.found += &match client
+        .largest_prefix(LargestPrefixRequest { after_revision })
+        .await
+    {
+        Ok(largest) => format!("; {}", largest.description),
+        Err(error) => format!("; cannot find the largest prefix ({error}), which pontoon du shows"),
+    };
 }
 
 fn add_evidence(cluster: &ClusterView, finding: &mut Finding) {
@@ -125,111 +133,11 @@ fn per_member(members: impl Iterator<Item = (String, String)>) -> String {
     Vec::from_iter(members.map(|(name, value)| format!("{name}: {value}"))).join(", ")
 }
 
-/// The name and value of each member that exports a metric.
-fn metric<T>(cluster: &ClusterView, value: fn(&MemberMetrics) -> Option<T>) -> Option<Vec<(String, T)>> {
-    let values = cluster
-        .reachable()
-        .filter_map(|(name, probe, _)| Some((name, value(&probe.metrics)?)));
-    Some(Vec::from_iter(values)).filter(|values| !values.is_empty())
-}
-
-fn lag(cluster: &ClusterView) -> Option<Finding> {
-    let applied = || {
-        cluster
-            .reachable()
-            .map(|(name, _, status)| (name, status.raft_applied_index))
-    };
-    let most = applied().map(|(_, index)| index).max()?;
-    let behind = applied().filter(|(_, index)| most - index > MAX_LAG_ENTRIES);
-    let behind = per_member(behind.map(|(name, index)| (name, format!("{} entries behind", most - index))));
-    Some(if behind.is_empty() {
-        Finding::ok(
-            Check::Lag,
-            format!("no member is more than {MAX_LAG_ENTRIES} entries behind"),
-        )
-    } else {
-        Finding::warn(
-            Check::Lag,
-            behind,
-            "it may be catching up: run this again; if it stays behind, its disk or its network is too slow",
-        )
-    })
-}
-
-fn versions(cluster: &ClusterView) -> Option<Finding> {
-    let version = |(name, probe, status): (String, &Probe, &StatusResponse)| match &probe.metrics.version {
-        Some(version) => (name, format!("pontoon {version}")),
-        None => (name, format!("etcd {}", status.version)),
-    };
-    let all = BTreeSet::from_iter(cluster.reachable().map(|member| version(member).1));
-    if all.len() > 1 {
-        return Some(Finding::warn(
-            Check::Versions,
-            per_member(cluster.reachable().map(version)),
-            "finish the upgrade, one member at a time: mixed versions are meant for upgrades only",
-        ));
-    }
-    let level = cluster
-        .reachable()
-        .map(|(.., status)| status.feature_level)
-        .min()?;
-    let who = if cluster.reachable().count() == cluster.members.len() {
-        "all"
-    } else {
-        "the queried members"
-    };
-    let mut found = format!("{who} run {}", all.first()?);
-    if level > 0 {
-        found += &format!(", feature level {level}");
-    }
-    let holders = |has_limit: &dyn Fn(u32) -> bool| {
-        let members = cluster
-            .reachable()
-            .filter(|(.., status)| has_limit(status.max_feature_level));
-        Vec::from_iter(members.map(|member| version(member).0)).join(", ")
-    };
-    let too_late = holders(&|max| (1..level).contains(&max));
-    if !too_late.is_empty() {
-        return Some(Finding::warn(
-            Check::Versions,
-            format!("{found}, which is above --max-feature-level of {too_late}"),
-            "remove the setting: it cannot lower the level, so a downgrade needs a backup",
-        ));
-    }
-    let waiting = FEATURES.iter().filter(|(needed, _)| *needed > level);
-    let waiting = Vec::from_iter(waiting.map(|(_, feature)| *feature)).join(", ");
-    let holding = holders(&|max| max > 0 && max == level);
-    if !waiting.is_empty() && !holding.is_empty() {
-        found += &format!(", held by --max-feature-level of {holding}; waiting features: {waiting}");
-    }
-    Some(Finding::ok(Check::Versions, found))
-}
-
-fn audit(cluster: &ClusterView) -> Option<Finding> {
-    let mut groups = BTreeMap::<_, Vec<String>>::new();
-    for member in &cluster.members {
-        if let Some(status) = member.running().filter(|status| !status.is_joining()) {
-            groups
-                .entry(status.resources.audit_reads)
-                .or_default()
-                .push(member.label());
-        }
-    }
-    let names = Vec::from_iter(groups.values().map(|names| names.join(", ")));
-    (names.len() > 1).then(|| {
-        Finding::warn(
-            Check::Audit,
-            format!(
-                "--audit-reads differs between these groups of members: {}",
-                names.join("; ")
-            ),
-            "give all members the same prefixes, because each logs only the reads that it serves",
-        )
-    })
-}
-
 fn clocks(cluster: &ClusterView) -> Option<Finding> {
-    let ahead = metric(cluster, |metrics| metrics.clock_ahead_s)?;
+    let ahead = cluster
+        .reachable()
+        .filter_map(|(name, probe)| Some((name, probe.metrics.clock_ahead_s?)));
+    let ahead = Some(Vec::from_iter(ahead)).filter(|ahead| !ahead.is_empty())?;
     // The local clock is 0 seconds ahead.
     let all = || ahead.iter().map(|(_, seconds)| *seconds).chain([0]);
     Some(if all().max()? - all().min()? <= MAX_CLOCK_DIFFERENCE_S {
@@ -237,49 +145,7 @@ fn clocks(cluster: &ClusterView) -> Option<Finding> {
         Finding::ok(Check::Clocks, found)
     } else {
         let describe = |(name, seconds)| (name, format!("{seconds:+} s from the local clock"));
-        Finding::warn(
-            Check::Clocks,
-            per_member(ahead.into_iter().map(describe)),
-            "run chrony or ntpd on each member: data is safe, but certificate and token expiry depend on the clock",
-        )
-    })
-}
-
-fn disks(cluster: &ClusterView) -> Option<Finding> {
-    let syncs = metric(cluster, |metrics| metrics.fsync_p99_s)?;
-    let is_slow = syncs
-        .iter()
-        .any(|(_, p99_s)| *p99_s > SYNC_FAILS_ABOVE.as_secs_f64());
-    let times = per_member(
-        syncs
-            .into_iter()
-            .map(|(name, p99_s)| (name, format!("up to {} ms", p99_s * 1e3))),
-    );
-    let found = format!("WAL fsync p99, {times}");
-    Some(if is_slow {
-        Finding::warn(
-            Check::Syncs,
-            found,
-            "every write waits for an fsync: run pontoon doctor --data-dir DIR on that machine to measure its disk",
-        )
-    } else {
-        Finding::ok(Check::Syncs, found)
-    })
-}
-
-fn files(cluster: &ClusterView) -> Option<Finding> {
-    let files = metric(cluster, |metrics| metrics.open_files)?.into_iter();
-    let near = files.filter(|(_, (used, most))| used * 100 > most * MAX_USED_PERCENT);
-    let near = per_member(near.map(|(name, (used, most))| (name, format!("{used} of {most}"))));
-    Some(if near.is_empty() {
-        let found = format!("no member uses more than {MAX_USED_PERCENT}% of its file descriptor limit");
-        Finding::ok(Check::Open, found)
-    } else {
-        Finding::warn(
-            Check::Open,
-            format!("close to the file descriptor limit: {near}"),
-            "raise the limit (LimitNOFILE=65536), or find the clients that leak connections",
-        )
+        clock_warning(per_member(ahead.into_iter().map(describe)))
     })
 }
 
@@ -287,13 +153,14 @@ fn files(cluster: &ClusterView) -> Option<Finding> {
 mod tests {
     use pontoon_client::ClientError;
     use pontoon_proto::error::Error;
-    use pontoon_proto::pb::etcdserverpb::ResponseHeader;
+    use pontoon_proto::pb::etcdserverpb::{ResponseHeader, StatusResponse};
     use pontoon_proto::status::event::Id;
     use serde_json::json;
     use tonic::Status;
 
     use super::*;
     use crate::terminal::error::CommandError;
+    use crate::tools::doctor::probe::MemberMetrics;
 
     const NAMES: [&str; 3] = ["a", "b", "c"];
     const NO_SPARE: &str = "voters are reachable, and one more failure loses quorum";

@@ -13,7 +13,7 @@ use pontoon_proto::status::cluster::{ClusterSnapshot, MemberSnapshot, Verbatim};
 use pontoon_proto::status::event::Id;
 use pontoon_proto::status::member::MemberStatus;
 
-use super::probe::{Probe, fetch_json};
+use super::probe::{MemberMetrics, Probe, fetch_json};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::tools::events::journal::{Journal, headline};
@@ -92,6 +92,11 @@ impl ClusterView {
             .as_ref()
             .and_then(|state| state.here()?.status.clone());
         let mut report = own.or_else(|| Some(etcd_report(probe.status.as_ref().ok()?).into()))?;
+        if let Ok(status) = &probe.status
+            && report.version.is_none()
+        {
+            report.edit(|report| add_metrics(report, status, &probe.metrics));
+        }
         if let Some(Err(error)) = &probe.read {
             report.edit(|status| _ = status.unavailable.get_or_insert_with(|| error.message.clone()));
         }
@@ -134,12 +139,13 @@ impl ClusterView {
             .filter(|probe| member.urls.contains(&probe.url))
     }
 
-    /// The name, probe and status of each member that returned its status.
-    pub fn reachable(&self) -> impl Iterator<Item = (String, &Probe, &StatusResponse)> {
-        self.members.iter().filter_map(|member| {
-            let probe = self.probe_of(member)?;
-            Some((member.label(), probe, probe.status.as_ref().ok()?))
-        })
+    /// The name and probe of each member that returned its status.
+    pub fn reachable(&self) -> impl Iterator<Item = (String, &Probe)> {
+        let probes = self
+            .members
+            .iter()
+            .filter_map(|member| Some((member.label(), self.probe_of(member)?)));
+        probes.filter(|(_, probe)| probe.status.is_ok())
     }
 
     fn states(&self) -> impl Iterator<Item = (&Probe, &ClusterSnapshot)> {
@@ -242,8 +248,21 @@ fn etcd_report(status: &StatusResponse) -> MemberStatus {
     let alarms = status.errors.iter().filter_map(|error| alarm::parse(error));
     MemberStatus {
         term: status.raft_term,
+        applied: status.raft_applied_index,
         leader: (status.leader != 0).then_some(Id(status.leader)),
         alarms: alarms.map(|alarm| alarm.as_str_name().to_string()).collect(),
         ..MemberStatus::default()
     }
+}
+
+/// Completes the report of etcd, or of a member that a rolling upgrade has not reached yet.
+fn add_metrics(report: &mut MemberStatus, status: &StatusResponse, metrics: &MemberMetrics) {
+    report.version = Some(match &metrics.version {
+        Some(version) => format!("pontoon {version}"),
+        None => format!("etcd {}", status.version),
+    });
+    report.feature_level = status.feature_level;
+    report.resources.max_feature_level = status.max_feature_level;
+    report.open_files = metrics.open_files;
+    report.fsync_p99_ms = metrics.fsync_p99_s.map(|seconds| (seconds * 1e3).round() as u64);
 }

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use pontoon_proto::status::health::{Check, Finding};
+use pontoon_proto::status::health::{Check, Finding, MAX_FSYNC_MS};
 use tokio::net::TcpStream;
 
 use super::cluster_view::ClusterView;
@@ -20,7 +20,7 @@ const RECORD_BYTES: usize = 2300;
 /// etcd's recommendation for the 99th percentile.
 const SYNC_WARNS_ABOVE: Duration = Duration::from_millis(10);
 /// A tenth of the default election timeout. Slower disks cause leader elections.
-pub const SYNC_FAILS_ABOVE: Duration = Duration::from_millis(100);
+const SYNC_FAILS_ABOVE: Duration = Duration::from_millis(MAX_FSYNC_MS);
 /// Below this, or an eighth of a small volume, members raise NOSPACE (`--disk-reserve-bytes`).
 const DISK_RESERVE: u64 = 256 << 20;
 const SPACE_WARNS_BELOW: u64 = 1 << 30;
@@ -107,7 +107,7 @@ fn rate_syncs(dir: &Path, took: Vec<Duration>) -> Finding {
         return Finding::fail(
             Check::Disk,
             found,
-            "this disk will cause leader elections: use a dedicated SSD, or raise --election-timeout to \
+            "this disk will cause leader elections: use a dedicated SSD, or raise the members' --election-timeout to \
              10× the p99",
         );
     }
@@ -134,7 +134,7 @@ pub fn free_space(dir: &Path) -> Finding {
     let volume = stat.f_blocks * stat.f_frsize;
     let reserve = DISK_RESERVE.min(volume / 8);
     let next = format!(
-        "free disk space: below --disk-reserve-bytes ({} by default) writes are refused with NOSPACE",
+        "free disk space: below the member's --disk-reserve-bytes ({} by default) writes are refused with NOSPACE",
         bytesize::ByteSize(reserve)
     );
     if free < reserve {

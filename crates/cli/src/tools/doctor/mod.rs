@@ -5,8 +5,6 @@
 
 mod checks;
 mod cluster_view;
-mod exposure;
-mod largest_prefix;
 mod machine;
 pub(super) mod probe;
 mod report;
@@ -14,7 +12,7 @@ mod report;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use pontoon_proto::status::health::{Check, Finding, Verdict, expiring_certificate};
+use pontoon_proto::status::health::{Check, Finding, Verdict, expiring_certificate, exposure_findings};
 
 use self::cluster_view::ClusterView;
 use self::report::Findings;
@@ -74,10 +72,12 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     } else {
         cluster.resolve_archive_aliases(context).await;
         findings.extend(checks::run_all(&cluster));
-        findings.extend(largest_prefix::check(&context.client, &cluster).await);
+        for finding in &mut findings {
+            checks::add_largest_prefix(&context.client, finding).await;
+        }
     }
     // The reports need no login.
-    findings.extend(exposure::check(&cluster.members));
+    findings.extend(exposure_findings(&cluster.members));
     let findings = Findings(findings);
     context.print(findings.lines().into_bytes(), &findings)?;
     Ok(failure_if(findings.worst() == Verdict::Fail))

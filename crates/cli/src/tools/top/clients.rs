@@ -1,4 +1,4 @@
-//! The heaviest clients, for the screen and as JSON.
+//! The heaviest clients and the hottest keys: for the screen, as text and as JSON.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,16 +7,19 @@ use bytesize::ByteSize;
 use futures::{Stream, stream};
 use pontoon_client::Client;
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::pontoon::client::{ClientActivity, ClientsRequest, ClientsResponse};
+use pontoon_proto::pb::pontoon::client::{CallCount, ClientActivity, ClientsRequest, ClientsResponse};
 use serde_json::{Value, json};
 
-use super::text::{DIM, YELLOW, length, line, span};
+use super::text::{DIM, RED, YELLOW, length, line, span};
 use crate::terminal::error::CommandError;
 use crate::terminal::format::Printable;
 use crate::terminal::shown::shown;
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(2500);
 const TITLE: &str = "client, last minute";
+const HOT_KEYS_TITLE: &str = "hottest keys, last minute";
+/// The screen has room for only this many of them.
+const SCREEN_HOT_KEYS: usize = 3;
 /// A narrow screen omits the last ones.
 const COLUMNS: [&str; 7] = [
     "requests",
@@ -53,24 +56,101 @@ pub fn updates(client: Arc<Client>) -> impl Stream<Item = Clients> {
     })
 }
 
-pub fn draw(clients: &Clients, max_rows: usize, width: usize) -> Vec<String> {
-    let response = match clients {
-        Ok(response) => response,
-        Err(error) => {
-            return vec![line(
-                &[span(DIM, format!("cannot list the clients: {error}"))],
-                width,
-            )];
+/// A line of text, and its style on the screen.
+type Styled = (&'static str, String);
+
+/// At most `height` lines. The lightest clients are left out first.
+pub fn draw(clients: &Clients, height: usize, width: usize) -> Vec<String> {
+    let lines = match clients {
+        Ok(response) => {
+            let hot_keys = hot_key_lines(response, SCREEN_HOT_KEYS.min(height / 4), width);
+            let mut lines = client_lines(response, width);
+            lines.truncate(height.saturating_sub(hot_keys.len()));
+            [lines, hot_keys].concat()
         }
+        Err(error) => vec![(DIM, format!("cannot list the clients: {error}"))],
     };
+    lines
+        .into_iter()
+        .map(|(style, text)| line(&[span(style, text)], width))
+        .collect()
+}
+
+/// Everything, for a pipe or a file.
+pub fn text(response: &ClientsResponse) -> String {
+    let lines = [
+        client_lines(response, usize::MAX),
+        hot_key_lines(response, usize::MAX, usize::MAX),
+    ];
+    String::from_iter(lines.concat().into_iter().map(|(_, text)| text + "\n"))
+}
+
+fn client_lines(response: &ClientsResponse, width: usize) -> Vec<Styled> {
+    let mut lines = Vec::new();
+    if !response.missing_members.is_empty() {
+        let members = shown(&response.missing_members.join(", "));
+        lines.push((YELLOW, format!("the clients of {members} are missing")));
+    }
     let mut rows = vec![(TITLE.to_string(), COLUMNS.map(String::from))];
-    rows.extend(response.clients.iter().take(max_rows).map(cells));
+    rows.extend(response.clients.iter().map(cells));
+    let mut table = align(&rows, width).into_iter();
+    lines.extend(table.next().map(|title| (DIM, title)));
+    for (client, row) in response.clients.iter().zip(table) {
+        lines.push(("", row));
+        // Keys come before methods, because a narrow screen truncates the line.
+        let calls = [("keys", &client.keys), ("methods", &client.methods)];
+        let calls = Vec::from_iter(
+            calls
+                .into_iter()
+                .filter_map(|(title, counts)| list(title, counts)),
+        );
+        if !calls.is_empty() {
+            lines.push((DIM, format!("  {}", calls.join("; "))));
+        }
+        lines.extend(list("errors", &client.errors).map(|errors| (RED, format!("  {errors}"))));
+    }
+    lines
+}
+
+/// Such as "methods: Range (200), Put (3)".
+fn list(title: &str, counts: &[CallCount]) -> Option<String> {
+    let describe = |count: &CallCount| match count.requests {
+        // A stream that is still open.
+        0 => format!("{} ({})", shown(&count.name), ByteSize(count.bytes)),
+        requests => format!("{} ({requests})", shown(&count.name)),
+    };
+    (!counts.is_empty()).then(|| {
+        format!(
+            "{title}: {}",
+            Vec::from_iter(counts.iter().map(describe)).join(", ")
+        )
+    })
+}
+
+fn hot_key_lines(response: &ClientsResponse, count: usize, width: usize) -> Vec<Styled> {
+    let cells = |key: &CallCount| {
+        (
+            shown(&key.name),
+            [key.requests.to_string(), ByteSize(key.bytes).to_string()],
+        )
+    };
+    let mut rows = vec![(
+        HOT_KEYS_TITLE.to_string(),
+        ["requests", "bytes"].map(String::from),
+    )];
+    rows.extend(response.hot_keys.iter().take(count).map(cells));
+    if rows.len() == 1 {
+        return Vec::new();
+    }
+    let styles = std::iter::once(DIM).chain(std::iter::repeat(""));
+    styles.zip(align(&rows, width)).collect()
+}
+
+/// Aligns each name to the left, and as many of its cells as fit to the right.
+fn align<const N: usize>(rows: &[(String, [String; N])], width: usize) -> Vec<String> {
     let name_width = rows.iter().map(|(name, _)| length(name)).max().unwrap_or(0);
-    let mut texts: Vec<String> = rows
-        .iter()
-        .map(|(name, _)| format!("{name:name_width$}"))
-        .collect();
-    for column in 0..COLUMNS.len() {
+    let mut texts = Vec::from_iter(rows.iter().map(|(name, _)| format!("{name:name_width$}")));
+    for column in 0..N {
         let cell_width = 2 + rows
             .iter()
             .map(|(_, cells)| cells[column].len())
@@ -79,23 +159,11 @@ pub fn draw(clients: &Clients, max_rows: usize, width: usize) -> Vec<String> {
         if length(&texts[0]) + cell_width > width {
             break;
         }
-        for (text, (_, cells)) in texts.iter_mut().zip(&rows) {
+        for (text, (_, cells)) in texts.iter_mut().zip(rows) {
             *text += &format!("{:>cell_width$}", cells[column]);
         }
     }
-    let styles = std::iter::once(DIM).chain(std::iter::repeat(""));
-    let mut lines: Vec<_> = styles
-        .zip(texts)
-        .map(|(style, text)| line(&[span(style, text)], width))
-        .collect();
-    if !response.missing_members.is_empty() {
-        let note = format!(
-            "the clients of {} are missing",
-            response.missing_members.join(", ")
-        );
-        lines.push(line(&[span(YELLOW, note)], width));
-    }
-    lines
+    texts
 }
 
 fn cells(client: &ClientActivity) -> (String, [String; 7]) {
@@ -118,6 +186,8 @@ fn cells(client: &ClientActivity) -> (String, [String; 7]) {
 
 impl Printable for ClientsResponse {
     fn json(&self) -> Value {
+        let count = |it: &CallCount| json!({"name": it.name, "requests": it.requests, "bytes": it.bytes});
+        let counts = |counts: &[CallCount]| Vec::from_iter(counts.iter().map(count));
         let row = |client: &ClientActivity| {
             json!({
                 "user": client.user,
@@ -132,8 +202,15 @@ impl Printable for ClientsResponse {
                 "connections": client.connections,
                 "watches": client.watches,
                 "memory_bytes": client.memory_bytes,
+                "methods": counts(&client.methods),
+                "keys": counts(&client.keys),
+                "errors": counts(&client.errors),
             })
         };
-        json!({"clients": Vec::from_iter(self.clients.iter().map(row)), "missing_members": self.missing_members})
+        json!({
+            "clients": Vec::from_iter(self.clients.iter().map(row)),
+            "hot_keys": counts(&self.hot_keys),
+            "missing_members": self.missing_members,
+        })
     }
 }

@@ -44,12 +44,12 @@ d slow down its disk, h hang its disk. Press c, i, o, d or h again to heal the f
   pontoon top
   pontoon top --cluster pontoon-cluster
 
-With authentication, only root sees the clients. Without a terminal, `pontoon top -w json` prints the heaviest \
-clients once, and `pontoon events --follow` prints the events.";
+With authentication, only root sees the clients and their keys. Into a pipe, or with -w json, it prints all of the \
+heaviest clients and the hottest keys once. `pontoon events --follow` prints the events.";
 
 #[derive(clap::Args)]
 #[command(
-    about = "Watch the cluster in the terminal: members, the heaviest clients, problems and events",
+    about = "Watch the cluster in the terminal: members, the heaviest clients and their keys, problems and events",
     after_help = HELP
 )]
 #[group(skip)]
@@ -60,13 +60,10 @@ pub struct Args {
 }
 
 pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
-    if context.format == OutputFormat::Json {
-        return context.print(Vec::new(), &clients::read(&context.client).await?);
-    }
-    if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
-        return Err(CommandError::bad_arguments(
-            "top needs a terminal; without one, use: pontoon events --follow",
-        ));
+    let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    if context.format == OutputFormat::Json || !has_terminal {
+        let response = clients::read(&context.client).await?;
+        return context.print(clients::text(&response).into_bytes(), &response);
     }
     let control = match args.cluster.as_deref() {
         None | Some("") => None,

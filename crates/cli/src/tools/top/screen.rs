@@ -117,11 +117,12 @@ impl View {
             lines.extend(parts.iter().map(|part| line(&[span(style, part)], width)));
         }
         lines.push(String::new());
+        let above = height.saturating_sub(foot.len());
         if let Some(clients) = &self.clients {
-            lines.extend(clients::draw(clients, height / 6, width));
+            let room = above.saturating_sub(lines.len()) * 2 / 3;
+            lines.extend(clients::draw(clients, room, width));
             lines.push(String::new());
         }
-        let above = height.saturating_sub(foot.len());
         lines.extend(self.events(events, above.saturating_sub(lines.len()), width));
         lines.resize(above, String::new());
         lines.extend(foot);

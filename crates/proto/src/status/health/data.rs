@@ -1,15 +1,18 @@
-//! Alarms, a second cluster, and damaged or diverged data.
+//! The CORRUPT alarm, a second cluster, and damaged or diverged data.
 
 use super::{Check, ClusterHealth, Finding, Reports};
 
 pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
-    let alarms = Vec::from_iter(alarms(reports));
-    health.alarms = alarms.iter().map(|alarm| alarm.found.clone()).collect();
     let findings = &mut health.findings;
-    if alarms.is_empty() && reports.statuses().next().is_some() {
+    if reports.has_alarm("CORRUPT") {
+        let found = "CORRUPT: members have different data";
+        let next = "start all voters, and once no data check fails, run pontoon alarm disarm; see pontoon explain \
+                    corrupt";
+        health.alarms.push(found.to_string());
+        findings.push(Finding::fail(Check::Alarms, found, next));
+    } else if !reports.has_alarm("NOSPACE") && reports.statuses().next().is_some() {
         findings.push(Finding::ok(Check::Alarms, "none"));
     }
-    findings.extend(alarms);
     // Every voter reports the same cluster, so one of them is enough.
     let mut running = reports.running();
     if let Some((member, other)) = running.find_map(|(it, status)| Some((it, status.other_cluster.as_ref()?)))
@@ -34,19 +37,4 @@ pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
         let next = "check that member's disk and memory; a restart clears this warning";
         findings.push(Finding::warn(Check::Repair, found, next));
     }
-}
-
-fn alarms(reports: Reports<'_>) -> impl Iterator<Item = Finding> {
-    let nospace = reports.has_alarm("NOSPACE").then(|| {
-        let next = "enlarge the quota or the disk, or delete keys and compact. A running member clears its own \
-                    alarm below 90% of the quota; any other needs pontoon alarm disarm. pontoon alarm list names \
-                    the member; see pontoon explain no-space";
-        Finding::fail(Check::Alarms, "NOSPACE: writes are refused", next).with_compaction_warning()
-    });
-    let corrupt = reports.has_alarm("CORRUPT").then(|| {
-        let next = "start all voters, and once no data check fails, run pontoon alarm disarm; see pontoon explain \
-                    corrupt";
-        Finding::fail(Check::Alarms, "CORRUPT: members have different data", next)
-    });
-    nospace.into_iter().chain(corrupt)
 }

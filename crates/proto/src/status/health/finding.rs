@@ -35,21 +35,20 @@ pub enum Check {
     Archive,
     Restore,
     PeerPort,
-    // The others need more than the reports, so only `pontoon doctor` runs them.
-    Files,
-    Disk,
-    Login,
     Access,
     Audit,
-    Start,
-    Urls,
-    Election,
     Lag,
     Versions,
     Clocks,
     Syncs,
     Open,
-    Largest,
+    // The others need more than the reports, so only `pontoon doctor` runs them.
+    Files,
+    Disk,
+    Login,
+    Start,
+    Urls,
+    Election,
     /// A value of a later version.
     #[serde(other)]
     Unknown,
@@ -82,6 +81,10 @@ pub struct Finding {
     /// The member that the finding is about, if it is about a single one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<Id>,
+    /// If set, the finding is about the data after this revision. Reports have no keys, so a tool that may read them
+    /// adds the result of `Diagnostics.LargestPrefix`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub data_after_revision: Option<i64>,
 }
 
 impl Finding {
@@ -101,6 +104,7 @@ impl Finding {
             found: found.into(),
             next: next.into(),
             member: None,
+            data_after_revision: None,
         }
     }
 
@@ -113,7 +117,7 @@ impl Finding {
     }
 
     /// Marks advice that includes a compaction.
-    pub fn with_compaction_warning(mut self) -> Finding {
+    pub(super) fn with_compaction_warning(mut self) -> Finding {
         self.next = format!("{}. {COMPACTION_WARNING}", self.next);
         self
     }

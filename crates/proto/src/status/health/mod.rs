@@ -7,18 +7,25 @@
 mod archive;
 mod availability;
 mod causes;
+mod certificates;
 mod data;
+mod exposure;
 mod finding;
+mod machines;
 mod peer_port;
-mod resources;
+mod settings;
+mod space;
 #[cfg(test)]
 mod tests;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::archive::is_archive_late;
+pub use self::certificates::{MIN_CERTIFICATE_DAYS, expiring_certificate};
+pub use self::exposure::exposure_findings;
 pub use self::finding::{Check, Finding, Verdict};
-pub use self::resources::{MAX_USED_PERCENT, MIN_CERTIFICATE_DAYS, expiring_certificate, is_short_of_space};
+pub use self::machines::{MAX_CLOCK_DIFFERENCE_S, MAX_FSYNC_MS, clock_warning};
+pub use self::space::MAX_USED_PERCENT;
 use super::cluster::MemberSnapshot;
 use super::member::MemberStatus;
 
@@ -30,10 +37,13 @@ pub struct ClusterHealth {
     pub spare: Option<usize>,
     /// The active alarms, with explanations. They are also in `findings`.
     pub alarms: Vec<String>,
-    /// Warnings about space and certificates, each about one member. They are also in `findings`.
+    /// Warnings about space and certificates. They are also in `findings`.
     pub warnings: Vec<String>,
     /// The results of all checks, including those that passed. Empty from 0.4.0 and earlier.
     pub findings: Vec<Finding>,
+    /// Warnings about a choice of settings. They do not count toward the verdict, where a permanent "Degraded" would
+    /// hide faults.
+    pub notices: Vec<Finding>,
 }
 
 impl ClusterHealth {
@@ -49,9 +59,14 @@ pub fn assess(members: &[MemberSnapshot]) -> ClusterHealth {
     let mut health = ClusterHealth::default();
     availability::check(reports, &mut health);
     data::check(reports, &mut health);
-    resources::check(reports, &mut health);
+    space::check(reports, &mut health);
+    certificates::check(reports, &mut health);
     archive::check(reports, &mut health);
     peer_port::check(reports, &mut health);
+    machines::check(reports, &mut health);
+    settings::check(reports, &mut health);
+    health.notices = exposure_findings(members);
+    health.notices.retain(|notice| notice.verdict != Verdict::Ok);
     health
 }
 
@@ -74,11 +89,36 @@ impl<'a> Reports<'a> {
         self.statuses().flat_map(|it| &it.alarms).any(|it| it == name)
     }
 
-    /// `name: text` for each member that has a text, or `None` if none has.
+    /// Runs a check on each member. Members that need the same next step share one finding.
+    fn merged(self, check: impl Fn(&MemberStatus) -> Option<Finding>) -> Vec<Finding> {
+        let mut merged: Vec<Finding> = Vec::new();
+        for (member, status) in self.running() {
+            let Some(finding) = check(status) else { continue };
+            match merged.iter_mut().find(|known| known.next == finding.next) {
+                Some(known) => known.member = None,
+                None => merged.push(finding.about(member.id)),
+            }
+        }
+        for finding in &mut merged {
+            let text =
+                |status: &MemberStatus| Some(check(status).filter(|it| it.next == finding.next)?.found);
+            finding.found = self.each(text).expect("a member has this finding");
+        }
+        merged
+    }
+
+    /// `names: text` for each text that members have, or `None` if none has one.
     fn each(self, text: impl Fn(&MemberStatus) -> Option<String>) -> Option<String> {
-        let describe =
-            |(member, status): (&MemberSnapshot, _)| Some(format!("{}: {}", member.label(), text(status)?));
-        let texts = Vec::from_iter(self.running().filter_map(describe));
+        let mut groups: Vec<(String, Vec<&MemberSnapshot>)> = Vec::new();
+        for (member, status) in self.running() {
+            let Some(text) = text(status) else { continue };
+            match groups.iter_mut().find(|(known, _)| *known == text) {
+                Some((_, members)) => members.push(member),
+                None => groups.push((text, vec![member])),
+            }
+        }
+        let describe = |(text, members): (String, Vec<_>)| format!("{}: {text}", names(members.into_iter()));
+        let texts = Vec::from_iter(groups.into_iter().map(describe));
         (!texts.is_empty()).then(|| texts.join("; "))
     }
 }

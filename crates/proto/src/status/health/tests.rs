@@ -86,6 +86,23 @@ fn each_reported_problem_gives_one_finding() {
             json!({"certificate_expires": NOW_MS / 1000 + 3 * 86_400}),
             "warn certificates: n3: its certificate expires in 3 days",
         ),
+        (
+            json!({"fsync_p99_ms": 512}),
+            "warn syncs: WAL fsync p99, n3: up to 512 ms",
+        ),
+        (
+            json!({"open_files": [990, 1000]}),
+            "warn open: close to the file descriptor limit: n3: 990 of 1000",
+        ),
+        (
+            json!({"now": NOW_MS + 9000}),
+            "warn clocks: the clock of n3 is 9 s ahead",
+        ),
+        (
+            json!({"applied": 9000}),
+            "warn lag: n1: 9000 entries behind; n2: 9000",
+        ),
+        (json!({"audit_reads": 1}), "warn audit: --audit-reads differs"),
         (archive(0, 0), "warn archive: a has no working archiver"),
         (
             archive(NOW_MS - 41_000, 0),
@@ -114,7 +131,7 @@ fn majority_without_disk_space_fails_with_its_members_and_causes() {
         voter(2, short("no-room-for-snapshot")),
         voter(3, short("low")),
     ];
-    let found = problems(&members).join("\n");
+    let [found] = problems(&members).try_into().unwrap();
     for expected in [
         "fail space: writes are refused, because no majority has disk space: it is low on n2, n3",
         "n2: the disk has 2.0 GiB left, which is too little for the snapshot",
@@ -122,6 +139,59 @@ fn majority_without_disk_space_fails_with_its_members_and_causes() {
     ] {
         assert!(found.contains(expected), "{found}");
     }
+}
+
+#[test]
+fn full_store_is_one_finding_that_requests_the_largest_prefix() {
+    for (alarms, start) in [
+        (json!([]), "warn space: "),
+        (json!(["NOSPACE"]), "fail alarms: NOSPACE: writes are refused; "),
+    ] {
+        let full = json!({"alarms": alarms, "bytes": 100 * GIB, "auto_compaction": false});
+        let members = [1, 2, 3].map(|id| voter(id, full.clone()));
+        let expected = format!("{start}n1, n2, n3: 100% of the quota is used; automatic compaction is off");
+        assert_eq!(problems(&members), [expected]);
+        assert_eq!(
+            assess(&members).problems().next().unwrap().data_after_revision,
+            Some(0)
+        );
+    }
+}
+
+#[test]
+fn forecast_warns_only_if_it_is_near_and_measured_for_long_enough() {
+    for (gib_per_hour, period_s, auto_compaction, verdict, left) in [
+        (1, 3600, false, Verdict::Ok, "3days"),
+        (9, 3600, false, Verdict::Warn, "10h"),
+        (9, 60, false, Verdict::Ok, "10h"),
+        (9, 3600, true, Verdict::Ok, "10h"),
+        (900, 15, true, Verdict::Warn, "6m"),
+    ] {
+        let growth = json!({"bytes_per_hour": gib_per_hour * GIB, "period_s": period_s, "after_revision": 7});
+        let fields = json!({"bytes": 10 * GIB, "growth": growth, "auto_compaction": auto_compaction});
+        let mut findings = assess(&[1, 2, 3].map(|id| voter(id, fields.clone()))).findings;
+        findings.retain(|it| it.check == Check::Space);
+        let [finding] = findings.try_into().unwrap();
+        assert_eq!(
+            (finding.verdict, finding.data_after_revision),
+            (verdict, Some(7)),
+            "{finding:?}"
+        );
+        assert!(
+            finding.found.contains(&format!("will be full in {left}")),
+            "{finding:?}"
+        );
+        assert_eq!(finding.found.ends_with("compaction is off"), !auto_compaction);
+    }
+}
+
+#[test]
+fn older_report_is_no_evidence_of_lag() {
+    let mut members = cluster(json!({"applied": 9000}));
+    for older in &mut members[..2] {
+        older.age_ms = Some(250);
+    }
+    assert_eq!(problems(&members), [""; 0]);
 }
 
 #[test]

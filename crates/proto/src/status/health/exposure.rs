@@ -1,12 +1,11 @@
 //! Warns about members whose client port is open to other machines.
-//!
-//! The web page and `top` leave this out: it is a choice of settings, and a permanent "Degraded" would hide faults.
 
-use pontoon_proto::status::cluster::MemberSnapshot;
-use pontoon_proto::status::exposure::{Exposure, RISKS, Risk};
-use pontoon_proto::status::health::{Check, Finding};
+use super::{Check, Finding};
+use crate::status::cluster::MemberSnapshot;
+use crate::status::exposure::{Exposure, RISKS, Risk};
 
-pub fn check(members: &[MemberSnapshot]) -> Vec<Finding> {
+/// One finding for each risk that members have, or one that passed.
+pub fn exposure_findings(members: &[MemberSnapshot]) -> Vec<Finding> {
     let reports = members
         .iter()
         .filter_map(|member| Some((member.label(), member.running()?.exposure.as_ref()?)));

@@ -1,8 +1,11 @@
 //! The Diagnostics service: the clients that load the store, and the keys that fill it.
 
+mod largest_prefix;
+
 use pontoon_proto::pb::pontoon::client::diagnostics_server::Diagnostics as Service;
 use pontoon_proto::pb::pontoon::client::{
-    ArchivesRequest, ArchivesResponse, ClientsRequest, ClientsResponse, UsageRequest, UsageResponse,
+    ArchivesRequest, ArchivesResponse, ClientsRequest, ClientsResponse, LargestPrefixRequest,
+    LargestPrefixResponse, UsageRequest, UsageResponse,
 };
 use pontoon_proto::prefix_end;
 use pontoon_store::state::{ReadSize, UsageScan};
@@ -11,6 +14,7 @@ use tonic::{Request, Response, Status};
 use super::{Api, credentials, header, status};
 use crate::server::activity;
 use crate::server::archives::alias;
+use crate::server::credentials::Credentials;
 
 const MAX_CHILDREN: u32 = 1000;
 /// The memory of a scan, which then holds its response.
@@ -22,7 +26,7 @@ impl Service for Api {
         // The reservation is small, because this call is needed most while memory is short.
         credentials(&request)
             .ticket
-            .reserve_response(64 << 10)
+            .reserve_response(128 << 10)
             .await
             .map_err(status)?;
         Ok(Response::new(ClientsResponse {
@@ -32,15 +36,53 @@ impl Service for Api {
     }
 
     async fn usage(&self, request: Request<UsageRequest>) -> Result<Response<UsageResponse>, Status> {
-        let server = &self.server;
         let credentials = credentials(&request);
+        let request = request.into_inner();
+        self.server
+            .audit_read(&credentials.ticket, &request.prefix, &prefix_end(&request.prefix));
+        self.measure(&credentials, request, 0).await.map(Response::new)
+    }
+
+    async fn largest_prefix(
+        &self,
+        request: Request<LargestPrefixRequest>,
+    ) -> Result<Response<LargestPrefixResponse>, Status> {
+        let credentials = credentials(&request);
+        let after_revision = request.get_ref().after_revision;
+        self.server.audit_read(&credentials.ticket, b"", &prefix_end(b""));
+        let usage =
+            largest_prefix::find(|request| self.measure(&credentials, request, after_revision)).await?;
+        Ok(Response::new(LargestPrefixResponse {
+            header: self.header(),
+            description: largest_prefix::describe(usage.as_ref(), after_revision > 0),
+            usage,
+        }))
+    }
+
+    async fn archives(&self, _: Request<ArchivesRequest>) -> Result<Response<ArchivesResponse>, Status> {
+        let monitor = self.server.cluster_monitor();
+        monitor.poll_all().await;
+        let locations = monitor.archive_locations().into_iter();
+        let locations = locations.map(|location| (alias(&location), location)).collect();
+        Ok(Response::new(ArchivesResponse { locations }))
+    }
+}
+
+impl Api {
+    /// Counts only the versions after a revision.
+    async fn measure(
+        &self,
+        credentials: &Credentials,
+        request: UsageRequest,
+        after_revision: i64,
+    ) -> Result<UsageResponse, Status> {
+        let server = &self.server;
         let account = credentials.ticket.account();
         let UsageRequest {
             prefix,
             limit,
             by_next_byte,
-        } = request.into_inner();
-        server.audit_read(&credentials.ticket, &prefix, &prefix_end(&prefix));
+        } = request;
         let limit = if limit == 0 {
             MAX_CHILDREN
         } else {
@@ -53,12 +95,14 @@ impl Service for Api {
         // The view comes first, so that it has nothing that was written after a permission was revoked.
         let view = server.reader().view();
         let auth = server.reader().auth();
-        let caller = self.caller(&credentials).await?;
+        let caller = self.caller(credentials).await?;
         let ranges = auth
             .readable_ranges(&caller.principal(), &prefix)
             .map_err(status)?;
 
-        let mut scan = UsageScan::new(view, prefix.len(), ranges, limit as usize).by_next_byte(by_next_byte);
+        let mut scan = UsageScan::new(view, prefix.len(), ranges, limit as usize)
+            .by_next_byte(by_next_byte)
+            .after_revision(after_revision);
         // Each step takes a turn, so that other reads pass, and a canceled call stops.
         loop {
             let step = async move { (scan.step(), scan, memory) };
@@ -72,16 +116,8 @@ impl Service for Api {
                 response.header = Some(header(server, scan.revision()));
                 memory.settle();
                 credentials.ticket.hold_response(memory);
-                return Ok(Response::new(response));
+                return Ok(response);
             }
         }
-    }
-
-    async fn archives(&self, _: Request<ArchivesRequest>) -> Result<Response<ArchivesResponse>, Status> {
-        let monitor = self.server.cluster_monitor();
-        monitor.poll_all().await;
-        let locations = monitor.archive_locations().into_iter();
-        let locations = locations.map(|location| (alias(&location), location)).collect();
-        Ok(Response::new(ArchivesResponse { locations }))
     }
 }
