@@ -35,6 +35,8 @@ files! {
     "/ui/overview.css", "overview.css", STYLE;
     "/ui/style.css", "style.css", STYLE;
     "/ui/app.js", "app.js", SCRIPT;
+    "/ui/canary-settings.js", "canary-settings.js", SCRIPT;
+    "/ui/canary-writer.js", "canary-writer.js", SCRIPT;
     "/ui/canary.js", "canary.js", SCRIPT;
     "/ui/change-groups.js", "change-groups.js", SCRIPT;
     "/ui/changes.js", "changes.js", SCRIPT;
@@ -51,6 +53,7 @@ files! {
     "/ui/failover.js", "failover.js", SCRIPT;
     "/ui/faults.js", "faults.js", SCRIPT;
     "/ui/feed.js", "feed.js", SCRIPT;
+    "/ui/gateway.js", "gateway.js", SCRIPT;
     "/ui/health.js", "health.js", SCRIPT;
     "/ui/incident.js", "incident.js", SCRIPT;
     "/ui/inflate.js", "inflate.js", SCRIPT;
@@ -60,6 +63,7 @@ files! {
     "/ui/key-diff.js", "key-diff.js", SCRIPT;
     "/ui/key-editor.js", "key-editor.js", SCRIPT;
     "/ui/key-history.js", "key-history.js", SCRIPT;
+    "/ui/key-lease.js", "key-lease.js", SCRIPT;
     "/ui/key-listing.js", "key-listing.js", SCRIPT;
     "/ui/key-reads.js", "key-reads.js", SCRIPT;
     "/ui/key-restore.js", "key-restore.js", SCRIPT;
@@ -90,6 +94,7 @@ files! {
     "/ui/route.js", "route.js", SCRIPT;
     "/ui/scenarios.js", "scenarios.js", SCRIPT;
     "/ui/selection.js", "selection.js", SCRIPT;
+    "/ui/session.js", "session.js", SCRIPT;
     "/ui/summaries.js", "summaries.js", SCRIPT;
     "/ui/tabs.js", "tabs.js", SCRIPT;
     "/ui/timeline.js", "timeline.js", SCRIPT;
@@ -155,7 +160,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_loads_nothing_from_other_sites() {
         let size: usize = FILES.iter().map(|(_, _, text)| text.len()).sum();
-        assert!(size < 350_000, "{size} bytes");
+        assert!(size < 360_000, "{size} bytes");
         for (path, _, text) in FILES.iter().filter(|(path, _, _)| *path != "/ui/icon.svg") {
             let text = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://"), "{path}");
@@ -185,7 +190,7 @@ mod tests {
     fn error_kinds_match_the_api_errors() {
         use pontoon_proto::error::Error;
 
-        let (_, table) = include_str!("page/feed.js")
+        let (_, table) = include_str!("page/gateway.js")
             .split_once("const KINDS = {\n")
             .unwrap();
         for row in table.lines().take_while(|row| *row != "};") {

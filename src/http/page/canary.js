@@ -1,148 +1,79 @@
 // Canary writes: small, frequent puts, which show whether the cluster is available to clients and whether it
 // keeps what it acknowledged.
 //
-// The writes go through the JSON gateways of all members in turn, at most one at a time to each. So the gap
-// between acknowledgements measures the cluster, not the time that the page needs to find another member.
-//
-// There are at most 512 keys, under pontoon/canary/, attached to a lease, so that they are deleted after the
-// page is closed. After each failover all keys are read back to look for lost writes.
+// A worker (canary-writer.js) sends and times them. The page's own thread is busiest during a failover, and its
+// drawing would be counted as a gap. This file keeps the results, and reads all keys back after each failover.
 
+import { KEYS, WRITE_TIMEOUT_MS } from "./canary-settings.js";
 import { decode, encode } from "./dom.js";
 import { localTime } from "./model.js";
-
-export const CANARY_PREFIX = "pontoon/canary/";
 
 /** Short enough to resolve a failover of some tens of milliseconds. */
 const FAST_INTERVAL_MS = 10;
 /** Every write adds a revision, so an idle page writes less often. */
 const IDLE_INTERVAL_MS = 250;
 const IDLE_AFTER_MS = 600_000;
-/** A write that takes longer is drawn as slow. */
-const SLOW_MS = 100;
-/** A write without a response by then counts as not acknowledged. */
-const WRITE_TIMEOUT_MS = 900;
-/** How long a member is skipped after the connection to it failed. */
-const BACKOFF_MS = 1000;
-const KEYS = 512;
-const LEASE_SECONDS = 60;
+/** How often the worker gets the members, the token and the interval. */
+const UPDATE_INTERVAL_MS = 100;
 const HISTORY_MS = 600_000;
 /** Writes may stop this long before a failover starts, as when the leader's disk hangs. */
 const LOOK_BACK_MS = 20_000;
-/** The errors that the user must act on. The page shows an outage in other ways. */
-const REFUSALS = {
-  NoSpace: "The cluster is out of space.",
-  NotLoggedIn: "Log in to write.",
-  PermissionDenied: `You may not write under ${CANARY_PREFIX}.`,
-};
 
 export class Canary {
   constructor(gateway) {
     this.gateway = gateway;
-    /** Oldest first: {at, done, state, term, prefix, interval, lane}, in local time. */
+    /** Oldest first: {number, at, done, state, term, prefix, interval, lane}, in local time. */
     this.writes = [];
-    /** By client URL: {url, lane, isBusy, hasWorked, retryAt, usedAt}. */
-    this.targets = new Map();
+    /** The prefix of the current lease, and the last acknowledged write of each of its keys. */
+    this.prefix = null;
+    this.acknowledged = new Map();
     /** The client URLs of members that must get no writes. */
     this.excluded = new Set();
     /** The member that last acknowledged a write. The connected member may be unable to write. */
     this.workingUrl = undefined;
     this.on = false;
-    this.number = 0;
     this.lastError = "";
     this.activeAt = localTime();
     for (const kind of ["pointermove", "keydown", "focus"])
       addEventListener(kind, () => (this.activeAt = localTime()));
-    this.reset();
-  }
-
-  /** Starts again, with new keys and a new lease. */
-  reset() {
-    this.prefix = `${CANARY_PREFIX}${Math.random().toString(36).slice(2, 8)}/`;
-    this.acknowledged = new Map();
-    this.lease = null;
-  }
-
-  get interval() {
-    return document.hidden || localTime() - this.activeAt > IDLE_AFTER_MS
-      ? IDLE_INTERVAL_MS
-      : FAST_INTERVAL_MS;
+    // The script is loaded now, because the member that serves the page may be down when it is needed.
+    this.worker = new Worker("/ui/canary-writer.js", { type: "module" });
+    this.worker.addEventListener("message", ({ data }) => this.receive(data));
   }
 
   set(on) {
     this.on = on;
     clearInterval(this.timer);
-    clearInterval(this.keepAliveTimer);
-    if (!on) return;
-    this.timer = setInterval(() => this.tick(), FAST_INTERVAL_MS);
-    this.keepAliveTimer = setInterval(() => this.keepAlive(), (LEASE_SECONDS * 1000) / 4);
+    if (on) this.timer = setInterval(() => this.updateWorker(), UPDATE_INTERVAL_MS);
+    this.updateWorker();
   }
 
-  tick() {
-    const now = localTime();
-    if (this.interval > FAST_INTERVAL_MS && now - this.writes.at(-1)?.at < this.interval) return;
-    const { bases, base } = this.gateway.feed;
-    for (const url of bases)
-      if (!this.targets.has(url))
-        this.targets.set(url, { url, lane: this.targets.size, retryAt: 0, usedAt: 0 });
-    const isUsable = ({ url, isBusy, retryAt }) =>
-      !isBusy && now >= retryAt && (url === base || !this.excluded.has(url));
-    const [target] = [...this.targets.values()].filter(isUsable).sort((a, b) => a.usedAt - b.usedAt);
-    if (target) this.write(target);
+  updateWorker() {
+    const { token, feed } = this.gateway;
+    const isIdle = document.hidden || localTime() - this.activeAt > IDLE_AFTER_MS;
+    this.worker.postMessage({
+      interval: this.on ? (isIdle ? IDLE_INTERVAL_MS : FAST_INTERVAL_MS) : null,
+      urls: feed.bases.filter((url) => url === feed.base || !this.excluded.has(url)),
+      base: feed.base,
+      cluster: feed.cluster,
+      token,
+    });
   }
 
-  async ensureLease(signal, url) {
-    if (this.lease) return;
-    this.granting ??= this.gateway
-      .call("/v3/lease/grant", { TTL: LEASE_SECONDS }, signal, url)
-      .finally(() => (this.granting = null));
-    this.lease = (await this.granting).ID;
-  }
-
-  async keepAlive() {
-    if (!this.lease) return;
-    try {
-      const response = await this.gateway.call(
-        "/v3/lease/keepalive",
-        { ID: this.lease },
-        AbortSignal.timeout(5000),
-        this.workingUrl,
-      );
-      if (Number(response.result?.TTL ?? 0) <= 0) this.reset();
-    } catch {
-      // Without a leader no lease is renewed. The next leader extends all of them to their full TTL.
+  /** The worker reports each write when it starts and when it ends, with its current prefix. */
+  receive({ write, prefix }) {
+    if (prefix !== this.prefix) Object.assign(this, { prefix, acknowledged: new Map() });
+    if (!write) return;
+    if (write.state === "pending") {
+      this.writes.push(write);
+      if (this.writes[0].at < write.at - HISTORY_MS - 10_000) this.writes = this.since(write.at - HISTORY_MS);
+      return;
     }
-  }
-
-  async write(target) {
-    const number = (this.number += 1);
-    const write = { at: localTime(), state: "pending", interval: this.interval, lane: target.lane };
-    Object.assign(target, { isBusy: true, usedAt: write.at });
-    this.writes.push(write);
-    if (this.writes[0].at < write.at - HISTORY_MS - 10_000) this.writes = this.since(write.at - HISTORY_MS);
-    const [prefix, slot] = [this.prefix, number % KEYS];
-    const signal = AbortSignal.timeout(WRITE_TIMEOUT_MS);
-    try {
-      await this.ensureLease(signal, target.url);
-      const put = { key: encode(prefix + slot), value: encode(String(number)), lease: this.lease };
-      const { header } = await this.gateway.call("/v3/kv/put", put, signal, target.url);
-      write.done = localTime();
-      write.term = Number(header.raft_term);
-      write.prefix = prefix;
-      write.state = write.done - write.at < SLOW_MS ? "good" : "slow";
-      target.hasWorked = true;
-      this.workingUrl = target.url;
-      this.lastError = "";
-      if (prefix === this.prefix) this.acknowledged.set(slot, { number, revision: Number(header.revision) });
-    } catch (error) {
-      write.done = localTime();
-      // `fetch` reports network errors as a TypeError.
-      if (error instanceof TypeError && !signal.aborted) target.retryAt = write.done + BACKOFF_MS;
-      // The browser may be unable to reach a member's advertised URL, which is not the cluster's failure.
-      write.state = target.hasWorked || target.url === this.gateway.feed.base ? "failed" : "skipped";
-      if (error.kind === "LeaseNotFound") this.reset();
-      if (write.state === "failed") this.lastError = REFUSALS[error.kind] ?? "";
-    }
-    target.isBusy = false;
+    Object.assign(this.writes.findLast(({ number }) => number === write.number) ?? {}, write);
+    if (write.state !== "skipped") this.lastError = write.refusal ?? "";
+    if (!write.term) return;
+    this.workingUrl = write.url;
+    if (write.prefix === prefix) this.acknowledged.set(write.number % KEYS, write);
   }
 
   /** Waits briefly for an acknowledged write, because a gap is measured from one. */
@@ -178,7 +109,7 @@ export class Canary {
   }
 
   /** The longest gap between acknowledgements during that failover, as {from, to, usual}. `usual` is the average
-   * gap before it. Null if the canary was not writing throughout, as when the browser stalls. */
+   * gap before it. Null if the canary was not writing throughout, as when the machine was suspended. */
   gap({ writes, acks, first, last }) {
     const during = writes.filter((write) => write.at >= acks[first].at && write.at <= acks[last].at);
     if (during.some((write, at) => write.at - during[at - 1]?.at > 2 * WRITE_TIMEOUT_MS)) return null;

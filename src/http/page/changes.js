@@ -1,6 +1,6 @@
 // The Changes view: filters, one row for each group of changes, and the selected group.
 
-import { CANARY_PREFIX } from "./canary.js";
+import { CANARY_PREFIX } from "./canary-settings.js";
 import { Group, Grouping } from "./change-groups.js";
 import { clusterTime } from "./connection.js";
 import { $, el, formatMoment, localIso, setText } from "./dom.js";

@@ -16,6 +16,7 @@ const CHARTS = [
   ["rate-chart", ["rate"], formatRate],
   ["latency-chart", ["p50", "p99"], formatLatency],
   ["memory-chart", ["mebibytes"], (mebibytes) => formatBytes(mebibytes * MIB)],
+  ["size-chart", ["size"], (mebibytes) => formatBytes(mebibytes * MIB)],
   ["keys-chart", ["count"], formatNumber],
 ];
 
@@ -37,7 +38,12 @@ export class Charts {
       this.points = [
         ...this.points.filter(({ at }) => at > newer.at(-1).at - PERIOD_MS && at < newer[0].at),
         // The axis has round numbers in the unit of the points.
-        ...newer.map((point) => ({ ...point, mebibytes: point.memory && point.memory / MIB, count: point.keys })),
+        ...newer.map((point) => ({
+          ...point,
+          mebibytes: point.memory && point.memory / MIB,
+          size: point.bytes ? point.bytes / MIB : null,
+          count: point.keys,
+        })),
       ];
     }
     for (const [id, fields, format] of CHARTS) {

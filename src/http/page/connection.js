@@ -2,13 +2,14 @@
 
 import { DirectStreams } from "./direct.js";
 import { $, announce, el, setText, sync } from "./dom.js";
-import { Feed, GatewayClient, withoutSlash } from "./feed.js";
+import { Feed, withoutSlash } from "./feed.js";
 import { Model } from "./model.js";
+import { Session } from "./session.js";
 
 const BANNER_DELAY_MS = 500;
 
 export const feed = new Feed(location.origin);
-export const gateway = new GatewayClient(feed);
+export const gateway = new Session(feed);
 export const model = new Model();
 
 const direct = new DirectStreams(feed, (journal) => model.addRecords(journal));

@@ -26,7 +26,6 @@ export class Events {
     if (this.list.dataset.drawn === state) return;
     this.list.dataset.drawn = state;
     const visible = records.slice(Math.max(0, end - MAX_EVENTS), end).reverse();
-    // Rebuilding the whole list would block the canary for about as long as a failover takes.
     sync(
       this.list,
       visible,

@@ -4,37 +4,18 @@
 import { $, el, formatDuration, setChildren } from "./dom.js";
 
 export class Failover {
-  /** `closeUp` is the timeline that shows the failover at its own scale. */
-  constructor(closeUp, announce) {
-    this.closeUp = closeUp;
+  constructor(announce) {
     this.announce = announce;
     /** The canary's measurements of the last live failover: {key, gap, check}. */
     this.measured = {};
   }
 
   /** Draws the last failover of `model` up to `now`. A replay has no canary. */
-  draw(model, canary, members, now) {
+  draw(model, canary, now) {
     const failover = model.lastFailover(canary ? Infinity : now);
     const measured = canary && failover?.elected ? this.measure(model, canary, failover) : {};
     const parts = describe(model, failover, measured, now, canary !== null);
     setChildren($("failover"), parts);
-
-    $("close-up-box").hidden = !failover?.elected;
-    if (!failover?.elected) return;
-    const gap = measured.gap && { from: measured.gap.from + model.skew, to: measured.gap.to + model.skew };
-    const [from, to] = [
-      Math.min(failover.at, gap?.from ?? Infinity),
-      Math.max(failover.elected.at, gap?.to ?? 0),
-    ];
-    const margin = Math.max(25, (to - from) * 0.6);
-    $("close-up-writes").hidden = !gap;
-    this.closeUp.setModel(model, gap && canary);
-    Object.assign(this.closeUp, {
-      window: to - from + 2 * margin,
-      origin: failover.at,
-      gap,
-    });
-    this.closeUp.draw(to + margin, members, canary ? null : now);
   }
 
   measure(model, canary, failover) {

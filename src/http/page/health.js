@@ -14,6 +14,31 @@ export async function resolveArchives(gateway, sample) {
   locations = (await gateway.call("/v3/diagnostics/archives", {}).catch(() => ({}))).locations ?? locations;
 }
 
+/** Finding the prefix scans the whole index. */
+const PREFIX_INTERVAL_MS = 60_000;
+
+/** The prefix that takes the space, or that is growing: {isGrowth, user, at, description}. */
+let largest = null;
+
+const isGrowth = (finding) => finding.data_after_revision > 0;
+
+/** Looks up the prefix for the finding that requests it. The samples have no keys, as anyone can read them. */
+export async function resolveLargestPrefix(gateway, sample) {
+  const finding = sample.findings?.find(({ data_after_revision: revision }) => revision !== undefined);
+  const { user, isRoot } = gateway;
+  if (!finding || !(user || isRoot)) return (largest = null);
+  const isCurrent = largest?.isGrowth === isGrowth(finding) && largest.user === user;
+  if (isCurrent && Date.now() - largest.at < PREFIX_INTERVAL_MS) return;
+  const lookup = { ...(isCurrent && largest), isGrowth: isGrowth(finding), user, at: Date.now() };
+  largest = lookup;
+  const request = { after_revision: finding.data_after_revision };
+  lookup.description = (await gateway.call("/v3/diagnostics/largest-prefix", request).catch(() => ({}))).description;
+}
+
+/** The finding on space, unless it is among the problems. */
+export const spaceOutlook = (sample) =>
+  findings(sample).find(({ check, verdict }) => check === "space" && verdict === "ok");
+
 /** The finding of each archive location. */
 export const archives = (sample) => findings(sample).filter(({ check }) => check === "archive");
 
@@ -32,11 +57,13 @@ function findings(sample) {
       const detail = member.alive ? "to its peers, but it is running" : `(${lastContact(member)})`;
       found = found.replace("responding", `responding ${detail}`);
     }
+    const hasPrefix = finding.data_after_revision !== undefined && largest?.isGrowth === isGrowth(finding);
+    if (hasPrefix && largest.description) found += `; ${largest.description}`;
     return { ...finding, found };
   });
 }
 
-/** The verdict of a sample, as {level, label, summary, problems}. Failures come before warnings. */
+/** The verdict of a sample, as {level, label, summary, problems, notices}. Failures come before warnings. */
 export function verdict(sample) {
   const withVerdict = (wanted) => findings(sample).filter(({ verdict }) => verdict === wanted);
   const failures = withVerdict("fail");
@@ -51,7 +78,7 @@ export function verdict(sample) {
   const summary = sample.spare
     ? `The cluster can tolerate ${formatCount(sample.spare, "failure")}.`
     : "The cluster loses quorum if a voter fails now.";
-  return { level, label, summary, problems };
+  return { level, label, summary, problems, notices: sample.notices };
 }
 
 /** The verdict while the page has no current sample. */

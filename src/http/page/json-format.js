@@ -20,3 +20,13 @@ export function formatJson(text) {
     return token.startsWith('"') ? token : token.replace(/\s/g, "");
   });
 }
+
+/** The reason why `text` is not JSON, or null if it is. */
+export function jsonError(text) {
+  try {
+    JSON.parse(text);
+    return null;
+  } catch (error) {
+    return error.message;
+  }
+}

@@ -1,7 +1,7 @@
 // Pages of changes from the History service.
 
 import { formatMoment } from "./dom.js";
-import { errorText } from "./feed.js";
+import { errorText } from "./gateway.js";
 
 const PAGE_CHANGES = 20;
 const DELETIONS = { REQUEST: "deleted", LEASE_REVOKED: "lease revoked", LEASE_EXPIRED: "lease expired" };

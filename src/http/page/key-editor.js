@@ -5,11 +5,12 @@
 
 import { confirm } from "./confirm.js";
 import { $, el, formatBytes, setText } from "./dom.js";
-import { errorText } from "./feed.js";
-import { formatJson } from "./json-format.js";
+import { errorText } from "./gateway.js";
+import { formatJson, jsonError } from "./json-format.js";
 import { fromText, hexDump, keyName, toArray, toText } from "./key-bytes.js";
 import { renderDiff } from "./key-diff.js";
 import { KeyHistory } from "./key-history.js";
+import { leaseFact } from "./key-lease.js";
 import { confirmRestore } from "./key-restore.js";
 import { decompress, isCompressed } from "./kubernetes-compression.js";
 import { titleInsteadOf } from "./kubernetes.js";
@@ -32,16 +33,32 @@ function display(key, stored) {
   return { text, readOnly: text.includes("\r") ? "an edit would lose its carriage returns" : null };
 }
 
-function facts({ kv, value }, readOnly) {
+function facts(gateway, { kv, value }, readOnly) {
   if (!kv) return ["This key does not exist."];
   return [
     formatBytes(value.length),
     `version ${kv.version}`,
     `created at revision ${kv.create_revision}`,
     `modified at revision ${kv.mod_revision}`,
-    kv.lease ? `lease ${BigInt(kv.lease).toString(16)}` : "no lease",
+    kv.lease ? leaseFact(gateway, kv.lease) : "no lease",
     readOnly && `read-only: ${readOnly}`,
   ].filter(Boolean);
+}
+
+/** Resolves to whether `value` may replace the value that the user has seen. */
+async function mayBreakJson(seen, value) {
+  const old = toText(seen.value ?? "");
+  // A number may well be followed by other text, as a version is.
+  const wasJson = old !== null && !jsonError(old) && typeof JSON.parse(old) !== "number";
+  const error = wasJson && jsonError(toText(value));
+  if (!error) return true;
+  return confirm({
+    title: "Replace valid JSON with invalid JSON?",
+    text: `${keyName(seen.key)} is JSON now, but your value is not: ${error}`,
+    details: renderDiff(seen.value, value, seen.key),
+    action: "Put anyway",
+    isHarmful: true,
+  });
 }
 
 function say(text, isError = false) {
@@ -178,7 +195,7 @@ export class KeyEditor {
     $("key").value = keyName(current.key);
     $("value").value = text;
     setReadOnly(readOnly !== null);
-    $("key-facts").replaceChildren(...facts(current, readOnly).map((fact) => el("span", {}, fact)));
+    $("key-facts").replaceChildren(...facts(this.gateway, current, readOnly).map((fact) => el("span", {}, fact)));
     $("download").hidden = $("delete").hidden = !current.kv;
     this.handlers.onOpen(current.key);
   }
@@ -200,6 +217,7 @@ export class KeyEditor {
     const value = fromText($("value").value);
     // The name that is displayed for a binary key is not its bytes.
     let seen = this.current ?? { key: fromText($("key").value) };
+    if (!(await mayBreakJson(seen, value))) return;
     for (;;) {
       // Without ignore_lease, an edit would detach the key from its lease.
       const put = { key: btoa(seen.key), value: btoa(value), ignore_lease: Boolean(seen.kv?.lease) };
@@ -214,6 +232,8 @@ export class KeyEditor {
         isHarmful: true,
       };
       if (!(await confirm(question))) return;
+      // The value under a typed name is seen only now.
+      if (!this.current && !(await mayBreakJson(seen, value))) return;
     }
   }
 

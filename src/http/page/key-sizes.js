@@ -1,7 +1,7 @@
 // The sizes of a prefix's children, as `pontoon du` shows them.
 
 import { $, el, formatBytes, formatCount, formatNumber, setChildren, setText } from "./dom.js";
-import { errorText } from "./feed.js";
+import { errorText } from "./gateway.js";
 import { keyName } from "./key-bytes.js";
 import { href } from "./route.js";
 

@@ -1,7 +1,7 @@
 // The Keys view. It connects the URL, the tree of keys and the editor.
 
 import { $, formatCount, setText } from "./dom.js";
-import { errorText } from "./feed.js";
+import { errorText } from "./gateway.js";
 import { fromText, keyName } from "./key-bytes.js";
 import { KeyEditor } from "./key-editor.js";
 import { KeySizes } from "./key-sizes.js";

@@ -81,10 +81,15 @@ export class Members {
         el("span", { class: "chip" }),
       ),
       el("ul", { class: "problems" }),
-      el("div", { class: "bars" }, ...bar("Log"), ...bar("Committed"), ...bar("Applied")),
-      el("p", { class: "facts" }, ...Array.from({ length: 8 }, () => el("span"))),
       el("div", { class: "acts" }),
-      el("div", { class: "acts devices" }),
+      el(
+        "details",
+        {},
+        el("summary", {}, "Details"),
+        el("div", { class: "bars" }, ...bar("Log"), ...bar("Committed"), ...bar("Applied")),
+        el("p", { class: "facts" }, ...Array.from({ length: 8 }, () => el("span"))),
+        el("div", { class: "acts devices" }),
+      ),
     );
     return card;
   }
@@ -147,6 +152,7 @@ export class Members {
       acts.replaceChildren();
       devices.replaceChildren();
     }
+    setText(card.querySelector("summary"), devices.children.length > 0 ? "Details and faults" : "Details");
     // A button such as "Kill -9" disappears once it has worked. The card has the keys for the next action.
     if (hadFocus && !card.contains(document.activeElement)) card.focus({ preventScroll: true });
   }

@@ -6,14 +6,13 @@ import {
   $,
   el,
   formatBytes,
-  formatCount,
   formatDuration,
   formatMoment,
   formatNumber,
   setChildren,
   setText,
 } from "./dom.js";
-import { DISCONNECTED, PAUSED, archives, resolveArchives, verdict } from "./health.js";
+import { DISCONNECTED, PAUSED, archives, resolveArchives, resolveLargestPrefix, spaceOutlook, verdict } from "./health.js";
 import { roleText } from "./members.js";
 import { Model } from "./model.js";
 import { RecentChanges } from "./recent-changes.js";
@@ -63,6 +62,7 @@ export class Overview {
     if (!sample || !this.isShown || document.hidden || isPaused()) return;
     this.charts.refresh();
     refreshClients(this.gateway);
+    resolveLargestPrefix(this.gateway, sample);
     if (this.gateway.user) resolveArchives(this.gateway, sample);
   }
 
@@ -84,12 +84,13 @@ export class Overview {
   }
 }
 
-function drawHealth({ level, label, summary, problems }) {
+function drawHealth({ level, label, summary, problems, notices = [] }) {
   for (const id of ["status", "health"]) $(id).dataset.level = level;
   for (const id of ["status", "verdict"]) setText($(id), label);
   setText($("verdict-says"), summary);
   const item = ({ found, next }) => el("li", {}, el("strong", {}, found), note(`Next: ${next}.`));
   setChildren($("findings"), problems.map(item));
+  setChildren($("notices"), notices.map(({ found, next }) => el("li", { class: "quiet" }, `Note: ${found}. Next: ${next}.`)));
 }
 
 function memberRow(member, leader) {
@@ -112,14 +113,11 @@ function describeSpace(sample) {
   const statuses = sample.members.filter((member) => member.alive).map((member) => member.figures);
   const [fullest] = statuses.sort((a, b) => share(b) - share(a) || b.bytes - a.bytes);
   if (!fullest) return [];
-  const keys = formatCount(fullest.keys, "key");
-  if (!fullest.quota) return [figure(formatBytes(fullest.bytes)), note(`${keys}. No quota is set.`)];
-  const value = share(fullest);
-  return [
-    figure(`${formatBytes(fullest.bytes)} of ${formatBytes(fullest.quota)}`),
-    el("meter", { value, low: 0.8, high: 0.95, optimum: 0, "aria-label": "Share of the quota in use" }),
-    note(`${Math.round(100 * value)}% of the quota, with ${keys}.`),
-  ];
+  const outlook = spaceOutlook(sample);
+  const notes = outlook ? [note(`${outlook.found}.`)] : [];
+  if (!fullest.quota) return [figure(`${formatBytes(fullest.bytes)}, without a quota`), ...notes];
+  const meter = { value: share(fullest), low: 0.8, high: 0.95, optimum: 0, "aria-label": "Share of the quota in use" };
+  return [figure(`${formatBytes(fullest.bytes)} of ${formatBytes(fullest.quota)}`), el("meter", meter), ...notes];
 }
 
 function describeArchives(findings) {

@@ -1,7 +1,8 @@
-// The Raft view: scenarios, members, elections, timeline and log, for the live cluster or a saved incident.
+// The Raft view, for the live cluster or a saved incident. Its first screen has the last failover, the members and the
+// replay of an election. The timeline, the events and the log are folded, and are drawn only while they are open.
 
 import { feed, gateway, model } from "./connection.js";
-import { $, announce, formatTime, formatNumber, isShortcut, setText, formatDuration } from "./dom.js";
+import { $, announce, formatTime, isShortcut, setText, formatDuration } from "./dom.js";
 import { withoutSlash } from "./feed.js";
 import { Model } from "./model.js";
 import { Members } from "./members.js";
@@ -28,7 +29,7 @@ const scenarios = new Scenarios(faults, () => {
   return canary.warmUp();
 });
 const player = new ElectionPlayer(draw);
-const failover = new Failover(new Timeline($("close-up"), $("close-up-hint"), seek), announce);
+const failover = new Failover(announce);
 const events = new Events(model);
 const log = new Log();
 new Incident(showIncident);
@@ -70,9 +71,9 @@ function draw() {
   members.draw(sample, leader, faults);
   if (!player.draw(model, now.members)) drawRing(sample, leader);
   drawTimeline(now.now, now.members);
-  failover.draw(model, canary, now.members, model.now());
-  events.draw(selectedTime ?? Infinity);
-  log.draw(sample, leader);
+  failover.draw(model, canary, model.now());
+  if ($("fold-events").open) events.draw(selectedTime ?? Infinity);
+  if ($("fold-log").open) log.draw(sample, leader);
   const { all, good } = canary.lastMinute();
   setText(
     $("canary-says"),
@@ -91,8 +92,8 @@ function drawReplay() {
   members.draw(sample, leader, null);
   if (!player.draw(replay, replay.allMembers)) drawRing(sample, leader);
   drawTimeline(replay.now(), replay.allMembers);
-  failover.draw(replay, null, replay.allMembers, selectedTime);
-  events.draw(selectedTime);
+  failover.draw(replay, null, selectedTime);
+  if ($("fold-events").open) events.draw(selectedTime);
 }
 
 /** Shows a saved incident, or the live cluster for null. */
@@ -100,6 +101,8 @@ function showIncident(saved) {
   replay = saved;
   navigate("raft");
   $("view-raft").classList.toggle("replaying", replay !== null);
+  // A saved incident is explored by its timeline.
+  if (replay) $("fold-timeline").open = $("fold-events").open = true;
   timeline.setModel(currentModel(), replay ? null : canary, !replay);
   events.setModel(currentModel());
   seek(replay ? replay.initialTime() : model.now());
@@ -107,6 +110,7 @@ function showIncident(saved) {
 
 /** Draws the part of the timeline around the selected time. */
 function drawTimeline(now, allMembers) {
+  if (!$("fold-timeline").open) return;
   const begin = currentModel().startTime();
   const all = Math.max(5000, now - begin);
   // A short incident fills the whole width; the live timeline is never stretched.
@@ -124,13 +128,8 @@ function drawHeadline(sample, leader) {
   const figures = sample.members.filter((member) => member.alive).map((member) => member.figures);
   setText($("head-leader"), leader ? leader.name : "none");
   setText($("head-term"), Math.max(0, ...figures.map((one) => one.term)));
-  setText($("head-committed"), formatNumber(Math.max(0, ...figures.map((one) => one.committed))));
-  setText(
-    $("head-rate"),
-    `${formatNumber(sample.members.reduce((sum, member) => sum + (member.alive ? member.rate : 0), 0))}/s`,
-  );
   // Incidents saved by earlier versions lack these fields.
-  const { spare, alarms = [], warnings = [] } = sample;
+  const { spare, alarms = [] } = sample;
   setText($("head-spare"), spare === undefined ? "–" : spare === null ? "no quorum" : spare);
   $("head-spare").classList.toggle("wrong", spare === null);
   // Both ends of a link report its problem.
@@ -140,7 +139,6 @@ function drawHeadline(sample, leader) {
   for (const [id, texts] of [
     ["alarms", alarms],
     ["problems", problems],
-    ["warnings", warnings],
   ]) {
     $(id).hidden = texts.length === 0;
     setText($(id), texts.join(" · "));
@@ -170,12 +168,15 @@ feed.addEventListener("journal", () => replay || draw());
 // Keep the clock running while no member is connected.
 setInterval(() => feed.isConnected || replay || draw(), 500);
 addEventListener("resize", draw);
+for (const fold of document.querySelectorAll(".fold")) fold.addEventListener("toggle", draw);
 
 /** Shows the state at `time`. In the live view the newest moment means "follow the present". */
 function seek(time) {
   const [begin, now] = [currentModel().startTime(), currentModel().now()];
   player.reset();
   selectedTime = !replay && time >= now - 400 ? null : time;
+  // The view must not show the past without the control that leads back.
+  if (selectedTime !== null) $("fold-timeline").open = true;
   $("live").hidden = selectedTime === null || replay !== null;
   $("scrub").value =
     selectedTime === null ? 1000 : (1000 * (selectedTime - begin)) / Math.max(1, now - begin);
@@ -244,7 +245,10 @@ addEventListener("keydown", (event) => {
   const member = event.target.closest(".member");
   if (member && faults.onKey(member, event.key)) return event.preventDefault();
   const action = {
-    e: () => setExplain(!$("explain").checked),
+    e: () => {
+      $("fold-events").open = true;
+      setExplain(!$("explain").checked);
+    },
     c: () => setCanary(!$("canary").checked),
     r: () => player.toggle(),
     n: backToNow,

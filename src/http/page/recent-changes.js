@@ -1,6 +1,6 @@
 // The largest recent groups of changes. In a list by time, routine writes bury an incident within seconds.
 
-import { CANARY_PREFIX } from "./canary.js";
+import { CANARY_PREFIX } from "./canary-settings.js";
 import { Grouping, MAX_PAUSE_MS } from "./change-groups.js";
 import { clusterTime } from "./connection.js";
 import { $, el, formatCount, formatMoment, setChildren, setText } from "./dom.js";

@@ -2,7 +2,7 @@
 
 import { cancelConfirmation, confirm, updateConfirmation } from "./confirm.js";
 import { $, el, formatCount, formatMoment, formatNumber, setText } from "./dom.js";
-import { errorText } from "./feed.js";
+import { errorText } from "./gateway.js";
 import { exceedsLimit } from "./key-reads.js";
 import { readObject } from "./kubernetes.js";
 import { renderCommand } from "./revert-command.js";

@@ -2,7 +2,7 @@
 
 import { MAX_PAUSE_MS } from "./change-groups.js";
 import { $, el, formatCount, setText } from "./dom.js";
-import { errorText } from "./feed.js";
+import { errorText } from "./gateway.js";
 import { keyName, prefixRange, toText } from "./key-bytes.js";
 import { ChangeList } from "./key-changes.js";
 import { renderDiff } from "./key-diff.js";

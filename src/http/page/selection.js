@@ -1,7 +1,7 @@
 // A selection is the unit of undo: {writers, prefix, range, target, keepAfter} selects those writers' changes to
 // the range after the revision `target`, up to `keepAfter`. This module reads them from the history.
 
-import { errorOf } from "./feed.js";
+import { errorOf } from "./gateway.js";
 import { spanRange } from "./key-bytes.js";
 import { parseUndoId, resolve } from "./undo-rule.js";
 import { checkNames, describeWriter, isEveryone, selects, writersOf } from "./writers.js";

@@ -2,7 +2,7 @@
 
 import { Group } from "./change-groups.js";
 import { el, formatCount, formatDuration, formatMoment, formatNumber } from "./dom.js";
-import { errorText } from "./feed.js";
+import { errorText } from "./gateway.js";
 import { fromText, keyName, prefixRange } from "./key-bytes.js";
 import { REGISTRY, deletionOf, readDeletions } from "./kubernetes.js";
 import { href } from "./route.js";

@@ -27,10 +27,6 @@ export class Timeline {
   constructor(canvas, hint, seek) {
     this.canvas = canvas;
     this.hintBox = hint;
-    /** If set, the axis counts from this time instead of showing the time of day. */
-    this.origin = null;
-    /** The period to shade on the canary's row: {from, to}. */
-    this.gap = null;
     this.window = 60_000;
     this.canvas.addEventListener("click", (event) => this.view && seek(this.timeAt(event)));
     this.canvas.addEventListener("pointermove", (event) => this.describe(event));
@@ -130,9 +126,8 @@ export class Timeline {
   drawWrites(view) {
     const { ctx, x, begin, colours } = view;
     this.drawLabel(view, "Canary", 0, false);
-    if (this.gap) this.shade(view, this.gap, colours.slow, 0, ROW_HEIGHT);
     const { skew } = this.model;
-    const isDetailed = this.origin !== null || x(begin + 1) - x(begin) >= DETAIL_PIXELS_PER_MS;
+    const isDetailed = x(begin + 1) - x(begin) >= DETAIL_PIXELS_PER_MS;
     // A write that started before the window may end in it.
     const writes = this.canary.since(begin - skew - 1000).filter((write) => write.at + skew <= view.end);
     // At a coarse scale many writes share a pixel, so the worst states are drawn last.
@@ -209,16 +204,12 @@ export class Timeline {
 
   drawAxis({ ctx, x, begin, end, height, width, colours }) {
     // The smallest step at which the labels do not overlap.
-    const room = ((this.origin ? 52 : 86) * this.window) / Math.max(1, width - LABEL_WIDTH);
+    const room = (86 * this.window) / Math.max(1, width - LABEL_WIDTH);
     const step = STEPS.find((step) => step >= room) ?? Math.ceil(room / DAY) * DAY;
-    const origin = this.origin ?? 0;
-    const label = (time) => {
-      if (!this.origin) return formatTime(time).slice(0, step < 1000 ? 12 : 8);
-      return step < 1000 ? `${Math.round(time - origin)} ms` : `${Math.round((time - origin) / 1000)} s`;
-    };
+    const label = (time) => formatTime(time).slice(0, step < 1000 ? 12 : 8);
     ctx.font = '11px system-ui, "DejaVu Sans", sans-serif';
     ctx.textAlign = "center";
-    for (let time = origin + Math.ceil((begin - origin) / step) * step; time < end; time += step) {
+    for (let time = Math.ceil(begin / step) * step; time < end; time += step) {
       ctx.fillStyle = colours.line;
       ctx.fillRect(x(time), 0, 1, height - AXIS_HEIGHT);
       ctx.fillStyle = colours.quiet;

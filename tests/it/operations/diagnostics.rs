@@ -1,5 +1,6 @@
 //! An operator can find the clients that load the store, and the keys that fill it.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
 use super::page_driver::{ENTER, Page};
@@ -89,21 +90,144 @@ async fn du_counts_only_readable_keys_and_only_root_sees_clients() {
     }
 }
 
+/// The lines of `doctor`'s findings, without their advice.
+async fn doctor(cluster: &Cluster) -> Vec<String> {
+    let mut command = tokio::process::Command::new(crate::support::cluster::BINARY);
+    command.args(["doctor", "--endpoints", &cluster.members[0].client_url]);
+    let output = String::from_utf8(command.output().await.unwrap().stdout).unwrap();
+    output
+        .lines()
+        .filter(|line| !line.starts_with(' '))
+        .map(String::from)
+        .collect()
+}
+
 #[test]
 #[ignore = "slow"]
-async fn doctor_names_the_key_that_fills_the_quota() {
-    let cluster = Cluster::start_with(1, &["--quota-backend-bytes=8MiB"]).await;
-    let doctor = async || {
-        let mut command = tokio::process::Command::new(crate::support::cluster::BINARY);
-        let output = command
-            .args(["doctor", "--endpoints", &cluster.members[0].client_url])
-            .output();
-        String::from_utf8(output.await.unwrap().stdout).unwrap()
-    };
-    assert!(!doctor().await.contains("largest"));
+async fn full_store_is_one_finding_that_names_the_key_and_its_advice_works() {
+    let cluster = Cluster::start_with(3, &["--quota-backend-bytes=8MiB"]).await;
     fill_quota(&cluster).await;
-    let output = doctor().await;
-    assert!(output.contains("largest   app/jobs/status retains"), "{output}");
+    let mut problems = doctor(&cluster).await;
+    // The test's disk may be slow.
+    problems.retain(|line| !line.starts_with("ok") && !line.starts_with("warn  syncs"));
+    let [problem] = &problems[..] else {
+        panic!("{problems:#?}")
+    };
+    for part in [
+        "NOSPACE",
+        "of the quota is used",
+        "compaction is off",
+        "app/jobs/status retains",
+    ] {
+        assert!(problem.contains(part), "{problem}");
+    }
+
+    let compacted = run(&cluster, "compaction --keep 1h").await.unwrap();
+    assert!(compacted.starts_with("nothing to compact"), "{compacted}");
+    run(&cluster, "compaction --keep 0s").await.unwrap();
+    wait_for(2 * PATIENCE, "writes to resume", || async {
+        cluster.client(0).put("k", "v").await.ok()
+    })
+    .await;
+}
+
+#[test]
+#[ignore = "slow"]
+async fn doctor_forecasts_the_full_quota_and_names_the_growing_prefix_instead_of_the_largest() {
+    let cluster = Cluster::start_with(1, &["--quota-backend-bytes=128MiB"]).await;
+    let mut client = cluster.client(0);
+    for number in 0..40 {
+        client
+            .put(&format!("static/{number}"), &"v".repeat(1 << 20))
+            .await
+            .unwrap();
+    }
+    let write = async {
+        for number in 0.. {
+            client
+                .put(&format!("logs/web/{number:x}"), &"v".repeat(20_000))
+                .await
+                .unwrap();
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    let forecast = wait_for(3 * PATIENCE, "the forecast", || async {
+        let is_forecast = |line: &String| line.contains("will be full in") && line.contains("logs/web/");
+        doctor(&cluster).await.into_iter().find(is_forecast)
+    });
+    tokio::select! {
+        () = write => {}
+        line = forecast => assert!(line.starts_with("warn  space") && line.contains("has grown by"), "{line}"),
+    }
+}
+
+#[test]
+#[ignore = "gate"]
+async fn top_names_a_hot_key_a_repeated_list_and_a_wrong_password_with_their_clients() {
+    let cluster = Cluster::start_with(1, &[FAST_LOGINS]).await;
+    let url = &cluster.members[0].client_url;
+    for number in 0..20 {
+        cluster
+            .client(0)
+            .put(&format!("jobs/{number}"), &"v".repeat(20_000))
+            .await
+            .unwrap();
+    }
+    for user in ["web", "batch", "stale"] {
+        run(&cluster, &format!("user add {user}:word")).await.unwrap();
+        run(&cluster, &format!("user grant-role {user} root"))
+            .await
+            .unwrap();
+    }
+    enable_auth(url, "word").await;
+    for (credentials, path, status, times) in [
+        ("web:word", "/kv/app/flags/checkout", 404, 60),
+        ("batch:word", "/kv/jobs/?prefix", 200, 10),
+        ("stale:old", "/kv/x", 401, 5),
+        ("my-password:x", "/kv/x", 401, 1),
+    ] {
+        let basic = format!("Basic {}", BASE64_STANDARD.encode(credentials));
+        for _ in 0..times {
+            assert_eq!(
+                http::ask(url, "GET", path, &[("authorization", &basic)], b"")
+                    .await
+                    .status,
+                status
+            );
+        }
+    }
+    run(&cluster, "get x --user=stale:old").await.unwrap_err();
+
+    let failed = "errors: Auth.Authenticate as stale: authentication failed, invalid user ID or password (6)";
+    let report = wait_for(PATIENCE, "the last failure to be counted", || async {
+        run(&cluster, "top --user=root:word")
+            .await
+            .ok()
+            .filter(|report| report.contains(failed))
+    })
+    .await;
+    let after = |start: &str| {
+        report
+            .lines()
+            .skip_while(|line| !line.starts_with(start))
+            .nth(1)
+            .expect(&report)
+    };
+    assert!(
+        after("web 127.0.0.1").starts_with("  keys: app/flags/checkout (60); methods: Range (60)"),
+        "{report}"
+    );
+    assert!(
+        after("batch 127.0.0.1").starts_with("  keys: jobs/* (10);"),
+        "{report}"
+    );
+    assert!(after("hottest keys").starts_with("jobs/* "), "{report}");
+    assert!(!report.contains("my-password"), "{report}");
+    let public = http::get(url, "/ui/state").await.text() + &http::get(url, "/ui/charts").await.text();
+    assert!(
+        !public.contains("checkout") && !public.contains("jobs/"),
+        "{public}"
+    );
 }
 
 #[test]
@@ -198,6 +322,11 @@ async fn overview_leads_to_a_flooding_reader_and_to_the_key_that_fills_the_quota
     page.log_in().await;
     page.shows("#client-rows tr:first-child", "crawler 127.0.0.1")
         .await;
+    page.shows("#client-rows .calls", "Keys: other (").await;
+    page.shows("#hot-key-rows tr:first-child", "other").await;
+    page.shows("#findings", "app/jobs/status retains").await;
+    page.has("#findings li", 1).await;
+    page.shows("#size", "MiB").await;
     page.shows("#count", "4").await;
     page.shows("#mebibytes", "MiB").await;
     page.pictures("clients").await;
@@ -298,6 +427,7 @@ async fn raft_view_keeps_applied_entries_without_a_quorum() {
     cluster.kill(1);
     page.visit("raft").await;
     page.shows("#head-leader", "none").await;
+    page.click("#fold-log summary").await;
     page.has("#log td:nth-child(3) .m3", ROWS).await;
     page.has("#log td:nth-child(5) .unknown", ROWS).await;
 

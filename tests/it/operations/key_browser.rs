@@ -278,3 +278,29 @@ async fn folder_is_paged_and_searched(page: &Page) {
     page.browser.fill("#query", &format!("79{ENTER}")).await;
     page.shows("#keys", "jobs/079jobs/179jobs/279").await;
 }
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
+async fn editor_warns_before_it_breaks_json_and_shows_the_remaining_time_of_a_lease() {
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost=4"]).await;
+    let page = Page::start(&cluster, &[]).await;
+    page.request("PUT", "/kv/flags?ttl=7200", br#"{"enabled": true}"#)
+        .await;
+    page.visit("keys?key=flags").await;
+    page.log_in().await;
+    page.shows("#key-facts", "1 h 59 min left of 2 h 0 min").await;
+
+    let broken = r#"{"enabled": tru"#;
+    page.browser.fill("#value", broken).await;
+    page.click("#put").await;
+    page.shows("#confirm[open]", "Replace valid JSON with invalid JSON?")
+        .await;
+    page.pictures("broken-json").await;
+    page.click("#confirm-cancel").await;
+    assert_eq!(page.value("flags").await, br#"{"enabled": true}"#);
+    page.click("#put").await;
+    page.click("#confirm-ok").await;
+    page.shows("#edit-says", "put at revision").await;
+    assert_eq!(page.value("flags").await, broken.as_bytes());
+    page.assert_no_script_errors().await;
+}

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::page_driver::opacities;
 use crate::support::browser::Browser;
 use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
@@ -55,12 +54,6 @@ fn choose(selector: &str, value: &str) -> String {
         "const select = document.querySelector('{selector}'); select.value = '{value}'; \
          select.dispatchEvent(new Event('change')); return true"
     )
-}
-
-/// A script that returns the share of the close-up's width that is shaded as the pause.
-fn shaded_share() -> String {
-    let row = opacities("close-up", "0");
-    format!("const row = {row}; return row.filter(alpha => alpha > 30 && alpha < 42).length / row.length")
 }
 
 /// For a screenshot, lets the timeline fill without polling, which would disturb what the page measures.
@@ -195,22 +188,24 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
         browser.wait(text, &includes("failover", text)).await;
     }
     assert_eq!(browser.run(&includes("failover", "of 0 checked")).await, false);
-    // However short the failover was, it takes up a good part of the close-up.
-    wait_for(PATIENCE, "the close-up to fit the pause", || async {
-        let share = browser.run(&shaded_share()).await.as_f64()?;
-        (share > 0.1 && share < 0.6).then_some(())
-    })
-    .await;
     let show_vote = "const steps = [...document.querySelectorAll('#steps button')]; \
         const vote = steps.find((step) => /grants .* its vote/.test(step.textContent)); \
         vote?.click(); return vote !== undefined";
     browser.wait("a vote in the replay", show_vote).await;
+    browser.resize(1366, 768).await;
+    let fits = "scrollTo(0, 0); return ['#failover', '#steps', '#members'] \
+                .every((part) => document.querySelector(part).getBoundingClientRect().bottom < innerHeight)";
+    browser
+        .wait("the result, the replay and the members on the first screen", fits)
+        .await;
     for (dark, kind) in [(false, "light"), (true, "dark")] {
         browser.prefer_dark(dark).await;
         let seen = format!("return matchMedia('(prefers-color-scheme: dark)').matches === {dark}");
         browser.wait("the colours", &seen).await;
         screenshot(&browser, &format!("failover-{kind}")).await;
     }
+    browser.resize(1366, 1240).await;
+    browser.click("#fold-timeline summary").await;
     // The timeline shows the old leader in the past, and the new leader in the live view. The old leader's
     // term may be shorter than a step, so each attempt starts at another offset.
     let look_back = "const scrub = document.getElementById('scrub'); \
@@ -494,11 +489,6 @@ async fn saved_incident_is_replayed_on_another_cluster() {
             && failover.contains(&format!("{old} (term"))
             && failover.contains(") crashed."),
         "{failover}"
-    );
-    let share = browser.run(&shaded_share()).await;
-    assert!(
-        share.as_f64().is_some_and(|share| share > 0.02 && share < 0.6),
-        "{share}"
     );
     let body = text("events").await;
     assert!(

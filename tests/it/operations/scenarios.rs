@@ -42,13 +42,13 @@ fn has_bar(canvas: &str, y: &str) -> String {
     format!("return /(255,){{16}}/.test({row}.slice(74).join())")
 }
 
-/// Loads a member's page from scratch, and shows the last ten seconds.
+/// Loads a member's page from scratch, and opens the timeline of the last ten seconds.
 async fn open(browser: &Browser, url: &str) {
     browser.go("about:blank").await;
     browser.go(url).await;
     shows(browser, "#head-leader", r"n\w*\d").await;
     let script = "const select = document.getElementById('window'); select.value = '10'; \
-                  select.dispatchEvent(new Event('change'))";
+                  select.dispatchEvent(new Event('change')); document.getElementById('fold-timeline').open = true";
     browser.run(script).await;
 }
 
@@ -136,6 +136,7 @@ async fn play_all_scenarios(member: u16) {
         assert_eq!(playground.member_state(1).await["state"], process);
         assert!(put(2) && !put(1), "only the majority accepts writes");
         assert_is_above_the_fold(&browser, "#steps li:last-child").await;
+        assert_is_above_the_fold(&browser, "#members .role").await;
         if scenario == "isolate" {
             shows_partitioned_leader(&browser).await;
         }
@@ -224,6 +225,28 @@ async fn failover_is_checked_after_a_single_write_or_a_stall_of_the_browser() {
 
 #[test(multi_thread)]
 #[ignore = "needs Chromium"]
+async fn canary_keeps_writing_while_the_page_is_busy() {
+    let _machine = machine().await;
+    let cluster = Cluster::start(1).await;
+    let browser = Browser::open(LAPTOP.0, LAPTOP.1).await;
+    open(&browser, &format!("{}/#/raft", cluster.members[0].client_url)).await;
+    let script = "return (async () => {
+        const [{Canary}, {gateway}, {localTime}] =
+            await Promise.all(['canary', 'connection', 'model'].map((name) => import(`/ui/${name}.js`)));
+        const canary = window.canary = new Canary(gateway);
+        canary.set(true);
+        while (!canary.writes.some((write) => write.term)) await canary.warmUp();
+        window.from = localTime();
+        while (localTime() < from + 2000);
+    })()";
+    browser.run(script).await;
+    let acknowledged =
+        "return canary.since(from).filter((write) => write.term && write.done < from + 2000).length > 10";
+    browser.wait("the writes during the stall", acknowledged).await;
+}
+
+#[test(multi_thread)]
+#[ignore = "needs Chromium"]
 async fn failover_is_replayed_by_keyboard_after_the_old_leader_restarted() {
     let _machine = machine().await;
     let browser = Browser::open(LAPTOP.0, LAPTOP.1).await;
@@ -241,8 +264,6 @@ async fn failover_is_replayed_by_keyboard_after_the_old_leader_restarted() {
     let page = format!("{}/#/raft", playground.url(2));
     open(&browser, &page).await;
     shows(&browser, "article[aria-label=node1] .role", "follower").await;
-    let is_leader = has_bar("close-up", "6");
-    browser.wait("node1 in its own failover", &is_leader).await;
 
     shows(&browser, "#steps", ELECTION).await;
     browser.type_into("#steps button", ENTER).await;
