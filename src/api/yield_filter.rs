@@ -1,4 +1,4 @@
-//! Refuses all requests while this member [yields](crate::raft::other_clusters) to another cluster.
+//! Refuses all requests while this member [yields](crate::raft::recovery::other_clusters) to another cluster.
 //!
 //! Open streams are ended too. Otherwise a watcher would wait forever for changes that the other cluster makes, and a
 //! client would keep renewing a lock that nobody else can see.

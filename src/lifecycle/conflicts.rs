@@ -24,7 +24,7 @@ use super::bootstrap::{BootstrapConfig, StartupReporter};
 use super::data_dir::DataDir;
 use super::decision::conflict::{Outsider, Overlap, Resolution, Standing, resolve};
 use crate::raft::Role;
-use crate::raft::other_clusters::{Conflict, EVIDENCE_TTL};
+use crate::raft::recovery::other_clusters::{Conflict, EVIDENCE_TTL};
 use crate::raft::replica::Replica;
 use crate::server::members::addresses::fetch_peer_urls;
 use crate::tasks::log_limit::LogLimit;

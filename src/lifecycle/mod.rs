@@ -63,7 +63,7 @@ use crate::port::listen::bind::{BoundListener, Socket, bind};
 use crate::port::listen::certificates::Certificates;
 use crate::raft::leadership::Leader;
 use crate::raft::peer_service::PeerService;
-use crate::raft::repair::DamageKind;
+use crate::raft::recovery::repair::DamageKind;
 use crate::raft::replica::Replica;
 use crate::server::auth::jwt::Jwt;
 use crate::server::auth::root_password::RootPassword;

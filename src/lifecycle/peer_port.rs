@@ -23,7 +23,7 @@ use crate::port::listen::peer_gate::{PAGES, PeerGate};
 use crate::raft::identity::Identity;
 use crate::raft::network::peer_metrics::MeteredService;
 use crate::raft::peer_service::PeerService;
-use crate::raft::repair::RepairService;
+use crate::raft::recovery::repair::RepairService;
 use crate::server::Server;
 use crate::server::resources::fd_limit;
 

@@ -35,13 +35,13 @@ use crate::config::OnDivergence;
 use crate::journal::Event;
 use crate::port::listen::bind::Socket;
 use crate::process::{log_queue, umask};
-use crate::raft::disk_space::{Usage, Use};
 use crate::raft::network::Peers;
-use crate::raft::open::{OpenError, Options};
-use crate::raft::repair::{
+use crate::raft::recovery::open::{OpenError, Options};
+use crate::raft::recovery::repair::{
     Agreement, Divergence, ObsoleteState, RepairError, RepairService, RepairSource, Repaired, StartupRepair,
 };
 use crate::raft::replica::Replica;
+use crate::raft::resources::disk_space::{Usage, Use};
 
 /// Passes a [`Restart`] to the next run. It is not a setting, so it does not use the prefix for settings.
 const VARIABLE: &str = "_PONTOON_RESTART";

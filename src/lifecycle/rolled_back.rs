@@ -1,4 +1,4 @@
-//! The errors of a member that stops after a rollback ([`crate::raft::rollback`]).
+//! The errors of a member that stops after a rollback ([`crate::raft::recovery::rollback`]).
 //!
 //! The member has not seen a healthy majority that has its data, so no error advises deleting anything.
 
@@ -6,8 +6,8 @@ use anyhow::anyhow;
 use pontoon_proto::message;
 
 use crate::config::Config;
+use crate::raft::recovery::rollback::{Rollback, Side};
 use crate::raft::replica::Replica;
-use crate::raft::rollback::{Rollback, Side};
 
 const REJOIN: &str = "If the other members have a quorum, move the directory aside and start this member \
                       again: it rejoins under a new id. Otherwise keep the directory, and see `pontoon \

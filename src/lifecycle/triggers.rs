@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::lifecycle::kubernetes::{Pod, termination};
 use crate::process::log_queue;
 use crate::raft::peer_service::PeerInfo;
-use crate::raft::repair::Damage;
+use crate::raft::recovery::repair::Damage;
 use crate::raft::replica::Replica;
 use crate::tasks::erased;
 

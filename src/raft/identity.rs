@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::network::cluster_keys::ClusterKeys;
-use super::other_clusters::OtherClusters;
+use crate::raft::recovery::other_clusters::OtherClusters;
 
 /// The start of the error for a request that reached the wrong member. Peers of all releases match on it.
 const MISDIRECTED: &str = "request for member ";

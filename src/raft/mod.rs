@@ -20,51 +20,33 @@
 //! | [`peer_service`] | the server side |
 //! | [`leadership`] | elections, leader placement and availability, as a state machine without I/O |
 //! | [`health`] | shares that machine, and publishes its state |
-//! | [`capacity`] | the memory of the voters, which limits the effect of an entry |
 //! | [`read_index`] | linearizable reads |
 //! | [`membership`] | membership changes, one at a time |
 //! | [`view`] | the leader, membership and log positions that openraft reports |
-//! | [`disk_space`] | decides what may use the free disk space |
-//! | [`housekeeping`] | takes snapshots and purges the log |
-//! | [`open`] | recovers the log and the applied state from disk |
-//! | [`repair`] | finds and repairs damaged or diverged data |
+//! | [`resources`] | keeps the log and the state within the disk and the memory |
+//! | [`recovery`] | restarts, repairs, rollbacks, and clusters that start from earlier data |
 //! | [`replica`] | opens and runs all of this: the handle that the server uses |
 //! | `settings` | openraft's settings: timeouts, log retention, safety-critical options |
 //! | `runtime` | openraft's async runtime |
 //! | [`identity`] | member id and cluster id |
-//! | [`other_clusters`] | clusters that overlap with this one |
-//! | [`rollback`] | detects a member that was started from an older copy of its data |
 //! | [`fatal_error`] | errors that must stop this member |
-//! | [`force_new_cluster`] | recovers from quorum loss with a single survivor |
-//! | [`bootstrap_from_backup`] | bootstraps a cluster from a backup |
-//! | [`first_revision`] | the revision at which a restored or recovered cluster starts |
-//! | [`recovered_state`] | moves a survivor's state to that revision |
 
 pub mod apply;
-pub mod bootstrap_from_backup;
-pub mod capacity;
-pub mod disk_space;
 pub mod entry;
 pub mod fatal_error;
-pub mod first_revision;
-pub mod force_new_cluster;
 pub mod health;
-pub mod housekeeping;
 pub mod identity;
 pub mod leadership;
 pub mod log;
 pub mod membership;
 pub mod network;
-pub mod open;
-pub mod other_clusters;
 pub mod peer_service;
 pub mod proposals;
 pub mod quorum;
 pub mod read_index;
-pub mod recovered_state;
-pub mod repair;
+pub mod recovery;
 pub mod replica;
-pub mod rollback;
+pub mod resources;
 mod runtime;
 mod settings;
 pub mod snapshot;

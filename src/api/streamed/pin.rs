@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::api::stall_timeout::MAX_STALL;
-use crate::raft::disk_space::policy::{Shortage, SlowReader, must_release};
+use crate::raft::resources::disk_space::policy::{Shortage, SlowReader, must_release};
 use crate::server::Server;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -20,11 +20,11 @@ use super::steps::{describe_wait, rejoin};
 use super::*;
 use crate::lifecycle::decision::{Data, Decision, Survey, Wait, decide};
 use crate::raft::Timing;
-use crate::raft::disk_space::DiskConfig;
 use crate::raft::identity::Identity;
-use crate::raft::open::Options;
 use crate::raft::peer_service::{LeaseClock, MembershipRequest, PeerInfo, PeerService};
+use crate::raft::recovery::open::Options;
 use crate::raft::replica::Replica;
+use crate::raft::resources::disk_space::DiskConfig;
 use crate::server::StartupStatus;
 use crate::server::member_status::StatusReporter;
 

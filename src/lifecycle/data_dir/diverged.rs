@@ -8,7 +8,7 @@ use anyhow::Context;
 use pontoon_store::storage::fs::free_bytes;
 
 use super::durable_fs::{ignore_missing, remove_dir, rename_dir, replace_file, sync_dir};
-use crate::raft::repair::Divergence;
+use crate::raft::recovery::repair::Divergence;
 
 const MARKER: &str = "diverged";
 const KEPT_STATE: &str = "diverged-state";

@@ -2,7 +2,7 @@
 //!
 //! There are four steps, each durable before the next. First, the directory gets a new cluster id and
 //! records that the recovery has begun. Second, the log gets a membership that contains only this member
-//! ([`crate::raft::force_new_cluster`]). Third, the state moves to a revision that the old cluster never used
+//! ([`crate::raft::recovery::force_new_cluster`]). Third, the state moves to a revision that the old cluster never used
 //! ([`skip_revisions`]); etcd's `--force-new-cluster` omits that, and so does Pontoon under etcd's name.
 //! Fourth, the directory records that the recovery is done. A member that is stopped after the first step
 //! cannot communicate with any other member, and finishes the recovery at its next start.
@@ -28,7 +28,7 @@ use super::member_file::{MemberFile, parse_id};
 use super::skip_revisions::{self, SkippedRevisions};
 use super::{DataDir, Recovery, aside, diverged, history_id, running_marker};
 use crate::config::{Config, Dialect};
-use crate::raft::force_new_cluster::{
+use crate::raft::recovery::force_new_cluster::{
     LogSummary, MemberStorage, UnusableSnapshot, force_single_voter, inspect, is_snapshot_intact,
     snapshot_state, unusable_snapshot,
 };

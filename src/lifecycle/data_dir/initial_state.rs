@@ -18,8 +18,8 @@ use sha2::{Digest, Sha256};
 use super::RESTORED_SNAPSHOT;
 use super::durable_fs::{ignore_missing, replace_file};
 use crate::raft::SnapshotMeta;
-use crate::raft::bootstrap_from_backup::floor_file;
-use crate::raft::first_revision::RevisionFloor;
+use crate::raft::recovery::bootstrap_from_backup::floor_file;
+use crate::raft::recovery::first_revision::RevisionFloor;
 use crate::raft::snapshot::{
     Destination, Draft, Format, TEMP_EXTENSION, ValueFileNumbers, parse_value_file_name,
 };

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Context;
 
 use super::durable_fs::{ignore_missing, replace_file, sync_dir};
-use crate::raft::repair::ObsoleteState;
+use crate::raft::recovery::repair::ObsoleteState;
 
 pub(super) const FILE: &str = "obsolete";
 

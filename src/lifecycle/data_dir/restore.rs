@@ -46,7 +46,7 @@ pub struct Restore {
     /// The new cluster's token.
     pub token: String,
     /// Added to the newest revision. With `None`, the cluster chooses its
-    /// [first revision](crate::raft::first_revision) when it is created. Unless this is 0, the history is
+    /// [first revision](crate::raft::recovery::first_revision) when it is created. Unless this is 0, the history is
     /// compacted, so that watchers of the old cluster detect that they missed events.
     pub bump_revision: Option<i64>,
 }

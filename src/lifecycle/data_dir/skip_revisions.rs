@@ -15,8 +15,8 @@ use pontoon_store::storage::EngineDirs;
 use sha2::{Digest, Sha256};
 
 use super::durable_fs::{ignore_missing, sync_dir};
-use crate::raft::force_new_cluster::MemberStorage;
-use crate::raft::recovered_state::RecoveredState;
+use crate::raft::recovery::force_new_cluster::MemberStorage;
+use crate::raft::recovery::recovered_state::RecoveredState;
 
 const UNFINISHED: &str = "the recovery is unfinished: repeat it, on a larger disk if this one is full";
 

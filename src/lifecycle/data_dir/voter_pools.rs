@@ -1,4 +1,4 @@
-//! `voter-pools.json`: the [memory pools](crate::raft::capacity) of the other voters, so that a restart does
+//! `voter-pools.json`: the [memory pools](crate::raft::resources::capacity) of the other voters, so that a restart does
 //! not lift the limit of one that is down. It is not replicated, because that would need a feature level.
 
 use std::io;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::durable_fs::replace_json;
-use crate::raft::capacity::Pools;
+use crate::raft::resources::capacity::Pools;
 
 pub(super) const FILE: &str = "voter-pools.json";
 const RETRY_DELAY: Duration = Duration::from_secs(10);

@@ -5,7 +5,7 @@
 //! 2. **A received snapshot is loaded** before any repair, because it replaces the state.
 //! 3. **Damage is repaired** by a restart, unless the member has diverged and must not repair itself.
 
-use crate::raft::repair::{Damage, DamageKind};
+use crate::raft::recovery::repair::{Damage, DamageKind};
 
 /// The situation after the replica has closed or failed.
 #[derive(Debug, Clone)]

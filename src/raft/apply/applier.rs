@@ -51,10 +51,10 @@ use super::digests::Digests;
 use super::persist_thread::PersistThread;
 use crate::journal::Journal;
 use crate::metrics::Metrics;
-use crate::raft::disk_space::{Disk, DiskConfig};
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::proposals::forwarded::ForwardedProposals;
+use crate::raft::resources::disk_space::{Disk, DiskConfig};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{CommandResult, Entry, LogId, StoredMembership, Types};
 

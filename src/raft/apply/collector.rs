@@ -5,8 +5,8 @@ use std::sync::Arc;
 use pontoon_store::state::Persister;
 use pontoon_store::storage::Result;
 
-use crate::raft::disk_space::policy::{self, GcStep};
-use crate::raft::disk_space::{Disk, Use};
+use crate::raft::resources::disk_space::policy::{self, GcStep};
+use crate::raft::resources::disk_space::{Disk, Use};
 
 /// The number of keys that one step visits.
 const STEP_KEYS: usize = 16_000;

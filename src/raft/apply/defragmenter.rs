@@ -16,7 +16,7 @@ use pontoon_store::state::{DefragResult, Persister};
 use pontoon_store::storage::{Engine, EngineDirs};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::raft::disk_space::{Disk, NoRoom, Use, policy};
+use crate::raft::resources::disk_space::{Disk, NoRoom, Use, policy};
 
 /// Why the state was not defragmented. Nothing has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

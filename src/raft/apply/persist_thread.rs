@@ -17,8 +17,8 @@ use super::background_throttle::BackgroundThrottle;
 use super::collector::Collector;
 use super::defragmenter::Defragmenter;
 use crate::metrics::Metrics;
-use crate::raft::disk_space::Disk;
 use crate::raft::fatal_error::FatalErrorSignal;
+use crate::raft::resources::disk_space::Disk;
 
 /// Pause between two commits, so that one transaction covers many entries.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);

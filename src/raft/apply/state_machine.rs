@@ -39,11 +39,11 @@ use super::entry_loader::EntryLoader;
 use super::snapshot_loader::SnapshotLoader;
 use crate::journal::{Event, Journal};
 use crate::metrics::Metrics;
-use crate::raft::disk_space::{Contents, Disk, Reservation};
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::log::deferred::placeholders;
 use crate::raft::log::log_store::LogStore;
-use crate::raft::repair::is_damaged_version;
+use crate::raft::recovery::repair::is_damaged_version;
+use crate::raft::resources::disk_space::{Contents, Disk, Reservation};
 use crate::raft::snapshot::{Need, SnapshotFile, SnapshotStore};
 use crate::raft::{LogId, Raft, Snapshot, SnapshotMeta, StoredMembership, Types};
 

@@ -35,7 +35,7 @@ use crate::raft::health::Health;
 use crate::raft::identity::Identity;
 use crate::raft::leadership::Link;
 use crate::raft::log::purge::Purge;
-use crate::raft::rollback::PeerPositions;
+use crate::raft::recovery::rollback::PeerPositions;
 use crate::raft::{Node, Role, Timing};
 
 /// The largest message between members: one read of the log (1 MiB) or an entry with the largest request fits

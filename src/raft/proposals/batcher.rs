@@ -23,8 +23,8 @@ use tokio::sync::{Mutex, Semaphore, SemaphorePermit, mpsc, oneshot};
 
 use super::fence::Fences;
 use super::forwarded::ProposalOutcome;
-use crate::raft::capacity::MIN_EFFECT;
 use crate::raft::entry::LeaderId;
+use crate::raft::resources::capacity::MIN_EFFECT;
 use crate::raft::{CommandBytes, CommandResult, LogId, ProposeError, Raft, Types};
 use crate::tasks::batch::gather;
 
@@ -40,7 +40,7 @@ type Responder = ProgressResponder<Types, ClientWriteResult<Types>>;
 /// Receives openraft's result for a command. Closed without one if Raft stops.
 pub type WriteResultReceiver = oneshot::Receiver<ClientWriteResult<Types>>;
 
-/// The [effect](crate::raft::capacity) that a command may have.
+/// The [effect](crate::raft::resources::capacity) that a command may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allowance {
     /// At most [`MIN_EFFECT`].

@@ -22,7 +22,7 @@
 //! | [`RollbackGuard`] | stops this member if it or the voters were restored from an older copy |
 //! | [`DuplicateGuard`] | keeps a copy of a running member out of the cluster |
 //! | [`Housekeeping`] | takes snapshots, purges the log and defragments |
-//! | [`Scrubber`], [`OnlineRepair`] | find damage on disk, and [repair](super::repair) it |
+//! | [`Scrubber`], [`OnlineRepair`] | find damage on disk, and [repair](crate::raft::recovery::repair) it |
 //! | [`SnapshotInstaller`] | receives and installs a snapshot from the leader |
 //! | [`Transfers`] | transfers leadership |
 
@@ -62,22 +62,22 @@ pub use self::transfer::Transfers;
 pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
 use super::apply::state_machine::backup;
-use super::capacity::Capacity;
-use super::disk_space::{Disk, PeerDisks};
 use super::fatal_error::FatalErrorSignal;
 use super::health::Health;
-use super::housekeeping::Housekeeping;
 use super::identity::Identity;
 use super::log::log_store::LogStore;
 use super::network::Peers;
 use super::proposals::forwarded::ForwardedProposals;
 use super::read_index::ReadIndexBatcher;
-use super::repair::{Agreement, OnlineRepair, Scrubber};
 use super::snapshot::SnapshotStore;
 use super::view::RaftView;
 use super::{LogId, Raft, Timing, Types};
 use crate::journal::Journal;
 use crate::metrics::Metrics;
+use crate::raft::recovery::repair::{Agreement, OnlineRepair, Scrubber};
+use crate::raft::resources::capacity::Capacity;
+use crate::raft::resources::disk_space::{Disk, PeerDisks};
+use crate::raft::resources::housekeeping::Housekeeping;
 
 /// Raft positions of this member, for status and readiness.
 #[derive(Debug, Clone, Default)]

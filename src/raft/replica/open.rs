@@ -11,14 +11,14 @@ use super::parts::{Handles, Parts};
 use super::{Inner, Replica, supervisor};
 use crate::raft::Raft;
 use crate::raft::apply::state_machine::{StateMachine, StateMachineContext};
-use crate::raft::capacity::Capacity;
 use crate::raft::fatal_error::{FatalErrorSignal, watch_core};
 use crate::raft::leadership::Event;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::{Network, Peers};
-use crate::raft::open::{OpenError, Options, Recovered, recover};
-use crate::raft::repair::online::fetch_during_replay;
-use crate::raft::rollback::RollbackCheck;
+use crate::raft::recovery::open::{OpenError, Options, Recovered, recover};
+use crate::raft::recovery::repair::online::fetch_during_replay;
+use crate::raft::recovery::rollback::RollbackCheck;
+use crate::raft::resources::capacity::Capacity;
 use crate::raft::view::RaftView;
 use crate::tasks::erased;
 

@@ -2,7 +2,7 @@
 //!
 //! A stream stays open for as long as its connection does, so its end shows at once that the connection
 //! closed. Probes are sent without waiting for replies, and touch neither Raft nor the disk. They also
-//! exchange log positions between followers ([`rollback`](crate::raft::rollback)).
+//! exchange log positions between followers ([`rollback`](crate::raft::recovery::rollback)).
 //!
 //! **A failover never depends on opening a connection,** which needs DNS and a valid certificate. So the
 //! connections that a change of leader needs are opened in advance, and a silent connection is replaced only

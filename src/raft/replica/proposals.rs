@@ -7,13 +7,13 @@ use pontoon_proto::pb::pontoon::peer;
 use tokio::sync::watch;
 
 use crate::metrics::Metrics;
-use crate::raft::disk_space::{Disk, Reservation};
 use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::proposals::batcher::{Allowance, ProposalBatcher, await_entry, await_outcome};
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::proposals::forwarded_traces::ForwardedTraces;
 use crate::raft::proposals::space::{Growth, SpaceLedger};
+use crate::raft::resources::disk_space::{Disk, Reservation};
 use crate::raft::view::RaftView;
 use crate::raft::{CommandResult, LogId, ProposeError, Timing};
 
@@ -52,7 +52,7 @@ impl Proposals {
         await_outcome(result.await).await
     }
 
-    /// Like `propose_as`, for a [large command](crate::raft::capacity). Fails while another one is not applied yet.
+    /// Like `propose_as`, for a [large command](crate::raft::resources::capacity). Fails while another one is not applied yet.
     pub async fn propose_large(
         &self,
         leader: LeaderId,

@@ -1,4 +1,4 @@
-//! Applies the checks of [`crate::raft::rollback`] to the messages of peers, and stops this member if one of
+//! Applies the checks of [`crate::raft::recovery::rollback`] to the messages of peers, and stops this member if one of
 //! them finds a rollback.
 
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::network::Peers;
-use crate::raft::rollback::{Rollback, RollbackCheck, Side};
+use crate::raft::recovery::rollback::{Rollback, RollbackCheck, Side};
 use crate::raft::view::RaftView;
 use crate::raft::{LogId, Vote};
 

@@ -28,14 +28,14 @@ use super::rollback::RollbackGuard;
 use crate::journal::{Event, Id, Journal};
 use crate::metrics::Metrics;
 use crate::raft::apply::snapshot_loader::SnapshotLoader;
-use crate::raft::capacity::Capacity;
-use crate::raft::disk_space::policy::RefusedSnapshot;
-use crate::raft::disk_space::{Disk, PeerDisks};
 use crate::raft::entry::from_wire_log_id;
 use crate::raft::fatal_error::{FatalErrorSignal, stopping};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::wire_vote;
-use crate::raft::repair::{ObsoleteState, Provenance};
+use crate::raft::recovery::repair::{ObsoleteState, Provenance};
+use crate::raft::resources::capacity::Capacity;
+use crate::raft::resources::disk_space::policy::RefusedSnapshot;
+use crate::raft::resources::disk_space::{Disk, PeerDisks};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{LogId, Raft, Snapshot, Vote};
 

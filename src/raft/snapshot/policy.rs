@@ -9,12 +9,12 @@
 //! * the last snapshot retains that many bytes on disk that the state no longer uses; or
 //! * the log has grown by [`MAX_LOG_GROWTH`]; or
 //! * `--snapshot-count` is set, and that many entries were applied since the last snapshot; or
-//! * the disk [needs the space](crate::raft::disk_space::policy) that a snapshot would free.
+//! * the disk [needs the space](crate::raft::resources::disk_space::policy) that a snapshot would free.
 //!
 //! If a snapshot is skipped because the disk is too full, the next attempt waits until the threshold is
 //! reached again, instead of following half a second later.
 //!
-//! `raft/housekeeping.rs` polls the policy, and purges the log after a snapshot.
+//! `raft/resources/housekeeping.rs` polls the policy, and purges the log after a snapshot.
 
 use pontoon_store::storage::DiskBudget;
 

@@ -10,8 +10,8 @@ use tonic::{Status, Streaming};
 use super::draft::Draft;
 use super::format::{Decoded, FrameDecoder};
 use super::store::SnapshotStore;
-use crate::raft::disk_space::{Disk, Usage, Use};
 use crate::raft::entry::{decode_stored_membership, from_wire_log_id};
+use crate::raft::resources::disk_space::{Disk, Usage, Use};
 use crate::raft::{Snapshot, SnapshotMeta};
 
 impl SnapshotStore {

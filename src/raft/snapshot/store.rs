@@ -19,7 +19,7 @@ use super::loaded::LoadedState;
 use super::names::{
     SNAPSHOT_EXTENSION, TEMP_EXTENSION, ValueFileNumbers, file_name, parse_file_name, parse_value_file_name,
 };
-use crate::raft::disk_space::{Reservation, Use};
+use crate::raft::resources::disk_space::{Reservation, Use};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 
 /// This member's snapshots. At most one is current; the others are being written or received.

@@ -21,10 +21,10 @@ use super::context;
 use super::sim_network::{NetworkLinks, Peer, SimNetwork, VoteRequests};
 use crate::raft::apply::state_machine::StateMachine;
 use crate::raft::log::log_store::LogStore;
-use crate::raft::open::rebuild;
 use crate::raft::proposals::batcher::ProposalBatcher;
 use crate::raft::proposals::forwarded::ForwardedProposals;
 use crate::raft::read_index::ReadIndexBatcher;
+use crate::raft::recovery::open::rebuild;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{LogId, Node, Raft, Timing};
 

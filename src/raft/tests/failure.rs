@@ -22,12 +22,12 @@ use tokio::runtime::{Handle, Runtime};
 
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::state_machine::{StateMachine, StateMachineContext};
-use crate::raft::disk_space::DiskConfig;
 use crate::raft::entry::new_log_id;
 use crate::raft::fatal_error::{FatalErrorSignal, watch_core};
 use crate::raft::identity::Identity;
-use crate::raft::open::Options;
+use crate::raft::recovery::open::Options;
 use crate::raft::replica::{ProposeError, Replica};
+use crate::raft::resources::disk_space::DiskConfig;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, Node, Timing};
 

@@ -24,8 +24,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::damaged_versions::DamagedVersions;
-use crate::raft::disk_space::policy::{SlowReader, must_release};
 use crate::raft::replica::Replica;
+use crate::raft::resources::disk_space::policy::{SlowReader, must_release};
 use crate::server::archives::Archives;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;

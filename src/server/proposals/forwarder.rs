@@ -41,7 +41,7 @@ pub(crate) struct Proposal {
     pub id: u64,
     pub command: Bytes,
     pub growth: Growth,
-    /// See [`crate::raft::capacity`].
+    /// See [`crate::raft::resources::capacity`].
     pub is_large: bool,
 }
 

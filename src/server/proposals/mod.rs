@@ -12,9 +12,9 @@
 //! | [`Replica::proposals`] queues it for the log | the log's [backlog](crate::raft::log::backlog) | waits |
 //!
 //! Three limits apply once the command is in the leader's log. A follower refuses entries that its
-//! [disk](crate::raft::disk_space) has no space for. Apply waits while too many changes are
+//! [disk](crate::raft::resources::disk_space) has no space for. Apply waits while too many changes are
 //! [not persisted](crate::raft::apply). Apply also refuses a command whose effect is too large,
-//! which is then repeated as a [large command](crate::raft::capacity).
+//! which is then repeated as a [large command](crate::raft::resources::capacity).
 //!
 //! **Retries.** A proposal that certainly had no effect is retried until the request times out. That is the
 //! case when there is no leader, when the leader changes before the proposal is sent, and when the log

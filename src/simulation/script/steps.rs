@@ -30,7 +30,7 @@ use tokio::task::JoinHandle;
 
 use super::requests::{Failure, Request};
 use crate::journal::Event;
-use crate::raft::repair::RepairSource;
+use crate::raft::recovery::repair::RepairSource;
 use crate::simulation::plan::{Fault, Plan};
 use crate::simulation::small_disks::writers::Load;
 use crate::simulation::world::{Exit, Observation, World};

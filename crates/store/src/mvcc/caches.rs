@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use parking_lot::RwLockWriteGuard;
 
 use super::Store;
-use super::persist::VERSIONS_PER_LOCK;
 use super::versions::cache::{sweep, trim};
+use crate::mvcc::persistence::persist::VERSIONS_PER_LOCK;
 use crate::storage::Sizes;
 
 /// The limit of the recent versions before any miss. Watchers that keep up read no older versions.

@@ -17,63 +17,38 @@
 //! collection frees the space later and affects no result, so all members return the same responses
 //! regardless of how far each has collected.
 //!
-//! | file | content |
+//! | module | content |
 //! |---|---|
 //! | `revision`, `revision_set`, `key_range` | a revision (main.sub), a set of them, a range of keys |
-//! | [`index`] | key → metadata of its versions; in memory, rebuilt at startup |
-//! | [`versions`] | versions and their values: recent ones in memory, the rest in the engine; caches |
-//! | `lease_index` | lease → its keys |
-//! | `write`, `write_budget` | the changes of one command, and a limit on its work |
-//! | `view` | reads at a revision |
-//! | `version_reader`, `stored_versions` | loading of values: from memory, and from the engine |
-//! | `changes`, `event_pieces` | events for watches; the encoded pieces of a large revision |
-//! | `history` | the versions of a range, with their stamps; the revision at a time |
-//! | `read_budget` | limits on the work of one read |
-//! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
-//! | `gc_survey` | whether a garbage collection is worth its cost |
-//! | `footprint` | an estimate of the memory that grows with the data |
-//! | `disk_needs` | the disk space that a snapshot and a delete of all keys take |
-//! | `digest`, `hash` | a running checksum of the current state; the checksum of all versions |
+//! | [`index`] | key → metadata of its versions, and lease → its keys; in memory, rebuilt at startup |
+//! | [`versions`], `stored_versions`, `caches` | versions and their values: recent ones in memory, the rest in the engine |
+//! | [`write`](mod@write) | the changes of one command, and a limit on its work |
+//! | [`read`] | ranges, history and watch events at a revision |
+//! | [`persistence`] | startup, background writes, snapshots and restores |
+//! | [`space`] | garbage collection, defragmentation, and estimates of disk space and memory |
+//! | `digest` | a running checksum of the current state |
 //! | [`repair`] | finds damaged blocks, and restores their versions from copies |
-//! | `snapshot` | export and restore of the whole store as a stream of records |
 //!
 //! The scripts in `testscripts/` show these semantics by example.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod caches;
-mod changes;
-mod defrag;
 mod digest;
-mod disk_needs;
-mod event_pieces;
-mod footprint;
-mod frozen;
-mod gc;
-mod gc_survey;
-mod hash;
-mod history;
 pub(crate) mod index;
 mod key_range;
-mod lease_index;
-mod open;
-mod persist;
-mod read_budget;
+mod persistence;
+mod read;
 pub mod repair;
-mod restore;
 mod revision;
 mod revision_set;
 #[cfg(test)]
 mod scripts;
-mod snapshot;
+mod space;
 mod stored_versions;
 #[cfg(test)]
 mod testing;
-mod usage;
-mod version_reader;
 pub(crate) mod versions;
-mod view;
 mod write;
-mod write_budget;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, ControlFlow};
@@ -86,36 +61,37 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use pontoon_proto::pb::mvccpb::KeyValue;
 
 pub use self::caches::{CacheUsage, Options};
-pub use self::changes::{Changes, Interest, StoredEvent, has_previous};
-pub use self::defrag::DefragResult;
 pub use self::digest::DIGEST_VERSION;
 use self::digest::Terms;
-use self::disk_needs::LiveKeys;
-pub use self::disk_needs::{DiskNeeds, STAMPED_TOMBSTONE_BYTES};
-use self::event_pieces::PieceCache;
-pub use self::event_pieces::{EVENTS_FIELD, EventPiece, EventSelection};
-use self::footprint::CompactedTombstones;
-pub use self::footprint::{RECORD_BYTES, record_footprint};
-pub use self::frozen::{FrozenStore, Retained};
-pub use self::gc::GcPace;
 use self::index::Index;
 use self::index::key_versions::KeyVersions;
 pub use self::index::key_versions::{VersionMeta, readable};
+pub use self::index::lease_index::ATTACHMENT_BYTES;
+use self::index::lease_index::LeaseKeyIndex;
 use self::index::split_key::Key;
 pub use self::index::split_key::SplitKey;
 pub use self::key_range::KeyRange;
-pub use self::lease_index::ATTACHMENT_BYTES;
-use self::lease_index::LeaseKeyIndex;
-pub use self::persist::Persister;
-pub use self::read_budget::{ReadBudget, SLICE_BYTES};
-use self::revision::INITIAL_REVISION;
-pub use self::revision::{NEVER_COMPACTED, Revision};
-pub use self::snapshot::{
+pub use self::persistence::frozen::{FrozenStore, Retained};
+pub use self::persistence::persist::Persister;
+pub use self::persistence::snapshot::{
     SnapshotRecord, SnapshotSource, StoredRecord, snapshot_records, stored_block, unversioned_record,
     with_raft_meta, without_checksums,
 };
+pub use self::read::changes::{Changes, Interest, StoredEvent, has_previous};
+use self::read::event_pieces::PieceCache;
+pub use self::read::event_pieces::{EVENTS_FIELD, EventPiece, EventSelection};
+pub use self::read::read_budget::{ReadBudget, SLICE_BYTES};
+pub use self::read::usage::UsageScan;
+pub use self::read::view::View;
+use self::revision::INITIAL_REVISION;
+pub use self::revision::{NEVER_COMPACTED, Revision};
+pub use self::space::defrag::DefragResult;
+use self::space::disk_needs::LiveKeys;
+pub use self::space::disk_needs::{DiskNeeds, STAMPED_TOMBSTONE_BYTES};
+use self::space::footprint::CompactedTombstones;
+pub use self::space::footprint::{RECORD_BYTES, record_footprint};
+pub use self::space::gc::GcPace;
 use self::stored_versions::StoredVersions;
-pub use self::usage::UsageScan;
 pub use self::versions::block::{EncodedEntry, EncodedVersion};
 use self::versions::cache::ClockCache;
 use self::versions::checksums::Checksums;
@@ -125,9 +101,8 @@ pub use self::versions::pair::{Pair, PairHandle, encode_in_range};
 use self::versions::recent_versions::RecentVersions;
 pub use self::versions::stamp::EncodedStamp;
 pub use self::versions::version::Version;
-pub use self::view::View;
 pub use self::write::Write;
-pub use self::write_budget::WriteBudget;
+pub use self::write::write_budget::WriteBudget;
 use crate::storage::{Engine, Result, Sizes, Usage};
 use crate::threads::Notify;
 
@@ -353,10 +328,10 @@ impl Inner {
     fn set_record(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
         let key_len = key.len();
         self.stored_record_bytes += value.as_ref().map_or(0, Bytes::len);
-        self.record_bytes += footprint::of_record(key_len, value.as_ref());
+        self.record_bytes += space::footprint::of_record(key_len, value.as_ref());
         let before = write::set_entry(&mut self.records, key, value);
         self.stored_record_bytes -= before.as_ref().map_or(0, Bytes::len);
-        self.record_bytes -= footprint::of_record(key_len, before.as_ref());
+        self.record_bytes -= space::footprint::of_record(key_len, before.as_ref());
         before
     }
 

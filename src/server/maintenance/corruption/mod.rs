@@ -10,7 +10,7 @@
 //! replica nor a wrong leader can stop a healthy member.
 //!
 //! A voter that has copied its data from another one may only repeat that member's mistake, so the two count
-//! once in a majority that outvotes a voter ([`Provenance`](crate::raft::repair::Provenance)).
+//! once in a majority that outvotes a voter ([`Provenance`](crate::raft::recovery::repair::Provenance)).
 //!
 //! | verdict | action |
 //! |---|---|
@@ -34,7 +34,7 @@ use crate::config::OnDivergence;
 use crate::journal::Event;
 use crate::raft::Node;
 use crate::raft::membership::MembershipStatus;
-use crate::raft::repair::{BUILD, Divergence};
+use crate::raft::recovery::repair::{BUILD, Divergence};
 use crate::raft::replica::Replica;
 use crate::server::Server;
 use crate::tasks::{erased, tick};

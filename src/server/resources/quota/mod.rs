@@ -9,7 +9,7 @@
 //! written. Garbage collection shrinks the value files, and defragmentation shrinks sled's files. Dead values
 //! are not [counted](policy::counted_bytes), and as in etcd, neither are the log and the snapshot.
 //!
-//! **The disk** is low when it has no [room for writes](crate::raft::disk_space::policy).
+//! **The disk** is low when it has no [room for writes](crate::raft::resources::disk_space::policy).
 //!
 //! * As long as the other members can commit entries without this one, one small disk does not stop writes. A
 //!   leader transfers its leadership, and a follower eventually refuses entries that add data. It catches up
@@ -48,10 +48,10 @@ use self::own_alarm::OwnAlarm;
 use self::recovery::Recovery;
 use super::memory::MemoryLimit;
 use crate::journal::event::TransferReason;
-use crate::raft::disk_space::policy::Shortage;
-use crate::raft::disk_space::{DiskSpace, Use};
 use crate::raft::proposals::space::{Growth, Room, Space};
 use crate::raft::replica::Replica;
+use crate::raft::resources::disk_space::policy::Shortage;
+use crate::raft::resources::disk_space::{DiskSpace, Use};
 use crate::server::proposals::Proposer;
 use crate::server::read_barrier::ReadBarrier;
 use crate::tasks::tick;

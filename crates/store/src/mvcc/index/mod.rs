@@ -18,6 +18,7 @@
 pub mod builder;
 pub mod key_versions;
 pub mod leaf;
+pub(super) mod lease_index;
 pub mod split_key;
 
 use std::collections::BTreeMap;

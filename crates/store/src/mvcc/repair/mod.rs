@@ -23,7 +23,7 @@
 //! | `unidentified` | the damaged versions of such a store whose keys are lost too |
 //! | `copies` | reads versions for the repair of another member |
 //!
-//! This module has no network and no clock. `raft/repair/` fetches the copies.
+//! This module has no network and no clock. `raft/recovery/repair/` fetches the copies.
 
 mod copies;
 mod rewrite;

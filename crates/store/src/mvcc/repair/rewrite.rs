@@ -7,12 +7,12 @@ use bytes::Bytes;
 
 use super::salvage::{Remnant, remnants, with_placeholders};
 use super::unreadable::{UnreadableBlocks, UnreadableVersion};
-use crate::mvcc::gc::GcTask;
 use crate::mvcc::index::split_key::Key;
+use crate::mvcc::read::view::KEYS_PER_LOCK;
+use crate::mvcc::space::gc::GcTask;
 use crate::mvcc::stored_versions::block_at;
 use crate::mvcc::versions::block::{self, Block};
 use crate::mvcc::versions::entry::{Entry, Placeholder};
-use crate::mvcc::view::KEYS_PER_LOCK;
 use crate::mvcc::{GcPace, Persister, Revision};
 use crate::storage::{Batch, DamagedBlock, Error, Result, keys};
 

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use super::salvage::with_placeholders;
 use crate::mvcc::StoredRecord;
-use crate::mvcc::snapshot::{BLOCK, HEAD, parse_head};
+use crate::mvcc::persistence::snapshot::{BLOCK, HEAD, parse_head};
 use crate::mvcc::versions::block::Block;
 
 /// The ranges of revisions in which [`finish_skipping`](super::UnopenedStore::finish_skipping) would omit versions of

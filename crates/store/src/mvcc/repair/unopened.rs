@@ -13,8 +13,8 @@ use bytes::Bytes;
 
 use super::copies::{self, Span};
 use super::salvage::{intact_versions, reconstruct, with_placeholders};
-use crate::mvcc::restore::load_records;
-use crate::mvcc::snapshot::BLOCK;
+use crate::mvcc::persistence::restore::load_records;
+use crate::mvcc::persistence::snapshot::BLOCK;
 use crate::mvcc::versions::block::{self, Block};
 use crate::mvcc::versions::entry::Entry;
 use crate::mvcc::{Revision, StoredRecord, Version};

@@ -21,7 +21,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::cache::ClockCache;
 use super::pair::{self, PairHandle};
 use crate::mvcc::View;
-use crate::mvcc::version_reader::Caching;
+use crate::mvcc::read::version_reader::Caching;
 use crate::storage::Result;
 
 /// Typical size of a segment in bytes.

@@ -3,6 +3,7 @@
 mod delete;
 mod effect;
 mod lock;
+pub(super) mod write_budget;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,14 +17,14 @@ use self::lock::WriteLock;
 use super::digest::Terms;
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::Key;
-use super::version_reader::Caching;
 use super::versions::cache::compact_copy;
 use super::versions::checksums::Checksums;
 use super::versions::pair::{KeyValueRef, Pair, PairHandle};
 use super::versions::recent_versions::Slot;
 use super::versions::version::Version;
-use super::view::KEYS_PER_LOCK;
 use super::{EncodedStamp, Inner, KeyRange, KeyVisitor, Revision, Store, Versions, View, WriteBudget};
+use crate::mvcc::read::version_reader::Caching;
+use crate::mvcc::read::view::KEYS_PER_LOCK;
 use crate::storage::{Error, Result};
 
 impl Store {

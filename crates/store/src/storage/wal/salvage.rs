@@ -9,7 +9,7 @@
 //!   1 2 3 4 ░░░░░              the log may end anywhere
 //! ```
 //!
-//! The caller decides which snapshot is good enough (`raft/repair/mod.rs`).
+//! The caller decides which snapshot is good enough (`raft/recovery/repair/mod.rs`).
 
 use std::collections::BTreeMap;
 use std::io;
