@@ -45,7 +45,6 @@ use std::io;
 use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::type_config::alias::WatchReceiverOf;
 use pontoon_store::state::{Reader, SnapshotSource};
 use pontoon_store::storage::wal::Wal;
 use pontoon_store::threads;
@@ -302,14 +301,5 @@ impl Replica {
         threads::spawn_blocking(move || wal.close())
             .await
             .map_err(io::Error::other)?
-    }
-}
-
-/// Waits for the next change of a watched value. It does not return for an old change that a new receiver has
-/// not seen, or because Raft has stopped: callers wait in loops, which would otherwise spin.
-pub(super) async fn next_change<T: Send + Sync>(mut watched: WatchReceiverOf<Types, T>) {
-    drop(watched.borrow_and_update());
-    if watched.changed().await.is_err() {
-        std::future::pending().await
     }
 }

@@ -10,10 +10,11 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-use super::{Replica, next_change, probes};
+use super::{Replica, probes};
 use crate::journal::transitions::{Observation, Transitions};
 use crate::journal::{self, Id};
 use crate::raft::leadership::{Action, Event, Leader, Local};
+use crate::raft::view::next_change;
 use crate::raft::view::role;
 use crate::raft::{LogId, StoredMembership};
 

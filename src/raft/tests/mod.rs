@@ -41,8 +41,8 @@ use super::apply::state_machine::{StateMachine, StateMachineContext};
 use super::entry::new_log_id;
 use super::fatal_error::FatalErrorSignal;
 use super::log::log_store::LogStore;
-use super::replica::next_change;
 use super::snapshot::SnapshotStore;
+use super::view::next_change;
 use super::{CommandBytes, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Timing, Types};
 use crate::raft::resources::disk_space::DiskConfig;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
-use openraft::type_config::alias::InstantOf;
+use openraft::type_config::alias::{InstantOf, WatchReceiverOf};
 use tokio::time::Instant;
 
 use self::progress::Progress;
@@ -15,7 +15,6 @@ use crate::journal::{Id, Role};
 use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::membership::{Membership, MembershipStatus};
-use crate::raft::replica::next_change;
 use crate::raft::{LogId, Node, Raft, Types};
 
 /// Read-only access to the current state of Raft on this member.
@@ -166,5 +165,14 @@ impl RaftView {
             snapshot: index(metrics.snapshot),
             matched: matched.map(|(id, at)| (Id(id), index(at))).collect(),
         }
+    }
+}
+
+/// Waits for the next change of a watched value. It does not return for an old change that a new receiver has
+/// not seen, or because Raft has stopped: callers wait in loops, which would otherwise spin.
+pub(super) async fn next_change<T: Send + Sync>(mut watched: WatchReceiverOf<Types, T>) {
+    drop(watched.borrow_and_update());
+    if watched.changed().await.is_err() {
+        std::future::pending().await
     }
 }

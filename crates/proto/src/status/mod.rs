@@ -12,6 +12,7 @@ pub mod exposure;
 pub mod failover;
 pub mod health;
 pub mod member;
+mod member_snapshot;
 
 /// Formats milliseconds since the Unix epoch as the time of day in UTC.
 pub fn time_of_day(at: u64) -> String {

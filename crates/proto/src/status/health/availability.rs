@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::causes::{self, cannot_serve};
 use super::{Check, ClusterHealth, Finding, Reports, Verdict, names};
-use crate::status::cluster::MemberSnapshot;
 use crate::status::event::ProblemKind::{InboundBlocked, OutboundBlocked, Partitioned};
 use crate::status::event::{Id, Problem};
 use crate::status::member::{MemberStatus, reported_problems};
+use crate::status::member_snapshot::MemberSnapshot;
 
 pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
     let voters = Voters::of(reports);

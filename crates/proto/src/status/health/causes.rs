@@ -4,10 +4,10 @@
 //! respond or cannot serve. Those are merged, so that the operator gets one next step.
 
 use super::{Check, Finding, Reports};
-use crate::status::cluster::MemberSnapshot;
 use crate::status::event::ProblemKind::{CannotCommit, InboundBlocked, OutboundBlocked, Partitioned};
 use crate::status::event::{Id, ProblemKind};
 use crate::status::member::{DescribedProblem, reported_problems};
+use crate::status::member_snapshot::MemberSnapshot;
 
 /// A problem that a member has reported.
 struct Reported {

@@ -1,8 +1,8 @@
 //! Warns about members whose client port is open to other machines.
 
 use super::{Check, Finding};
-use crate::status::cluster::MemberSnapshot;
 use crate::status::exposure::{Exposure, RISKS, Risk};
+use crate::status::member_snapshot::MemberSnapshot;
 
 /// One finding for each risk that members have, or one that passed.
 pub fn exposure_findings(members: &[MemberSnapshot]) -> Vec<Finding> {

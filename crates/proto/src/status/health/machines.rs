@@ -1,8 +1,8 @@
 //! Members that are behind, and the disks, clocks and file descriptors of their machines.
 
 use super::{Check, ClusterHealth, Finding, MAX_USED_PERCENT, Reports};
-use crate::status::cluster::MemberSnapshot;
 use crate::status::member::{MemberStatus, reported_problems};
+use crate::status::member_snapshot::MemberSnapshot;
 
 /// A larger clock skew breaks certificate validation and makes logs hard to compare. The protocol does not
 /// depend on clocks.

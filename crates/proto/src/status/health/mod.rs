@@ -26,8 +26,8 @@ pub use self::exposure::exposure_findings;
 pub use self::finding::{Check, Finding, Verdict};
 pub use self::machines::{MAX_CLOCK_DIFFERENCE_S, MAX_FSYNC_MS, clock_warning};
 pub use self::space::MAX_USED_PERCENT;
-use super::cluster::MemberSnapshot;
 use super::member::MemberStatus;
+use super::member_snapshot::MemberSnapshot;
 
 /// The result of [`assess`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
