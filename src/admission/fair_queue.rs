@@ -33,7 +33,7 @@ const RESERVE: Fraction = Fraction(1, 8);
 const SLACK: Fraction = Fraction(1, 16);
 /// A client that holds no more of the reserve than this may use three quarters of it. That is enough for the TLS
 /// handshake and the connection of a probe.
-const NEWCOMER_COST: u64 = 256 << 10;
+const NEW_CLIENT_COST: u64 = 256 << 10;
 
 /// A client and one of its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -219,7 +219,7 @@ impl FairQueue {
     pub fn try_overdraw(&mut self, owner: Owner, demand: Demand) -> Option<Grant> {
         let Limits { headroom, slack, .. } = self.limits;
         // The largest uploads would fill the headroom, and then exhaust the memory.
-        let is_excluded = headroom > 0 && demand.is_arriving && demand.cost >= NEWCOMER_COST;
+        let is_excluded = headroom > 0 && demand.is_arriving && demand.cost >= NEW_CLIENT_COST;
         let excess = if is_excluded { 0 } else { headroom + slack };
         if self.used.shared + demand.cost <= self.limits.shared + excess {
             return Some(self.grant(demand, 0));
@@ -322,11 +322,11 @@ impl FairQueue {
         let free = self.limits.reserve.saturating_sub(self.used.reserved);
         let is_within_share = 4 * (by_connection + cost) + by_client <= free;
         let leaves = |share| cost + self.limits.reserve / share <= free;
-        let is_newcomer = by_client + cost <= NEWCOMER_COST;
+        let is_new_client = by_client + cost <= NEW_CLIENT_COST;
         let is_allowed = match demand.need {
             Need::Lasting => false,
             Need::Request => {
-                is_within_share && (cost <= SMALL_COST || leaves(2) || (is_newcomer && leaves(4)))
+                is_within_share && (cost <= SMALL_COST || leaves(2) || (is_new_client && leaves(4)))
             }
             Need::Finishing => leaves(2),
         };

@@ -41,10 +41,10 @@ impl Admission {
             let (free, limits) = pool.set_budget(budget, M::resident);
             cache_percent = budget.cache_percent(cache_percent, free, limits);
             memory.set_cache_percent(cache_percent);
-            let is_short = pool.stats().waiting > 0;
+            let has_waiters = pool.stats().waiting > 0;
             if sampled_at.elapsed() >= SAMPLE_INTERVAL {
                 sampled_at = Instant::now();
-                let accounts = if is_short {
+                let accounts = if has_waiters {
                     self.accounts()
                 } else {
                     BTreeMap::new()
@@ -55,7 +55,7 @@ impl Admission {
                     accounts[&id].evict("other connections need its memory");
                 }
             }
-            if is_short {
+            if has_waiters {
                 memory.release_freed();
                 tokio::time::sleep(SHORTAGE_INTERVAL).await;
             } else {

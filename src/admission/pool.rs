@@ -20,7 +20,7 @@ pub(super) type Warning = LogLimit<10>;
 pub struct Pool {
     state: Mutex<State>,
     /// Whether the shared part is used up.
-    is_short: AtomicBool,
+    is_exhausted: AtomicBool,
     /// Held by the one upload that may exceed the limits.
     finisher: Arc<tokio::sync::Mutex<()>>,
 }
@@ -71,7 +71,7 @@ impl Default for Pool {
     fn default() -> Pool {
         let pool = Pool {
             state: Mutex::default(),
-            is_short: AtomicBool::default(),
+            is_exhausted: AtomicBool::default(),
             finisher: Arc::default(),
         };
         pool.set_capacity(UNLIMITED);
@@ -115,8 +115,8 @@ impl Pool {
         self.lock().queue.limits
     }
 
-    pub(super) fn is_short(&self) -> bool {
-        self.is_short.load(Relaxed)
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.is_exhausted.load(Relaxed)
     }
 
     pub(super) fn is_critical(&self) -> bool {
@@ -262,8 +262,9 @@ impl Pool {
                 state.grow(grant.total());
             }
         }
-        let is_short = !state.waiters.is_empty() || state.queue.used().shared >= state.queue.limits.shared;
-        self.is_short.store(is_short, Relaxed);
+        let is_exhausted =
+            !state.waiters.is_empty() || state.queue.used().shared >= state.queue.limits.shared;
+        self.is_exhausted.store(is_exhausted, Relaxed);
         debug_assert_eq!(
             state.queue.has_waiting(),
             !state.waiters.is_empty(),

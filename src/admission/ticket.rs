@@ -240,7 +240,7 @@ impl Ticket {
     fn piece_demand(&self, bytes: usize) -> Option<Demand> {
         let copies = self.0.copies.load(Relaxed);
         let bytes = bytes as u64 * copies;
-        let is_covered = self.uncovered(self.0.unsent.load(Relaxed) + bytes) == 0;
+        let is_covered = self.unreserved(self.0.unsent.load(Relaxed) + bytes) == 0;
         (!is_covered).then(|| Demand::of(bytes).promise(copies > 1))
     }
 
@@ -276,7 +276,7 @@ impl Ticket {
         *self.0.next_piece.lock() = permit;
     }
 
-    fn uncovered(&self, unsent: u64) -> u64 {
+    fn unreserved(&self, unsent: u64) -> u64 {
         unsent.saturating_sub(Self::SMALL_BYTES + self.0.prepaid.load(Relaxed))
     }
 
@@ -293,12 +293,12 @@ impl Ticket {
             memory: None,
         };
         if total > Self::SMALL_BYTES {
-            unsent.memory = Some(Box::new(self.cover(self.uncovered(total).min(bytes))?));
+            unsent.memory = Some(Box::new(self.reserve_unsent(self.unreserved(total).min(bytes))?));
         }
         Ok(unsent)
     }
 
-    fn cover(&self, bytes: u64) -> Result<Permit, Error> {
+    fn reserve_unsent(&self, bytes: u64) -> Result<Permit, Error> {
         let mut response = self.0.response.lock();
         response.iter_mut().for_each(Permit::settle);
         let mut permit = self.take_piece().unwrap_or_else(|| self.account().no_memory());

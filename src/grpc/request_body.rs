@@ -115,7 +115,7 @@ impl RequestBody {
     /// Acquires the memory of a plain HTTP request, including a body of known length.
     pub async fn admit(&mut self) -> Result<(), Status> {
         self.scanner.left = self.size_hint().lower();
-        self.cover(self.scanner.left, None);
+        self.reserve(self.scanner.left, None);
         std::future::poll_fn(|cx| self.poll_admitted(cx)).await.map(drop)
     }
 
@@ -129,7 +129,7 @@ impl RequestBody {
 
     /// Returns `data` if there is memory for a message of `size` bytes. Otherwise, a wait begins.
     #[inline]
-    fn cover(&mut self, size: u64, data: Option<Bytes>) -> Option<Bytes> {
+    fn reserve(&mut self, size: u64, data: Option<Bytes>) -> Option<Bytes> {
         let held = self.covered;
         let head = std::mem::take(&mut self.head_bytes);
         let mut demand = self.grow_to(size, head);
@@ -287,7 +287,7 @@ impl Body for RequestBody {
             let data = match self.poll_client(cx) {
                 // A stream needs memory even before its first message, or if it has none.
                 Poll::Pending | Poll::Ready(None) if self.head_bytes > 0 => {
-                    self.cover(0, None);
+                    self.reserve(0, None);
                     continue;
                 }
                 Poll::Pending => return Poll::Pending,
@@ -316,7 +316,7 @@ impl Body for RequestBody {
             } else {
                 self.scanner.scan_plain(&data)
             };
-            if let Some(data) = self.cover(size, Some(data)) {
+            if let Some(data) = self.reserve(size, Some(data)) {
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
         }

@@ -253,7 +253,7 @@ impl Account {
 
     /// Whether demands for shared memory have to wait.
     pub fn is_memory_short(&self) -> bool {
-        self.pool(Resource::Memory).is_short()
+        self.pool(Resource::Memory).is_exhausted()
     }
 
     /// Counts bytes from the client. Those of a waiting request pile up without a permit.

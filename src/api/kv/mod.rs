@@ -314,8 +314,11 @@ impl Api {
         };
         let size = self.server.reader().txn_size(&request);
         let request = KvRequest::RequestTxn(request);
-        // Apply counts the compare.
-        let run: Run<_> = |api, read, reader| (api.read_decoded(read, reader).0, OpCounts::default());
+        let run: Run<_> = |api, read, reader| {
+            // Apply counts the compare, so counting it here would count it twice.
+            let (response, _counts) = api.read_decoded(read, reader);
+            (response, OpCounts::default())
+        };
         let read = Arc::new(Read { creds, request });
         match self.read(&read, size, ReadSize::Bulk, run).await {
             Err(error @ (Error::Repairing | Error::VersionDamaged)) => Err(status(error)),

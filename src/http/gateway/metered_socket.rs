@@ -61,7 +61,7 @@ impl<'a, S> MeteredSocket<'a, S> {
     }
 
     /// Acquires the memory for a message of `size` bytes, or begins to wait for it.
-    fn cover(&mut self, size: u64) {
+    fn reserve(&mut self, size: u64) {
         let is_step = !self.is_stream && self.covered > Ticket::SMALL_BYTES;
         let growth = (size - self.covered).max((self.covered / 4).min(MAX_STEP_BYTES));
         self.covered += growth;
@@ -102,7 +102,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<'_, S> {
             self.frames.scan(data);
             let size = self.frames.size.min(self.max_message_bytes);
             if size > self.covered {
-                self.cover(size);
+                self.reserve(size);
             }
             if self.wait.is_none() {
                 return Poll::Ready(Ok(()));

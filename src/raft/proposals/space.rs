@@ -128,7 +128,7 @@ pub struct SpaceLedger {
     state: Mutex<State>,
     /// Keeps an older measurement from replacing a newer one.
     measuring: Mutex<()>,
-    is_short: Notify,
+    shortage_signal: Notify,
 }
 
 #[derive(Default)]
@@ -153,7 +153,7 @@ impl SpaceLedger {
         }
         let mut state = self.state.lock();
         if let Some(shortage) = state.space.shortage(state.pending, growth) {
-            self.is_short.notify_one();
+            self.shortage_signal.notify_one();
             return Err(shortage);
         }
         state.pending.stored += growth.stored;
@@ -180,7 +180,7 @@ impl SpaceLedger {
 
     /// Resolves when a write was not admitted, so that a new measurement may help.
     pub async fn wait_short(&self) {
-        self.is_short.notified().await;
+        self.shortage_signal.notified().await;
     }
 }
 

@@ -48,7 +48,7 @@ struct Inner {
     taken: usize,
     memory: Permit,
     /// The pool refused more memory, so the queue must drain first.
-    is_short: bool,
+    is_out_of_memory: bool,
     /// Why the stream has ended.
     end: Option<Error>,
     /// An unsynced watcher is waiting for space.
@@ -60,16 +60,16 @@ struct Inner {
 impl Inner {
     /// The low watermark. Unsynced watchers continue once the queue has drained below it.
     fn low(&self) -> usize {
-        if self.is_short { 1 } else { self.limit / 2 }
+        if self.is_out_of_memory { 1 } else { self.limit / 2 }
     }
 
     /// Acquires the memory for the messages and for `more` bytes, unless that would mean waiting.
-    fn cover(&mut self, more: usize) -> bool {
+    fn try_reserve(&mut self, more: usize) -> bool {
         // The events are in the store too, so they do not need the pool's reserve.
         let needed = charge(self.bytes + self.taken + more);
-        let is_covered = self.memory.try_grow_to(Need::Lasting, needed);
-        self.is_short |= !is_covered && self.bytes > 0;
-        is_covered
+        let is_reserved = self.memory.try_grow_to(Need::Lasting, needed);
+        self.is_out_of_memory |= !is_reserved && self.bytes > 0;
+        is_reserved
     }
 
     fn release_unused(&mut self) {
@@ -77,7 +77,7 @@ impl Inner {
     }
 
     fn has_room(&mut self) -> bool {
-        self.bytes == 0 || (self.bytes < self.limit && self.cover(0))
+        self.bytes == 0 || (self.bytes < self.limit && self.try_reserve(0))
     }
 
     /// Adds a message, unless the stream has ended.
@@ -146,7 +146,7 @@ impl SendQueue {
                 limit: LIMIT,
                 taken: 0,
                 memory: ticket.account().no_memory(),
-                is_short: false,
+                is_out_of_memory: false,
                 end: None,
                 has_unsynced: false,
                 receiver: None,
@@ -211,9 +211,9 @@ impl SendQueue {
             return Err(Refusal::Full);
         }
         let size = messages.as_ref().iter().map(Message::size).sum();
-        if !inner.cover(size) {
+        if !inner.try_reserve(size) {
             inner.release_unused();
-            return Err(if inner.is_short {
+            return Err(if inner.is_out_of_memory {
                 Refusal::Full
             } else {
                 Refusal::NoMemory
@@ -247,7 +247,7 @@ impl SendQueue {
             inner.receiver = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let was_full = inner.is_short || inner.bytes >= inner.limit;
+        let was_full = inner.is_out_of_memory || inner.bytes >= inner.limit;
         let mut taken = Messages::new();
         let mut size = 0;
         while size < bytes
@@ -258,8 +258,11 @@ impl SendQueue {
             taken.push(message);
         }
         inner.bytes -= size;
+        // The connection still holds these messages, so their memory stays reserved until the next call.
         inner.taken = size;
-        inner.is_short &= inner.bytes > 0;
+        // An empty queue has returned all the memory that it can, so it may request more again.
+        inner.is_out_of_memory &= inner.bytes > 0;
+        // Unsynced watchers wait for the low watermark, so that each catch-up can add many events.
         let has_unsynced = inner.bytes < inner.low() && std::mem::take(&mut inner.has_unsynced);
         let room = was_full && inner.bytes < inner.limit;
         drop(inner);

@@ -111,7 +111,7 @@ impl Checkpoint {
             .filter(is_unverified)
             .cloned();
         let covered = verified.iter().map(|verified| {
-            let mut covered = cover(location, verified, listed_ms);
+            let mut covered = covered_timeline(location, verified, listed_ms);
             if let Some(earlier) = previous.and_then(|previous| previous.get(verified.timeline.id)) {
                 covered.keep_covering(earlier, verified);
             }
@@ -268,7 +268,7 @@ impl Period {
     }
 }
 
-fn cover(location: &Location, verified: &Verified<'_>, listed_ms: i64) -> CoveredTimeline {
+fn covered_timeline(location: &Location, verified: &Verified<'_>, listed_ms: i64) -> CoveredTimeline {
     let timeline = verified.timeline;
     let coverage = Coverage::of(timeline);
     let written = |it: &Timeline| it.mark.as_ref().map(|mark| mark.written_ms);

@@ -11,7 +11,7 @@
 //! A clone also has production's cluster ID, and may have its newest revision. The lock does not exclude it, as
 //! each cluster has its own. So an archiver continues a timeline only once the mark has stopped advancing.
 //!
-//! While production's archiver is down, there is no evidence, and the newcomer is admitted. Production then
+//! While production's archiver is down, there is no evidence, and the new cluster is admitted. Production then
 //! continues too, in a new timeline if necessary, and [readers require a choice](Location::rivals).
 
 use std::time::Duration;
@@ -57,7 +57,7 @@ pub enum Reason {
     )]
     Unrelated(ClusterId),
     #[error("the location belongs to timeline {0}, which went on after this cluster branched off")]
-    WentOn(TimelineId),
+    Continued(TimelineId),
     #[error(
         "the location belongs to timeline {0}, which has newer data than --restore-from gave this cluster"
     )]
@@ -73,13 +73,13 @@ impl From<Reason> for Refusal {
 }
 
 /// A cluster that needs a new timeline.
-pub(super) struct Newcomer<'a> {
+pub(super) struct NewCluster<'a> {
     pub cluster: ClusterId,
     pub origin: &'a Origin,
     pub start: &'a StreamStart,
 }
 
-impl Newcomer<'_> {
+impl NewCluster<'_> {
     /// Fails with a [`Refusal`] if the location is another cluster's.
     pub async fn admit(&self, archiver: &Archiver, location: &Location) -> Result<()> {
         self.check(location).map_err(Refusal::from)?;
@@ -106,20 +106,9 @@ impl Newcomer<'_> {
                 .last()
                 .map_or(Ok(()), |other| Err(Reason::Unrelated(other.id.cluster)));
         };
-        let went_on = |timeline: &&Timeline| {
-            // After a rollback, this cluster's own archiver renews the mark until it finds a late upload.
-            let marked = timeline.mark.as_ref().and_then(Mark::tip);
-            let is_own_mark = timeline.id.cluster == self.cluster
-                && marked.is_some_and(|tip| tip.last <= self.origin.branch_revision);
-            self.branched_ms()
-                < if is_own_mark {
-                    timeline.stamped_ms()
-                } else {
-                    timeline.complete_ms()
-                }
-        };
-        if let Some(timeline) = self.predecessors(location).filter(went_on).last() {
-            return Err(Reason::WentOn(timeline.id));
+        let predecessors = self.predecessors(location);
+        if let Some(timeline) = predecessors.filter(|it| self.continued_after_branch(it)).last() {
+            return Err(Reason::Continued(timeline.id));
         }
         let is_newer = |period: Period| period.last > self.origin.branch_revision;
         if self.restore().is_some_and(|it| it.expects_newest)
@@ -128,6 +117,20 @@ impl Newcomer<'_> {
             return Err(Reason::Newer(head.id));
         }
         Ok(())
+    }
+
+    /// Whether a timeline was still being written after this cluster branched off.
+    fn continued_after_branch(&self, timeline: &Timeline) -> bool {
+        // After a rollback, this cluster's own archiver renews the mark until it finds a late upload.
+        let marked = timeline.mark.as_ref().and_then(Mark::tip);
+        let is_own_mark = timeline.id.cluster == self.cluster
+            && marked.is_some_and(|tip| tip.last <= self.origin.branch_revision);
+        let last_activity_ms = if is_own_mark {
+            timeline.stamped_ms()
+        } else {
+            timeline.complete_ms()
+        };
+        last_activity_ms > self.branched_ms()
     }
 
     /// The timelines that must have ended before this cluster branched off.
@@ -175,7 +178,7 @@ pub(super) fn check_earlier_refusal(archiver: &Archiver, start: &StreamStart, id
     Ok(())
 }
 
-/// Whether a member was archived to this location without a restart since. Its cluster is then no newcomer.
+/// Whether a member was archived to this location without a restart since. Its cluster is then not new.
 pub(super) async fn was_archived(archiver: &Archiver, cluster: ClusterId) -> bool {
     let starts = report_to_all(&*archiver.cluster, cluster.0, None).await;
     starts
@@ -207,7 +210,7 @@ pub(super) async fn await_sole_writer(
     let is_later = start.is_some_and(|start| mark.complete_ms > start.time_ms);
     ensure!(
         !is_later || mark.tip().is_none_or(|tip| own.contains(&tip.last)),
-        Refusal::from(Reason::WentOn(id))
+        Refusal::from(Reason::Continued(id))
     );
     bail!("another archiver writes to timeline {id}: if this cluster is a clone, give it its own location")
 }

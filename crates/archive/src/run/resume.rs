@@ -9,7 +9,7 @@ use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::{FollowResponse, Parent, StreamStart};
 
 use super::cluster::{Changes, Member};
-use super::ownership::Newcomer;
+use super::ownership::NewCluster;
 use super::{Archiver, expiry, is_error};
 use crate::Archive;
 use crate::coverage::Coverage;
@@ -198,13 +198,13 @@ pub async fn find_origin(
         sequence: newest.unwrap_or(0).saturating_add(1),
         ..search.origin(why).await?
     };
-    let newcomer = Newcomer {
+    let new_cluster = NewCluster {
         cluster: id.cluster,
         origin: &origin,
         start: &search.start,
     };
     if !matches!(why, Some(Discontinuity::TakenOver)) {
-        newcomer.admit(archiver, &location).await?;
+        new_cluster.admit(archiver, &location).await?;
     }
     Ok((origin, all))
 }

@@ -70,7 +70,7 @@ pub(super) struct Measurement {
 }
 
 impl Measurement {
-    pub fn is_short(&self) -> bool {
+    pub fn needs_reclaiming(&self) -> bool {
         self.is_disk_low || self.exceeds(EAGER_PERCENT)
     }
 

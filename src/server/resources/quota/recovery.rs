@@ -47,7 +47,7 @@ impl Recovery {
         let Some(space) = self.measure() else {
             return;
         };
-        if space.is_short() {
+        if space.needs_reclaiming() {
             // A deferred collection must not cause an alarm, even without automatic recovery.
             let pace = if space.exceeds(100) {
                 GcPace::Full
@@ -95,8 +95,8 @@ impl Recovery {
     }
 
     fn collect_eagerly(&mut self, space: &Measurement) {
-        self.replica.reader().store().set_eager_gc(space.is_short());
-        if !space.is_short() {
+        self.replica.reader().store().set_eager_gc(space.needs_reclaiming());
+        if !space.needs_reclaiming() {
             self.is_shortage_recorded &= space.exceeds(RELIEVED_PERCENT);
         } else if !std::mem::replace(&mut self.is_shortage_recorded, true) {
             let cause = if space.is_disk_low {
@@ -115,7 +115,7 @@ impl Recovery {
 
     fn defragment_if_due(&mut self, space: &Measurement) {
         self.defragmentation.try_join_next();
-        if !space.is_short()
+        if !space.needs_reclaiming()
             || !self.defragmentation.is_empty()
             || !self
                 .policy
