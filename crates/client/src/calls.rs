@@ -89,9 +89,9 @@ calls! {
 
     /// Lists one page of the versions of a range, newest first. etcd responds with `UNIMPLEMENTED`.
     history(HistoryClient, list, ListHistoryRequest) -> ListHistoryResponse, Idempotent;
-    /// Summarizes one page of the revisions of a range. etcd and Pontoon 0.2.0 respond with `UNIMPLEMENTED`.
+    /// Summarizes one page of the revisions of a range. etcd responds with `UNIMPLEMENTED`.
     summarize_history(HistoryClient, summarize, SummarizeRequest) -> SummarizeResponse, Idempotent;
-    /// Measures the children of a prefix. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
+    /// Measures the children of a prefix. etcd responds with `UNIMPLEMENTED`.
     usage(DiagnosticsClient, usage, UsageRequest) -> UsageResponse, Idempotent;
     /// Finds the prefix that takes the most space. etcd and Pontoon 0.6.0 respond with `UNIMPLEMENTED`.
     largest_prefix(DiagnosticsClient, largest_prefix, LargestPrefixRequest) -> LargestPrefixResponse, Idempotent;
@@ -106,9 +106,9 @@ calls! {
     /// Finds the revision that was current at a time. etcd responds with `UNIMPLEMENTED`.
     revision_at(HistoryClient, revision_at, RevisionAtRequest) -> RevisionAtResponse, Idempotent;
 
-    /// Lists the heaviest clients of all members. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
+    /// Lists the heaviest clients of all members. etcd responds with `UNIMPLEMENTED`.
     clients(DiagnosticsClient, clients, ClientsRequest) -> ClientsResponse, Idempotent;
-    /// Resolves the aliases of archive locations. etcd and Pontoon 0.3.0 respond with `UNIMPLEMENTED`.
+    /// Resolves the aliases of archive locations. etcd responds with `UNIMPLEMENTED`.
     archives(DiagnosticsClient, archives, ArchivesRequest) -> ArchivesResponse, Idempotent;
 
     /// Revokes a lease.

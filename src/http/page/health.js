@@ -24,7 +24,7 @@ const isGrowth = (finding) => finding.data_after_revision > 0;
 
 /** Looks up the prefix for the finding that requests it. The samples have no keys, as anyone can read them. */
 export async function resolveLargestPrefix(gateway, sample) {
-  const finding = sample.findings?.find(({ data_after_revision: revision }) => revision !== undefined);
+  const finding = sample.findings.find(({ data_after_revision: revision }) => revision !== undefined);
   const { user, isRoot } = gateway;
   if (!finding || !(user || isRoot)) return (largest = null);
   const isCurrent = largest?.isGrowth === isGrowth(finding) && largest.user === user;
@@ -42,15 +42,8 @@ export const spaceOutlook = (sample) =>
 /** The finding of each archive location. */
 export const archives = (sample) => findings(sample).filter(({ check }) => check === "archive");
 
-/** During a rolling upgrade, the page can fail over to a member of 0.4.0. */
-const NO_FINDINGS = {
-  verdict: "warn",
-  found: "this member runs an earlier release, which reports no findings",
-  next: "select another member, or run pontoon doctor",
-};
-
 function findings(sample) {
-  return (sample.findings ?? [NO_FINDINGS]).map((finding) => {
+  return sample.findings.map((finding) => {
     let found = finding.found.replace(ALIAS, (alias) => locations[alias] ?? alias);
     const member = sample.members.find(({ id }) => id === finding.member);
     if (finding.check === "reach" && member) {

@@ -14,9 +14,8 @@ export function href(view, params = {}) {
 
 /** The view and the parameters in the address bar. */
 export function currentRoute() {
-  // 0.2.0 linked to the Raft view as #token=….
-  const hash = location.hash.replace(/^#token=/, "#/raft?token=");
-  const [, view = "overview", query = ""] = hash.match(/^#\/(overview|keys|changes|raft)(?:\?(.*))?$/) ?? [];
+  const [, view = "overview", query = ""] =
+    location.hash.match(/^#\/(overview|keys|changes|raft)(?:\?(.*))?$/) ?? [];
   const pairs = [...query.matchAll(/([^&=]+)=([^&]*)/g)].map(([, name, value]) => [name, decode(value)]);
   return { view, params: Object.fromEntries(pairs) };
 }

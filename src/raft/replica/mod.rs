@@ -70,7 +70,7 @@ use super::proposals::forwarded::ForwardedProposals;
 use super::read_index::ReadIndexBatcher;
 use super::snapshot::SnapshotStore;
 use super::view::RaftView;
-use super::{LogId, Raft, Timing, Types};
+use super::{LogId, Raft, Timing};
 use crate::journal::Journal;
 use crate::metrics::Metrics;
 use crate::raft::recovery::repair::{Agreement, OnlineRepair, Scrubber};

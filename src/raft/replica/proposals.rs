@@ -99,7 +99,6 @@ impl Proposals {
             stream,
             stored_bytes,
             memory_bytes,
-            marks_large,
             large,
             ..
         } = batch;
@@ -116,12 +115,6 @@ impl Proposals {
             .leader_id()
             .is_some_and(|leader| leader.node_id == self.me);
         let mut sizes = stored_bytes.into_iter().zip(memory_bytes);
-        // 0.4.0 does not repeat a refused command as a large one, so its commands get the whole limit.
-        let allowance = if marks_large {
-            Allowance::Small
-        } else {
-            Allowance::Large
-        };
 
         // All commands are queued before any is awaited, so that they can share an append.
         let batcher = &self.batcher;
@@ -141,7 +134,10 @@ impl Proposals {
                     let result = Box::pin(batcher.enqueue_large(stream, leader, command, applied)).await;
                     result.map(|result| (result, charge))
                 }
-                Ok(charge) => Ok((batcher.enqueue(stream, leader, command, allowance).await, charge)),
+                Ok(charge) => Ok((
+                    batcher.enqueue(stream, leader, command, Allowance::Small).await,
+                    charge,
+                )),
                 Err(shortage) => Err(ProposeError::NoSpace(shortage)),
             });
         }

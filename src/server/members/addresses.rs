@@ -182,18 +182,17 @@ async fn query_without_key(
 /// The URLs for the member that responded at `dialed`, unless its record has that URL.
 ///
 /// A host name may still resolve to an address that another member has taken over, so only the responder's
-/// own claim is evidence. 0.5.0 makes none, and gets the dialed URL unless that belongs to another member.
+/// own claim is evidence.
 fn new_urls<'a>(
     dialed: &'a String,
     reply: &'a peer::IdentifyReply,
     records: &[MemberRecord],
 ) -> Option<&'a [String]> {
     let owner = records.iter().find(|record| record.peer_urls.contains(dialed));
-    let dialed = std::slice::from_ref(dialed);
     match owner {
         Some(owner) if owner.id == reply.member_id => None,
-        _ if is_injected(InjectedBug::DialedUrlAdopted) => Some(dialed),
-        _ if reply.peer_urls.is_empty() => owner.is_none().then_some(dialed),
+        _ if is_injected(InjectedBug::DialedUrlAdopted) => Some(std::slice::from_ref(dialed)),
+        _ if reply.peer_urls.is_empty() => None,
         _ => Some(&reply.peer_urls),
     }
 }
@@ -228,7 +227,7 @@ mod tests {
             // The members have swapped their URLs.
             ("three", Some("three"), Some("three")),
             ("three", None, None),
-            ("new", None, Some("new")),
+            ("new", None, None),
         ] {
             let reply = peer::IdentifyReply {
                 member_id: 2,

@@ -539,7 +539,7 @@ async fn etcd_supports_revisions_but_not_times() {
     ] {
         assert_has(&cli.fails(line), "does not record history");
     }
-    assert_has(&cli.fails("history k --deletes"), "require Pontoon 0.3.0");
+    assert_has(&cli.fails("history k --deletes"), "does not record history");
     assert_has(&cli.ok(&format!("diff k000 --rev {revision}")).out, "\n-v\n");
     let revert = format!(
         "revert k --prefix --rev {revision} --keep-after {} --yes",

@@ -80,10 +80,10 @@ pub struct CommandError {
 }
 
 impl CommandError {
-    /// The error of a call that etcd and releases before 0.4.0 do not have.
+    /// The error of a call that etcd does not have.
     pub fn of_extension(error: ClientError, feature: &str) -> CommandError {
         if error.code() == Some(tonic::Code::Unimplemented) {
-            return CommandError::unsupported(format!("{feature} needs a member of Pontoon 0.4.0 or later"));
+            return CommandError::unsupported(format!("{feature} needs a member of Pontoon"));
         }
         error.into()
     }

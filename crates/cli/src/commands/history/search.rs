@@ -14,13 +14,10 @@ use pontoon_proto::pb::pontoon::client::{
 
 use super::canary::CanaryFilter;
 use super::filter::Filter;
-use super::{is_unimplemented, key_span, resolve, service_error};
+use super::{key_span, resolve, service_error};
 use crate::commands::KeyRange;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
-
-const CANNOT_SUMMARIZE: &str = "--summary and the filters require Pontoon 0.3.0 or later on the \
-                                server; upgrade it, or omit them";
 
 pub struct Search<'a> {
     context: &'a Context,
@@ -99,10 +96,8 @@ impl<'a> Search<'a> {
         };
         let mut found = SummarizeResponse::default();
         loop {
-            let page = match self.context.client.summarize_history(request.clone()).await {
-                Err(error) if is_unimplemented(&error) => return Err(CommandError::other(CANNOT_SUMMARIZE)),
-                page => page?,
-            };
+            let page = self.context.client.summarize_history(request.clone()).await;
+            let page = page.map_err(service_error)?;
             found.header = found.header.or(page.header);
             found.compact_revision = page.compact_revision;
             for summary in page.summaries {

@@ -200,7 +200,7 @@ pub struct KeyArgs {
 #[group(skip)]
 pub struct ReportArgs {
     /// Server process IDs, comma-separated; also reports their CPU time, memory and bytes written
-    #[arg(long, alias = "pid", value_name = "VALUE", value_delimiter = ',')]
+    #[arg(long, value_name = "VALUE", value_delimiter = ',')]
     pub pids: Vec<u32>,
     /// Also report per-second statistics
     #[arg(long)]

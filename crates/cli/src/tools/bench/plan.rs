@@ -316,7 +316,7 @@ mod tests {
         );
         assert_eq!(plan("range --keys 10 --key-space 10").unwrap().start_keys(), 1);
         assert!(plan("get --consistency s").unwrap().serializable);
-        assert_eq!(plan("put --pids 1,2 --pid 3").unwrap().pids, [1, 2, 3]);
+        assert_eq!(plan("put --pids 1,2 --pids 3").unwrap().pids, [1, 2, 3]);
         assert_eq!(plan("put --total 5").unwrap().length.end, End::Total(5));
     }
 
