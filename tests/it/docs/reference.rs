@@ -63,10 +63,9 @@ fn table(file: &str, head: &str) -> Vec<Vec<String>> {
         line.split('|').map(|cell| cell.trim().to_string()).collect()
     };
     let text = read(file);
-    let lines = text.lines().skip_while(|line| !line.starts_with(head));
-    lines
-        .skip(2)
-        .take_while(|line| line.starts_with('|'))
+    let tables = text.split("\n\n").filter(|block| block.starts_with(head));
+    tables
+        .flat_map(|table| table.lines().skip(2))
         .map(cells)
         .collect()
 }
@@ -214,7 +213,7 @@ fn every_setting_is_documented_with_its_default() {
 
 #[test]
 fn configurable_limits_are_documented_with_their_defaults() {
-    let rows = table(LIMITS, "| what |");
+    let rows = table(LIMITS, "| what | limit | setting");
     let defaults = defaults();
     assert!(rows.len() > 10, "{LIMITS} has only {rows:?}");
     for row in rows {
@@ -344,7 +343,7 @@ fn number_forms(number: u64) -> Vec<String> {
 
 #[test]
 fn documented_fixed_limits_match_the_code() {
-    let rows = [table(LIMITS, "| what |"), table(LIMITS, "| what | limit | etcd")].concat();
+    let rows = table(LIMITS, "| what |");
     for (what, file, name) in CONSTANTS {
         let row = rows.iter().find(|row| row[0].starts_with(what));
         let row = row.unwrap_or_else(|| panic!("{LIMITS} has no row {what:?}"));

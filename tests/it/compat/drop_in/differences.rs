@@ -1,47 +1,87 @@
-//! The intended differences, from the table of the reference page.
-
-use std::sync::LazyLock;
+//! The intended differences. Each has a row in the table of the reference page.
 
 const PAGE: &str = include_str!("../../../../docs/reference/drop-in.md");
 
-struct Row {
+/// The messages by which each side's part of a difference is recognized.
+struct Messages {
     title: &'static str,
-    /// The messages by which each side's part of the difference is recognized.
-    etcd: Vec<&'static str>,
-    pontoon: Vec<&'static str>,
+    etcd: &'static [&'static str],
+    pontoon: &'static [&'static str],
 }
 
-static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| {
-    let quoted = |cell: &'static str| cell.split('`').skip(1).step_by(2).collect();
-    let row = |line: &'static str| {
-        let [_, difference, etcd, pontoon, _reason, _] = Vec::from_iter(line.split('|'))[..] else {
-            return None;
-        };
-        Some(Row {
-            title: difference.split("**").nth(1)?.trim_end_matches('.'),
-            etcd: quoted(etcd),
-            pontoon: quoted(pontoon),
-        })
-    };
-    PAGE.lines().filter_map(row).collect()
-});
+const MESSAGES: [Messages; 3] = [
+    Messages {
+        title: "Missing commands",
+        etcd: &[
+            "etcd gateway",
+            "etcd grpc-proxy",
+            "etcdutl backup",
+            "etcdutl check v2store",
+            "etcdutl migrate",
+        ],
+        pontoon: &[],
+    },
+    Messages {
+        title: "Extensions",
+        etcd: &[
+            "conflicting environment variable",
+            "--count-only is only for",
+            "no proposal argument",
+            "bad member ID",
+            "strconv.ParseUint",
+            "Error: wal-dir",
+            "marshal unsupported",
+            "panic: runtime error",
+            "inappropriate ioctl",
+            "malformed comparison",
+            "required flag(s)",
+            "couldn't find local name",
+            "but missing from",
+            "failed to open database",
+            "--advertise-client-urls is required",
+            "cannot unmarshal",
+            "for flag -cors",
+        ],
+        pontoon: &[],
+    },
+    Messages {
+        title: "Mistakes that etcd passes over",
+        etcd: &[],
+        pontoon: &[
+            "unrecognized subcommand",
+            "malformed request",
+            "unexpected endkey",
+            "duplicated key",
+        ],
+    },
+];
 
 /// The row that explains a difference, given the error output of each program that has failed.
 pub fn explain(etcd: Option<&str>, pontoon: Option<&str>) -> Option<&'static str> {
     let has_any = |output: Option<&str>, messages: &[&str]| {
         output.is_some_and(|output| messages.iter().any(|message| output.contains(message)))
     };
-    let row = ROWS
+    let row = MESSAGES
         .iter()
-        .find(|row| has_any(etcd, &row.etcd) || has_any(pontoon, &row.pontoon));
-    row.map(|row| row.title)
+        .find(|row| has_any(etcd, row.etcd) || has_any(pontoon, row.pontoon));
+    row.map(|row| named(row.title))
 }
 
-/// The row for a difference that has no message.
+/// Checks that the page has a row with this title.
 pub fn named(title: &'static str) -> &'static str {
+    let mut titles = PAGE
+        .lines()
+        .filter_map(|line| line.strip_prefix("| **")?.split("**").next());
     assert!(
-        ROWS.iter().any(|row| row.title == title),
+        titles.any(|found| found.trim_end_matches(['.', ':']) == title),
         "the reference page has no row {title:?}"
     );
     title
+}
+
+#[test]
+fn every_message_belongs_to_a_documented_difference() {
+    for row in MESSAGES {
+        named(row.title);
+    }
 }
