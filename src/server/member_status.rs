@@ -97,7 +97,7 @@ impl StatusReporter {
         let fsync_p99_ms = trends.fsync_p99_ms(&counters.wal_syncs.cumulative());
         drop(trends);
         MemberStatus {
-            version: Some(concat!("pontoon ", env!("CARGO_PKG_VERSION")).to_string()),
+            version: Some(MemberStatus::VERSION.to_string()),
             feature_level: reader.feature_level(),
             growth,
             fsync_p99_ms,

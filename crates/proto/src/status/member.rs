@@ -114,6 +114,9 @@ pub struct MemberStatus {
 }
 
 impl MemberStatus {
+    /// The `version` of this release.
+    pub const VERSION: &str = concat!("pontoon ", env!("CARGO_PKG_VERSION"));
+
     /// Removes the keys, which a status has while authentication is disabled.
     pub fn hide_keys(&mut self) {
         for entry in &mut self.tail {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Check, ClusterHealth, Finding, Reports, names};
+use crate::status::member::MemberStatus;
 
 /// The features that `--max-feature-level` can hold back, each with its level.
 const FEATURES: [(u32, &str); 1] = [(7, "labels on writes, which undos need in order to stack")];
@@ -14,10 +15,15 @@ pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
 
 fn versions(reports: Reports<'_>) -> Option<Finding> {
     let all = BTreeSet::from_iter(reports.statuses().filter_map(|status| status.version.as_ref()));
-    if all.len() > 1 {
+    // 0.6.0 reports no version. A member that is still joining has no report at all.
+    let is_unversioned = |status: &MemberStatus| status.version.is_none() && status.run != 0;
+    let has_own = all.iter().any(|version| *version == MemberStatus::VERSION);
+    if all.len() > 1 || (has_own && reports.statuses().any(is_unversioned)) {
+        let earlier =
+            |status: &MemberStatus| is_unversioned(status).then(|| "an earlier release".to_string());
         return Some(Finding::warn(
             Check::Versions,
-            reports.each(|status| status.version.clone())?,
+            reports.each(|status| status.version.clone().or_else(|| earlier(status)))?,
             "finish the upgrade, one member at a time: mixed versions are meant for upgrades only",
         ));
     }

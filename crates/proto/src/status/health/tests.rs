@@ -102,6 +102,10 @@ fn each_reported_problem_gives_one_finding() {
             json!({"applied": 9000}),
             "warn lag: n1: 9000 entries behind; n2: 9000",
         ),
+        (
+            json!({"version": MemberStatus::VERSION}),
+            "warn versions: n1, n2: an earlier release; n3: pontoon",
+        ),
         (json!({"audit_reads": 1}), "warn audit: --audit-reads differs"),
         (archive(0, 0), "warn archive: a has no working archiver"),
         (
