@@ -126,18 +126,22 @@ async fn deployment_is_one_revision_that_spares_leases_and_one_command_undoes_it
         site.client.put(key, "1").await.unwrap();
     }
     Leases::new(&site.cli.endpoint).grant(LEASE, 600).await.unwrap();
-    site.client
-        .call(Request::Put(attach("app/worker", LEASE)))
-        .await
-        .unwrap();
+    for key in ["app/worker", "app/lock/7"] {
+        site.client.call(Request::Put(attach(key, LEASE))).await.unwrap();
+    }
     let before = site.values().await;
     let exported = site.cli.ok("export app/");
     assert_eq!(
         exported.out,
         "prefix: app/\nkeys:\n  app/db: \"1\"\n  app/db/host: \"1\"\n  app/old: \"1\"\n"
     );
-    assert_has(&exported.err, "left out 1 key with a lease");
-    site.save(&site.cli.ok("export app/ --with-leases").out);
+    assert_has(&exported.err, "left out 2 keys with a lease");
+    let with_leases = site.cli.ok("export app/ --with-leases").out;
+    assert!(
+        with_leases.contains("app/worker") && !with_leases.contains("app/lock"),
+        "{with_leases}"
+    );
+    site.save(&with_leases);
     assert_eq!(site.diff("").0, 0);
 
     let apply = site.save(
@@ -153,13 +157,13 @@ async fn deployment_is_one_revision_that_spares_leases_and_one_command_undoes_it
 update  app/db/host  1 -> 1.10
 create  app/new  no
 delete  app/old  1
-Plan to apply the file to revision 6: 1 to create, 1 to update, 1 to delete, 0 skipped
+Plan to apply the file to revision 7: 1 to create, 1 to update, 1 to delete, 0 skipped
 ";
     assert_eq!(plan.out, expected);
     assert_eq!(site.values().await, before);
 
     let applied = site.cli.ok(command_after(&plan.err, "To apply this plan"));
-    assert_has(&applied.out, "Applied 3 keys at revision 7");
+    assert_has(&applied.out, "Applied 3 keys at revision 8");
     assert_eq!(site.diff("").0, 0);
     assert_has(
         &site.cli.ok(&format!("{apply} --prune --yes")).err,
@@ -272,14 +276,62 @@ async fn one_undo_covers_an_interrupted_apply_and_its_repetition() {
         &site.cli.fails(&line),
         "The deployment stopped after 300 of 301 keys",
     );
+    site.cluster.kill(0);
+    site.cluster.set_flags(&[]);
+    site.cluster.restart(0).await;
+    site.client = site.cluster.client(0);
+    site.client.put(&keys[1], "theirs").await.unwrap();
 
-    site.save(&format!("{text}  k/last: v\n"));
     let repeated = site.cli.ok(&line);
-    assert_has(&repeated.err, "which stopped after 300 of 301 keys");
+    assert_has(&repeated.err, "which wrote 300 of 301 keys");
     assert_eq!(site.diff("").0, 0);
     site.cli
         .ok(command_after(&repeated.err, "To undo this deployment"));
+    let mut expected = before;
+    expected.insert(keys[1].clone().into(), "theirs".into());
+    assert_eq!(site.values().await, expected);
+}
+
+#[test]
+async fn undo_does_not_cover_an_incomplete_deployment_of_another_file() {
+    let mut site = Site::start(&[]).await;
+    let keys = long_keys(100);
+    let paused = PausedRevert::start(
+        &site.cli,
+        &format!("{} --in-batches --yes", site.save_keys(&keys, "v")),
+    );
+    site.client.put(&keys[99], "hotfix").await.unwrap();
+    paused.skips();
+    let before = site.values().await;
+
+    let apply = site.save(&(site.cli.ok("export k/").out + "  k/feature: on\n"));
+    let applied = site.cli.ok(&format!("{apply} --in-batches --yes"));
+    site.cli
+        .ok(command_after(&applied.err, "To undo this deployment"));
     assert_eq!(site.values().await, before);
+}
+
+#[test]
+async fn printed_commands_apply_only_the_reviewed_file_and_undo_a_large_prune() {
+    let mut site = Site::start(&[]).await;
+    for key in ["k/1", "k/2", "k/3", "other/1"] {
+        site.client.put(key, &"v".repeat(700_000)).await.unwrap();
+    }
+    let before = site.values().await;
+    let apply = site.save("prefix: k/\nkeys:\n  k/a: v\n");
+    let plan = site.cli.ok(&format!("{apply} --prune")).err;
+    let reviewed = command_after(&plan, "To apply this plan");
+    site.save("prefix: other/\nkeys:\n  other/a: v\n");
+    assert_has(
+        &site.cli.fails(reviewed),
+        "has changed since the plan was printed",
+    );
+
+    site.save(r#"{"prefix": "k/", "keys": {"k/a": "v"}}"#);
+    let applied = site.cli.ok(reviewed);
+    site.cli
+        .ok(command_after(&applied.err, "To undo this deployment"));
+    assert!(site.values().await == before);
 }
 
 #[test]

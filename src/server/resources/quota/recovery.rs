@@ -95,7 +95,10 @@ impl Recovery {
     }
 
     fn collect_eagerly(&mut self, space: &Measurement) {
-        self.replica.reader().store().set_eager_gc(space.needs_reclaiming());
+        self.replica
+            .reader()
+            .store()
+            .set_eager_gc(space.needs_reclaiming());
         if !space.needs_reclaiming() {
             self.is_shortage_recorded &= space.exceeds(RELIEVED_PERCENT);
         } else if !std::mem::replace(&mut self.is_shortage_recorded, true) {

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::count_keys;
 use super::key_file::{MAX_FILE_BYTES, Printer, Syntax};
 use super::pairs::Pairs;
+use super::revert::policy::is_lock;
 use crate::commands::KeyRange;
 use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
@@ -32,7 +33,7 @@ pub struct Args {
     /// Export the keys at this revision
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     rev: Option<i64>,
-    /// Also export keys that have a lease; apply creates them without one
+    /// Also export keys that have a lease, except locks; apply creates them without one
     #[arg(long)]
     with_leases: bool,
 }
@@ -50,7 +51,8 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let mut printer = Printer::new(syntax, &args.prefix);
     let mut left_out = 0;
     while let Some(pair) = pairs.next().await? {
-        if pair.lease == 0 || args.with_leases {
+        // Without its lease, a lock would be held forever.
+        if pair.lease == 0 || (args.with_leases && !is_lock(&pair.key, pair.lease)) {
             printer.add(&pair.key, &pair.value);
         } else {
             left_out += 1;
@@ -71,10 +73,12 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
         pairs.revision()
     );
     if left_out > 0 {
-        summary += &format!(
-            "; left out {} with a lease, which --with-leases includes",
-            count_keys(left_out)
-        );
+        let which = if args.with_leases {
+            "of locks and elections"
+        } else {
+            "with a lease, which --with-leases includes"
+        };
+        summary += &format!("; left out {} {which}", count_keys(left_out));
     }
     output::write(printer.finish().as_bytes())?;
     output::error_line(summary);

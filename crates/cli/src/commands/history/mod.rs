@@ -24,7 +24,7 @@ mod search;
 mod writers;
 
 use bytes::Bytes;
-use pontoon_client::ClientError;
+use pontoon_client::{ApiError, ClientError};
 use pontoon_proto::message;
 use serde_json::Value;
 use tonic::Code;
@@ -102,7 +102,10 @@ fn service_error(error: ClientError) -> CommandError {
 }
 
 fn compacted_error(revision: i64) -> CommandError {
-    CommandError::other(message::revision_compacted(revision, USE_THE_ARCHIVE))
+    CommandError {
+        api_error: Some(ApiError::Compacted),
+        ..CommandError::other(message::revision_compacted(revision, USE_THE_ARCHIVE))
+    }
 }
 
 /// Formats a count such as `1 key` or `2 keys`.

@@ -61,6 +61,25 @@ pub fn value_preview(pair: &KeyValue, style: Style) -> String {
     }
 }
 
+/// Such as "old -> new". Texts that differ only after their previews are shown from just before the difference.
+pub fn change_preview(old: &KeyValue, new: &KeyValue, style: Style) -> String {
+    let is_object = |pair: &KeyValue| kubernetes::describe(&pair.key, &pair.value).is_some();
+    if let Some((a, b)) = as_text(&old.value).zip(as_text(&new.value))
+        && let common @ PREVIEW_CHARS.. = a.chars().zip(b.chars()).take_while(|(a, b)| a == b).count()
+        && a != b
+        && !(style.hex || is_object(old) || is_object(new))
+    {
+        let excerpt = |text: &str| {
+            let mut chars = text.chars().skip(common - PREVIEW_CHARS / 3);
+            let shown = String::from_iter(chars.by_ref().take(PREVIEW_CHARS));
+            let end = if chars.next().is_some() { "..." } else { "" };
+            format!("...{}{end}", key_label(shown.as_bytes(), style))
+        };
+        return format!("{} -> {}", excerpt(a), excerpt(b));
+    }
+    format!("{} -> {}", value_preview(old, style), value_preview(new, style))
+}
+
 /// The `simple` format: aligned columns under a heading, or nothing if there are no changes.
 pub fn history_lines(changes: &[Change], with_keys: bool, style: Style) -> String {
     let mut rows = with_heading(&HEAD, changes.iter().map(|change| row(change, style)));
@@ -227,6 +246,18 @@ impl Printable for ListHistoryResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn preview_of_a_change_shows_the_difference() {
+        let [old, new] = ["prod-1", "test-9"].map(|host| KeyValue {
+            value: format!("{}host=db-{host}", "é".repeat(60)).into(),
+            ..KeyValue::default()
+        });
+        assert_eq!(
+            change_preview(&old, &new, Style::default()),
+            "...ééééééééhost=db-prod-1 -> ...ééééééééhost=db-test-9"
+        );
+    }
 
     #[test]
     fn version_without_a_stamp_shows_dashes() {

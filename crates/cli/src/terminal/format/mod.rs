@@ -19,7 +19,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 pub use cluster::{HexMembers, alarm_lines, alarm_name, member_lines};
 pub use endpoint::{EndpointHealth, EndpointResponse, PerEndpoint, size};
-pub use history::{as_text, history_lines, key_label, value_preview};
+pub use history::{as_text, change_preview, history_lines, key_label, value_preview};
 pub use history_labels::{LabelGroup, LabelGroups};
 pub use history_summary::summary_lines;
 pub(crate) use kv::json_kv;

@@ -1,9 +1,8 @@
 //! The label of a deployment's writes.
 //!
 //! A pipeline repeats an interrupted apply without any new option. One undo must still cover both runs, so the second
-//! run continues with the label of the first. The label has the number of planned writes, and the history shows how
-//! many of them were made. A run continues a deployment if it plans exactly the remainder, or has the same
-//! `--keep-after`.
+//! run continues with the label of the first. It does so on two pieces of evidence from that label: the file is the
+//! same, and the history has fewer writes than were planned.
 
 use std::fmt;
 
@@ -17,21 +16,25 @@ use crate::terminal::output;
 /// The search for an interrupted run reads this many pages of the prefix's history, of up to 1,000 revisions each.
 const MAX_SEARCHED_PAGES: usize = 20;
 
-/// Written as `apply-PLANNED-WRITES-NONCE`.
+/// Written as `apply-PLANNED-WRITES-DIGEST-NONCE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deployment {
     /// The revision of the state that the first run replaced.
     planned_at: i64,
     /// The size of the first run's plan.
     writes: usize,
+    /// A few bits of the file's digest. Anyone who may read one key sees the label, and more bits would let that user
+    /// confirm a guess at the other values.
+    digest: u16,
     nonce: u32,
 }
 
 impl Deployment {
-    pub fn new(planned_at: i64, writes: usize) -> Deployment {
+    pub fn new(planned_at: i64, writes: usize, digest: u64) -> Deployment {
         Deployment {
             planned_at,
             writes,
+            digest: digest as u16,
             nonce: rand::random(),
         }
     }
@@ -41,18 +44,13 @@ impl Deployment {
         let deployment = Deployment {
             planned_at: parts.next()?.parse().ok()?,
             writes: parts.next()?.parse().ok()?,
+            digest: u16::from_str_radix(parts.next()?, 16).ok()?,
             nonce: u32::from_str_radix(parts.next()?, 16).ok()?,
         };
         (deployment.to_string() == label).then_some(deployment)
     }
 
-    /// Whether this plan continues `earlier`, of which `written` keys were written.
-    fn continues(self, earlier: Deployment, written: usize) -> bool {
-        written < earlier.writes
-            && (written + self.writes == earlier.writes || self.planned_at == earlier.planned_at)
-    }
-
-    /// The latest deployment in the range, if this plan continues it and it can still be undone.
+    /// The latest deployment in the range, if it is an incomplete one of the same file, and can still be undone.
     pub async fn interrupted_run(
         self,
         client: &Client,
@@ -63,7 +61,8 @@ impl Deployment {
             range_end: range.range_end.clone(),
             ..SummarizeRequest::default()
         };
-        let Some(earlier) = latest(client, request.clone()).await? else {
+        let latest = latest(client, request.clone()).await?;
+        let Some(earlier) = latest.filter(|earlier| earlier.digest == self.digest) else {
             return Ok(None);
         };
         request.label = earlier.to_string();
@@ -84,11 +83,11 @@ impl Deployment {
                 break;
             }
         }
-        if !self.continues(earlier, written) {
+        if written >= earlier.writes {
             return Ok(None);
         }
         output::error_line(format!(
-            "Continuing the deployment {earlier}, which stopped after {written} of {} keys.",
+            "Continuing the deployment {earlier}, which wrote {written} of {} keys. The undo covers those too.",
             earlier.writes
         ));
         Ok(Some(earlier))
@@ -114,7 +113,7 @@ impl From<Deployment> for RunLabel {
             label: deployment
                 .to_string()
                 .parse()
-                .expect("the longest label has 55 characters"),
+                .expect("the longest label has 60 characters"),
             planned_at: deployment.planned_at,
             is_shared: false,
         }
@@ -123,7 +122,13 @@ impl From<Deployment> for RunLabel {
 
 impl fmt::Display for Deployment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "apply-{}-{}-{:08x}", self.planned_at, self.writes, self.nonce)
+        let Deployment {
+            planned_at,
+            writes,
+            digest,
+            nonce,
+        } = self;
+        write!(f, "apply-{planned_at}-{writes}-{digest:04x}-{nonce:08x}")
     }
 }
 
@@ -133,28 +138,11 @@ mod tests {
 
     #[test]
     fn longest_label_is_valid_and_only_the_exact_form_is_parsed() {
-        let longest = Deployment::new(i64::MAX, usize::MAX);
+        let longest = Deployment::new(i64::MAX, usize::MAX, u64::MAX);
         assert_eq!(
             Deployment::parse(RunLabel::from(longest).label.as_str()),
             Some(longest)
         );
         assert_eq!(Deployment::parse("apply-4-9-beef"), None);
-    }
-
-    #[test]
-    fn only_the_remainder_of_an_incomplete_deployment_continues_it() {
-        let earlier = Deployment::new(7, 300);
-        for (planned_at, writes, written, expected) in [
-            (9, 44, 256, true),
-            (7, 43, 256, true),
-            (9, 43, 256, false),
-            (7, 1, 300, false),
-            (9, 300, 300, false),
-        ] {
-            assert_eq!(
-                Deployment::new(planned_at, writes).continues(earlier, written),
-                expected
-            );
-        }
     }
 }

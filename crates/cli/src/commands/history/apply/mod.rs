@@ -54,6 +54,9 @@ pub struct Args {
     /// Skip keys that have changed after this revision, such as that of a plan you have reviewed
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     keep_after: Option<i64>,
+    /// Fail unless the file's keys and values have this digest, as in the command that a plan prints
+    #[arg(long, value_name = "HEX", value_parser = |text: &str| u64::from_str_radix(text, 16))]
+    digest: Option<u64>,
     /// Use as many transactions as the plan needs; the deployment is then not atomic
     #[arg(long)]
     in_batches: bool,
@@ -74,6 +77,14 @@ pub async fn run(
     context.require_simple_or_json()?;
     let client = &context.client;
     let file = KeyFile::read(&args.file)?;
+    let digest = file.digest();
+    if args.digest.is_some_and(|reviewed| reviewed != digest) {
+        return Err(CommandError::other(format!(
+            "{} has changed since the plan was printed, so nothing was written; to review a new plan, omit --digest, \
+             --keep-after and --yes",
+            args.file.display()
+        )));
+    }
     if args.prune {
         check_prune(context, &args, &file).await?;
     }
@@ -110,7 +121,7 @@ pub async fn run(
     let mut commands = CommandLines {
         same_plan: Line::new("apply", args.file.as_os_str().as_bytes(), global, cluster_id),
         revert: Line::new("revert", &prefix, global, cluster_id),
-        undo_options: if args.in_batches {
+        undo_options: if args.in_batches || preview.undo_needs_batches() {
             " --in-batches --yes"
         } else {
             " --yes"
@@ -120,9 +131,10 @@ pub async fn run(
     if args.prune {
         commands.same_plan.add(" --prune");
     }
-    commands
-        .same_plan
-        .add(&format!(" --keep-after {}", revisions.keep_after));
+    commands.same_plan.add(&format!(
+        " --keep-after {} --digest={digest:016x}",
+        revisions.keep_after
+    ));
     if let Some(label) = &global.write_label {
         commands
             .same_plan
@@ -135,7 +147,7 @@ pub async fn run(
         return Ok(ExitCode::SUCCESS);
     }
 
-    let new = Deployment::new(revisions.keep_after, writes);
+    let new = Deployment::new(revisions.keep_after, writes, digest);
     let label = match &global.write_label {
         Some(label) => RunLabel {
             label: label.clone(),

@@ -23,6 +23,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
+use sha2::{Digest, Sha256};
 
 pub use self::print::{Printer, Syntax};
 use super::differences::Difference;
@@ -58,6 +59,17 @@ impl KeyFile {
             (text, _, false) => parse::parse(&text),
             (_, _, true) => Err("the file is not valid UTF-8; save it in that encoding".to_string()),
         }
+    }
+
+    /// Identifies the keys and values, whatever the file's comments and layout are.
+    pub fn digest(&self) -> u64 {
+        let mut hash = Sha256::new();
+        let parts = self.pairs.iter().flat_map(|(key, value)| [key, value]);
+        for part in [&self.prefix].into_iter().chain(parts) {
+            hash.update((part.len() as u64).to_be_bytes());
+            hash.update(part);
+        }
+        u64::from_be_bytes(*hash.finalize().first_chunk().expect("SHA-256 has 32 bytes"))
     }
 
     /// The pairs, as a state to compare with the cluster's. It has no revisions.

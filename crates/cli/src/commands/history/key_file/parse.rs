@@ -142,7 +142,7 @@ impl<'a> Events<'a> {
             match &name[..] {
                 b"prefix" if fields.prefix.is_none() => fields.prefix = Some(self.value(&name)?),
                 b"keys" if fields.keys.is_none() => fields.keys = Some(self.entries()?),
-                b"prefix" | b"keys" => return Err(self.error(format!("duplicate field {}", quote(&name)))),
+                b"prefix" | b"keys" => return Err(self.error(format!("{} appears twice", quote(&name)))),
                 _ => return Err(self.error(format!("unknown field {}; {LAYOUT}", quote(&name)))),
             }
         }

@@ -176,7 +176,7 @@ fn mistakes_are_refused_with_their_line() {
             "prefix:\nkeys:\n  a: 1".into(),
             "line 1: the value of \"prefix\" is missing",
         ),
-        (with_keys("  app/a: 1\nkeys:\n"), "line 4: duplicate field"),
+        (with_keys("  app/a: 1\nkeys:\n"), "line 4: \"keys\" appears twice"),
         (
             with_keys("  app/a: 1\n  'app/a': 1"),
             "line 4: duplicate key \"app/a\", which is also on line 3",

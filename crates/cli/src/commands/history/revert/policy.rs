@@ -108,6 +108,6 @@ fn kubernetes_conflict(difference: &Difference) -> Option<Reason> {
 }
 
 /// etcd's locks and elections name each key after its lease.
-fn is_lock(key: &[u8], lease: i64) -> bool {
+pub fn is_lock(key: &[u8], lease: i64) -> bool {
     lease != 0 && key.ends_with(&lease_key(&Bytes::from_static(b"/"), lease))
 }

@@ -22,6 +22,8 @@ pub struct Preview {
     pub whole_plan: Option<Batch>,
     /// See [`UndoId::after`](super::undo_id::UndoId::after).
     pub undoes_after: i64,
+    /// The approximate size of a request that takes the plan back.
+    undo_bytes: usize,
     /// Whether each write needs its own revision. A Kubernetes watch that is resumed after one object would miss
     /// the others of its revision.
     pub one_by_one: bool,
@@ -46,6 +48,11 @@ impl Preview {
         };
         preview.one_by_one = cautions::check_kubernetes(context, scope, &preview.totals).await?;
         Ok(preview)
+    }
+
+    /// A plan that deletes or replaces large values is much smaller than its undo.
+    pub fn undo_needs_batches(&self) -> bool {
+        self.undo_bytes > DEFAULT_REQUEST_BYTES
     }
 
     /// For a plan whose keys are all skipped.
@@ -93,6 +100,7 @@ impl Preview {
 async fn print_steps(context: &Context, scope: &Scope, plan: &mut Plan<'_>) -> Result<Preview, CommandError> {
     let mut totals = Totals::default();
     let mut whole_plan = Some(Batch::default());
+    let mut undo_bytes = 0;
     let mut undoes_after = if matches!(scope.target, Target::Backup(_)) {
         0
     } else {
@@ -101,6 +109,12 @@ async fn print_steps(context: &Context, scope: &Scope, plan: &mut Plan<'_>) -> R
     while let Some(step) = plan.next().await? {
         report::add_step(context, &mut totals, &step, plan.revisions())?;
         let Some(write) = Write::of(&step) else { continue };
+        let undo = Write {
+            value: step.difference.now.map(|pair| pair.value),
+            key: write.key.clone(),
+            ..write
+        };
+        undo_bytes += undo.bytes();
         undoes_after = undoes_after.min(step.current_until);
         if let Some(batch) = &mut whole_plan {
             batch.add(write);
@@ -112,6 +126,7 @@ async fn print_steps(context: &Context, scope: &Scope, plan: &mut Plan<'_>) -> R
         totals,
         whole_plan,
         undoes_after,
+        undo_bytes,
         one_by_one: false,
     })
 }

@@ -20,7 +20,7 @@ use crate::kubernetes::keys::{DEFAULT_PREFIX, Place};
 use crate::kubernetes::{Object, Unreadable};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit};
-use crate::terminal::format::{OutputFormat, json_kv, key_label, value_preview};
+use crate::terminal::format::{OutputFormat, change_preview, json_kv, key_label, value_preview};
 use crate::terminal::output;
 use crate::terminal::shown::shown;
 
@@ -156,7 +156,13 @@ pub fn add_step(
     };
     let (action, detail) = match step.action {
         Action::Create => ("create", preview(then)),
-        Action::Update => ("update", format!("{} -> {}", preview(now), preview(then))),
+        Action::Update => {
+            let (old, new) = now
+                .as_ref()
+                .zip(then.as_ref())
+                .expect("an update has both states");
+            ("update", change_preview(old, new, context.style))
+        }
         Action::Delete => ("delete", preview(now)),
         Action::Skip(Reason::Overwritten) => ("skip", "changed by another author".to_string()),
         Action::Skip(Reason::HasLease | Reason::NewLease) => ("skip", "has a lease".to_string()),

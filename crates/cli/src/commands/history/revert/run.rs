@@ -184,6 +184,15 @@ impl Run<'_> {
         let result = batches::in_batches(writer, batches, applied, on_skip).await;
         result.map_err(|mut error| {
             let total = count_keys(writes);
+            // Both printed commands read the revision that is gone, whereas a new plan needs only the file.
+            if self.scope.is_file() && error.api_error == Some(Error::Compacted) {
+                error.message = format!(
+                    "the deployment stopped after {} of {total}, because the history was compacted, so it cannot be \
+                     undone either; to finish it, run the command again, without --keep-after",
+                    applied.keys
+                );
+                return error;
+            }
             error.message += &format!(
                 "\nThe {noun} stopped after {} of {total}. To resume: {resume}",
                 applied.keys
