@@ -90,6 +90,7 @@ impl Restore {
         let file = backup::open_input(&self.file, scratch)?;
         match Backup::read_file(file, self.skip_hash_check, RestoreSummary::of) {
             Err(error @ OpenError::NoChecksum) => bail!("{error}: use --skip-hash-check to accept it"),
+            Err(OpenError::Io(error)) => Err(error.into()),
             opened => Ok(opened?),
         }
     }

@@ -116,7 +116,13 @@ impl Backup {
         } else if !skip_hash_check {
             // A truncated backup has no checksum either, and skipping the check would not help.
             Database::open((file, size))?;
-            return Err(OpenError::NoChecksum);
+            // Only a whole database without any trailer is a file from a data directory.
+            let is_whole = size % SECTOR == 0;
+            return Err(if is_whole {
+                OpenError::NoChecksum
+            } else {
+                OpenError::Checksum
+            });
         }
         let parse = || -> io::Result<(Backup, T)> {
             let database = Database::open((file.try_clone()?, size))?;

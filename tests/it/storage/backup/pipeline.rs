@@ -55,6 +55,14 @@ async fn backup_passes_through_gzip_and_errors_name_their_cause() {
             "head -c 20480 backup.db | pontoon snapshot restore -",
             "truncated",
         ),
+        (
+            "head -c -1 backup.db | pontoon snapshot status -",
+            "damaged or truncated",
+        ),
+        (
+            "(cat backup.db; echo) | pontoon snapshot restore -",
+            "damaged or truncated",
+        ),
         ("true | pontoon snapshot restore -", "it is empty"),
         ("yes | pontoon snapshot status -", "it is not a backup"),
         ("pontoon revert k --from named", "Is a directory"),
@@ -67,4 +75,26 @@ async fn backup_passes_through_gzip_and_errors_name_their_cause() {
         assert!(!has_succeeded && output.contains(cause), "{script}: {output}");
         assert!(!output.contains("--skip-hash-check"), "{script}: {output}");
     }
+}
+
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn cluster_that_was_restored_from_a_pipe_serves_and_has_nothing_to_compact() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.client(0).put("k", "v").await.unwrap();
+    assert!(shell(&cluster, "pontoon snapshot save - > backup.db").0);
+    cluster.kill(0);
+    let (name, dir) = (&cluster.members[0].name, cluster.members[0].data_dir());
+    std::fs::remove_dir_all(&dir).unwrap();
+    let restore = format!(
+        "cat backup.db | pontoon snapshot restore - --name {name} --data-dir '{}'",
+        dir.display()
+    );
+    assert!(shell(&cluster, &restore).0);
+    cluster.restart(0).await;
+    let (has_succeeded, output) = shell(&cluster, "pontoon get k; pontoon compaction --keep 1h");
+    assert!(
+        has_succeeded && output.starts_with("k\nv\nnothing to compact"),
+        "{output}"
+    );
 }

@@ -5,11 +5,14 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::revision_at_response::Outcome;
 use pontoon_proto::pb::pontoon::client::{RevisionAtRequest, RevisionAtResponse};
 
+use super::revert::history::Records;
 use super::{USE_THE_ARCHIVE, service_error};
+use crate::commands::KeyRange;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -71,12 +74,19 @@ pub async fn start_of_period(context: &Context, period: Duration) -> Result<Opti
             Ok(Some(found.revision))
         }
         Outcome::Found | Outcome::Compacted => Ok(None),
+        // A restored cluster starts at a revision without a time, and is compacted there.
+        Outcome::NotRecorded if found.revision <= compacted_revision(context).await? => Ok(None),
         Outcome::NotRecorded => Err(CommandError::other(format!(
             "the revisions up to {0} have no recorded time, so their age is unknown; to discard them, run pontoon \
              compaction {0}",
             found.revision
         ))),
     }
+}
+
+async fn compacted_revision(context: &Context) -> Result<i64, CommandError> {
+    let (_, compacted) = Records::of(&context.client, &KeyRange::of_prefix(Bytes::new())).await?;
+    Ok(compacted)
 }
 
 fn before_first_write(time: Time) -> CommandError {
