@@ -14,8 +14,8 @@ const KEPT_COUNTS: usize = 12;
 const KEPT_HOT_KEYS: usize = 64;
 const SHOWN_COUNTS: usize = 5;
 const SHOWN_HOT_KEYS: usize = 10;
-/// A key is not shown if the heaviest one has this many times its weight.
-const MAX_WEIGHT_RATIO: u64 = 100;
+/// A key needs this share of the requests or of the bytes. Below it, one sampled call could make a key look hot.
+const SIGNIFICANT_PERCENT: u64 = 2;
 /// A folder is not shown if a name within it has this share of its weight.
 const DOMINANT_PERCENT: u64 = 80;
 
@@ -124,15 +124,16 @@ impl ClientTable {
     /// The heaviest clients, with only the counts that a person needs.
     pub fn summarize(self, count: usize) -> Heaviest {
         let mut heaviest = self.heaviest(count);
+        let methods = Vec::from_iter(heaviest.clients.iter().flat_map(|row| row.methods.clone()));
+        keep_significant(&mut heaviest.hot_keys, &methods, SHOWN_HOT_KEYS);
         for row in &mut heaviest.clients {
             let all = row.keys.clone();
             row.keys
                 .retain(|folder| !all.iter().any(|other| dominates(other, folder)));
-            keep_significant(&mut row.keys, SHOWN_COUNTS);
+            keep_significant(&mut row.keys, &row.methods, SHOWN_COUNTS);
             row.methods.truncate(SHOWN_COUNTS);
             row.errors.truncate(SHOWN_COUNTS);
         }
-        keep_significant(&mut heaviest.hot_keys, SHOWN_HOT_KEYS);
         heaviest
     }
 }
@@ -170,11 +171,13 @@ fn dominates(inner: &CallCount, folder: &CallCount) -> bool {
     is_within && 100 * weight_of(inner) >= DOMINANT_PERCENT * weight_of(folder)
 }
 
-/// `counts` are heaviest first.
-fn keep_significant(counts: &mut Vec<CallCount>, limit: usize) {
-    let heaviest = counts.first().map_or(0, weight_of);
-    counts.retain(|count| weight_of(count) * MAX_WEIGHT_RATIO >= heaviest);
-    counts.truncate(limit);
+/// `keys` are heaviest first. `methods` count all calls that they are a part of.
+fn keep_significant(keys: &mut Vec<CallCount>, methods: &[CallCount], limit: usize) {
+    let requests: u64 = methods.iter().map(|method| method.requests).sum();
+    let bytes: u64 = methods.iter().map(|method| method.bytes).sum();
+    let is_significant = |part: u64, whole: u64| 100 * part >= SIGNIFICANT_PERCENT * whole;
+    keys.retain(|key| is_significant(key.requests, requests) || is_significant(key.bytes, bytes));
+    keys.truncate(limit);
 }
 
 pub(super) fn weight_of(count: &CallCount) -> u64 {

@@ -46,3 +46,45 @@ impl Account {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::admission::Admission;
+
+    #[test]
+    fn sample_estimates_a_hot_key_and_invents_no_other() {
+        let admission = Arc::new(Admission::default());
+        for _ in 0..40 {
+            let account = Account::open(&admission, "client");
+            for number in 0..600 {
+                let key = if number % 2 == 0 {
+                    "hot".to_string()
+                } else {
+                    format!("key{number}")
+                };
+                account.tally().requests.add(1);
+                account.count_call(
+                    "Range",
+                    [key.as_bytes(), b""],
+                    Load {
+                        requests: 1,
+                        bytes: 99,
+                    },
+                );
+            }
+        }
+        let [hot] = admission
+            .take_activity()
+            .summarize(1)
+            .hot_keys
+            .try_into()
+            .unwrap();
+        assert!(
+            hot.name == "hot" && hot.requests.abs_diff(12_000) < 1200,
+            "{hot:?}"
+        );
+    }
+}

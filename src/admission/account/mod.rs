@@ -84,9 +84,10 @@ impl Account {
 
     /// `name` is the common name in the client's certificate.
     pub fn open_named(admission: &Arc<Admission>, address: &str, name: &str) -> Account {
+        let id = admission.last_account.fetch_add(1, Relaxed);
         let inner = Arc::new(Inner {
             admission: admission.clone(),
-            id: admission.last_account.fetch_add(1, Relaxed),
+            id,
             name: name.chars().take(MAX_NAME_CHARS).collect(),
             address: address.to_string(),
             user: Mutex::default(),
@@ -100,7 +101,8 @@ impl Account {
             read_time: AtomicU64::default(),
             bursts: AtomicU32::default(),
             tally: Tally::default(),
-            sampled_calls: AtomicU64::default(),
+            // Connections that send the same calls must not have the same ones sampled.
+            sampled_calls: hash(id).into(),
             is_evicted: AtomicBool::default(),
             connection: AtomicWaker::new(),
         });

@@ -81,7 +81,7 @@ pub fn describe(largest: Option<&KeyUsage>, is_growth: bool) -> String {
         ("retains", "data")
     };
     let Some(usage) = largest else {
-        return format!("no prefix has {MIN_SHARE_PERCENT}% of the {whole}");
+        return format!("no prefix that you may read has {MIN_SHARE_PERCENT}% of the {whole}");
     };
     format!(
         "{} {verb} {} (versions: {}), of which {} is live (keys: {})",

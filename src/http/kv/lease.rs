@@ -21,7 +21,7 @@ impl KvEndpoint {
     /// The lease to attach: a given one, a new one, or 0 for none.
     pub(super) async fn lease(&self, request: &KvRequest) -> Result<i64, Status> {
         if let Some(id) = request.query.get("lease") {
-            return parse_id(id);
+            return parse_id(id).ok_or_else(message::bad_lease_id);
         }
         let Some(ttl) = request.number("ttl")? else {
             return Ok(0);
@@ -41,7 +41,10 @@ impl KvEndpoint {
 
     /// Renews a lease only while the key has it. A client whose key was deleted or taken over must find out.
     pub(super) async fn renew(&self, request: &KvRequest, body: RequestBody) -> KvResult {
-        let id = parse_id(request.query.get("renew").unwrap_or_default())?;
+        let id = request.query.get("renew").and_then(parse_id);
+        let id = id.ok_or_else(|| {
+            Status::invalid_argument("renew= must be the lease ID from the header Pontoon-Lease")
+        })?;
         if !read_body(body, self.limit).await?.is_empty() {
             return Err(Status::invalid_argument(
                 "renew writes no value: send no body, or use lease= to write one",
@@ -77,8 +80,8 @@ impl KvEndpoint {
     }
 }
 
-fn parse_id(text: &str) -> Result<i64, Status> {
-    i64::from_str_radix(text, 16).map_err(|_| message::bad_lease_id())
+fn parse_id(text: &str) -> Option<i64> {
+    i64::from_str_radix(text, 16).ok()
 }
 
 pub(super) fn set_lease_header(headers: &mut HeaderMap, id: i64) {

@@ -143,7 +143,7 @@ async fn doctor_forecasts_the_full_quota_and_names_the_growing_prefix_instead_of
             .unwrap();
     }
     let write = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             client
                 .put(&format!("logs/web/{number:x}"), &"v".repeat(20_000))
                 .await

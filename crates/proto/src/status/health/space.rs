@@ -3,8 +3,6 @@
 //! All members hold the same data, so they usually run short together. They then share one finding, and once writes
 //! are refused, that refusal is the only finding.
 
-use std::time::Duration;
-
 use bytesize::ByteSize;
 
 use super::{Check, ClusterHealth, Finding, Reports, Verdict, names};
@@ -18,10 +16,10 @@ const MIN_FREE_DISK: u64 = 1 << 30;
 const LOG_FLOOR: u64 = 32 << 20;
 const HOUR_S: u64 = 3600;
 const DAY_S: u64 = 24 * HOUR_S;
-/// A forecast causes a warning only if it reaches at most this many times as far as it was measured.
-const MAX_EXTRAPOLATION: u64 = 100;
+/// A forecast beyond an hour causes a warning only if it reaches at most this many times as far as it was measured.
+const MAX_WARNING_EXTRAPOLATION: u64 = 100;
 /// A forecast that reaches further is left out.
-const MAX_FORECAST_S: u64 = 365 * DAY_S;
+const MAX_EXTRAPOLATION: u64 = 10_000;
 
 pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
     let forecast = Forecast::earliest(reports);
@@ -78,15 +76,14 @@ impl Forecast {
             .saturating_mul(HOUR_S)
             .checked_div(growth.bytes_per_hour)?;
         // Automatic compaction runs at least hourly, and may end the growth.
-        let horizon_s = if status.resources.auto_compaction == Some(true) {
-            HOUR_S
-        } else {
-            DAY_S
+        let horizon_s = match status.resources.auto_compaction {
+            Some(true) => HOUR_S,
+            _ => (MAX_WARNING_EXTRAPOLATION * growth.period_s).clamp(HOUR_S, DAY_S),
         };
-        (left_s <= MAX_FORECAST_S).then_some(Forecast {
+        (left_s <= MAX_EXTRAPOLATION * growth.period_s).then_some(Forecast {
             growth,
             left_s,
-            is_urgent: left_s <= horizon_s.min(MAX_EXTRAPOLATION * growth.period_s),
+            is_urgent: left_s <= horizon_s,
         })
     }
 }
@@ -124,8 +121,12 @@ fn add_outlook(finding: &mut Finding, reports: Reports<'_>, forecast: Option<For
 
 /// A duration in a single unit, rounded down.
 fn about(seconds: u64) -> String {
-    let unit = [DAY_S, HOUR_S, 60].into_iter().find(|unit| seconds >= 2 * unit);
-    crate::duration::format(Duration::from_secs(seconds - seconds % unit.unwrap_or(1)))
+    let units = [(DAY_S, "days"), (HOUR_S, "h"), (60, "min")];
+    let (unit_s, name) = units
+        .into_iter()
+        .find(|(unit_s, _)| seconds >= 2 * unit_s)
+        .unwrap_or((1, "s"));
+    format!("{} {name}", seconds / unit_s)
 }
 
 fn usage(reports: Reports<'_>) -> Option<Finding> {

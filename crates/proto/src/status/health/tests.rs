@@ -165,11 +165,12 @@ fn full_store_is_one_finding_that_requests_the_largest_prefix() {
 #[test]
 fn forecast_warns_only_if_it_is_near_and_measured_for_long_enough() {
     for (gib_per_hour, period_s, auto_compaction, verdict, left) in [
-        (1, 3600, false, Verdict::Ok, "3days"),
-        (9, 3600, false, Verdict::Warn, "10h"),
-        (9, 60, false, Verdict::Ok, "10h"),
-        (9, 3600, true, Verdict::Ok, "10h"),
-        (900, 15, true, Verdict::Warn, "6m"),
+        (1, 3600, false, Verdict::Ok, "3 days"),
+        (9, 3600, false, Verdict::Warn, "10 h"),
+        (9, 60, false, Verdict::Ok, "10 h"),
+        (9, 3600, true, Verdict::Ok, "10 h"),
+        (900, 15, true, Verdict::Warn, "6 min"),
+        (135, 15, false, Verdict::Warn, "40 min"),
     ] {
         let growth = json!({"bytes_per_hour": gib_per_hour * GIB, "period_s": period_s, "after_revision": 7});
         let fields = json!({"bytes": 10 * GIB, "growth": growth, "auto_compaction": auto_compaction});
