@@ -46,7 +46,11 @@ async fn quorum_check_warns_and_then_fails_as_members_die() {
     let mut cluster = Cluster::start(3).await;
     let endpoint = cluster.members[0].client_url.clone();
     let dir = cluster.dir().join("new");
-    let (findings, code) = doctor(&endpoint, &[]);
+    // Members count their open files every few seconds.
+    let (findings, code) = wait_for(PATIENCE, "the count of open files", || async {
+        Some(doctor(&endpoint, &[])).filter(|(findings, _)| findings.contains_key("open"))
+    })
+    .await;
     for check in [
         "quorum", "reach", "leader", "election", "serving", "health", "lag", "alarms", "versions", "clocks",
         "open",
@@ -252,9 +256,9 @@ async fn only_a_prefix_with_a_large_share_is_named() {
             |number| format!("{}{number}", ["cfg/", "job:", "job:"][number as usize % 3]),
             "job: retains",
         ),
-        (|number| number.to_string(), "no prefix has"),
+        (|number| number.to_string(), "no prefix that"),
         (|number| format!("app/user{number}"), "app/user retains"),
-        (|number| format!("{:x}-{number}", number % 16), "no prefix has"),
+        (|number| format!("{:x}-{number}", number % 16), "no prefix that"),
     ];
     for (key, expected) in cases {
         let cluster = Cluster::start_with(1, &["--quota-backend-bytes=2MiB"]).await;
@@ -265,7 +269,8 @@ async fn only_a_prefix_with_a_large_share_is_named() {
             number += 1;
         }
         let (findings, _) = doctor(&cluster.members[0].client_url, &[]);
-        assert!(findings["largest"].1.starts_with(expected), "{findings:#?}");
+        let cause = format!("; {expected}");
+        assert!(findings["alarms"].1.contains(&cause), "{findings:#?}");
     }
 }
 

@@ -234,7 +234,7 @@ async fn advice_at_the_quota_warns_that_compaction_ends_an_undo() {
     let findings: Vec<Value> =
         serde_json::from_slice(&cli.command("doctor -w json").output().unwrap().stdout).unwrap();
     let advice = findings.iter().map(|finding| finding["next"].as_str().unwrap());
-    let compactions = Vec::from_iter(advice.filter(|next| next.contains("and compact")));
+    let compactions = Vec::from_iter(advice.filter(|next| next.contains("pontoon compaction")));
     assert!(!compactions.is_empty(), "{findings:?}");
     for next in compactions {
         assert_has(next, "history that an undo needs");
