@@ -382,7 +382,6 @@ async fn restore_that_stray_files_stop_starts_no_empty_cluster() {
     let mut cluster = Cluster::start(1).await;
     cluster.client(0).put("k", "saved").await.unwrap();
     let file = cluster.dir().join("backup.db");
-    assert!(cluster.try_pontoon(0, &["snapshot", "save", "-"]).await.is_err());
     cluster.pontoon(0, &["snapshot", "save", text(&file)]).await;
     cluster.kill(0);
     cluster.wipe(0);

@@ -119,7 +119,7 @@ async fn interrupted_save_leaves_no_partial_file() {
     let _ = std::fs::remove_file(&part);
     let mut saving = command();
     wait_for(PATIENCE, "the transfer to start", || {
-        let begun = part.exists() || file.exists();
+        let begun = part.metadata().is_ok_and(|meta| meta.len() > 0) || file.exists();
         async move { begun.then_some(()) }
     })
     .await;
