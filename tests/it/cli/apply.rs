@@ -194,6 +194,22 @@ async fn undo_of_a_label_that_is_used_again_covers_only_its_own_deployment() {
 }
 
 #[test]
+async fn undo_of_a_reviewed_plan_spares_an_earlier_deployment_with_its_label() {
+    let mut site = Site::start(&[]).await;
+    let reviewed = "prefix: k/\nkeys:\n  k/mine: v\n";
+    let apply = format!("{} --write-label=deploy", site.save(reviewed));
+    let plan = site.cli.ok(&apply).err;
+    site.save("prefix: k/\nkeys:\n  k/theirs: v\n");
+    site.cli.ok(&format!("{apply} --yes"));
+
+    site.save(reviewed);
+    let applied = site.cli.ok(command_after(&plan, "To apply this plan"));
+    site.cli
+        .ok(command_after(&applied.err, "To undo this deployment"));
+    assert_eq!(Vec::from_iter(site.values().await.into_keys()), ["k/theirs"]);
+}
+
+#[test]
 async fn mistaken_files_are_refused_and_write_nothing() {
     let mut site = Site::start(&[]).await;
     for key in ["app/a", "apple"] {
@@ -309,6 +325,23 @@ async fn undo_does_not_cover_an_incomplete_deployment_of_another_file() {
     site.cli
         .ok(command_after(&applied.err, "To undo this deployment"));
     assert_eq!(site.values().await, before);
+}
+
+#[test]
+async fn undo_of_a_repair_does_not_cover_a_finished_deployment_that_skipped_a_key() {
+    let mut site = Site::start(&[]).await;
+    let keys = long_keys(100);
+    let apply = format!("{} --in-batches --yes", site.save_keys(&keys, "v"));
+    let paused = PausedRevert::start(&site.cli, &apply);
+    site.client.put(&keys[99], "v").await.unwrap();
+    paused.skips();
+    site.cli.ok(&format!("del {}", keys[0]));
+    let before = site.values().await;
+
+    let repaired = site.cli.ok(&apply);
+    site.cli
+        .ok(command_after(&repaired.err, "To undo this deployment"));
+    assert!(site.values().await == before);
 }
 
 #[test]

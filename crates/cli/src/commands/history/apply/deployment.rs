@@ -1,11 +1,12 @@
 //! The label of a deployment's writes.
 //!
 //! A pipeline repeats an interrupted apply without any new option. One undo must still cover both runs, so the second
-//! run continues with the label of the first. It does so on two pieces of evidence from that label: the file is the
-//! same, and the history has fewer writes than were planned.
+//! run continues with the label of the first. It does so on three pieces of evidence: the label has the same digest,
+//! the history has fewer writes than the label says were planned, and work remains that the first run never reached.
 
 use std::fmt;
 
+use bytes::Bytes;
 use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::pontoon::client::{RevisionSummary, SummarizeRequest};
 
@@ -51,10 +52,12 @@ impl Deployment {
     }
 
     /// The latest deployment in the range, if it is an incomplete one of the same file, and can still be undone.
+    /// `last_key` is the last key that this run will write.
     pub async fn interrupted_run(
         self,
         client: &Client,
         range: &KeyRange,
+        last_key: Bytes,
     ) -> Result<Option<Deployment>, ClientError> {
         let mut request = SummarizeRequest {
             key: range.key.clone(),
@@ -65,12 +68,40 @@ impl Deployment {
         let Some(earlier) = latest.filter(|earlier| earlier.digest == self.digest) else {
             return Ok(None);
         };
+        // A run that skipped a key also has fewer writes than it planned. But it left only keys that have changed
+        // since its plan, whereas an interrupted run never reached its last ones.
+        let of_last_key = SummarizeRequest {
+            key: last_key,
+            ..SummarizeRequest::default()
+        };
+        if earlier.writes_since_plan(client, of_last_key).await? != Some(0) {
+            return Ok(None);
+        }
         request.label = earlier.to_string();
-        request.min_revision = earlier.planned_at + 1;
+        let Some(written) = earlier.writes_since_plan(client, request).await? else {
+            return Ok(None);
+        };
+        if written >= earlier.writes {
+            return Ok(None);
+        }
+        output::error_line(format!(
+            "Continuing the deployment {earlier}, which wrote {written} of {} keys. The undo covers those too.",
+            earlier.writes
+        ));
+        Ok(Some(earlier))
+    }
+
+    /// Counts the writes that a request selects. Returns `None` if the history since the plan is incomplete.
+    async fn writes_since_plan(
+        self,
+        client: &Client,
+        mut request: SummarizeRequest,
+    ) -> Result<Option<usize>, ClientError> {
+        request.min_revision = self.planned_at + 1;
         let mut written = 0;
         loop {
             let page = client.summarize_history(request.clone()).await?;
-            if page.compact_revision > earlier.planned_at {
+            if page.compact_revision > self.planned_at {
                 return Ok(None);
             }
             written += page
@@ -80,17 +111,9 @@ impl Deployment {
                 .sum::<usize>();
             request.before_revision = page.next_before_revision;
             if request.before_revision == 0 {
-                break;
+                return Ok(Some(written));
             }
         }
-        if written >= earlier.writes {
-            return Ok(None);
-        }
-        output::error_line(format!(
-            "Continuing the deployment {earlier}, which wrote {written} of {} keys. The undo covers those too.",
-            earlier.writes
-        ));
-        Ok(Some(earlier))
     }
 }
 

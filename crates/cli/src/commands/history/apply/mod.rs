@@ -147,15 +147,19 @@ pub async fn run(
         return Ok(ExitCode::SUCCESS);
     }
 
-    let new = Deployment::new(revisions.keep_after, writes, digest);
+    // With and without `--prune`, one file makes two different deployments.
+    let new = Deployment::new(revisions.keep_after, writes, digest ^ u64::from(args.prune));
     let label = match &global.write_label {
         Some(label) => RunLabel {
             label: label.clone(),
-            planned_at: revisions.keep_after,
+            // Another deployment may have used the label since the reviewed plan.
+            planned_at: revisions.now,
             is_shared: true,
         },
         None if args.in_batches && scope.records == Records::Labels => {
-            let interrupted = new.interrupted_run(client, &scope.range).await?;
+            let interrupted = new
+                .interrupted_run(client, &scope.range, preview.last_key.clone())
+                .await?;
             interrupted.unwrap_or(new).into()
         }
         None => new.into(),

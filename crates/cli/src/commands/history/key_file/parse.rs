@@ -26,6 +26,7 @@ pub fn parse(text: &str) -> Result<KeyFile, String> {
     let mut events = Events {
         parser: Parser::new_from_str(&text),
         line: 1,
+        is_json: text.trim_start().starts_with('{'),
     };
     let fields = events.document()?;
     let prefix = fields
@@ -93,6 +94,7 @@ struct Events<'a> {
     parser: Parser<'a, StrInput<'a>>,
     /// The line of the latest event.
     line: usize,
+    is_json: bool,
 }
 
 impl<'a> Events<'a> {
@@ -104,6 +106,13 @@ impl<'a> Events<'a> {
                 format!("line {line}: invalid YAML or JSON: {cause}; if a value has special characters, {QUOTE_IT}")
             })?;
             self.line = span.start.line();
+            // YAML would make such a comment a part of the number before it.
+            if self.is_json
+                && let Event::Scalar(text, ScalarStyle::Plain, ..) = &event
+                && (text.contains("//") || text.contains("/*"))
+            {
+                return Err(self.error(format!("JSON has no comments; if this is text, {QUOTE_IT}")));
+            }
             if !matches!(
                 event,
                 Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd

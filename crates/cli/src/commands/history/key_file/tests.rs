@@ -173,6 +173,10 @@ fn mistakes_are_refused_with_their_line() {
         ("keys:\n  a: 1".into(), "`prefix` is missing"),
         ("prefix: app/".into(), "`keys` is missing"),
         (
+            "{\"prefix\": \"app/\", \"keys\": {\n\"app/a\": 1 // retries\n}}".into(),
+            "line 2: JSON has no comments",
+        ),
+        (
             "prefix:\nkeys:\n  a: 1".into(),
             "line 1: the value of \"prefix\" is missing",
         ),

@@ -1,5 +1,6 @@
 //! Prints a plan, and keeps what is needed to write it.
 
+use bytes::Bytes;
 use pontoon_proto::message;
 
 use super::batches::{Batch, DEFAULT_REQUEST_BYTES};
@@ -22,6 +23,8 @@ pub struct Preview {
     pub whole_plan: Option<Batch>,
     /// See [`UndoId::after`](super::undo_id::UndoId::after).
     pub undoes_after: i64,
+    /// The key of the last write, which is empty if there is none.
+    pub last_key: Bytes,
     /// The approximate size of a request that takes the plan back.
     undo_bytes: usize,
     /// Whether each write needs its own revision. A Kubernetes watch that is resumed after one object would miss
@@ -101,6 +104,7 @@ async fn print_steps(context: &Context, scope: &Scope, plan: &mut Plan<'_>) -> R
     let mut totals = Totals::default();
     let mut whole_plan = Some(Batch::default());
     let mut undo_bytes = 0;
+    let mut last_key = Bytes::new();
     let mut undoes_after = if matches!(scope.target, Target::Backup(_)) {
         0
     } else {
@@ -115,6 +119,7 @@ async fn print_steps(context: &Context, scope: &Scope, plan: &mut Plan<'_>) -> R
             ..write
         };
         undo_bytes += undo.bytes();
+        last_key = undo.key;
         undoes_after = undoes_after.min(step.current_until);
         if let Some(batch) = &mut whole_plan {
             batch.add(write);
@@ -126,6 +131,7 @@ async fn print_steps(context: &Context, scope: &Scope, plan: &mut Plan<'_>) -> R
         totals,
         whole_plan,
         undoes_after,
+        last_key,
         undo_bytes,
         one_by_one: false,
     })
