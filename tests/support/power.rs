@@ -4,8 +4,8 @@
 //! without flushing its journal, and mounts the image again. That discards everything that was not synced. It
 //! does not model a device that reorders writes or loses its cache.
 //!
-//! Without root, loop devices, `mkfs.ext4` or `python3`, a cut is only `kill -9`. Either way, the member sees
-//! a new boot ID when it restarts.
+//! The member sees a new boot ID when it restarts. A test fails without root, loop devices, `mkfs.ext4` or
+//! `python3`, because killing a process alone cannot reveal a missing fsync.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -45,8 +45,7 @@ finally:
 
 /// A cluster whose members can lose power. Dropping it kills them, and releases all mounts and loop devices.
 pub struct PoweredCluster {
-    /// One for each member, or none. Declared first, so that they are unmounted before their directory is
-    /// removed.
+    /// One for each member. Declared first, so that they are unmounted before their directory is removed.
     disks: Vec<LoopDisk>,
     pub cluster: Cluster,
 }
@@ -67,16 +66,10 @@ impl PoweredCluster {
             .members
             .iter()
             .map(|member| LoopDisk::create(&member.data_dir()));
-        let disks = disks.collect::<Result<_, _>>().unwrap_or_else(|why| {
-            println!("falling back to kill -9 and a new boot id: {why}");
-            Vec::new()
-        });
+        let disks = disks
+            .collect::<Result<_, _>>()
+            .unwrap_or_else(|why| panic!("this test needs root, loop devices, mkfs.ext4 and python3: {why}"));
         PoweredCluster { disks, cluster }
-    }
-
-    /// Whether a cut discards unsynced data.
-    pub fn has_real_cuts(&self) -> bool {
-        !self.disks.is_empty()
     }
 
     /// Cuts the power of these members at the same moment. They stay down until they are spawned again.
@@ -92,15 +85,11 @@ impl PoweredCluster {
             kill_process(pid, Signal::KILL).unwrap();
         }
         for &member in members {
-            if let Some(disk) = self.disks.get_mut(member) {
-                disk.shut_down();
-            }
+            self.disks[member].shut_down();
         }
         for &member in members {
             self.cluster.kill(member);
-            if let Some(disk) = self.disks.get(member) {
-                disk.remount();
-            }
+            self.disks[member].remount();
             change_boot_id(&self.cluster.members[member].data_dir());
         }
     }

@@ -27,9 +27,9 @@ use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::leases::{Leases, attach};
 use crate::support::power::PoweredCluster;
 use crate::support::rpc::{Client, Request, Response, channel, op, put_request};
-use crate::support::stressed;
-use crate::support::{from_env, http};
+use crate::support::{from_env, http, stressed};
 
+const SECONDS: u64 = 60;
 const MEMBERS: usize = 3;
 const WRITERS: u64 = 4;
 const KEYS_PER_WRITER: u32 = 40;
@@ -45,28 +45,12 @@ const FLAGS: [&str; 3] = [
     "--election-timeout=500",
 ];
 
-/// Without root, a cut is `kill -9` and a new boot ID, which still exercises the recovery from a power loss.
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn members_recover_from_power_cuts() {
-    let powered = PoweredCluster::start(MEMBERS, &FLAGS).await;
-    cut_power_repeatedly(powered, Duration::from_secs(15)).await;
-}
-
 #[test(multi_thread)]
 #[ignore = "needs root, mkfs.ext4 and Python"]
 async fn power_cuts_lose_no_acknowledged_write() {
     let powered = PoweredCluster::start(MEMBERS, &FLAGS).await;
-    assert!(
-        powered.has_real_cuts(),
-        "this test needs root, loop devices, mkfs.ext4 and python3"
-    );
-    cut_power_repeatedly(powered, Duration::from_secs(60)).await;
-}
-
-async fn cut_power_repeatedly(powered: PoweredCluster, duration: Duration) {
     let seed = from_env("PONTOON_SEED", 1);
-    let duration = Duration::from_secs(stressed(duration.as_secs()));
+    let duration = Duration::from_secs(stressed(SECONDS));
     println!("seed {seed}");
     let mut run = Run::start(powered, seed).await;
     let began = Instant::now();
@@ -80,12 +64,7 @@ async fn cut_power_repeatedly(powered: PoweredCluster, duration: Duration) {
     }
     run.await_load().await;
     let counts = &run.counts;
-    let kind = if run.powered.has_real_cuts() {
-        "real"
-    } else {
-        "simulated"
-    };
-    println!("{cuts} {kind} power cuts in {:.0?}: {counts:?}", began.elapsed());
+    println!("{cuts} power cuts in {:.0?}: {counts:?}", began.elapsed());
     for count in [&counts.compactions, &counts.defragmentations] {
         assert!(
             count.load(Ordering::Relaxed) > 0,

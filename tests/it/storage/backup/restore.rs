@@ -61,7 +61,7 @@ async fn restored_member_and_new_member_write_each_value_once() {
 }
 
 #[test(multi_thread)]
-#[ignore = "slow"]
+#[ignore = "needs root, mkfs.ext4 and Python"]
 async fn restored_members_survive_power_cuts_during_their_first_start() {
     let dir = memory_dir();
     let file = dir.path().join("backup");
