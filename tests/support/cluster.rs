@@ -387,6 +387,12 @@ impl Cluster {
         self.members[member].child.as_mut()?.try_wait().unwrap()
     }
 
+    /// The client URL of each member.
+    pub fn client_urls(&self) -> Vec<String> {
+        let members = self.members.iter();
+        members.map(|member| member.client_url.clone()).collect()
+    }
+
     /// A client of one member.
     pub fn client(&self, member: usize) -> Client {
         Client::new(&self.members[member].client_url)

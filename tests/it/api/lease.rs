@@ -434,11 +434,7 @@ async fn no_lease_expires_early_under_member_faults() {
     let mut rng = StdRng::seed_from_u64(seed);
     let flags = ["--snapshot-count", "100", "--lease-checkpoint-interval", "1s"];
     let mut cluster = Cluster::start_with(3, &flags).await;
-    let endpoints: Vec<String> = cluster
-        .members
-        .iter()
-        .map(|member| member.client_url.clone())
-        .collect();
+    let endpoints = cluster.client_urls();
     // A mix of TTLs, so that some leases are checkpointed and some are not.
     let ttls: Vec<i64> = (0..12).map(|id| 2 + id % 4).collect();
     for (id, ttl) in (1..).zip(&ttls) {

@@ -416,11 +416,7 @@ async fn await_token_expiry(cluster: &Cluster, ttl: Duration) {
 async fn token_expiry_is_transparent_to_clients() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
     enable_auth(&cluster).await;
-    let endpoints: Vec<String> = cluster
-        .members
-        .iter()
-        .map(|member| member.client_url.clone())
-        .collect();
+    let endpoints = cluster.client_urls();
     let alice = || {
         let options = Options {
             login: Some(("alice".to_string(), "a".to_string())),
@@ -476,8 +472,7 @@ async fn token_expiry_is_transparent_to_clients() {
 async fn calls_succeed_while_tokens_expire() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
     enable_auth(&cluster).await;
-    let urls = cluster.members.iter().map(|member| member.client_url.clone());
-    let urls: Vec<String> = urls.collect();
+    let urls = cluster.client_urls();
     let end = Instant::now() + Duration::from_secs(stressed(10));
     let caller = |number: u64| {
         let options = Options {

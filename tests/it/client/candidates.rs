@@ -22,7 +22,7 @@ async fn candidates_survive_random_kills_and_pauses() {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(3).await;
-    let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_url.clone()).collect();
+    let endpoints = cluster.client_urls();
     let connect = |first| Client::clone(&locks::client(&endpoints, first, Options::default()));
     let mut caches = Vec::new();
     let mut candidates = JoinSet::new();

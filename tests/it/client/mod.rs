@@ -28,8 +28,7 @@ async fn expect<T>(what: &str, future: impl Future<Output = T>) -> T {
 
 /// A client of all members.
 fn client_with(cluster: &Cluster, options: Options) -> Client {
-    let urls = Vec::from_iter(cluster.members.iter().map(|member| member.client_url.clone()));
-    Client::with(&urls, options).unwrap()
+    Client::with(&cluster.client_urls(), options).unwrap()
 }
 
 /// The number of calls of a gRPC method that a member has received.

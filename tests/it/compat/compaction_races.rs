@@ -462,8 +462,7 @@ async fn check_races(etcds: &[Etcd]) {
         .find(|revision| !history.is_delete(*revision))
         .unwrap();
     let cluster = Cluster::start(3).await;
-    let endpoints = cluster.members.iter().map(|member| member.client_url.clone());
-    let ours = Side::new("three members", endpoints.collect(), &history, false);
+    let ours = Side::new("three members", cluster.client_urls(), &history, false);
     ours.race(seed).await;
     let compact = CompactionRequest {
         revision: compacted,

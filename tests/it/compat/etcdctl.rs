@@ -15,13 +15,8 @@ struct Etcdctl {
 
 impl Etcdctl {
     fn new(cluster: &Cluster) -> Etcdctl {
-        let endpoints: Vec<&str> = cluster
-            .members
-            .iter()
-            .map(|member| member.client_url.as_str())
-            .collect();
         Etcdctl {
-            endpoints: endpoints.join(","),
+            endpoints: cluster.client_urls().join(","),
         }
     }
 

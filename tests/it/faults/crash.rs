@@ -5,6 +5,7 @@
 //! and restarted. The test then reads every revision from the store, runs both checkers on the clients'
 //! history, and compares the members with each other.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::RangeRequest;
@@ -26,7 +27,7 @@ const CLIENTS: usize = 3;
 
 /// The fault that is injected in one round.
 #[derive(Debug, Clone, Copy)]
-pub enum Fault {
+enum Fault {
     KillLeader,
     KillAny,
     KillTwo,
@@ -34,7 +35,7 @@ pub enum Fault {
     PauseLeader,
 }
 
-pub const FAULTS: [Fault; 8] = [
+const FAULTS: [Fault; 8] = [
     Fault::KillLeader,
     Fault::KillAny,
     Fault::KillTwo,
@@ -46,7 +47,7 @@ pub const FAULTS: [Fault; 8] = [
 ];
 
 /// Injects a fault and heals it. Returns the number of processes killed.
-pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> u64 {
+async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> u64 {
     let any = rng.random_range(0..cluster.members.len());
     let down = Duration::from_millis(rng.random_range(0..1500));
     let victims = match fault {
@@ -72,31 +73,51 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
     victims.len() as u64
 }
 
+/// The length and the pace of a series of faults.
+pub struct Schedule {
+    pub seed: u64,
+    /// The series ends once this many processes have been killed.
+    pub kills: u64,
+    /// The time before each fault.
+    pub interval_ms: Range<u64>,
+}
+
+/// Starts a cluster with a small snapshot count, so that a run includes snapshots, log purges and catch-up
+/// from a snapshot.
+pub async fn start_cluster() -> Cluster {
+    Cluster::start_with(3, &["--snapshot-count", "300"]).await
+}
+
+/// Injects [`FAULTS`] in a cycle, and requires the clients to make progress in each round. Returns the number
+/// of processes killed.
+pub async fn run_schedule(cluster: &mut Cluster, recorder: &Recorder, schedule: Schedule) -> u64 {
+    let mut rng = StdRng::seed_from_u64(schedule.seed);
+    let mut killed = 0;
+    let mut round = 0;
+    while killed < schedule.kills {
+        let interval = Duration::from_millis(rng.random_range(schedule.interval_ms.clone()));
+        tokio::time::sleep(interval).await;
+        let writes = Tally::of(&recorder.operations()).writes;
+        killed += inject_fault(cluster, FAULTS[round % FAULTS.len()], &mut rng).await;
+        cluster.await_ready().await;
+        await_progress(recorder, writes).await;
+        round += 1;
+    }
+    killed
+}
+
 #[test(multi_thread)]
 #[ignore = "slow"]
 async fn kills_under_load_lose_nothing() {
     let seed = from_env("PONTOON_SEED", 1);
-    let kills = stressed(KILLS);
-    // A small snapshot count, so that the run includes snapshots, log purges and catch-up from a snapshot.
-    let mut cluster = Cluster::start_with(3, &["--snapshot-count", "300"]).await;
-    let endpoints: Vec<String> = cluster
-        .members
-        .iter()
-        .map(|member| member.client_url.clone())
-        .collect();
-    let workload = Workload::start(&endpoints, CLIENTS, seed);
-    let mut rng = StdRng::seed_from_u64(seed);
-    let mut killed = 0;
-    let mut round = 0;
-    while killed < kills {
-        tokio::time::sleep(Duration::from_millis(rng.random_range(300..1200))).await;
-        let fault = FAULTS[round % FAULTS.len()];
-        let writes = Tally::of(&workload.recorder.operations()).writes;
-        killed += inject_fault(&mut cluster, fault, &mut rng).await;
-        cluster.await_ready().await;
-        await_progress(&workload.recorder, writes).await;
-        round += 1;
-    }
+    let mut cluster = start_cluster().await;
+    let workload = Workload::start(&cluster.client_urls(), CLIENTS, seed);
+    let schedule = Schedule {
+        seed,
+        kills: stressed(KILLS),
+        interval_ms: 300..1200,
+    };
+    let killed = run_schedule(&mut cluster, &workload.recorder, schedule).await;
     let recorder = workload.finish().await;
     cluster.await_ready().await;
     println!("{killed} kills");

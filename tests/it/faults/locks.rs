@@ -121,11 +121,7 @@ async fn check_mutual_exclusion(start_others: impl FnOnce(&[String]) -> Vec<Chil
     let seconds = stressed(SECONDS);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(3).await;
-    let endpoints: Vec<String> = cluster
-        .members
-        .iter()
-        .map(|member| member.client_url.clone())
-        .collect();
+    let endpoints = cluster.client_urls();
     let services: Vec<JoinHandle<()>> = (0..6)
         .map(|number| {
             take_part(

@@ -97,8 +97,7 @@ struct Run {
 
 impl Run {
     async fn start(powered: PoweredCluster, seed: u64) -> Run {
-        let members = powered.cluster.members.iter();
-        let urls: Vec<String> = members.map(|member| member.client_url.clone()).collect();
+        let urls = powered.cluster.client_urls();
         let mut tasks = JoinSet::new();
         let counts = Arc::<Counts>::default();
         let mut rng = StdRng::seed_from_u64(seed);
