@@ -44,6 +44,16 @@ impl Call {
         }
     }
 
+    /// A request of the HTTP API, with an optional body.
+    pub fn http(protocol: Protocol, method: Method, path: &str, body: Option<Bytes>) -> Call {
+        Call {
+            protocol,
+            method,
+            path: path.to_string(),
+            messages: body.into_iter().collect(),
+        }
+    }
+
     pub fn put(key: &str, value_bytes: usize) -> Call {
         Call::grpc(
             "/etcdserverpb.KV/Put",

@@ -19,6 +19,18 @@ use crate::support::watcher::watch;
 
 const MB: usize = 1_000_000;
 
+fn follow_history() -> Call {
+    let follow = FollowRequest {
+        from_revision: 2,
+        ..FollowRequest::default()
+    };
+    Call::grpc("/pontoon.client.History/Follow", &[follow])
+}
+
+fn stream_data() -> Call {
+    Call::grpc("/etcdserverpb.KV/RangeStream", &[range_of("data/")])
+}
+
 /// Asserts that all calls have ended, that enough succeeded, and that the others were refused as overload.
 /// The minimum is half of what three members write on two cores before the waiting calls time out.
 fn assert_served_or_refused(outcomes: &Outcomes, total: usize, min_served: usize) {
@@ -97,26 +109,19 @@ async fn bulk_load_on_one_connection_starves_no_other_client() {
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn half_sent_puts_stay_within_memory() {
-    withstand(
-        0,
-        Flood {
-            behavior: Behavior::HalfSend,
-            ..Flood::of(300, Call::put("data/0", 3 * MB / 2))
-        },
-    )
-    .await;
+    let flood = Flood {
+        behavior: Behavior::HalfSend,
+        ..Flood::of(300, Call::put("data/0", 3 * MB / 2))
+    };
+    withstand(0, flood).await;
 }
 
 /// A connection that waits for memory does not notice that its client has gone.
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn abandoned_uploads_free_their_memory_at_once() {
-    let call = Call {
-        protocol: Protocol::Http1,
-        method: Method::POST,
-        path: "/v3/kv/put".to_string(),
-        messages: vec![vec![b' '; 600_000].into()],
-    };
+    let body = vec![b' '; 600_000];
+    let call = Call::http(Protocol::Http1, Method::POST, "/v3/kv/put", Some(body.into()));
     let flood = Flood {
         behavior: Behavior::HalfSend,
         limit: Duration::from_secs(3),
@@ -134,12 +139,8 @@ async fn abandoned_uploads_free_their_memory_at_once() {
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn half_sent_bodies_without_a_length_stay_within_memory() {
-    let call = Call {
-        protocol: Protocol::Http2,
-        method: Method::POST,
-        path: "/kv/data/0".to_string(),
-        messages: vec![vec![b'v'; 3 * MB / 2].into()],
-    };
+    let body = vec![b'v'; 3 * MB / 2];
+    let call = Call::http(Protocol::Http2, Method::POST, "/kv/data/0", Some(body.into()));
     let flood = Flood {
         behavior: Behavior::HalfSend,
         connections: 100,
@@ -147,8 +148,7 @@ async fn half_sent_bodies_without_a_length_stay_within_memory() {
     };
     let site = Site::start(1, 1024, 1280).await;
     site.fill_caches().await;
-    site.withstand(flood.run(site.url(0))).await;
-    site.await_permits_returned().await;
+    site.flood(flood).await;
 }
 
 #[test(multi_thread)]
@@ -160,9 +160,7 @@ async fn bursts_of_tiny_frames_stay_within_memory() {
     );
     let site = Site::start(1, 1024, 1280).await;
     site.fill_caches().await;
-    site.withstand(Flood::of(400, renewal.repeated(6000)).run(site.url(0)))
-        .await;
-    site.await_permits_returned().await;
+    site.flood(Flood::of(400, renewal.repeated(6000))).await;
 }
 
 /// The reflection service reads its requests in a task that outlives the connection.
@@ -176,8 +174,7 @@ async fn open_request_streams_end_with_their_connections() {
         ..Flood::of(300, Call::grpc(path, &[()]))
     };
     let site = Site::start(1, 1024, 1280).await;
-    assert_eq!(site.withstand(open.run(site.url(0))).await, NONE_ENDED);
-    site.await_permits_returned().await;
+    assert_eq!(site.flood(open).await, NONE_ENDED);
 }
 
 #[test(multi_thread)]
@@ -185,12 +182,7 @@ async fn open_request_streams_end_with_their_connections() {
 async fn unread_lists_of_small_keys_stay_within_memory() {
     let site = Site::start(1, 1024, 1280).await;
     fill(&site.cluster.client(0), "data/", 1_000_000, 0).await;
-    let list = Call {
-        protocol: Protocol::Http1,
-        method: Method::GET,
-        path: "/kv/data/?prefix&keys".to_string(),
-        messages: Vec::new(),
-    };
+    let list = Call::http(Protocol::Http1, Method::GET, "/kv/data/?prefix&keys", None);
     let alone = Flood {
         limit: PATIENCE,
         ..Flood::of(1, list.clone())
@@ -208,14 +200,7 @@ async fn unread_lists_of_small_keys_stay_within_memory() {
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn unread_streams_of_messages_stay_within_memory() {
-    let follow = FollowRequest {
-        from_revision: 2,
-        ..FollowRequest::default()
-    };
-    for call in [
-        Call::grpc("/pontoon.client.History/Follow", &[follow]),
-        Call::grpc("/etcdserverpb.KV/RangeStream", &[range_of("data/")]),
-    ] {
+    for call in [follow_history(), stream_data()] {
         let site = Site::start(1, 1024, 1280).await;
         fill(&site.cluster.client(0), "data/", 150_000, 30).await;
         let unread = Flood {
@@ -223,8 +208,7 @@ async fn unread_streams_of_messages_stay_within_memory() {
             connections: 100,
             ..Flood::of(600, call)
         };
-        site.withstand(unread.run(site.url(0))).await;
-        site.await_permits_returned().await;
+        site.flood(unread).await;
     }
 }
 
@@ -234,16 +218,14 @@ async fn unread_streams_of_messages_stay_within_memory() {
 async fn streams_that_are_read_keep_no_sent_messages() {
     let site = Site::with_memory(1, 256, 1024, 1280).await;
     fill(&site.cluster.client(0), "data/", 200, 20_000).await;
-    let call = Call::grpc("/etcdserverpb.KV/RangeStream", &[range_of("data/")]);
     let streams = Flood {
         connections: 9,
         limit: 4 * PATIENCE,
-        ..Flood::of(400, call)
+        ..Flood::of(400, stream_data())
     };
-    let outcomes = site.withstand(streams.run(site.url(0))).await;
+    let outcomes = site.flood(streams).await;
     assert_eq!(outcomes.get("ok"), Some(&400), "{outcomes:?}");
     assert!(site.peak_mib() < 128, "the member read ahead of its clients");
-    site.await_permits_returned().await;
 }
 
 /// Each revision is larger than a response.
@@ -252,17 +234,12 @@ async fn streams_that_are_read_keep_no_sent_messages() {
 async fn many_archivers_catch_up_within_memory() {
     let site = Site::with_memory(1, 256, 1024, 1280).await;
     fill(&site.cluster.client(0), "data/", 200, 20_000).await;
-    let follow = FollowRequest {
-        from_revision: 2,
-        ..FollowRequest::default()
-    };
     let streams = Flood {
         connections: 9,
         limit: Duration::from_secs(25),
-        ..Flood::of(400, Call::grpc("/pontoon.client.History/Follow", &[follow]))
+        ..Flood::of(400, follow_history())
     };
-    assert_eq!(site.withstand(streams.run(site.url(0))).await, NONE_ENDED);
-    site.await_permits_returned().await;
+    assert_eq!(site.flood(streams).await, NONE_ENDED);
 }
 
 /// The member cannot estimate the duration of a connection's first read.
@@ -271,13 +248,10 @@ async fn many_archivers_catch_up_within_memory() {
 async fn scans_on_new_connections_starve_no_other_client() {
     let site = Site::start(1, 1024, 1280).await;
     fill(&site.cluster.client(0), "data/", 500_000, 0).await;
-    let scan = Call {
-        protocol: Protocol::Http1,
-        method: Method::POST,
-        path: "/v3/history/summarize".to_string(),
-        // From `data/` to `data0`.
-        messages: vec![r#"{"key": "ZGF0YS8=", "range_end": "ZGF0YTA="}"#.into()],
-    };
+    // From `data/` to `data0`.
+    let body = r#"{"key": "ZGF0YS8=", "range_end": "ZGF0YTA="}"#;
+    let path = "/v3/history/summarize";
+    let scan = Call::http(Protocol::Http1, Method::POST, path, Some(body.into()));
     let flood = Flood {
         total: usize::MAX,
         limit: 3 * MAX_LATENCY,

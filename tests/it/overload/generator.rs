@@ -217,12 +217,7 @@ impl Generator {
 
     fn variant(&mut self, route: &Route) -> Vec<Call> {
         let protocol = self.pick(&[Protocol::Http1, Protocol::Http2]);
-        let plain = |method, path: &str, body: Option<Bytes>| Call {
-            protocol,
-            method,
-            path: path.to_string(),
-            messages: body.into_iter().collect(),
-        };
+        let plain = |method, path: &str, body: Option<Bytes>| Call::http(protocol, method, path, body);
         vec![match route {
             Route::Rpc(method) => {
                 let message = self.message(method.input(), MAX_REQUEST_BYTES);

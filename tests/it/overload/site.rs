@@ -11,6 +11,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use super::bystander::Bystander;
 use super::call::{bulk_load, range_of};
+use super::flood::{Flood, Outcomes};
 use crate::support::cluster::{Cluster, Member, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, channel};
@@ -169,6 +170,14 @@ impl Site {
             );
         }
         result
+    }
+
+    /// Floods the first member under the checks of [`withstand`](Self::withstand), and waits until it has
+    /// released the flood's permits.
+    pub async fn flood(&self, flood: Flood) -> Outcomes {
+        let outcomes = self.withstand(flood.run(self.url(0))).await;
+        self.await_permits_returned().await;
+        outcomes
     }
 
     /// After a long flood, the cause of an election is far from the end of the logs.

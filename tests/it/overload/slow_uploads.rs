@@ -23,9 +23,7 @@ async fn withstand(flood: Flood) -> Outcomes {
         ..flood
     };
     let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
-    let outcomes = site.withstand(flood.run(site.url(0))).await;
-    site.await_permits_returned().await;
-    outcomes
+    site.flood(flood).await
 }
 
 async fn await_waiting_requests(site: &Site) {
@@ -38,22 +36,27 @@ async fn await_waiting_requests(site: &Site) {
     .await;
 }
 
-fn http_call(protocol: Protocol, method: Method, path: &str, body: String) -> Call {
-    Call {
-        protocol,
-        method,
-        path: path.to_string(),
-        messages: vec![body.into()],
-    }
+/// Sends more than twice the member's memory in puts without a length, and asserts that some succeed.
+async fn withstand_puts(call: Call) {
+    let flood = Flood {
+        behavior: Behavior::SlowSend(Pace::bytes_per_second(500_000)),
+        ..Flood::of(200, call)
+    };
+    let outcomes = withstand(flood).await;
+    assert!(outcomes.get("ok") >= Some(&5), "{outcomes:?}");
 }
 
-/// Sends more than twice the member's memory in puts without a length.
-async fn withstand_puts(protocol: Protocol, method: Method, path: &str, body: String) -> Outcomes {
-    withstand(Flood {
-        behavior: Behavior::SlowSend(Pace::bytes_per_second(500_000)),
-        ..Flood::of(200, http_call(protocol, method, path, body))
-    })
-    .await
+fn plain_put(value_bytes: usize) -> Call {
+    let value = "v".repeat(value_bytes);
+    Call::http(Protocol::Http1, Method::PUT, "/kv/key", Some(value.into()))
+}
+
+fn gateway_put(protocol: Protocol, method: Method) -> Call {
+    Call::http(protocol, method, "/v3/kv/put", Some(json_put().into()))
+}
+
+fn websocket_put() -> Call {
+    gateway_put(Protocol::WebSocket, Method::GET)
 }
 
 pub fn json_put() -> String {
@@ -64,30 +67,27 @@ pub fn json_put() -> String {
 #[ignore = "needs root"]
 async fn json_uploads_without_a_length_stay_within_memory() {
     for protocol in [Protocol::Http1, Protocol::Http2] {
-        let outcomes = withstand_puts(protocol, Method::POST, "/v3/kv/put", json_put()).await;
-        assert!(outcomes.get("ok") >= Some(&5), "{outcomes:?}");
+        withstand_puts(gateway_put(protocol, Method::POST)).await;
     }
 }
 
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn plain_uploads_without_a_length_stay_within_memory() {
-    let outcomes = withstand_puts(Protocol::Http1, Method::PUT, "/kv/key", "v".repeat(VALUE_BYTES)).await;
-    assert!(outcomes.get("ok") >= Some(&5), "{outcomes:?}");
+    withstand_puts(plain_put(VALUE_BYTES)).await;
 }
 
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn websocket_uploads_stay_within_memory() {
-    let outcomes = withstand_puts(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put()).await;
-    assert!(outcomes.get("ok") >= Some(&5), "{outcomes:?}");
+    withstand_puts(websocket_put()).await;
 }
 
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn websocket_uploads_wait_for_memory() {
     // Each needs four times its text, so together they need twice the member's memory.
-    let call = http_call(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put());
+    let call = websocket_put();
     let outcomes = withstand(Flood::of(32, call)).await;
     assert_eq!(outcomes.get("ok"), Some(&32), "{outcomes:?}");
 }
@@ -96,7 +96,7 @@ async fn websocket_uploads_wait_for_memory() {
 #[ignore = "needs root"]
 async fn websocket_frames_are_charged_before_their_payload_arrives() {
     let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
-    let call = http_call(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put());
+    let call = websocket_put();
     // Each socket sends only a kilobyte, but its header makes the member allocate the whole frame.
     let pace = Pace {
         piece_bytes: 100,
@@ -115,7 +115,7 @@ async fn websocket_frames_are_charged_before_their_payload_arrives() {
 #[ignore = "needs root"]
 async fn stalled_websocket_uploads_do_not_block_other_uploads() {
     let site = Site::with_memory(1, MEMORY_MIB, 1024, 1280).await;
-    let call = http_call(Protocol::WebSocket, Method::GET, "/v3/kv/put", json_put());
+    let call = websocket_put();
     // Many clients, so that none is closed for its share of the memory.
     let stall = |client| {
         let flood = Flood {
@@ -138,7 +138,7 @@ async fn stalled_websocket_uploads_do_not_block_other_uploads() {
 #[test(multi_thread)]
 #[ignore = "needs root"]
 async fn uploads_in_tiny_pieces_take_only_their_own_size() {
-    let call = http_call(Protocol::Http1, Method::PUT, "/kv/key", "v".repeat(30_000));
+    let call = plain_put(30_000);
     let pace = Pace {
         piece_bytes: 10,
         interval: Duration::from_millis(1),
