@@ -1,6 +1,5 @@
 //! Runs each generated command line with both programs, on equal stores, and compares the results.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Stdio};
@@ -71,21 +70,8 @@ async fn compare(count: u64) {
             .map(|seed| (seed, generate(&catalog, seed)));
         run_lane(&programs, cases)
     };
-    let mut verdicts = BTreeMap::<_, usize>::new();
-    let mut failures = Vec::new();
-    for verdict in join_all((0..lanes).map(lane)).await.into_iter().flatten() {
-        match verdict {
-            Ok(row) => *verdicts.entry(row).or_default() += 1,
-            Err(report) => failures.push(report),
-        }
-    }
-    println!("{verdicts:#?}");
-    assert!(
-        failures.is_empty(),
-        "{}\n{} of {count} command lines differ",
-        failures.join("\n"),
-        failures.len()
-    );
+    let verdicts = join_all((0..lanes).map(lane)).await.concat();
+    differences::assert_all_explained("command lines", verdicts);
 }
 
 /// Returns `equal`, the row that explains a difference, or a report, for each case.

@@ -1,5 +1,7 @@
 //! The intended differences. Each has a row in the table of the reference page.
 
+use std::collections::BTreeMap;
+
 const PAGE: &str = include_str!("../../../../docs/reference/drop-in.md");
 
 /// The messages by which each side's part of a difference is recognized.
@@ -65,6 +67,26 @@ pub fn explain(etcd: Option<&str>, pontoon: Option<&str>) -> Option<&'static str
         .iter()
         .find(|row| has_any(etcd, row.etcd) || has_any(pontoon, row.pontoon));
     row.map(|row| named(row.title))
+}
+
+/// Prints how many cases each row explains, and fails with the reports of the other cases.
+pub fn assert_all_explained(cases: &str, verdicts: Vec<Result<&'static str, String>>) {
+    let total = verdicts.len();
+    let mut counts = BTreeMap::<_, usize>::new();
+    let mut failures = Vec::new();
+    for verdict in verdicts {
+        match verdict {
+            Ok(row) => *counts.entry(row).or_default() += 1,
+            Err(report) => failures.push(report),
+        }
+    }
+    println!("{counts:#?}");
+    assert!(
+        failures.is_empty(),
+        "{}\n{} of {total} {cases} differ",
+        failures.join("\n"),
+        failures.len()
+    );
 }
 
 /// Checks that the page has a row with this title.

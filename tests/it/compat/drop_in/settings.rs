@@ -1,6 +1,5 @@
 //! Generates combinations of flags, variables and files, and compares the members that they start.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -351,25 +350,9 @@ async fn compare(count: u64) {
     let programs = Programs::both();
     let first = from_env("PONTOON_SEED", 1);
     let checks = futures::stream::iter(first..first + count).map(|seed| check(&programs, seed));
-    let mut verdicts = BTreeMap::<_, usize>::new();
-    let mut failures = Vec::new();
-    for verdict in checks
-        .buffered((count as usize / 8).clamp(1, 6))
-        .collect::<Vec<_>>()
-        .await
-    {
-        match verdict {
-            Ok(row) => *verdicts.entry(row).or_default() += 1,
-            Err(report) => failures.push(report),
-        }
-    }
-    println!("{verdicts:#?}");
-    assert!(
-        failures.is_empty(),
-        "{}\n{} of {count} settings differ",
-        failures.join("\n"),
-        failures.len()
-    );
+    let lanes = (count as usize / 8).clamp(1, 6);
+    let verdicts = checks.buffered(lanes).collect::<Vec<_>>().await;
+    differences::assert_all_explained("settings", verdicts);
 }
 
 #[test(multi_thread)]
