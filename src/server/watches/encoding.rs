@@ -62,6 +62,12 @@ impl EncodedHeader {
         rest.encode_raw(&mut room);
         self.length = MAX_HEADER_LEN - room.len();
         // The key and the length take one byte each.
+        const {
+            assert!(
+                MAX_HEADER_LEN - 2 < 128,
+                "the header's length must be a one-byte varint"
+            )
+        };
         self.bytes[1] = (self.length - 2) as u8;
     }
 

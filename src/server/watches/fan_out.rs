@@ -203,6 +203,7 @@ impl FanOut {
         for matches in selected.chunk_by(|one, next| one.event == next.event) {
             let event = &events[matches[0].event];
             let Some(kv) = &event.kv else { continue };
+            // End only between revisions, because a watcher receives a revision completely or not at all.
             if kv.mod_revision != self.revision && self.size() > ENOUGH_BYTES {
                 return Ok(Some(kv.mod_revision));
             }
@@ -214,6 +215,7 @@ impl FanOut {
             {
                 let event = if found.prev_kv {
                     match encoded.with_previous(|| previous(kv)) {
+                        // The damage affects only the watchers that requested the previous value.
                         Err(error) if error.is_repairable() => {
                             self.blocked.insert(found.watcher);
                             continue;
@@ -231,6 +233,8 @@ impl FanOut {
             }
             self.event_bytes += encoded.size();
             while self.size() > MAX_BYTES {
+                // If earlier revisions are complete, deliver those and leave this one to the next fan-out.
+                // Otherwise ending here would make no progress, so some watchers must be deferred.
                 if self.deliveries[0].revision < self.revision {
                     self.deliveries
                         .retain(|delivery| delivery.revision < self.revision);
@@ -239,6 +243,7 @@ impl FanOut {
                 self.defer_heaviest();
             }
         }
+        // Reuse the allocation for the next selection.
         self.matches = selected;
         self.matches.clear();
         Ok(None)
@@ -259,11 +264,17 @@ impl FanOut {
         let light = totals.partition_point(|(_, bytes)| *bytes <= SLICE_BYTES);
         let is_large = light < totals.len();
         let revision = self.revision;
-        for (watcher, _) in totals.drain(if is_large { light } else { light / 2 }..) {
+        let kept = if is_large { light } else { light / 2 };
+        assert!(
+            kept < totals.len(),
+            "a full fan-out must defer at least one watcher"
+        );
+        for (watcher, _) in totals.drain(kept..) {
             self.deferred.insert(watcher, Deferred { revision, is_large });
         }
         self.deliveries
             .retain(|delivery| !self.deferred.contains_key(&delivery.watcher));
+        // Watchers share encoded events, so count each buffer once.
         let events = self.deliveries.iter().map(|delivery| &delivery.event);
         let distinct: BTreeMap<_, _> = events.map(|event| (event.as_ptr(), event.len())).collect();
         self.event_bytes = distinct.values().sum();
@@ -277,6 +288,7 @@ impl FanOut {
 
 /// Groups by watcher, each group in the order of events. The input is mostly sorted already.
 fn group_by_watcher(mut deliveries: Vec<Delivery>) -> BatchesByWatcher {
+    // The sort must be stable, to keep each watcher's events in order.
     deliveries.sort_by_key(|delivery| delivery.watcher);
     let mut batches: Vec<(u64, EventBatches)> = Vec::with_capacity(deliveries.len());
     for Delivery {
@@ -296,6 +308,7 @@ fn group_by_watcher(mut deliveries: Vec<Delivery>) -> BatchesByWatcher {
 }
 
 fn append_event(batches: &mut EventBatches, revision: i64, event: Bytes) {
+    // A revision is never split between batches, whatever its size.
     let fits = |batch: &EventBatch| batch.last == revision || batch.bytes < BATCH_BYTES;
     if !batches.last().is_some_and(fits) {
         batches.push(EventBatch {

@@ -233,6 +233,7 @@ fn stab(tree: &Tree, key: &Bytes, visit: &mut dyn FnMut(u64)) {
         return;
     }
     stab(&node.left, key, visit);
+    // If this node starts after the key, so does its whole right subtree.
     if node.start <= *key {
         if ends_after(&node.end, key) {
             visit(node.number);

@@ -149,6 +149,7 @@ impl Message {
             Content::Events {
                 watch_id, fragment, ..
             } => {
+                // Protobuf omits fields that have their default value.
                 if *watch_id != 0 {
                     int64::encode(WATCH_ID, watch_id, out);
                 }
@@ -177,6 +178,7 @@ pub fn fragments(revision: i64, watch_id: i64, events: Events, limit: usize) -> 
     let mut some = Events::new();
     let mut size = 0;
     for event in events {
+        // An event cannot be split, so one that exceeds the limit gets a fragment of its own.
         if size + event.len() > limit && !some.is_empty() {
             let full = std::mem::take(&mut some);
             fragments.push(Message::fragment(revision, watch_id, full, true));

@@ -192,6 +192,7 @@ async fn deliver_live(hub: Arc<Hub>, feed: ChangeFeed, tick: Duration) -> storag
         if let Ok(item) = item {
             hub.dispatch(item, now)?;
         }
+        // A busy feed never times out, so check the time after every item.
         if now >= next_tick {
             hub.tick(now);
             next_tick = now + tick;

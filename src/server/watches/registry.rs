@@ -92,6 +92,8 @@ impl From<&Caller> for Owner {
 
 impl Owner {
     pub(super) fn may_watch(&self, keys: &Keys, auth: &Auth) -> Result<(), Error> {
+        // A watcher outlives changes to users and roles. Check it against the current permissions, and check
+        // separately whether its original credentials were revoked.
         let then = self.0.principal();
         let now = Principal {
             revision: auth.revision(),
@@ -193,6 +195,7 @@ impl Registry {
         }
         let stream = self.streams.get_mut(&number).ok_or(Error::WatchCanceled.text())?;
         let id = match request.watch_id {
+            // In etcd's API, 0 requests an automatically assigned id.
             0 => stream.free_id(),
             taken if stream.watchers.contains_key(&taken) => return Err(DUPLICATE_ID.to_string()),
             id => id,
@@ -228,7 +231,11 @@ impl Registry {
         let number = self.number();
         let is_unsynced = watcher.filter.next <= store_revision;
         if let Some(stream) = self.streams.get_mut(&watcher.stream) {
-            stream.watchers.insert(watcher.id, number);
+            let replaced = stream.watchers.insert(watcher.id, number);
+            assert!(
+                replaced.is_none(),
+                "a watcher was added without validating its id"
+            );
             stream.queue.set_watchers(stream.watchers.len());
             stream.unsynced += usize::from(is_unsynced);
         }
@@ -305,6 +312,10 @@ impl Registry {
     /// Leaves the events of an unsynced watcher up to `last` to its stream. The watcher waits meanwhile.
     pub fn queue_stored(&self, number: u64, last: i64) {
         if let Some(watcher) = self.watchers.get(&number) {
+            assert!(
+                !watcher.is_synced,
+                "live events would duplicate the stored events"
+            );
             watcher.queue.push(Message::stored(StoredEvents {
                 watcher: number,
                 watch_id: watcher.id,
@@ -322,10 +333,12 @@ impl Registry {
         let Some(watcher) = self.watchers.get_mut(&number) else {
             return;
         };
+        // A watcher that starts after this slice must not move backwards.
         if watcher.filter.next <= last {
             watcher.filter.next = last + 1;
             watcher.waiting_since = self.turn;
         }
+        // Live delivery has passed the watcher's position, so becoming synced would skip events.
         if watcher.filter.next <= self.revision {
             self.unsynced.push_back(number);
             return;
@@ -342,11 +355,13 @@ impl Registry {
     pub fn skip_to(&mut self, revision: i64) {
         let mut missed = Vec::new();
         for (number, watcher) in self.watchers.iter_mut().filter(|(_, watcher)| watcher.is_synced) {
+            // Live delivery does not advance `next`. Without this, catch-up would repeat delivered events.
             watcher.filter.next = watcher.filter.next.max(self.revision + 1);
             if watcher.filter.next <= revision && !is_injected(InjectedBug::WatchSkipsGap) {
                 missed.push(*number);
             }
         }
+        // Keep the order of the queue independent of the hash map.
         missed.sort_unstable();
         missed.into_iter().for_each(|number| self.mark_unsynced(number));
         self.revision = self.revision.max(revision);
@@ -359,6 +374,7 @@ impl Registry {
             let Some(watcher) = self.watchers.get_mut(number) else {
                 return false;
             };
+            // Reading the history for a full queue would be wasted.
             let is_ready = watcher.queue.has_room_or_notify();
             if is_ready {
                 let position = Position {
@@ -371,6 +387,7 @@ impl Registry {
         });
         let from = sweep::start(self.turn, ready.iter().map(|(_, position)| *position))?;
         self.turn += 1;
+        // Prefer the watchers at or just after `from`, as the slice is most likely to reach them.
         if ready.len() > MAX_GROUP {
             ready
                 .select_nth_unstable_by_key(MAX_GROUP, |(_, at)| (at.next < from, at.next, at.waiting_since));

@@ -59,7 +59,8 @@ struct Inner {
 
 impl Inner {
     /// The low watermark. Unsynced watchers continue once the queue has drained below it.
-    fn low(&self) -> usize {
+    fn low_watermark(&self) -> usize {
+        // Without memory, only an empty queue is below the watermark.
         if self.is_out_of_memory { 1 } else { self.limit / 2 }
     }
 
@@ -68,6 +69,7 @@ impl Inner {
         // The events are in the store too, so they do not need the pool's reserve.
         let needed = charge(self.bytes + self.taken + more);
         let is_reserved = self.memory.try_grow_to(Need::Lasting, needed);
+        // Only taking a message clears the flag, so an empty queue must not set it.
         self.is_out_of_memory |= !is_reserved && self.bytes > 0;
         is_reserved
     }
@@ -77,6 +79,7 @@ impl Inner {
     }
 
     fn has_room(&mut self) -> bool {
+        // An empty queue has room even without memory, because no later take would wake a waiting request.
         self.bytes == 0 || (self.bytes < self.limit && self.try_reserve(0))
     }
 
@@ -97,33 +100,33 @@ pub type Messages = SmallVec<Message, 1>;
 #[derive(Default)]
 struct Queue {
     first: Option<Message>,
-    behind: VecDeque<Message>,
+    rest: VecDeque<Message>,
 }
 
 impl Queue {
     fn is_empty(&self) -> bool {
-        self.first.is_none() && self.behind.is_empty()
+        self.first.is_none() && self.rest.is_empty()
     }
 
     fn push(&mut self, message: Message) {
         if self.is_empty() {
             self.first = Some(message)
         } else {
-            self.behind.push_back(message)
+            self.rest.push_back(message)
         }
     }
 
     fn pop(&mut self) -> Option<Message> {
-        let message = self.first.take().or_else(|| self.behind.pop_front());
-        if self.behind.is_empty() {
+        let message = self.first.take().or_else(|| self.rest.pop_front());
+        if self.rest.is_empty() {
             // Otherwise a client that was slow once would keep the memory of its longest backlog.
-            self.behind = VecDeque::new();
+            self.rest = VecDeque::new();
         }
         message
     }
 
     fn iter(&self) -> impl Iterator<Item = &Message> {
-        self.first.iter().chain(&self.behind)
+        self.first.iter().chain(&self.rest)
     }
 }
 
@@ -180,7 +183,7 @@ impl SendQueue {
     /// Whether there is space for historical events. If not, the catch-up thread is notified when there is.
     pub fn has_room_or_notify(&self) -> bool {
         let mut inner = self.lock();
-        let has_room = inner.bytes < inner.low();
+        let has_room = inner.bytes < inner.low_watermark();
         inner.has_unsynced |= !has_room;
         has_room
     }
@@ -207,17 +210,19 @@ impl SendQueue {
         messages: impl IntoIterator<Item = Message> + AsRef<[Message]>,
     ) -> Result<Option<Waker>, Refusal> {
         let mut inner = self.lock();
+        // The new messages do not count here, or a revision that exceeds the limit would never fit.
         if inner.bytes >= inner.limit {
             return Err(Refusal::Full);
         }
         let size = messages.as_ref().iter().map(Message::size).sum();
         if !inner.try_reserve(size) {
             inner.release_unused();
-            return Err(if inner.is_out_of_memory {
-                Refusal::Full
-            } else {
-                Refusal::NoMemory
-            });
+            if inner.is_out_of_memory {
+                assert!(inner.bytes > 0, "an empty queue waits to be drained");
+                return Err(Refusal::Full);
+            }
+            // The queue is empty, so waiting for the client would free nothing.
+            return Err(Refusal::NoMemory);
         }
         messages.into_iter().for_each(|message| inner.add(message));
         Ok(inner.receiver.take())
@@ -240,6 +245,11 @@ impl SendQueue {
         let mut inner = self.lock();
         inner.taken = 0;
         inner.release_unused();
+        assert_eq!(
+            inner.queue.is_empty(),
+            inner.bytes == 0,
+            "the queue's size does not match its messages"
+        );
         if inner.queue.is_empty() {
             if let Some(reason) = inner.end {
                 return Poll::Ready(Err(reason));
@@ -248,6 +258,7 @@ impl SendQueue {
             return Poll::Pending;
         }
         let was_full = inner.is_out_of_memory || inner.bytes >= inner.limit;
+        // Stored events end the batch, because the stream must send them before any later message.
         let mut taken = Messages::new();
         let mut size = 0;
         while size < bytes
@@ -263,13 +274,17 @@ impl SendQueue {
         // An empty queue has returned all the memory that it can, so it may request more again.
         inner.is_out_of_memory &= inner.bytes > 0;
         // Unsynced watchers wait for the low watermark, so that each catch-up can add many events.
-        let has_unsynced = inner.bytes < inner.low() && std::mem::take(&mut inner.has_unsynced);
-        let room = was_full && inner.bytes < inner.limit;
+        let wakes_catch_up = inner.has_unsynced && inner.bytes < inner.low_watermark();
+        if wakes_catch_up {
+            inner.has_unsynced = false;
+        }
+        // A request needs space for only one response, so it continues at the high watermark.
+        let wakes_requests = was_full && inner.bytes < inner.limit;
         drop(inner);
-        if room {
+        if wakes_requests {
             self.room.notify_waiters();
         }
-        if has_unsynced {
+        if wakes_catch_up {
             self.catch_up_signal.notify_one();
         }
         Poll::Ready(Ok(taken))
@@ -327,7 +342,7 @@ mod tests {
         let queue = SendQueue::new(Ticket::default(), Arc::default());
         (1..=1000).for_each(|revision| queue.push(message(revision)));
         while take(&queue, 1).is_ready() {}
-        assert_eq!(queue.lock().queue.behind.capacity(), 0);
+        assert_eq!(queue.lock().queue.rest.capacity(), 0);
     }
 
     #[test]

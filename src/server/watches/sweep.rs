@@ -16,6 +16,8 @@ pub struct Position {
 
 /// The first revision to read in this turn, if there are any watchers.
 pub fn start(turn: u64, watchers: impl Iterator<Item = Position>) -> Option<i64> {
+    // The odd turns serve the watcher that is closest to being synced, and the one that has waited longest,
+    // so that no watcher starves.
     let chosen = match turn % 4 {
         1 => watchers.max_by_key(|watcher| watcher.next),
         3 => watchers.min_by_key(|watcher| watcher.waiting_since),

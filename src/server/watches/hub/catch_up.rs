@@ -61,17 +61,29 @@ impl Hub {
             return Ok(false);
         };
         let is_near = registry.revision - group.first() <= MAX_PAUSED_REVISIONS;
+        // The delivery lock must be taken before the registry's lock.
         drop(registry);
         let mut pause = LivePause {
             delivery: is_near.then(|| self.lock_delivery()),
             until: Instant::now() + MAX_PAUSE,
         };
-        let read = self.read(&group, &mut pause);
-        let read = read.inspect_err(|_| self.lock().unsynced.extend(group.keys.keys()))?;
-        let waiting = (read.is_repairing && !read.blocked.is_empty()).then_some(read.last);
+        let read = match self.read(&group, &mut pause) {
+            Ok(read) => read,
+            Err(error) => {
+                // The group has left the queue, so its watchers would otherwise never be served again.
+                self.lock().unsynced.extend(group.keys.keys());
+                return Err(error);
+            }
+        };
+        let waits_for_repair = read.is_repairing && !read.blocked.is_empty();
+        let last = read.last;
         let _delivery = pause.delivery.unwrap_or_else(|| self.lock_delivery());
         self.deliver_past(&mut self.lock(), group, read, now);
-        waiting.map_or(Ok(true), |revision| Err(storage::Error::DamagedVersion(revision)))
+        if waits_for_repair {
+            // The error makes the caller sleep, instead of reading the damaged version in a busy loop.
+            return Err(storage::Error::DamagedVersion(last));
+        }
+        Ok(true)
     }
 
     fn read(&self, group: &UnsyncedGroup, pause: &mut LivePause<'_>) -> storage::Result<CatchUpRead> {
@@ -80,6 +92,7 @@ impl Hub {
         let view = self.reader.view();
         let compacted = view.compacted();
         let first = group.filters.values().map(|filter| filter.next);
+        // Watchers that need compacted revisions get no events: `deliver_past` cancels them.
         let Some(from) = first.filter(|next| *next >= compacted).min() else {
             return Ok(CatchUpRead {
                 batches: BatchesByWatcher::default(),
@@ -106,6 +119,7 @@ impl Hub {
         view.scan_events(Revision::end_of(from.max(1) - 1), ranges, &mut |stored| {
             pause.end_if_due();
             let before = std::mem::replace(&mut revision, stored.position.main);
+            // A slice ends only between revisions, because a watcher's position is a main revision.
             if revision != before && bytes >= CATCH_UP_READ_BYTES {
                 end = Some(revision);
                 return Ok(Break(()));
@@ -122,6 +136,7 @@ impl Hub {
             }
             end = fan_out.encode(event, |kv| view.prev_kv(kv))?;
             while let Some((number, watcher)) = fan_out.deferred.pop_first() {
+                // A later event must not reach a watcher that has missed this revision.
                 index.remove(&group.keys[&number], number);
                 deferred.insert(number, watcher);
             }
@@ -163,6 +178,7 @@ impl Hub {
                 continue;
             }
             if watcher.filter.next < read.compacted {
+                // Clients treat a compact revision of 0 as unset.
                 cancel_as_compacted(registry, number, read.compacted.max(1));
                 continue;
             }
@@ -174,6 +190,7 @@ impl Hub {
             match self.enqueue(registry, number, batches, read.last, now, &mut enqueued) {
                 Ok(()) => registry.advance(number, read.last),
                 Err((Refusal::Full, _)) => registry.unsynced.push_back(number),
+                // The queue is empty, so a retry would fail again. The stream reads the events itself.
                 Err((Refusal::NoMemory, last)) => registry.queue_stored(number, last),
             }
         }

@@ -53,6 +53,7 @@ impl Hub {
         let mut events = &changes.events[known..];
         let mut fan_out = FanOut::new(self.lock().watchers.len());
         let mut end = None;
+        // The lock is released for each `encode`, which may read the disk.
         while !events.is_empty() && end.is_none() && fan_out.blocked.is_empty() {
             let registry = self.lock();
             let filter = |number| registry.watchers.get(&number).map(|watcher| &watcher.filter);
@@ -74,6 +75,10 @@ impl Hub {
             return Ok(changes.last);
         }
         let last = end.map_or(changes.last, |end| end - 1);
+        assert!(
+            last > delivered,
+            "live delivery made no progress after revision {delivered}"
+        );
         let batches = fan_out.finish();
         let mut enqueued = Enqueued::default();
         let mut registry = self.lock();
@@ -108,6 +113,7 @@ impl Hub {
         while let Some(batch) = batches.next() {
             let first = batch.first;
             let batch_last = batch.last;
+            // A client may resume after the header's revision, so only the final batch may report `last`.
             let revision = if batches.peek().is_some() {
                 batch_last
             } else {

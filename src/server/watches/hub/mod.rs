@@ -246,6 +246,7 @@ impl Hub {
     /// If users or roles have changed, cancels the watchers whose owners may no longer read their keys.
     fn recheck_permissions(&self, registry: &mut Registry) {
         let auth = self.reader.auth();
+        // Every delivery calls this, so the common case must not visit the watchers.
         if Arc::ptr_eq(&auth, &registry.auth) {
             return;
         }
@@ -255,6 +256,7 @@ impl Hub {
             Some((watcher.stream, watcher.id, error))
         };
         let mut refused: Vec<_> = registry.watchers.values().filter_map(refusal).collect();
+        // Keep the order of the responses independent of the hash map.
         refused.sort_unstable();
         for (stream, id, error) in refused {
             if let Some(queue) = registry.remove(stream, id) {
