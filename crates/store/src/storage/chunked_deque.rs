@@ -101,10 +101,12 @@ impl<T> ChunkedDeque<T> {
 
     /// Returns the number of the chunk that covers `position`, and the offset in that chunk.
     fn locate(&self, position: usize) -> Option<(usize, usize)> {
-        Some(match position.checked_sub(self.chunks.front()?.len()) {
-            None => (0, position),
-            Some(rest) => (1 + (rest >> self.chunk_shift), rest % (1 << self.chunk_shift)),
-        })
+        // The first chunk may be partly filled, so the fixed-size arithmetic starts after it.
+        let first_len = self.chunks.front()?.len();
+        let Some(rest) = position.checked_sub(first_len) else {
+            return Some((0, position));
+        };
+        Some((1 + (rest >> self.chunk_shift), rest % (1 << self.chunk_shift)))
     }
 }
 

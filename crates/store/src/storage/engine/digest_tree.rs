@@ -99,12 +99,14 @@ impl Tree for DigestTree {
         let last: BTreeMap<Bytes, Option<Bytes>> = batch.changes.into_iter().collect();
         for (key, new) in &last {
             let old = self.tree.get(key)?;
-            let [old, new] = [&old, new].map(|value| value.as_ref().map_or(0, |value| term(key, value)));
-            digest = digest.wrapping_sub(old).wrapping_add(new);
+            let old_term = old.as_ref().map_or(0, |value| term(key, value));
+            let new_term = new.as_ref().map_or(0, |value| term(key, value));
+            digest = digest.wrapping_sub(old_term).wrapping_add(new_term);
         }
         let mut batch = Batch {
             changes: last.into_iter().collect(),
         };
+        // The digest shares the batch, or a crash between two writes would look like damage.
         batch.put(Bytes::from_static(DIGEST_KEY), encode(digest));
         self.tree.apply(batch)?;
         *current = digest;

@@ -34,6 +34,7 @@ impl Engine for MemoryEngine {
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
+        // `BTreeMap::range` panics on inverted bounds.
         if from > key {
             return Ok(None);
         }

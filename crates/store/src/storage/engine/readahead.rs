@@ -47,6 +47,7 @@ impl ReadAhead {
             0
         };
         let available = usize::try_from(length.saturating_sub(pointer.start())).unwrap_or(usize::MAX);
+        // Reading ahead past the end of the file would fail the read of an intact value.
         let wanted = wanted.min(available).max(pointer.length() as usize);
         *self = ReadAhead {
             file: pointer.file(),

@@ -16,6 +16,7 @@ impl CarriedState {
     pub(super) fn update(&mut self, record: &Record) {
         match record {
             Record::Vote(vote) => self.vote = Some(vote.clone()),
+            // The purge point never moves backwards, as in `Index::purge`.
             Record::Purge(upto, _) if self.purged.as_ref().is_some_and(|(before, _)| before >= upto) => {}
             Record::Purge(upto, log_id) => self.purged = Some((*upto, log_id.clone())),
             Record::Committed(log_id) => self.committed = Some(log_id.clone()),

@@ -124,6 +124,7 @@ impl Index {
     /// Sets the location of an entry, unless the entry has been truncated in the meantime.
     pub(super) fn set_location(&mut self, index: u64, append: u64, location: RecordLocation) {
         if let Some(slot) = self.slot(index).filter(|slot| slot.append == append) {
+            assert!(slot.location.is_none(), "entry {index} was written twice");
             slot.location = Some(location);
             self.entry_bytes += u64::from(location.length);
         }
@@ -154,6 +155,7 @@ impl Index {
     pub(super) fn newest_segments(&self, max_bytes: u64) -> (u64, u64) {
         let mut bytes = 0;
         for extent in self.extents.values().rev() {
+            // Retain only the segments after this one. If there are none, the suffix is empty.
             if bytes + extent.end > max_bytes {
                 let from = if bytes == 0 {
                     self.next()
@@ -173,6 +175,7 @@ impl Index {
     }
 
     pub(super) fn push(&mut self, index: u64, bytes: Bytes) -> u64 {
+        // An empty log may continue at any index, for example after its older segments were removed.
         if self.slots.is_empty() {
             self.first = index;
             self.prefixes.clear();
@@ -223,6 +226,10 @@ impl Index {
             self.forget_bytes(removed);
             self.cached_bytes -= self.cached.pop_back().map_or(0, |bytes| bytes.len());
         }
+        assert!(
+            self.cached.len() <= self.slots.len(),
+            "a truncated entry is still cached"
+        );
         self.prefixes.split_off(&self.next());
     }
 
@@ -232,6 +239,7 @@ impl Index {
             return;
         }
         while self.first <= upto {
+            // The cache is a suffix of the log, so it has the first entry only if it has all of them.
             if self.cached_from() == self.first {
                 self.evict_oldest();
             }
@@ -242,6 +250,11 @@ impl Index {
             }
             self.forget_bytes(removed);
         }
+        assert!(
+            self.cached.len() <= self.slots.len(),
+            "a purged entry is still cached"
+        );
+        // The run that contains the first entry may begin before it, and must stay.
         if let Some((&first_run, _)) = self.prefixes.range(..=self.first).next_back() {
             self.prefixes = self.prefixes.split_off(&first_run);
         }
@@ -252,6 +265,7 @@ impl Index {
     pub(super) fn shrink_cache(&mut self, bound: usize) {
         while self.cached_bytes > bound {
             let oldest = self.cached_from();
+            // The cache has the only copy of an entry that is not on disk yet.
             if self.slot(oldest).is_none_or(|slot| slot.location.is_none()) {
                 return;
             }

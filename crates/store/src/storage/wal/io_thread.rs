@@ -155,7 +155,9 @@ impl IoThread {
             };
             let Some(first) = first else { return Ok(()) };
             let jobs = self.collect(first, queue);
+            // `collect` ends a batch at its first request.
             let request = jobs.last().and_then(|job| job.request);
+            // Set before the write: if that fails, `fail` must not wait for a second close request.
             self.closing = request == Some(Request::Close);
             self.commit(shared, jobs)?;
             match request {
@@ -230,6 +232,7 @@ impl IoThread {
             return self.write(shared, records);
         };
         self.vote_file.start_sync(vote)?;
+        // Wait for the copy even if the write fails. A vote is acknowledged only when both are on disk.
         let written = self.write(shared, records);
         written.and(self.vote_file.finish_sync())
     }
@@ -254,16 +257,22 @@ impl IoThread {
     fn fitting(&self, records: &[(Record, u64)]) -> usize {
         let sync = 2 * Record::Sync(self.tail.durable).len() as u64;
         let mut room = self.tail.size.saturating_sub(self.tail.at.offset + sync);
-        let fits = |(record, _): &&(Record, u64)| {
+        for (count, (record, _)) in records.iter().enumerate() {
             let length = record.len() as u64;
-            let fits = length <= room;
-            room = room.saturating_sub(length);
-            fits
-        };
-        records.iter().take_while(fits).count()
+            if length > room {
+                return count;
+            }
+            room -= length;
+        }
+        records.len()
     }
 
     fn write_batch(&mut self, shared: &Shared, records: &[(Record, u64)]) -> io::Result<()> {
+        // Recovery relies on this to distinguish a torn write from corruption.
+        assert_eq!(
+            self.tail.durable, self.tail.at,
+            "the previous batch is not synced"
+        );
         let sync = Record::Sync(self.tail.durable);
         let length: usize = records.iter().map(|(record, _)| record.len()).sum();
         let mut batch = Batch {
@@ -277,6 +286,11 @@ impl IoThread {
         for (record, append) in records {
             self.put(&mut batch, record, *append, &mut chain, &mut at);
         }
+        assert_eq!(
+            at.offset,
+            self.tail.at.offset + batch.bytes.len() as u64,
+            "the locations of a batch do not match its bytes"
+        );
         self.tail.file.write_at(self.tail.at.offset, &batch.bytes)?;
         self.tail.file.sync_data()?;
 
@@ -340,6 +354,7 @@ impl IoThread {
         let number = self.tail.at.segment + 1;
         let carried = self.carried.records();
         let carried_bytes: usize = carried.iter().map(|(record, _)| record.len()).sum();
+        // The margin leaves room for sync records. If the record did not fit, `write` would rotate forever.
         let needed = HEADER_LEN + record + carried_bytes as u64 + 1024;
         let file = self.take_spare(needed)?;
         let header = SegmentHeader {
@@ -398,11 +413,13 @@ impl IoThread {
             return Ok(());
         }
         self.removal.finish()?;
+        // Use the durable purge point. The index may be ahead of it, and a crash would undo that purge.
         let first = self.carried.purged.as_ref().map_or(0, |(upto, _)| upto + 1);
         let current = self.tail.at.segment;
         let mut removed = Vec::new();
         let mut index = shared.lock();
         while let Some(oldest) = index.extents.first_entry() {
+            // Stop at the first segment that is needed, because recovery rejects a gap between segments.
             if *oldest.key() == current || oldest.get().last_index >= first {
                 break;
             }
@@ -424,6 +441,7 @@ impl IoThread {
         let fs = self.fs.clone();
         let dir = self.dir.clone();
         self.removal.start("wal-removal", move || {
+            // `Wal::has_purged_segments` returns true until this is dropped.
             let _until_done = removal;
             remove_segments(&*fs, &dir, &removed)
         })

@@ -60,6 +60,7 @@ impl PendingRead {
         let mut bytes = 0;
         let from = range.start;
         for index in range {
+            // The first entry always fits, or a large entry could never be read.
             let mut fits = |length: usize| {
                 bytes += length;
                 index == from || bytes <= max_bytes
@@ -72,6 +73,7 @@ impl PendingRead {
             } else if let Some(location) = log.slot(index).and_then(|slot| slot.location)
                 && fits(location.length as usize - ENTRY_OVERHEAD)
             {
+                debug_assert!(read.cached.is_empty(), "the cache must be a suffix of the log");
                 read.add_from_disk(log, index, location);
             } else {
                 break;
@@ -84,6 +86,7 @@ impl PendingRead {
         let end = at.offset + u64::from(at.length);
         match self.ranges.last_mut() {
             Some(range) if range.segment == at.segment && at.offset <= range.end + MAX_GAP => {
+                debug_assert!(at.offset >= range.end, "entries must be in file order");
                 range.end = end;
                 range.entries.push((index, at));
             }

@@ -97,6 +97,7 @@ impl Record {
                 out.put_u64_le(after.unwrap_or(0));
             }
         }
+        debug_assert_eq!(out.len() - start, self.len(), "a record's length is wrong");
         let crc = crc32c::crc32c_append(chain, &out[start + 4..]);
         out[start..start + 4].copy_from_slice(&crc.to_le_bytes());
         crc
@@ -259,6 +260,7 @@ fn sync_records(segment: &[u8], number: u64, log: u64, from: u64) -> impl Iterat
             segment: number,
             offset: start as u64,
         };
+        // A client's value may contain a copy of a sync record. Such a copy has the wrong position.
         (sync.log == log && sync.at == at).then(|| FoundSync {
             offset: at.offset,
             end: (payload_at + SYNC_PAYLOAD) as u64,

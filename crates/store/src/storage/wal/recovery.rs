@@ -145,6 +145,7 @@ struct Segment {
 
 impl Replay {
     fn create(&mut self, options: &WalOptions) -> Result<(u64, Tail), WalError> {
+        // An empty log in place of a lost one would let the member vote twice in a term.
         if self.closed.is_some() || options.must_exist {
             return Err(self.corrupt("", 0, "its segments are gone"));
         }
@@ -254,6 +255,7 @@ impl Replay {
         let mut covered = HEADER_LEN;
         loop {
             let rest = segment.bytes.slice(offset..);
+            // Segments are filled with zeros, and no record has the kind 0.
             let is_end = rest.iter().take(RECORD_HEADER_LEN).all(|byte| *byte == 0);
             if is_end {
                 return Ok((offset as u64, chain, covered));

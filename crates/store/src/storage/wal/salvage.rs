@@ -260,7 +260,9 @@ impl Entries {
         while next < end {
             let dir = self.dir.clone();
             let read = PendingRead::new(&mut self.index, dir, Arc::default(), next..end, READ_BYTES);
-            for (index, entry) in read.finish()? {
+            let entries = read.finish()?;
+            assert!(!entries.is_empty(), "salvaged entry {next} has no location");
+            for (index, entry) in entries {
                 visit(index, entry)?;
                 next = index + 1;
             }
@@ -343,11 +345,11 @@ impl Scan {
             offset = sync.end;
             self.chain = Some(sync.chain);
         }
-        self.is_last_segment_whole = (continues || offset > HEADER_LEN)
-            && header.is_none_or(|header| header.size <= bytes.len() as u64)
-            && self
-                .chain
-                .is_some_and(|chain| may_truncate(bytes, offset as usize, chain));
+        let has_valid_start = continues || offset > HEADER_LEN;
+        let has_full_length = header.is_none_or(|header| header.size <= bytes.len() as u64);
+        let is_valid_end = |chain| may_truncate(bytes, offset as usize, chain);
+        self.is_last_segment_whole =
+            has_valid_start && has_full_length && self.chain.is_some_and(is_valid_end);
         self.end = LogPosition {
             segment: number,
             offset,
@@ -384,11 +386,13 @@ impl Scan {
             }
             Record::Entry(at, _) if index.purged.as_ref().is_some_and(|(upto, _)| at <= *upto) => {}
             Record::Entry(at, entry) => {
+                // The index holds only consecutive entries, so a jump starts a new run.
                 if at != index.next() {
                     index.truncate(None);
                 }
                 let append = index.push(at, entry);
                 index.set_location(at, append, location);
+                // A cached entry would keep the buffer of its whole segment in memory.
                 index.shrink_cache(0);
                 self.has_position = true;
             }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 
 use super::io_thread::{Job, Request};
 use super::record::{HEADER_LEN, RECORD_HEADER_LEN, Record, RecordHeader, SegmentHeader};
@@ -27,13 +27,10 @@ impl Wal {
 
     /// Reads a segment by its name, and verifies all durable records. Returns the bytes that were read.
     pub fn verify_segment(&self, number: u64) -> Result<u64, WalError> {
-        let (extent, is_full) = {
-            let index = self.shared.lock();
-            (
-                index.extents.get(&number).copied(),
-                number < index.durable_end.segment,
-            )
-        };
+        let index = self.shared.lock();
+        let extent = index.extents.get(&number).copied();
+        let is_full = number < index.durable_end.segment;
+        drop(index);
         let Some(extent) = extent else { return Ok(0) };
         match self.read_segment(number, extent.end, is_full) {
             // A purge removed the segment during the read.
@@ -70,6 +67,7 @@ impl Wal {
         bytes.advance(HEADER_LEN as usize);
         while offset < end {
             let needed = RecordHeader::decode(&bytes).map_or(RECORD_HEADER_LEN, RecordHeader::record_len);
+            // The record continues beyond this piece. At the end of the data, `decode` reports the damage.
             if bytes.len() < needed && offset + (bytes.len() as u64) < length {
                 bytes = read(offset, needed)?;
                 continue;
@@ -89,7 +87,8 @@ impl Wal {
             if bytes.iter().any(|byte| *byte != 0) {
                 return Err(corrupt(end, "there are bytes beyond the segment's end"));
             }
-            offset += std::mem::take(&mut bytes).len() as u64;
+            offset += bytes.len() as u64;
+            bytes = Bytes::new();
         }
         Ok(length)
     }

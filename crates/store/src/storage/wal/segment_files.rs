@@ -31,6 +31,11 @@ impl BackgroundJob {
         name: &str,
         work: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
+        // Replacing a job would lose its result, which may be a failed sync.
+        assert!(
+            self.0.is_none(),
+            "{name} started before the previous job was joined"
+        );
         self.0 = Some(Thread::start(name, async move { work() })?);
         Ok(())
     }
@@ -95,6 +100,7 @@ pub(super) fn create_zero_filled(
 
 fn fill(fs: &dyn Fs, path: &Path, size: u64, zeros: Zeros) -> io::Result<Box<dyn File>> {
     let file = fs.create(path)?;
+    // Not every file system supports allocation. Writing the zeros reports any real failure.
     if zeros == Zeros::Written || file.allocate(size).is_err() {
         write_zeros(&*file, size)?;
     }

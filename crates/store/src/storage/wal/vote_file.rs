@@ -88,6 +88,7 @@ impl VoteCopy {
             log,
             segment,
             vote: (!vote.is_empty()).then(|| Bytes::copy_from_slice(vote)),
+            // A missing or torn end must not invalidate the vote.
             end: EntriesEnd::decode(rest, crc).unwrap_or_default(),
         })
     }
@@ -184,6 +185,7 @@ impl VoteFile {
     /// Starts recording the end if that is due, and never waits for the disk. Returns when to call it again,
     /// or `None` if there is nothing to do before the next write.
     pub(super) fn record_end_if_due(&mut self) -> io::Result<Option<Timer>> {
+        // Join a job that has ended, so that its failure stops the log.
         if !self.sync.is_busy() {
             self.finish_sync()?;
         }
@@ -191,14 +193,15 @@ impl VoteFile {
             self.record_timer = None;
             return Ok(None);
         }
-        if self.record_timer.take_if(|timer| timer.has_expired()).is_some() && !self.sync.is_started() {
+        let is_due = self.record_timer.take_if(|timer| timer.has_expired()).is_some();
+        // If the previous job is still running, the end waits for the next timer.
+        if is_due && !self.sync.is_started() {
             self.start_recording_end()?;
         }
-        Ok(Some(
-            *self
-                .record_timer
-                .get_or_insert_with(|| Timer::start(RECORD_DELAY)),
-        ))
+        let timer = self
+            .record_timer
+            .get_or_insert_with(|| Timer::start(RECORD_DELAY));
+        Ok(Some(*timer))
     }
 
     /// Records the end, and waits until it is on disk.

@@ -30,7 +30,9 @@ impl DiskEngine {
         let Some(GcCursor { file, next }) = gc.take().filter(fits).or_else(begin) else {
             return Ok(false);
         };
+        // Values that move out of the newest file must not be appended to that same file.
         self.values.stop_appending_to(file)?;
+        // The second check ends the scan as soon as the last live value has moved.
         if self.values.has_live(file)
             && let Some(next) = self.move_values(file, next)?
             && self.values.has_live(file)

@@ -178,6 +178,7 @@ impl DiskEngine {
     /// `changes`. Then marks the values in `replaced` as dead.
     fn write(&self, large: &[Pair], mut changes: Batch, replaced: &[(Bytes, ValuePointer)]) -> Result<()> {
         let pointers = self.values.append(large)?;
+        assert_eq!(pointers.len(), large.len(), "every large value needs a pointer");
         for ((key, value), pointer) in large.iter().zip(pointers) {
             if let Some(observer) = self.observer.lock().as_ref().filter(|_| is_block(key)) {
                 observer(value, pointer);
@@ -250,6 +251,7 @@ impl Engine for DiskEngine {
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
+        // `Tree::floor` requires a range that is not empty.
         if from > key {
             return Ok(None);
         }

@@ -192,6 +192,10 @@ impl ValueLog {
                 (file, at) = self.newest();
             }
         }
+        assert!(
+            records.is_empty(),
+            "a pointer refers to a record that was not written"
+        );
         for ((key, _), pointer) in pairs.iter().zip(&pointers) {
             self.add_live(key, pointer)?;
         }
@@ -277,6 +281,8 @@ impl ValueLog {
             .ok_or_else(|| self.damaged(number, "it is missing"))?;
         let other = (targets.of)(number);
         match targets.fs.link(&self.path(number), &other) {
+            // An existing target is the caller's error. Any other failure may only mean that the file system
+            // cannot link the file.
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 let to = targets.fs.create(&other)?;
                 copy(&*file, length, &*to, self.sizes.value_write_bytes)?;
@@ -366,6 +372,7 @@ impl ValueLog {
         };
         files.iter().filter(move |(number, file)| {
             let weighted_dead = file.dead().saturating_mul(dead_parts);
+            // The newest file is still growing, so its garbage is compared with the size of a full file.
             let is_worthwhile = if Some(*number) == newest {
                 scope.effort >= GcEffort::Thorough && weighted_dead > full
             } else {
@@ -380,10 +387,12 @@ impl ValueLog {
     pub(crate) fn gc_candidate(&self, scope: GcScope) -> Option<(u32, Bytes)> {
         let can_wait = scope.is_rewriting && self.garbage(scope) <= self.file_bytes;
         let files = self.files();
+        // Live bytes per dead byte, in fixed point. Rounding up ranks files without live values first.
         let cost = |file: &ValueFile| (file.live << 16).div_ceil(file.dead() + 1);
         let (number, file) = self
             .gc_candidates(&files, scope)
             .min_by_key(|(_, file)| cost(file))?;
+        // A file without live values costs nothing to remove, so it never waits.
         (file.live == 0 || !can_wait).then(|| (*number, file.first_key.clone()))
     }
 
