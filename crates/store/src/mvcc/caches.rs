@@ -130,6 +130,7 @@ impl Store {
                 if inner.recent.bytes() <= limit {
                     return;
                 }
+                // Unsaved versions have no other copy, so they stay even beyond the limit.
                 match inner.recent.pop(saved) {
                     Some(oldest) => inner.evicted = oldest,
                     None => return,

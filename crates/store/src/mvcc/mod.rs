@@ -403,6 +403,7 @@ impl Store {
             before.revision,
             before.compacted
         );
+        // If the previous state is still unsaved, its publication has already woken the persister.
         if !before.unsaved {
             self.wake_persister();
         }

@@ -90,6 +90,7 @@ impl Run {
     /// Sorts versions whose keys share their first `common` bytes: by key, then by revision.
     fn sort(&self, items: &mut [Item], common: usize, sizes: &Sizes) {
         let rest = |number: usize| self.key(number).get(common..).unwrap_or_default();
+        // Zero padding makes "a" and "a\0" tie in every word, so the last step compares whole keys.
         let keys_end = common == sizes.index_sort_words * WORD
             || items.iter().all(|(_, number)| rest(*number).is_empty());
         if keys_end || items.len() <= SMALL_SORT_LEN {

@@ -226,11 +226,13 @@ impl KeyVersions {
             return;
         };
         if versions.len() == versions.capacity() {
-            versions.reserve_exact(match versions.len() {
+            let growth = match versions.len() {
                 len @ LONG_HISTORY.. => len / 4,
+                // One command can delete millions of keys, and must not double the memory of each.
                 _ if meta.is_tombstone() => 1,
                 len => len,
-            });
+            };
+            versions.reserve_exact(growth);
         }
         versions.push(meta);
     }
@@ -272,6 +274,7 @@ impl KeyVersions {
     /// Returns the version visible immediately after `change`, which may be in the middle of a transaction.
     pub fn upto(&self, change: Revision) -> Option<VersionMeta> {
         self.with_versions(|versions| {
+            // Most reads are of the newest version, which needs no search.
             let newer = match versions.last() {
                 Some(last) if last.revision <= change => versions.len(),
                 _ => versions.partition_point(|meta| meta.revision <= change),
@@ -335,6 +338,7 @@ impl KeyVersions {
 pub fn garbage(versions: &[VersionMeta], compacted: i64) -> &[VersionMeta] {
     let unreadable = versions.len() - readable(versions, compacted).len();
     let unwatchable = versions.partition_point(|meta| meta.revision.main < compacted);
+    // A version at the compacted revision stays even if no read sees it, because a watch may start there.
     &versions[..unreadable.min(unwatchable)]
 }
 

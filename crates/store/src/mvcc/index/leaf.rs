@@ -125,10 +125,12 @@ impl IndexLeaf {
         versions: KeyVersions,
         max_keys: usize,
     ) -> Option<IndexLeaf> {
+        // Keys that arrive in order would leave every leaf half empty if this one were split.
         if self.items.len() == max_keys && at == max_keys {
             return Some(IndexLeaf::with_key(key, versions));
         }
         self.summary.take();
+        // An empty leaf takes the whole key as its prefix, instead of keeping that of removed keys.
         if self.items.is_empty() {
             *self = IndexLeaf::with_key(key, versions);
             return None;
@@ -142,6 +144,7 @@ impl IndexLeaf {
     }
 
     fn insert_at(&mut self, at: usize, key: &[u8], versions: KeyVersions, max_keys: usize) {
+        debug_assert!(self.items.len() < max_keys, "a full leaf must be split first");
         self.shorten_prefix(common_prefix_len(&self.prefix, key));
         if self.items.len() == self.items.capacity() {
             let capacity = (self.items.len() / GROWTH + 1) * GROWTH;
@@ -211,6 +214,7 @@ impl IndexLeaf {
                 .filter(|(_, versions)| versions.upto(upto).is_some())
                 .count()
         };
+        // The summary covers the whole leaf.
         if positions.len() < self.len() {
             return count(upto);
         }
@@ -222,6 +226,7 @@ impl IndexLeaf {
                 existing: count(newest),
             }
         });
+        // The summary is valid only for a read that sees every change in the leaf.
         if summary.newest <= upto {
             summary.existing
         } else {

@@ -110,7 +110,8 @@ impl Index {
                 {
                     let bound = LeafBound::from(&first.to_bytes()[..]);
                     self.footprint += entry_footprint(&bound, &new_leaf);
-                    self.leaves.insert(bound, new_leaf);
+                    let replaced = self.leaves.insert(bound, new_leaf);
+                    assert!(replaced.is_none(), "two leaves have the same lower bound");
                 }
             }
         }
@@ -142,6 +143,7 @@ impl Index {
         self.len -= 1;
         if is_empty {
             let first = self.leaf(key).0.clone();
+            // The first leaf stays even if it is empty, so that every key has a leaf.
             if !first.is_empty()
                 && let Some(leaf) = self.leaves.remove(&first)
             {
@@ -177,10 +179,10 @@ impl Index {
             last = Some((leaf, keys.end - 1));
             count += leaf.count_existing(keys, upto);
         }
-        (
-            count,
-            leaves.next().and(last).and_then(|(leaf, at)| leaf.key_at(at)),
-        )
+        if leaves.next().is_none() {
+            return (count, None);
+        }
+        (count, last.and_then(|(leaf, at)| leaf.key_at(at)))
     }
 
     /// Returns the leaves that overlap a range, each with the positions of its keys that are in the range.

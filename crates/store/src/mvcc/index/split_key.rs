@@ -88,6 +88,12 @@ impl<const N: usize> Default for SmallKey<N> {
 
 impl<const N: usize> From<&[u8]> for SmallKey<N> {
     fn from(bytes: &[u8]) -> Self {
+        const {
+            assert!(
+                N <= u8::MAX as usize,
+                "the length of an inline key must fit in a byte"
+            )
+        };
         let mut short = [0; N];
         match short.get_mut(..bytes.len()) {
             Some(buffer) => {

@@ -94,7 +94,8 @@ impl SnapshotSource {
             oldest_readable: None,
         };
         // One scan of the index is much faster than a lookup for each version.
-        let (oldest_readable, has_dead) = (OnceCell::new(), Cell::new(false));
+        let oldest_readable = OnceCell::new();
+        let has_dead = Cell::new(false);
         let is_live = |revision: Revision| {
             let oldest_readable = || oldest_readable.get_or_init(|| view.oldest_readable());
             let is_live = revision.main >= view.compacted || oldest_readable().contains(revision);
@@ -129,6 +130,7 @@ impl SnapshotSource {
         let in_tree = |place: &&Place| matches!(place, Place::Tree(_));
         let unread_ranges = frozen.blocks.iter().filter(in_tree).count();
         Ok(FrozenStore {
+            // Without dead versions, the second pass needs no filter, and the set can be freed.
             oldest_readable: oldest_readable.into_inner().filter(|_| has_dead.get()),
             records: self.records,
             unsaved: self.unsaved,
@@ -251,6 +253,7 @@ impl FrozenStore {
                 .read(pointer, &*open.file, open.length, self.readahead_bytes)
         });
         open.unread_blocks -= 1;
+        // Closing the file frees its disk space if garbage collection has removed it.
         if open.unread_blocks == 0 {
             self.files.remove(&pointer.file());
         }

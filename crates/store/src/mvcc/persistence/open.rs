@@ -29,6 +29,7 @@ use crate::storage::{Engine, Error, Result, Sizes, ValuePointer, keys};
 impl Store {
     /// Opens the store in `engine`. Also returns Raft's metadata, if any state was persisted.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> Result<(Arc<Store>, Option<Bytes>)> {
+        // A restore and a defragmentation write the metadata last, so an engine without it has no state.
         let Some(raft_meta) = engine.get(keys::RAFT_META)? else {
             let inner = Inner::new(&options.sizes);
             return Ok((

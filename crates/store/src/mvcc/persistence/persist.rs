@@ -157,6 +157,7 @@ impl Persister {
             let mut inner = self.store.lock();
             inner.saved = packed.last.map_or(inner.saved, |last| last.max(inner.saved));
             inner.unsaved_bytes = inner.unsaved_bytes.saturating_sub(packed.bytes);
+            // The writer may have added versions during the save, and their checksums must stay.
             inner.unsaved_checksums = inner.unsaved_checksums.split_off(packed.count);
         }
         self.store.shrink_caches(packed.count);

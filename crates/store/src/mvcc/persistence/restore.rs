@@ -105,6 +105,7 @@ impl Loader<'_, '_> {
             .first()
             .ok_or_else(|| Error::corrupt("a snapshot record is empty"))?;
         let body = record.slice(1..);
+        // Counting only their size would let a batch of small records exhaust the memory.
         self.bytes += body.len().max(Batch::CHANGE_OVERHEAD);
         match kind {
             HEAD => self.published = Some(parse_head(body)?),

@@ -164,6 +164,7 @@ impl View {
                 Continue(Interest::Unwanted) => wasted += cost,
             }
             if wasted >= switch_cost {
+                // Counting the keys has a cost too, so it happens at doubling intervals.
                 switch_cost = 2 * wasted;
                 if self.is_index_cheaper(ranges.clone(), wasted) {
                     switch_after = Some(position);
@@ -200,6 +201,7 @@ impl View {
                     return Ok(());
                 }
             }
+            assert!(listed.until > after, "a scan of the index made no progress");
             after = listed.until;
         }
         Ok(())
@@ -321,11 +323,9 @@ impl Listed {
         let cost = |(key, meta): &(Bytes, VersionMeta)| EVENT_COST + key.len() + meta.value_len as usize;
         let version = (key, meta);
         self.cost += cost(&version);
-        self.cost -= self
-            .versions
-            .insert(meta.revision, version)
-            .as_ref()
-            .map_or(0, cost);
+        if let Some(duplicate) = self.versions.insert(meta.revision, version) {
+            self.cost -= cost(&duplicate);
+        }
         // The next visit lists the dropped versions again. One always stays, so that the scan advances.
         while self.cost > LISTED_COST
             && self.versions.len() > 1

@@ -93,6 +93,7 @@ impl PieceCache {
             sub: 0,
         };
         let _encoding = self.encoding[hash as usize % self.encoding.len()].lock();
+        // Hashes can collide, so compare the whole id.
         if let Some(cached) = self.pieces.lock().get(key).filter(|cached| cached.id == id) {
             return Ok(cached.piece.clone());
         }

@@ -132,6 +132,8 @@ impl View {
                 let later = &readable[readable.partition_point(|meta| meta.revision <= listed)..];
                 let count = later.partition_point(|meta| meta.revision.main <= main).min(room);
                 for meta in &later[..count] {
+                    // The index has all of a tombstone. The term of a put is filled in when its value is
+                    // read.
                     if meta.is_tombstone() {
                         batch
                             .terms
@@ -142,6 +144,7 @@ impl View {
                     }
                     listed = meta.revision;
                 }
+                // A key without listed versions also costs time under the lock.
                 room -= count.max(1);
             });
             if room == 0 {

@@ -52,6 +52,7 @@ impl View {
     ) -> Vec<Revision> {
         let mut newest = BinaryHeap::with_capacity(count + 1);
         self.scan_versions(range, revisions, |meta| {
+            // A key's versions arrive newest first, so the rest of this key is too old as well.
             let oldest_kept = newest.peek().filter(|_| newest.len() == count);
             if oldest_kept.is_some_and(|Reverse(kept)| meta.revision < *kept) {
                 return ControlFlow::Break(());

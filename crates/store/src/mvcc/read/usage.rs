@@ -113,6 +113,7 @@ impl UsageScan {
                 for (at, meta) in readable.iter().enumerate().take(stop).skip(start) {
                     self.batch.add(&key, meta, at + 1 == end);
                 }
+                // A key without counted versions also costs time under the lock.
                 room -= (stop - start).max(1);
                 self.listed_until = (stop < end).then(|| readable[stop - 1].revision);
             });

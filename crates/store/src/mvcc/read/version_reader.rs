@@ -81,6 +81,7 @@ impl Store {
                 // This stops early if another version was evicted meanwhile.
                 visited += self.visit_in_memory(&lock(), slice, &loaded, visit);
             }
+            assert!(visited > 0, "the first version of a slice was not loaded");
             handles = &handles[visited..];
         }
         Ok(())
@@ -105,6 +106,7 @@ impl Store {
         loaded: &[Option<Bytes>],
         visit: &mut dyn FnMut(Pair<'_>),
     ) -> usize {
+        // The cache is locked only on demand, so that reads of recent versions do not contend for it.
         let mut cache = None;
         let mut visited = 0;
         for group in handles.chunks(PREFETCHED) {
@@ -137,6 +139,8 @@ impl Store {
     fn missing(&self, inner: &Inner, handles: &[PairHandle]) -> Vec<usize> {
         let cache = self.cache.lock();
         let is_missing = |revision| inner.recent.get(revision).is_none() && !cache.contains(revision);
+        // The first version is read even if another thread has cached it since. It could be evicted again,
+        // and the caller would make no progress.
         let later = (1..handles.len()).filter(|at| is_missing(handles[*at].revision));
         std::iter::once(0).chain(later).collect()
     }
@@ -190,11 +194,15 @@ impl Store {
 /// The leading handles that are loaded together: at least one, and otherwise at most [`SLICE_BYTES`].
 fn first_slice(handles: &[PairHandle]) -> &[PairHandle] {
     let mut bytes = 0;
-    let fitting = handles.iter().take(VERSIONS_PER_LOCK).take_while(|handle| {
+    let mut count = 0;
+    for handle in handles.iter().take(VERSIONS_PER_LOCK) {
         bytes += handle.len as usize;
-        bytes <= SLICE_BYTES
-    });
-    &handles[..fitting.count().max(1)]
+        if bytes > SLICE_BYTES {
+            break;
+        }
+        count += 1;
+    }
+    &handles[..count.max(1)]
 }
 
 /// Prefetches key-value pairs into the CPU cache. A range read spends most of its time waiting for memory,

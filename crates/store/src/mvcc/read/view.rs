@@ -179,7 +179,11 @@ impl View {
     /// Makes range reads see the store immediately after `change`. Returns `None` if this view does not
     /// [retain](Self::retains) that state.
     pub fn move_to(&mut self, change: Revision) -> Option<()> {
-        self.retains(change).then(|| self.upto = change)
+        if !self.retains(change) {
+            return None;
+        }
+        self.upto = change;
+        Some(())
     }
 
     /// Whether the state immediately after `change` is readable. Compacting to a revision keeps the state at the
@@ -190,6 +194,7 @@ impl View {
 
     /// Charges key-value pairs to the budget, before they are loaded.
     pub(in crate::mvcc) fn spend_pairs(&self, handles: &[PairHandle]) -> Result<()> {
+        // The last pair is charged without a check, so that one value of any size can be read.
         if let Some((last, others)) = handles.split_last() {
             self.spend_bytes(pair::total_len(others))?;
             self.loaded_bytes

@@ -49,6 +49,7 @@ pub(super) fn read<I: IntoIterator<Item = Version>>(
 ) -> Result<Vec<Version>> {
     let mut found = BTreeMap::new();
     let mut bytes = 0;
+    // The spans come from another member. An inverted one would make a range query panic.
     for span in spans
         .iter()
         .filter(|span| span.start().main >= 0 && !span.is_empty())

@@ -114,6 +114,7 @@ impl Store {
         let engine = self.engine();
         let mut bytes = 0;
         for pair in engine.scan(from..keys::END) {
+            // The engine has recorded a damaged block for repair, so the scan continues after it.
             let (key, length) = match pair {
                 Ok((key, value)) => (key, value.len()),
                 Err(Error::DamagedBlock(block) | Error::UnreadableBlock(block)) => (block.key, block.length),

@@ -30,6 +30,7 @@ struct Rewrite {
 impl Persister {
     /// Rewrites some of the blocks that reads have found damaged, and writes the copies that have arrived.
     pub fn repair_step(&self) -> Result<()> {
+        // An export needs the blocks to stay unchanged. Waiting for it would also stop all saves.
         let Some(_no_export) = self.store.rewrite_gate.try_write() else {
             return Ok(());
         };
@@ -80,6 +81,7 @@ impl Persister {
             && let Some(key) = pending.pop_first()
         {
             match engine.get(&key) {
+                // Writing the block again clears the damage that the engine has recorded.
                 Ok(Some(block)) => {
                     bytes += block.len();
                     batch.put(key, block);

@@ -96,6 +96,7 @@ impl UnopenedStore {
 
     fn add_intact(&mut self, block: Bytes) -> Result<()> {
         let span = Block::parse(block)?.span()?;
+        // Only the first intact block after a gap bounds that gap.
         if let Some(gap) = self.gaps.last_mut().filter(|gap| gap.after == self.last) {
             gap.before = *span.start();
         }
@@ -141,6 +142,7 @@ impl UnopenedStore {
             .map(|version| (version.revision, version))
             .collect();
         let count = gap.blocks.len();
+        // A block's start is known only once its predecessor is rebuilt, so a failure ends the attempt.
         while let Some(damaged) = gap.blocks.front() {
             candidates = candidates.split_off(&gap.after.next());
             let Some(original) = reconstruct(damaged, &Vec::from_iter(candidates.values().copied())) else {

@@ -68,6 +68,7 @@ impl DefragCopy {
             let (key, value) = pair?;
             bytes += key.len() + value.len();
             last = Some(key.clone());
+            // The metadata would make an incomplete copy look complete after a crash.
             if !is_meta(&key) {
                 batch.put(key, value);
             }
@@ -140,6 +141,8 @@ fn replace_engine(store: &Store, copy: &mut DefragCopy) -> Result<()> {
             meta.put(Bytes::from_static(key), value);
         }
     }
+    // The first flush makes the data durable before the metadata marks the copy as complete. The second makes
+    // the metadata durable before the old engine is removed.
     copy.to.engine.flush()?;
     copy.to.engine.commit(meta)?;
     copy.to.engine.flush()?;

@@ -158,6 +158,7 @@ impl Persister {
             return Ok(false);
         };
         let mut gc = self.gc.lock();
+        assert!(keys > 0, "a step of garbage collection must visit a key");
         let slice = keys.min(KEYS_PER_LOCK);
         for _ in 0..keys.div_ceil(slice) {
             *gc = match gc.take().or_else(|| self.start_gc()) {
@@ -236,6 +237,7 @@ impl Persister {
         if compacted <= inner.gc_revision {
             None
         } else if inner.may_defer_gc(self.store.sizes()) {
+            // Without this check, a deferred collection would be surveyed again at every step.
             (compacted > inner.gc_deferred).then(|| GcTask::Survey(Survey::new(compacted)))
         } else {
             Some(GcTask::collect(compacted))
@@ -273,6 +275,7 @@ impl Persister {
             versions.compact(compacted, &mut pass.removed);
             match versions.with_versions(|versions| versions.last().copied()) {
                 None => empty.push(key.to_key()),
+                // This tombstone stays for watches, so it must not count as reclaimable.
                 Some(newest) if newest.is_tombstone() && newest.revision.main == compacted => {
                     pass.retained.add(key)
                 }
@@ -369,6 +372,7 @@ impl Persister {
 
         let collected = &removed[pass.next..next];
         self.store.stored().forget(collected);
+        // The copy of a defragmentation has its own table of locations.
         if let Some(copy) = &*self.defrag.lock() {
             copy.to.forget(collected);
         }

@@ -151,6 +151,7 @@ impl Table {
                         stamp_len: put.stamp_len.try_into().ok()?,
                     })
                 };
+                // Without a location, a read goes through the block, which also reports a placeholder.
                 match location().filter(|_| !put.is_placeholder) {
                     Some(location) => locations.insert(put.revision, location),
                     None => locations.remove(put.revision),
@@ -174,6 +175,7 @@ fn run_len(extents: &[Extent], free_gap: u32) -> usize {
     let mut skipped = 0;
     let joined = extents.windows(2).take_while(|pair| {
         let next = &pair[1];
+        // The next extent overlaps this one, or is at a lower offset in another file.
         let Some(gap) = next.location.offset.checked_sub(pair[0].end) else {
             return false;
         };

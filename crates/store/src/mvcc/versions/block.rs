@@ -254,6 +254,11 @@ impl BlockBuilder {
 
     /// Returns the finished block and resets the builder.
     pub fn take(&mut self) -> Bytes {
+        assert_eq!(
+            self.checksums.len(),
+            self.offsets.len(),
+            "every version of a block needs its checksums"
+        );
         let mut out = BytesMut::with_capacity(self.encoded_len());
         out.put_u32_le(self.offsets.len() as u32);
         let start = self.checksums_len() as u32;
@@ -267,6 +272,12 @@ impl BlockBuilder {
             out.put_u32_le(checksums::of_block(&self.checksums));
         }
         out.put_slice(&self.body);
+        // A repair finds the end of a lost block by its predicted length.
+        assert_eq!(
+            out.len(),
+            self.encoded_len(),
+            "a block's length differs from the prediction"
+        );
         self.offsets.clear();
         self.checksums.clear();
         self.body.clear();
@@ -303,6 +314,7 @@ impl Block {
     fn offset(&self, at: usize) -> usize {
         match self.offsets.get(4 * at..4 * at + 4) {
             Some(mut offset) => offset.get_u32_le() as usize,
+            // The last version ends with the block.
             None => self.body.len(),
         }
     }

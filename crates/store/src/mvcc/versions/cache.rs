@@ -132,12 +132,11 @@ impl<T> ClockCache<T> {
 
     /// Inserts the item that `make` returns, unless its `size` is too large.
     pub fn insert(&mut self, revision: Revision, size: usize, make: impl FnOnce() -> T) {
-        let Some(small) = u32::try_from(size)
-            .ok()
-            .filter(|_| size <= self.limit / MAX_FRACTION)
-        else {
+        // One large item would evict many others. This also ensures that the eviction below ends.
+        if size > self.limit / MAX_FRACTION {
             return;
-        };
+        }
+        let Ok(small) = u32::try_from(size) else { return };
         if self.slots.is_empty() {
             let sets = (self.capacity / self.typical / WAYS).max(1);
             self.slots.resize_with(sets * WAYS, Slot::default);
@@ -169,6 +168,7 @@ impl<T> ClockCache<T> {
         if let Some(at) = same.or_else(free).or_else(unread) {
             return set + at;
         }
+        // All items of the set were read. Clear their marks, or every insert would replace the first slot.
         slots.iter_mut().for_each(|slot| slot.was_read = false);
         set
     }

@@ -82,6 +82,7 @@ impl View {
     fn cached(&self, segment: &[PairHandle]) -> Option<Bytes> {
         let mut segments = self.store.encoded_ranges.lock();
         let cached = segments.get(segment[0].revision)?;
+        // The cache's key is only the first revision, and any other key of the segment may have changed.
         (*cached.handles == *segment).then(|| cached.encoded.clone())
     }
 

@@ -94,6 +94,12 @@ impl Locations {
             (key.low_bits, chunk.map_or(&[][..], |(_, chunk)| chunk))
         };
         let mut searches: SmallVec<_, CONCURRENT_LOOKUPS> = revisions.map(Key::of).map(begin).collect();
+        const {
+            assert!(
+                CHUNK_ENTRIES.is_power_of_two(),
+                "the searches would end one step early"
+            )
+        };
         for _ in 0..CHUNK_ENTRIES.ilog2() {
             for (low_bits, rest) in &mut searches {
                 let (left, right) = rest.split_at(rest.len() / 2);
@@ -103,6 +109,7 @@ impl Locations {
             }
         }
         searches.into_iter().map(|(low_bits, rest)| {
+            debug_assert!(rest.len() <= 1, "a chunk has too many entries");
             let entry = rest.first().filter(|entry| { entry.low_bits } == low_bits)?;
             Some(entry.location)
         })
@@ -119,7 +126,10 @@ impl Locations {
         match self.chunk_mut(key) {
             None => overflow.push(entry),
             Some((_, chunk)) => match key.search_from_end(chunk) {
-                Ok(at) => return chunk[at] = entry,
+                Ok(at) => {
+                    chunk[at] = entry;
+                    return;
+                }
                 // New versions arrive in order, so this leaves full chunks.
                 Err(CHUNK_ENTRIES) => overflow.push(entry),
                 Err(at) => {
@@ -152,6 +162,7 @@ impl Locations {
 
     /// The chunk that contains a key or would contain it, with its lower bound.
     fn chunk_mut(&mut self, key: Key) -> Option<(Key, &mut Vec<Entry>)> {
+        // New versions belong in the last chunk, which needs no search.
         let (bound, chunk) = if self.chunks.last_key_value().is_some_and(|(last, _)| *last <= key) {
             self.chunks
                 .last_entry()

@@ -32,6 +32,11 @@ impl PackedTombstones {
         while let Some(tombstone) = tombstones.next() {
             let last = tombstone.revision;
             let first = builder.first().unwrap_or(last);
+            // `unpack` computes positions from sub revisions alone.
+            debug_assert_eq!(
+                first.main, last.main,
+                "packed tombstones must belong to one command"
+            );
             builder.add(&tombstone);
             if builder.encoded_len() >= BLOCK_BYTES || tombstones.peek().is_none() {
                 let block = builder.take();

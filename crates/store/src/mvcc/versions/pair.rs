@@ -115,6 +115,13 @@ fn encode_with_prefix(prefix: impl FnOnce(&mut &mut [u8]), pair: &KeyValue, out:
 /// Collects small writes on the stack and appends them together, because each append to a growable buffer
 /// checks its capacity.
 fn append_buffered(out: &mut BytesMut, write: impl FnOnce(&mut &mut [u8])) {
+    // The longest write is three numbers and a length, each a one-byte tag and up to ten bytes.
+    const {
+        assert!(
+            OVERHEAD >= 4 * (1 + 10),
+            "the buffer must hold four varint fields"
+        )
+    };
     let mut buffer = [0; OVERHEAD];
     let mut free = &mut buffer[..];
     write(&mut free);

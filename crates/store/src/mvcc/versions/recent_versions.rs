@@ -164,13 +164,14 @@ impl RecentVersions {
     /// Removes the oldest slot, unless it ends after `until`, and returns its last revision.
     pub fn pop(&mut self, until: Revision) -> Option<Revision> {
         let last = self.slots.front().map(Slot::last).filter(|last| *last <= until)?;
+        debug_assert_eq!(
+            last.main, self.first_main,
+            "`starts` does not begin at the oldest slot"
+        );
         self.bytes -= self.slots.pop_front()?.memory_size();
         self.evicted = self.evicted.wrapping_add(1);
-        if self
-            .slots
-            .front()
-            .is_none_or(|next| next.last().main != last.main)
-        {
+        let next_main = self.slots.front().map(|next| next.last().main);
+        if next_main != Some(last.main) {
             self.starts.pop_front();
             self.first_main += 1;
         }
@@ -184,6 +185,7 @@ impl RecentVersions {
         if let Some(slot) = self.slots.get_mut(position)
             && slot.last() == revision
         {
+            // The gap keeps the slot, whose overhead is released when it is evicted.
             self.bytes -= slot.memory_size() - OVERHEAD;
             *slot = Slot::Gap(revision);
         }

@@ -40,6 +40,7 @@ impl Write<'_> {
         let effect = TombstoneEffect::OfRange {
             stamp_bytes: self.stamp_bytes(),
         };
+        // Refuse an oversized delete before it changes anything. One key is cheap to roll back.
         if range.single_key().is_none() {
             self.check_effect(range, effect);
         }
@@ -132,6 +133,7 @@ impl Write<'_> {
         let stamp = &self.stamp;
         let deleted = slice.deleted.into_iter();
         let tombstones = deleted.map(|(revision, key)| Version::tombstone(revision, key, stamp.clone()));
+        // Packed tombstones get blocks of their own, which would be too small for a few deletes.
         if !is_large {
             tombstones.for_each(|version| self.inner.add_version(version.checksums(), version));
             if has_more {

@@ -87,6 +87,7 @@ impl Write<'_> {
     }
 
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) {
+        // The command will be rolled back, so further work is wasted.
         if !self.budget.spend(key.len() + value.len()) {
             return;
         }
@@ -236,6 +237,7 @@ impl Write<'_> {
         let mut removed = 0;
         while let Some(slot) = self.inner.recent.pop_newest(self.main) {
             self.inner.unsaved_bytes -= slot.size();
+            // Packed tombstones have their checksums in their block.
             if let Slot::One(_) = slot {
                 self.inner.unsaved_checksums.pop_back();
             }
@@ -319,9 +321,11 @@ impl Inner {
         self.index.update(key, |versions| {
             let versions = versions?;
             versions.pop();
-            (before, is_empty) = (versions.at(i64::MAX), versions.is_empty());
+            before = versions.at(i64::MAX);
+            is_empty = versions.is_empty();
             None
         });
+        // The command created the key, so no version is left.
         if is_empty {
             self.index.remove(key);
         }
