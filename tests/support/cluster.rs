@@ -11,7 +11,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pontoon::pb::etcdserverpb::cluster_client::ClusterClient;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use pontoon::pb::etcdserverpb::{MemberListRequest, MemberListResponse, StatusRequest, StatusResponse};
+use pontoon::pb::etcdserverpb::{
+    AlarmMember, AlarmRequest, MemberListRequest, MemberListResponse, StatusRequest, StatusResponse,
+};
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -430,6 +432,23 @@ impl Cluster {
         let mut client = MaintenanceClient::new(channel(&self.members[member].client_url));
         let response = client.status(StatusRequest::default()).await;
         response.ok().map(tonic::Response::into_inner)
+    }
+
+    /// Returns the ID that a member reports for itself.
+    pub async fn member_id(&self, member: usize) -> u64 {
+        self.status(member).await.header.unwrap().member_id
+    }
+
+    /// Returns a member's current Raft term.
+    pub async fn term(&self, member: usize) -> u64 {
+        self.status(member).await.raft_term
+    }
+
+    /// Lists the cluster's alarms through one member.
+    pub async fn alarms(&self, member: usize) -> Vec<AlarmMember> {
+        let mut client = MaintenanceClient::new(channel(&self.members[member].client_url));
+        let response = client.alarm(AlarmRequest::default()).await;
+        response.unwrap().into_inner().alarms
     }
 
     /// Returns a number that a member reports about itself to the web page, such as the `last` log index.

@@ -21,8 +21,8 @@ async fn headers_follow_the_leader() {
     let first = cluster.leader().await;
     let [second, observer] = [1, 2].map(|step| (first + step) % 3);
     let url = cluster.members[observer].client_url.clone();
-    let first_id = cluster.status(first).await.header.unwrap().member_id;
-    let second_id = cluster.status(second).await.header.unwrap().member_id;
+    let first_id = cluster.member_id(first).await;
+    let second_id = cluster.member_id(second).await;
     let mut watch = WatchStream::open(&url).await.unwrap();
     assert_eq!(
         watch.create(watch_all(0)).await.header.unwrap().leader_id,

@@ -9,8 +9,8 @@ use std::time::Duration;
 use pontoon::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon::pb::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
-    HashKvRequest, HashKvResponse, HashRequest, PutRequest,
+    AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest,
+    HashKvResponse, HashRequest, PutRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -35,13 +35,8 @@ fn maintenance(cluster: &Cluster, member: usize) -> MaintenanceClient<Channel> {
     MaintenanceClient::new(channel(&cluster.members[member].client_url))
 }
 
-async fn alarms(cluster: &Cluster, member: usize) -> Vec<AlarmMember> {
-    let response = maintenance(cluster, member).alarm(AlarmRequest::default()).await;
-    response.unwrap().into_inner().alarms
-}
-
 async fn disarm(cluster: &Cluster, member: usize) {
-    for alarm in alarms(cluster, member).await {
+    for alarm in cluster.alarms(member).await {
         let request = AlarmRequest {
             action: AlarmAction::Deactivate as i32,
             member_id: alarm.member_id,
@@ -146,7 +141,7 @@ async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
     let written = fill(&mut client).await;
     println!("full after {written} puts of {VALUE} bytes");
     assert!(written > 20, "the quota was exceeded too early");
-    let raised = alarms(&cluster, 0).await;
+    let raised = cluster.alarms(0).await;
     assert!(!raised.is_empty() && raised.iter().all(|alarm| alarm.alarm() == AlarmType::Nospace));
     for member in 0..3 {
         let mut client = cluster.client(member);
@@ -200,7 +195,7 @@ async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
         })
         .await;
     }
-    assert_eq!(alarms(&cluster, 0).await, []);
+    assert_eq!(cluster.alarms(0).await, []);
 }
 
 #[test(multi_thread)]

@@ -42,17 +42,13 @@ async fn assert_exits_as_a_copy(cluster: &mut Cluster, clone: usize, original: u
     );
 }
 
-async fn term(cluster: &Cluster) -> u64 {
-    cluster.status(0).await.raft_term
-}
-
 async fn assert_unharmed(cluster: &Cluster, term_before: u64) {
     for member in 0..3 {
         cluster.client(member).put("k", "original").await.unwrap();
         let log = cluster.members[member].log();
         assert!(!log.contains("the peer URLs of a member changed"), "{log}");
     }
-    assert_eq!(term(cluster).await, term_before);
+    assert_eq!(cluster.term(0).await, term_before);
 }
 
 #[test(multi_thread)]
@@ -60,7 +56,7 @@ async fn assert_unharmed(cluster: &Cluster, term_before: u64) {
 async fn cloned_members_exit_until_one_is_recovered() {
     let mut cluster = Cluster::start_with(3, FLAGS).await;
     cluster.client(0).put("k", "copied").await.unwrap();
-    let before = term(&cluster).await;
+    let before = cluster.term(0).await;
     for original in 0..3 {
         clone_member(&mut cluster, original).await;
     }
@@ -83,7 +79,7 @@ async fn cloned_members_exit_until_one_is_recovered() {
 #[ignore = "gate"]
 async fn clone_that_advertises_the_original_address_exits() {
     let mut cluster = Cluster::start_with(3, FLAGS).await;
-    let before = term(&cluster).await;
+    let before = cluster.term(0).await;
     let leader = cluster.leader().await;
     let clone = clone_member(&mut cluster, leader).await;
     cluster.members[clone].peer_url = cluster.members[leader].peer_url.clone();
@@ -97,7 +93,7 @@ async fn clone_that_advertises_the_original_address_exits() {
 #[ignore = "gate"]
 async fn requests_from_another_run_of_a_running_member_are_refused() {
     let cluster = Cluster::start_with(3, FLAGS).await;
-    let before = term(&cluster).await;
+    let before = cluster.term(0).await;
     let header = async |member| {
         let status = cluster.status(member).await;
         status.header.unwrap()

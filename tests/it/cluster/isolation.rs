@@ -62,11 +62,6 @@ async fn fill_with_lease(client: &Client, keys: usize, lease: i64) {
     }
 }
 
-async fn term(cluster: &Cluster) -> u64 {
-    let status = cluster.status(0).await;
-    status.raft_term
-}
-
 #[test(multi_thread)]
 #[ignore = "slow"]
 async fn large_requests_do_not_trigger_an_election() {
@@ -75,7 +70,7 @@ async fn large_requests_do_not_trigger_an_election() {
     let mut client = cluster.client(leader);
     let url = &cluster.members[leader].client_url;
     fill(&client, KEYS).await;
-    let before = term(&cluster).await;
+    let before = cluster.term(0).await;
 
     let range = r#"{"key":"AA==","range_end":"AA=="}"#;
     let reads = futures::future::join(
@@ -102,7 +97,7 @@ async fn large_requests_do_not_trigger_an_election() {
         cluster.await_ready().await;
     };
     assert_no_consensus_stall(&cluster, writes).await;
-    assert_eq!(term(&cluster).await, before, "an election took place");
+    assert_eq!(cluster.term(0).await, before, "an election took place");
 }
 
 fn delete_everything(prev_kv: bool) -> Request {
@@ -133,7 +128,7 @@ async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
     for number in 0..MEGABYTES {
         client.put(&format!("{number:03}"), &value).await.unwrap();
     }
-    let term_before = term(&cluster).await;
+    let term_before = cluster.term(0).await;
     let peak_before = memory_mib(&cluster, leader, "VmHWM");
     let deleted = cluster
         .client((leader + 1) % 3)
@@ -151,7 +146,7 @@ async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
         growth < MEGABYTES as u64 / 2,
         "the leader's peak memory grew by {growth} MiB"
     );
-    assert_eq!(term(&cluster).await, term_before);
+    assert_eq!(cluster.term(0).await, term_before);
 }
 
 #[test(multi_thread)]
@@ -555,7 +550,7 @@ async fn high_latency_does_not_trigger_an_election() {
         cluster.await_ready().await;
         let late_before = late_timers(&cluster).await;
         let mut client = cluster.client(cluster.leader().await);
-        let term_before = term(&cluster).await;
+        let term_before = cluster.term(0).await;
         (0..3).for_each(|member| cluster.set_link(member, Link::Late(Duration::from_millis(400))));
         let requests = async {
             for _ in 0..WRITES {
@@ -564,7 +559,7 @@ async fn high_latency_does_not_trigger_an_election() {
             client.get("key").await
         };
         let read = requests.await.map_err(|status| status.to_string());
-        let outcome = (read, term(&cluster).await);
+        let outcome = (read, cluster.term(0).await);
         let expected = (Ok(Some("far".to_string())), term_before);
         if outcome != expected && late_timers(&cluster).await > late_before {
             println!("repeating an attempt on a busy machine: {outcome:?}");

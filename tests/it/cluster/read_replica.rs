@@ -18,11 +18,6 @@ fn client(cluster: &Cluster, member: usize) -> Arc<Client> {
     Arc::new(Client::new(&endpoints, PATIENCE, PATIENCE).unwrap())
 }
 
-async fn member_id(cluster: &Cluster, member: usize) -> u64 {
-    let status = cluster.status(member).await;
-    status.header.unwrap().member_id
-}
-
 /// The sorted members, each as its name and role.
 pub(super) async fn roles(cluster: &Cluster, member: usize) -> Option<Vec<String>> {
     let members = cluster.member_list(member).await.ok()?.members;
@@ -98,7 +93,7 @@ async fn read_replica_keeps_its_role_and_has_its_own_limit() {
     let mut cluster = Cluster::start_with(1, &["--max-read-replicas", "2"]).await;
     let first = cluster.add_read_replica(&[]).await;
     let second = cluster.add_read_replica(&[]).await;
-    let id = member_id(&cluster, first).await;
+    let id = cluster.member_id(first).await;
     let refused = client(&cluster, 0)
         .member_promote(MemberPromoteRequest { id })
         .await;
@@ -111,7 +106,7 @@ async fn read_replica_keeps_its_role_and_has_its_own_limit() {
     cluster.kill(first);
     cluster.wipe(first);
     cluster.restart(first).await;
-    assert_ne!(member_id(&cluster, first).await, id);
+    assert_ne!(cluster.member_id(first).await, id);
 
     let third = cluster.one_more().await;
     let url = cluster.members[second].client_url.clone();
@@ -134,7 +129,7 @@ async fn read_replica_keeps_its_role_and_has_its_own_limit() {
     let expected = ["n1 voter", "n2 replica", "n3 replica", "n4 voter"];
     assert_eq!(roles(&cluster, second).await.unwrap(), expected);
 
-    let id = member_id(&cluster, second).await;
+    let id = cluster.member_id(second).await;
     client(&cluster, first)
         .member_remove(MemberRemoveRequest { id })
         .await

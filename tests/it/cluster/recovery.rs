@@ -119,7 +119,7 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
     client.put("key after", "x").await.unwrap();
 
     // An old member restarts. It belongs to the old cluster and does not disrupt the new one.
-    let term = cluster.status(2).await.raft_term;
+    let term = cluster.term(2).await;
     cluster.spawn(0);
     cluster.status(0).await;
     assert_eq!(cluster_id(&cluster, 0).await, old);
@@ -128,7 +128,7 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
     cluster.await_logged(0, "request for").await;
     cluster.await_logged(0, "found another cluster").await;
     client.put("key at last", "x").await.unwrap();
-    assert_eq!(cluster.status(2).await.raft_term, term);
+    assert_eq!(cluster.term(2).await, term);
     cluster.kill(0);
 
     let url = cluster.members[2].client_url.clone();

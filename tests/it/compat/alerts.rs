@@ -163,7 +163,7 @@ async fn start(binary: &Path, fault: Fault) -> Cluster {
 }
 
 async fn transfer_leadership(cluster: &Cluster, to: usize) {
-    let target_id = cluster.status(to).await.header.unwrap().member_id;
+    let target_id = cluster.member_id(to).await;
     let url = &cluster.members[cluster.leader().await].client_url;
     let mut leader = MaintenanceClient::new(channel(url));
     leader.move_leader(MoveLeaderRequest { target_id }).await.unwrap();

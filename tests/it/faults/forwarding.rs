@@ -42,7 +42,7 @@ async fn assert_each_key_was_written_once(cluster: &Cluster, member: usize) -> u
 #[ignore = "timing"]
 async fn writes_lost_in_a_reset_are_sent_again() {
     let (cluster, leader, follower) = start().await;
-    let term = cluster.status(leader).await.raft_term;
+    let term = cluster.term(leader).await;
     cluster.set_link(leader, Link::Hold);
     let put = async |number: u64| cluster.client(follower).put(&number.to_string(), "").await;
     let fault = async {
@@ -54,7 +54,7 @@ async fn writes_lost_in_a_reset_are_sent_again() {
     assert!(responses.iter().all(Result::is_ok), "{responses:?}");
     let keys = assert_each_key_was_written_once(&cluster, follower).await;
     assert_eq!(keys as u64, 1 + WRITES);
-    assert_eq!(cluster.status(leader).await.raft_term, term);
+    assert_eq!(cluster.term(leader).await, term);
 }
 
 #[test]

@@ -8,8 +8,8 @@ use std::time::Duration;
 use pontoon::pb::etcdserverpb::lease_client::LeaseClient;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
-    RangeRequest, TxnRequest,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeRequest,
+    TxnRequest,
 };
 use pontoon::pb::mvccpb::KeyValue;
 use rand::rngs::StdRng;
@@ -18,6 +18,7 @@ use rand::{RngExt, SeedableRng};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::from_env;
+use crate::support::leases::attach;
 use crate::support::process::{await_exit, freeze, kill_and_reap, signal, spawn_logged, tail, wait_for};
 use crate::support::rpc::{Client, Request, Response, channel, everything, op, put_request};
 
@@ -72,7 +73,7 @@ impl Migration {
     async fn create_descending(&self, prefix: &str) {
         let mut source = Client::new(&self.from);
         for number in (100..300).rev() {
-            let put = leased(&format!("{prefix}/{number}"), LEASE);
+            let put = attach(&format!("{prefix}/{number}"), LEASE);
             source.call(Request::Put(put)).await.unwrap();
         }
     }
@@ -133,13 +134,6 @@ impl Drop for Import {
     }
 }
 
-fn leased(key: &str, lease: i64) -> PutRequest {
-    PutRequest {
-        lease,
-        ..put_request(key.as_bytes(), b"")
-    }
-}
-
 fn delete(key: &str) -> Request {
     Request::Delete(DeleteRangeRequest {
         key: key.to_string().into(),
@@ -179,7 +173,7 @@ async fn copy_resume_and_follow(migration: Migration) {
 
     // A participant leaves the queue and rejoins with the same key, value and lease.
     let mut source = Client::new(&migration.from);
-    let rejoin = |key| [delete(key), Request::Put(leased(key, LEASE))];
+    let rejoin = |key| [delete(key), Request::Put(attach(key, LEASE))];
     for request in rejoin("copied/200") {
         source.call(request).await.unwrap();
     }
@@ -217,7 +211,7 @@ async fn leased_keys_keep_their_order_at_a_target_that_reorders_requests() {
 async fn key_expires_at_the_target_if_its_lease_was_in_its_last_second() {
     let migration = Migration::from_etcd().await;
     migration.grant(LEASE, 3).await;
-    let put = Request::Put(leased("session", LEASE));
+    let put = Request::Put(attach("session", LEASE));
     Client::new(&migration.from).call(put).await.unwrap();
     let leases = LeaseClient::new(channel(&migration.from));
     wait_for(PATIENCE, "the lease's last second", || async {
@@ -280,7 +274,7 @@ async fn write_randomly(endpoint: &str, seed: u64) {
         let put = |key: String| put_request(key.as_bytes(), value.as_bytes());
         let request = match random.random_range(0..10) {
             0..3 => Request::Put(put(format!("hot/{}", number % 3))),
-            3..6 => Request::Put(leased(&format!("queue/{number}"), LEASE)),
+            3..6 => Request::Put(attach(&format!("queue/{number}"), LEASE)),
             6 => delete(&format!("queue/{number}")),
             7 => delete(&format!("plain/{number}")),
             _ => Request::Txn(TxnRequest {

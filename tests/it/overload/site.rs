@@ -159,11 +159,11 @@ impl Site {
 
     /// Like [`survive`](Self::survive), and also asserts that there is no election.
     pub async fn withstand<T>(&self, floods: impl Future<Output = T>) -> T {
-        let term = self.cluster.status(0).await.raft_term;
+        let term = self.cluster.term(0).await;
         let result = self.survive(floods).await;
         for member in 0..self.size() {
             assert_eq!(
-                self.cluster.status(member).await.raft_term,
+                self.cluster.term(member).await,
                 term,
                 "there was an election:\n{}",
                 self.leadership_events()

@@ -2,7 +2,7 @@
 
 use pontoon::internals::{Batch, keys, open_engine};
 
-use super::repair::{await_output, member_id};
+use super::repair::await_output;
 use crate::support::cli::recover;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{edit_segment, engines, files_below, flip_bit_of};
@@ -87,7 +87,7 @@ async fn assert_no_alarm(cluster: &Cluster) {
 #[test(multi_thread)]
 async fn outvoted_member_never_serves_the_wrong_value_and_repairs_itself() {
     let mut cluster = start(3, &[]).await;
-    let id = member_id(&cluster, 2).await;
+    let id = cluster.member_id(2).await;
     edit_value(&mut cluster, 2).await;
     cluster.await_serving(0).await;
     cluster.spawn(2);
@@ -98,7 +98,7 @@ async fn outvoted_member_never_serves_the_wrong_value_and_repairs_itself() {
     };
     tokio::join!(assert_serves_good_value(&cluster, 2), others);
 
-    assert_eq!(member_id(&cluster, 2).await, id);
+    assert_eq!(cluster.member_id(2).await, id);
     assert!(cluster.members[2].own_path("diverged-state").exists());
     assert_eq!(cluster.metric(2, "pontoon_diverged").await, 1);
     assert_eq!(cluster.metric(0, "pontoon_diverged").await, 0);
@@ -193,7 +193,7 @@ async fn every_kind_of_difference_is_repaired_on_the_leader_once_a_majority_exis
         assert_serves_good_value(&cluster, 1).await;
         assert!(cluster.terminate(1).await.success());
         cluster.restart(2).await;
-        let id = format!("{:x}", member_id(&cluster, 2).await);
+        let id = format!("{:x}", cluster.member_id(2).await);
         cluster
             .pontoon(cluster.leader().await, &["move-leader", &id])
             .await;
@@ -325,7 +325,7 @@ async fn voter_that_needs_a_snapshot_settles_a_mismatch() {
     cluster.await_logged(0, "no version has a majority").await;
     // Two transfers end any attempt to send a snapshot that began before the mismatch.
     for target in [2, 0] {
-        let id = format!("{:x}", member_id(&cluster, target).await);
+        let id = format!("{:x}", cluster.member_id(target).await);
         cluster
             .pontoon(cluster.leader().await, &["move-leader", &id])
             .await;

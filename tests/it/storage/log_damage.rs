@@ -308,7 +308,7 @@ async fn vote_survives_the_loss_of_the_end_of_the_log() {
     let segment = cluster.members[0].own_path("wal/0000000000000001.wal");
     let earlier = std::fs::read(&segment).unwrap();
     cluster.restart(0).await;
-    let term = cluster.status(0).await.raft_term;
+    let term = cluster.term(0).await;
     cluster.kill(0);
     std::fs::write(segment, earlier).unwrap();
     // As if the member had been killed before it recorded the new end of its log.
@@ -316,7 +316,7 @@ async fn vote_survives_the_loss_of_the_end_of_the_log() {
     std::fs::write(&vote, &std::fs::read(&vote).unwrap()[..VOTE_LEN]).unwrap();
     std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
     cluster.restart(0).await;
-    assert!(cluster.status(0).await.raft_term > term);
+    assert!(cluster.term(0).await > term);
 }
 
 #[test]

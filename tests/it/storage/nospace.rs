@@ -88,12 +88,8 @@ async fn await_writes(cluster: &Cluster) {
     .await;
 }
 
-async fn member_id(cluster: &Cluster, member: usize) -> u64 {
-    cluster.status(member).await.header.unwrap().member_id
-}
-
 async fn has_alarm(cluster: &Cluster, member: usize) -> bool {
-    let id = member_id(cluster, member).await.to_string();
+    let id = cluster.member_id(member).await.to_string();
     cluster.pontoon(member, &["alarm", "list"]).await.contains(&id)
 }
 
@@ -396,7 +392,7 @@ async fn restart_with_a_larger_quota_clears_only_an_automatic_alarm() {
         cluster.await_logged(member, "raised its NOSPACE alarm").await;
     }
 
-    let id = member_id(&cluster, MANUAL).await;
+    let id = cluster.member_id(MANUAL).await;
     let activate = format!(r#"{{"action":"ACTIVATE","memberID":"{id}","alarm":"NOSPACE"}}"#);
     let response = http::post(
         &cluster.members[FULL].client_url,

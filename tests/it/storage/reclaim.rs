@@ -28,7 +28,7 @@ pub async fn await_writes(cluster: &Cluster, member: usize) {
 /// Starts three members, and kills the last one while its NOSPACE alarm is active. Returns its ID.
 async fn start_with_alarm_of_dead_member() -> (Cluster, u64) {
     let mut cluster = Cluster::start(3).await;
-    let member_id = cluster.status(2).await.header.unwrap().member_id;
+    let member_id = cluster.member_id(2).await;
     let request = AlarmRequest {
         action: AlarmAction::Activate.into(),
         member_id,

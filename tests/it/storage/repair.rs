@@ -88,11 +88,6 @@ pub(super) async fn assert_serves_value(cluster: &Cluster, member: usize) {
     assert_eq!(found, Some(value()));
 }
 
-pub(super) async fn member_id(cluster: &Cluster, member: usize) -> u64 {
-    let status = cluster.status(member).await;
-    status.header.unwrap().member_id
-}
-
 pub(super) async fn await_output(cluster: &Cluster, member: usize, subcommand: &str, expected: &str) {
     let what = format!("{subcommand} to print {expected:?}");
     wait_for(PATIENCE, &what, || async {
@@ -111,14 +106,14 @@ pub(super) async fn await_output(cluster: &Cluster, member: usize, subcommand: &
 async fn scrubber_finds_damage_and_member_repairs_itself_from_a_peer() {
     let cluster = start_with_snapshot(3, &[]).await;
     let damaged = cluster.follower().await;
-    let id = member_id(&cluster, damaged).await;
+    let id = cluster.member_id(damaged).await;
     damage_value(&cluster, damaged);
 
     cluster
         .await_logged(damaged, "repaired damaged data from n")
         .await;
     assert_serves_value(&cluster, damaged).await;
-    assert_eq!(member_id(&cluster, damaged).await, id);
+    assert_eq!(cluster.member_id(damaged).await, id);
     assert!(!cluster.members[damaged].log().contains("restarting"));
     let other = (damaged + 1) % 3;
     await_output(&cluster, other, "events", "repaired damaged data from n").await;

@@ -22,15 +22,9 @@ use crate::support::process::wait_for;
 use crate::support::rpc::{Request, channel};
 use crate::support::small_disk::SmallDisk;
 
-async fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
-    let mut maintenance = MaintenanceClient::new(channel(&cluster.members[0].client_url));
-    let listed = maintenance.alarm(AlarmRequest::default()).await;
-    listed.unwrap().into_inner().alarms
-}
-
 async fn disarm(cluster: &Cluster) {
     let mut maintenance = MaintenanceClient::new(channel(&cluster.members[0].client_url));
-    for AlarmMember { member_id, alarm } in alarms(cluster).await {
+    for AlarmMember { member_id, alarm } in cluster.alarms(0).await {
         let action = AlarmAction::Deactivate as i32;
         let request = AlarmRequest {
             action,
@@ -63,7 +57,7 @@ async fn overwrite(cluster: &Cluster, mebibytes: usize) {
             client.compact(revision).await.unwrap();
         }
     }
-    assert_eq!(alarms(cluster).await, []);
+    assert_eq!(cluster.alarms(0).await, []);
 }
 
 /// Starts members on their own volumes. The cluster must be dropped before the volumes.
@@ -286,7 +280,7 @@ async fn member_with_a_full_disk_clears_its_alarm_when_the_others_are_back() {
 
     cluster.restart(1).await;
     delete(&cluster, "entry that the member cannot apply", "").await;
-    assert_eq!(alarms(&cluster).await.len(), 1);
+    assert_eq!(cluster.alarms(0).await.len(), 1);
     await_writes(&cluster, 0).await;
     cluster.await_logged(FULL, "cleared its NOSPACE alarm").await;
 }
@@ -340,7 +334,7 @@ async fn member_that_lags_on_a_full_disk_raises_no_alarm() {
     })
     .await;
     cluster.restart(1).await;
-    assert_eq!(alarms(&cluster).await, []);
+    assert_eq!(cluster.alarms(0).await, []);
 }
 
 /// Starts three members with 24 MiB of data. The last one has a small disk, and an alarm for its small quota.
@@ -610,7 +604,7 @@ async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     let revision = delete(&cluster, "k", "").await;
     cluster.client(0).compact(revision).await.unwrap();
-    assert_ne!(alarms(&cluster).await, []);
+    assert_ne!(cluster.alarms(0).await, []);
 }
 
 /// Two thirds of the keys are deleted, so garbage collection has to copy the rest on disks that are nearly

@@ -146,12 +146,6 @@ async fn nearly_full_disk_rejects_writes_but_member_keeps_running() {
     let _ = std::fs::remove_file(&log);
 }
 
-async fn alarms(cluster: &Cluster, member: usize) -> usize {
-    let mut maintenance = MaintenanceClient::new(channel(&cluster.members[member].client_url));
-    let listed = maintenance.alarm(AlarmRequest::default()).await.unwrap();
-    listed.into_inner().alarms.len()
-}
-
 /// The other members keep serving, even if the full member is the leader. It falls behind, and catches up
 /// automatically once there is space.
 #[test(multi_thread)]
@@ -176,7 +170,7 @@ async fn cluster_keeps_serving_when_one_disk_is_full() {
         })
         .await;
     }
-    assert_eq!(alarms(&cluster, 1).await, 0);
+    assert_eq!(cluster.alarms(1).await, []);
     let log = cluster.members[SMALL].log();
     assert!(log.contains("the disk is full"), "the disk never filled up");
     assert_ne!(cluster.leader().await, SMALL);

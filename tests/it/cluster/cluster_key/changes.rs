@@ -6,7 +6,7 @@ use super::*;
 #[ignore = "timing"]
 async fn enabling_authentication_and_changing_the_key_fail_no_request() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost=4"]).await;
-    let term = cluster.status(0).await.raft_term;
+    let term = cluster.term(0).await;
     let load = Load::start(&cluster, 0..3);
     load.await_progress().await;
     enable(&cluster, 1).await;

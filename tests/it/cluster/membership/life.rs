@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use pontoon::pb::etcdserverpb::{Member, MemberAddRequest};
 use tonic::Code;
 
-use super::{add, await_list, await_local, await_put, cluster_client, existing, id_of, join, remove, update};
+use super::{add, await_list, await_local, await_put, cluster_client, existing, join, remove, update};
 use crate::faults::crash::{await_progress, check_history};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::history::Tally;
@@ -80,15 +80,15 @@ async fn join_flag_adds_restarts_and_replaces_a_member() {
         await_list(&cluster, new, expected).await;
         await_local(&cluster, new, "key 299", "x").await;
     }
-    let id = id_of(&cluster, 2).await;
+    let id = cluster.member_id(2).await;
     cluster.kill(2);
     cluster.restart(2).await;
-    assert_eq!(id_of(&cluster, 2).await, id);
+    assert_eq!(cluster.member_id(2).await, id);
     // After a disk loss, the same command replaces the old member under a new ID.
     cluster.kill(2);
     cluster.wipe(2);
     cluster.restart(2).await;
-    assert_ne!(id_of(&cluster, 2).await, id);
+    assert_ne!(cluster.member_id(2).await, id);
     await_list(&cluster, 2, "n1 n2 n3").await;
     await_local(&cluster, 2, "key 299", "x").await;
     // A second process with the same name does not evict the first.
@@ -149,16 +149,16 @@ async fn removed_members_exit_and_log_the_reason() {
     let follower = others[0];
     let absent = others[1];
     let witness = others[2];
-    let id = id_of(&cluster, follower).await;
+    let id = cluster.member_id(follower).await;
     remove(&cluster, witness, id).await.unwrap();
     assert_eq!(cluster.ends(follower).await.code(), Some(REMOVED));
-    let absent_id = id_of(&cluster, absent).await;
+    let absent_id = cluster.member_id(absent).await;
     cluster.kill(absent);
     wait_for(PATIENCE, "the stopped member to be removed", || async {
         remove(&cluster, witness, absent_id).await.ok()
     })
     .await;
-    let term = cluster.status(witness).await.raft_term;
+    let term = cluster.term(witness).await;
     // Start it twice, to check that the removal is persisted.
     for _ in 0..2 {
         cluster.spawn(absent);
@@ -172,7 +172,7 @@ async fn removed_members_exit_and_log_the_reason() {
     assert_eq!(status.raft_term, term, "a removed member triggered an election");
     await_put(&cluster, witness, "key", "before").await;
     let start = Instant::now();
-    let id = id_of(&cluster, leader).await;
+    let id = cluster.member_id(leader).await;
     remove(&cluster, leader, id).await.unwrap();
     cluster.client(witness).put("key", "after").await.unwrap();
     println!(
@@ -193,9 +193,9 @@ async fn members_reconnect_after_their_addresses_change() {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "50"]).await;
     await_put(&cluster, 0, "key", "1").await;
     let ids = [
-        id_of(&cluster, 0).await,
-        id_of(&cluster, 1).await,
-        id_of(&cluster, 2).await,
+        cluster.member_id(0).await,
+        cluster.member_id(1).await,
+        cluster.member_id(2).await,
     ];
     // Move the current leader, twice. It announces its new URL, which is not in the other members' flags.
     for _ in 0..2 {
@@ -248,7 +248,7 @@ async fn members_reconnect_after_their_addresses_change() {
     await_put(&cluster, 2, "key", "all moved").await;
     for (member, id) in ids.iter().enumerate() {
         await_local(&cluster, member, "key", "all moved").await;
-        assert_eq!(id_of(&cluster, member).await, *id);
+        assert_eq!(cluster.member_id(member).await, *id);
     }
 }
 
@@ -283,7 +283,7 @@ async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
         let leader = cluster.leader().await;
         let last = (1..5).rev().find(|member| cluster.members[*member].is_running());
         let removed = if leader == 0 { last.unwrap() } else { leader };
-        let id = id_of(&cluster, removed).await;
+        let id = cluster.member_id(removed).await;
         wait_for(PATIENCE, "a member to be removed", || async {
             match remove(&cluster, 0, id).await {
                 Ok(_) => Some(()),

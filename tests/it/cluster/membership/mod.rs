@@ -103,11 +103,6 @@ async fn await_list(cluster: &Cluster, member: usize, expected: &str) {
     .await;
 }
 
-async fn id_of(cluster: &Cluster, member: usize) -> u64 {
-    let status = cluster.status(member).await;
-    status.header.unwrap().member_id
-}
-
 /// Asserts that a request failed with this code and text.
 #[track_caller]
 fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str) {
@@ -159,7 +154,7 @@ async fn invalid_changes_fail_with_etcd_errors() {
     const NOT_FOUND: &str = "etcdserver: member not found";
     const BAD: &str = "etcdserver: given member URLs are invalid";
     let cluster = Cluster::start(1).await;
-    let me = id_of(&cluster, 0).await;
+    let me = cluster.member_id(0).await;
     let mine = cluster.members[0].peer_url.clone();
     for bad in ["", "127.0.0.1:1", "http://127.0.0.1", "ftp://127.0.0.1:1"] {
         refused(add(&cluster, 0, bad, false).await, Code::InvalidArgument, BAD);
@@ -236,9 +231,9 @@ async fn change_that_risks_the_quorum_is_rejected() {
     let down = (leader + 1) % 3;
     let up = (leader + 2) % 3;
     let ids = [
-        id_of(&cluster, 0).await,
-        id_of(&cluster, 1).await,
-        id_of(&cluster, 2).await,
+        cluster.member_id(0).await,
+        cluster.member_id(1).await,
+        cluster.member_id(2).await,
     ];
     refused(
         move_leader(&cluster, up, ids[up]).await,
@@ -300,7 +295,7 @@ async fn max_learners_and_strict_reconfig_check_are_configurable() {
     let listed = list(&cluster, 0, true).await.unwrap();
     assert_eq!(listed, "? ? ?(learner) ?(learner) n1");
     // These checks apply even without `--strict-reconfig-check`.
-    let me = id_of(&cluster, 0).await;
+    let me = cluster.member_id(0).await;
     refused(
         remove(&cluster, 0, me).await,
         Code::FailedPrecondition,

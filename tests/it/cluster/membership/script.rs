@@ -10,7 +10,7 @@ use pontoon::pb::etcdserverpb::{
 };
 use tonic::Code;
 
-use super::{await_list, await_local, await_put, id_of, list, move_leader, promote, refused};
+use super::{await_list, await_local, await_put, list, move_leader, promote, refused};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::process::wait_for;
@@ -208,7 +208,7 @@ async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
         cluster.set_bootstrap_flags(new, &cluster_flags);
         cluster.spawn(new);
         assert_eq!(
-            id_of(&cluster, new).await,
+            cluster.member_id(new).await,
             id,
             "the member must use the ID that etcdctl printed"
         );
@@ -234,7 +234,7 @@ async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
     );
     assert!(cluster.status(learner).await.is_learner);
     // The leader considers the learner to be lagging.
-    let id = id_of(&cluster, learner).await;
+    let id = cluster.member_id(learner).await;
     let leader = cluster.leader().await;
     refused(
         move_leader(&cluster, leader, id).await,
@@ -244,7 +244,7 @@ async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
     // On a restart with the same flags, the data directory takes precedence.
     cluster.kill(learner);
     cluster.spawn(learner);
-    assert_eq!(id_of(&cluster, learner).await, id);
+    assert_eq!(cluster.member_id(learner).await, id);
     wait_for(PATIENCE, "the learner to be promoted", || async {
         promote(&cluster, 0, id).await.ok()
     })

@@ -253,14 +253,13 @@ async fn voter_whose_writes_a_restored_quorum_lacks_stops_and_keeps_them() {
     for _ in 0..20 {
         cluster.client(0).put("key", "lost").await.unwrap();
     }
-    let term = async |cluster: &Cluster, pod| cluster.status(pod).await.raft_term;
-    let old_term = term(&cluster, 0).await;
+    let old_term = cluster.term(0).await;
     cluster.kill(0);
     (1..3).for_each(|pod| restore_snapshot(&mut cluster, pod));
     // Each start elects a leader, so the restored voters reach a later term than the first one has seen.
     loop {
         grow(&mut cluster, &api, 1..3).await;
-        if term(&cluster, 1).await > old_term + 1 {
+        if cluster.term(1).await > old_term + 1 {
             break;
         }
         (1..3).for_each(|pod| cluster.kill(pod));

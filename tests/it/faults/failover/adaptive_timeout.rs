@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::load::Load;
-use super::{await_links, await_status, put_somewhere, term};
+use super::{await_links, await_status, put_somewhere};
 use crate::support::cluster::Cluster;
 
 const STALL: Duration = Duration::from_millis(500);
@@ -28,11 +28,11 @@ async fn stalling_leader_is_replaced_early_but_not_repeatedly() {
         })
         .await;
     }
-    let first_term = term(&cluster, 0).await;
+    let first_term = cluster.term(0).await;
     let stalled = stall_leader(&cluster).await;
     let follower = (stalled + 1) % 3;
     assert!(
-        term(&cluster, follower).await > first_term,
+        cluster.term(follower).await > first_term,
         "the leader was not replaced"
     );
     await_status(&cluster, follower, "a longer timeout", |status| {
@@ -49,7 +49,7 @@ async fn stalling_leader_is_replaced_early_but_not_repeatedly() {
     for _ in 0..5 {
         stall_leader(&cluster).await;
     }
-    assert!(term(&cluster, follower).await <= first_term + 2);
+    assert!(cluster.term(follower).await <= first_term + 2);
 }
 
 #[test(multi_thread)]
@@ -57,9 +57,9 @@ async fn stalling_leader_is_replaced_early_but_not_repeatedly() {
 async fn election_timeout_that_is_set_is_not_shortened() {
     let cluster = Cluster::start_with(3, &["--election-timeout=1000"]).await;
     await_links(&cluster).await;
-    let first_term = term(&cluster, 0).await;
+    let first_term = cluster.term(0).await;
     let stalled = stall_leader(&cluster).await;
-    assert_eq!(term(&cluster, (stalled + 1) % 3).await, first_term);
+    assert_eq!(cluster.term((stalled + 1) % 3).await, first_term);
 }
 
 #[test(multi_thread)]
@@ -68,7 +68,7 @@ async fn stall_of_the_leader_fails_no_request_on_any_member() {
     for _ in 0..3 {
         let cluster = Cluster::start(3).await;
         await_links(&cluster).await;
-        let first_term = term(&cluster, 0).await;
+        let first_term = cluster.term(0).await;
         let loads = [0, 1, 2].map(|member| Load::start(&cluster, member));
         put_somewhere(&cluster, "key", "value").await;
         let stalled = stall_leader(&cluster).await;
@@ -76,7 +76,7 @@ async fn stall_of_the_leader_fails_no_request_on_any_member() {
             load.finish().await;
         }
         assert!(
-            term(&cluster, stalled).await > first_term,
+            cluster.term(stalled).await > first_term,
             "the leader was not replaced"
         );
     }

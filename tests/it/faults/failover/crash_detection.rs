@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{SLOW_TIMERS, await_links, grant_lease, library_client, put_through_each, term};
+use super::{SLOW_TIMERS, await_links, grant_lease, library_client, put_through_each};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::proxy::Link;
 
@@ -100,7 +100,7 @@ async fn most_up_to_date_survivor_wins_in_one_round() {
     for offset in [1, 2] {
         await_links(&cluster).await;
         let leader = cluster.leader().await;
-        let before = term(&cluster, leader).await;
+        let before = cluster.term(leader).await;
         let behind = (leader + offset) % 3;
         let ahead = (leader + 3 - offset) % 3;
         cluster.set_link(behind, Link::Late(Duration::from_millis(300)));
@@ -108,7 +108,7 @@ async fn most_up_to_date_survivor_wins_in_one_round() {
         cluster.kill(leader);
         cluster.set_link(behind, Link::Up);
         cluster.client(behind).put("key", "value").await.unwrap();
-        assert_eq!(term(&cluster, ahead).await, before + 1);
+        assert_eq!(cluster.term(ahead).await, before + 1);
         cluster.restart(leader).await;
     }
 }
@@ -118,7 +118,7 @@ async fn most_up_to_date_survivor_wins_in_one_round() {
 async fn reset_connections_do_not_depose_the_leader() {
     let cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     let leader = cluster.leader().await;
-    let before = term(&cluster, leader).await;
+    let before = cluster.term(leader).await;
     let follower = (leader + 1) % 3;
     // Cutting both the leader's proxy and a follower's disconnects the two in both directions.
     for members in [&[follower][..], &[leader, follower], &[0, 1, 2]] {
@@ -133,7 +133,7 @@ async fn reset_connections_do_not_depose_the_leader() {
                 .iter()
                 .for_each(|member| cluster.set_link(*member, Link::Up));
             put_through_each(&cluster).await;
-            assert_eq!(term(&cluster, leader).await, before, "{members:?} for {outage:?}");
+            assert_eq!(cluster.term(leader).await, before, "{members:?} for {outage:?}");
         }
     }
 }

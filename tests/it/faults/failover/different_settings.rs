@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::load::Load;
-use super::{await_links, move_leader, term};
+use super::{await_links, move_leader};
 use crate::support::cluster::Cluster;
 
 /// Longer than every timeout that a member with other settings could miss.
@@ -33,9 +33,9 @@ async fn change_one_at_a_time(flags: &[&str]) {
 }
 
 async fn assert_keeps_leader(cluster: &Cluster, leader: usize, flags: &[&str]) {
-    let before = term(cluster, leader).await;
+    let before = cluster.term(leader).await;
     tokio::time::sleep(OBSERVATION).await;
-    let after = (cluster.leader().await, term(cluster, leader).await);
+    let after = (cluster.leader().await, cluster.term(leader).await);
     assert_eq!(after, (leader, before), "an election with {flags:?}");
 }
 

@@ -43,10 +43,6 @@ async fn put_somewhere(cluster: &Cluster, key: &str, value: &str) {
     .await;
 }
 
-async fn term(cluster: &Cluster, member: usize) -> u64 {
-    cluster.status(member).await.raft_term
-}
-
 /// Waits until a member's own status in `/ui/state` meets a condition.
 async fn await_status(
     cluster: &Cluster,
@@ -89,7 +85,7 @@ async fn grant_lease(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
 }
 
 pub async fn move_leader(cluster: &Cluster, to: usize) {
-    let target_id = cluster.status(to).await.header.unwrap().member_id;
+    let target_id = cluster.member_id(to).await;
     let client = library_client(cluster, cluster.leader().await);
     client.move_leader(MoveLeaderRequest { target_id }).await.unwrap();
 }
@@ -209,7 +205,7 @@ async fn restarted_follower_does_not_depose_the_leader() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
-    let term = cluster.status(leader).await.raft_term;
+    let term = cluster.term(leader).await;
     for _ in 0..3 {
         cluster.kill(follower);
         put_somewhere(&cluster, "while it is gone", "1").await;
@@ -442,12 +438,12 @@ async fn wiped_member_rejoins_under_a_new_id() {
             .unwrap();
     }
     let wiped = 2;
-    let id_before = cluster.status(wiped).await.header.unwrap().member_id;
+    let id_before = cluster.member_id(wiped).await;
     cluster.kill(wiped);
     cluster.wipe(wiped);
     cluster.restart(wiped).await;
     await_local(&cluster, wiped, "key 49", "599").await;
-    let id = cluster.status(wiped).await.header.unwrap().member_id;
+    let id = cluster.member_id(wiped).await;
     assert_ne!(
         id, id_before,
         "a member that lost its votes must not reuse its ID"
@@ -495,7 +491,7 @@ async fn unreachable_follower_does_not_depose_the_leader() {
         let cluster = Cluster::start_with(3, &["--election-timeout=3000"]).await;
         put_through_each(&cluster).await;
         let leader = cluster.leader().await;
-        let before = term(&cluster, leader).await;
+        let before = cluster.term(leader).await;
         let [unreachable, healthy] = [(leader + 1) % 3, (leader + 2) % 3];
         cluster.set_link(unreachable, link);
         let name = &cluster.members[unreachable].name;
@@ -504,7 +500,7 @@ async fn unreachable_follower_does_not_depose_the_leader() {
             cluster.await_logged(member, &refusal).await;
         }
         cluster.client(healthy).put("key", "value").await.unwrap();
-        assert_eq!(term(&cluster, healthy).await, before, "{link:?}");
+        assert_eq!(cluster.term(healthy).await, before, "{link:?}");
     }
 }
 

@@ -17,7 +17,7 @@ async fn granted_pre_vote_binds_the_voter_after_its_leader_returns() {
     put_through_each(&cluster).await;
     let leader = cluster.leader().await;
     let voter = (leader + 1) % 3;
-    let candidate_id = cluster.status((leader + 2) % 3).await.header.unwrap().member_id;
+    let candidate_id = cluster.member_id((leader + 2) % 3).await;
     let status = cluster.status(voter).await;
     let (header, next_term) = (status.header.unwrap(), status.raft_term + 1);
 

@@ -1,6 +1,6 @@
 //! Timeouts between members limit stalls, so a message may take as long as its link needs.
 
-use super::{await_links, put_through_each, term};
+use super::{await_links, put_through_each};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
@@ -22,14 +22,14 @@ async fn start() -> (Cluster, usize, [usize; 2]) {
 #[ignore = "timing"]
 async fn large_puts_succeed_without_an_election() {
     let (cluster, leader, followers) = start().await;
-    let before = term(&cluster, leader).await;
+    let before = cluster.term(leader).await;
     followers
         .iter()
         .for_each(|member| cluster.set_link(*member, Link::Throttled(2)));
     for _ in 0..2 {
         cluster.client(leader).put("large", &large_value()).await.unwrap();
     }
-    assert_eq!(term(&cluster, leader).await, before);
+    assert_eq!(cluster.term(leader).await, before);
 }
 
 #[test(multi_thread)]
@@ -50,7 +50,7 @@ async fn large_put_is_forwarded_without_making_the_follower_unavailable() {
 #[ignore = "timing"]
 async fn leader_is_replaced_if_an_entry_outlasts_its_request() {
     let (cluster, leader, followers) = start().await;
-    let before = term(&cluster, leader).await;
+    let before = cluster.term(leader).await;
     followers
         .iter()
         .for_each(|member| cluster.set_link(*member, Link::Throttled(1)));

@@ -5,13 +5,13 @@ use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-use super::{SLOW_TIMERS, await_links, put_through_each, term};
+use super::{SLOW_TIMERS, await_links, put_through_each};
 use crate::support::cluster::Cluster;
 use crate::support::proxy::Link;
 use crate::support::rpc::channel;
 
 async fn start_transfer(cluster: &Cluster, leader: usize, target: usize) -> JoinHandle<Result<(), Status>> {
-    let target_id = cluster.status(target).await.header.unwrap().member_id;
+    let target_id = cluster.member_id(target).await;
     let mut client = MaintenanceClient::new(channel(&cluster.members[leader].client_url));
     tokio::spawn(async move {
         client
@@ -50,7 +50,7 @@ async fn leader_resumes_writes_if_the_target_does_not_campaign() {
     put_through_each(&cluster).await;
     let leader = cluster.leader().await;
     let target = (leader + 1) % 3;
-    let before = term(&cluster, leader).await;
+    let before = cluster.term(leader).await;
     // The target's acknowledgment is the only one that can commit this write.
     cluster.set_link((leader + 2) % 3, Link::Hold);
     cluster.client(leader).put("matched", "value").await.unwrap();
@@ -67,7 +67,7 @@ async fn leader_resumes_writes_if_the_target_does_not_campaign() {
         "{error}"
     );
     cluster.client(leader).put("key", "value").await.unwrap();
-    assert_eq!(term(&cluster, leader).await, before);
+    assert_eq!(cluster.term(leader).await, before);
     cluster
         .await_logged(leader, "the target was not elected in time")
         .await;

@@ -43,7 +43,7 @@ async fn restored_member_and_new_member_write_each_value_once() {
     let (revision, expected) = large_backup(&file).await;
     let mut cluster = restored(1, &file, UNCHANGED).await;
     // An election that starts during the load cannot end, and is repeated.
-    assert_eq!(cluster.status(0).await.raft_term, 2);
+    assert_eq!(cluster.term(0).await, 2);
     let joining = cluster.one_more().await;
     let url = cluster.members[0].peer_url.clone();
     cluster.set_bootstrap_flags(joining, &["--join", &url]);

@@ -122,7 +122,7 @@ async fn await_effect_limits(cluster: &Cluster) {
 
 /// Waits until `member` has received a report of the memory of `peer`.
 async fn await_probe_reply(cluster: &Cluster, member: usize, peer: usize) {
-    let id = cluster.status(peer).await.header.unwrap().member_id;
+    let id = cluster.member_id(peer).await;
     let replies = format!("etcd_network_peer_round_trip_time_seconds_count{{To=\"{id:x}\"}}");
     let before = cluster.metric(member, &replies).await;
     wait_for(PATIENCE, "replies to probes", || async {
@@ -177,7 +177,7 @@ async fn delete_is_limited_by_the_smallest_member_until_it_is_removed() {
     );
 
     let other = (small + 1) % 3;
-    let id = format!("{:x}", cluster.status(small).await.header.unwrap().member_id);
+    let id = format!("{:x}", cluster.member_id(small).await);
     cluster.kill(small);
     let delete_rest = async || keys.delete(&mut kv(&cluster, other), 0..300).await.ok();
     assert_eq!(delete_rest().await, None, "the member may return");

@@ -48,7 +48,7 @@ impl Sweep {
         }
         // The leader may have opened an earlier and smaller snapshot for the stopped member.
         let leader = cluster.leader().await;
-        let other = cluster.status(1 - leader).await.header.unwrap().member_id;
+        let other = cluster.member_id(1 - leader).await;
         cluster
             .pontoon(leader, &["move-leader", &format!("{other:x}")])
             .await;
