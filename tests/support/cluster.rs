@@ -149,10 +149,7 @@ impl Cluster {
     /// Like `start`, with extra flags for each member.
     pub async fn start_with(size: usize, flags: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare(size, flags).await;
-        for member in 0..size {
-            cluster.spawn(member);
-        }
-        cluster.await_ready().await;
+        cluster.start_all().await;
         cluster
     }
 
@@ -296,6 +293,14 @@ impl Cluster {
         assert!(member.child.is_none(), "{} is already running", member.name);
         member.is_paused.store(false, Relaxed);
         member.child = Some(spawn_logged(&mut command, &member.log_file()));
+    }
+
+    /// Starts all members, none of which may be running, and waits until every one of them serves.
+    pub async fn start_all(&mut self) {
+        for member in 0..self.members.len() {
+            self.spawn(member);
+        }
+        self.await_ready().await;
     }
 
     /// Starts a stopped member and waits until it serves.

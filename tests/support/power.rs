@@ -54,8 +54,7 @@ impl PoweredCluster {
     /// Starts a cluster, and waits until every member serves.
     pub async fn start(size: usize, flags: &[&str]) -> PoweredCluster {
         let mut powered = PoweredCluster::prepare(size, flags).await;
-        (0..size).for_each(|member| powered.cluster.spawn(member));
-        powered.cluster.await_ready().await;
+        powered.cluster.start_all().await;
         powered
     }
 

@@ -482,8 +482,7 @@ async fn restore_from_applies_only_to_a_new_cluster() {
 
     // The archive has no record of that cluster, whose revisions are skipped too.
     destroy(&mut cluster);
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     assert!(cluster.client(2).put("key", "later").await.unwrap() > seen);
 
     // Neither a restart nor a lost disk needs the archive.

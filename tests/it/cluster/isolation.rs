@@ -590,8 +590,7 @@ async fn disk_usage_stays_close_to_the_stored_data() {
             .iter()
             .map(|member| SmallDisk::at(&member.data_dir(), &size)),
     );
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     let leader = cluster.leader().await;
     let slow = cluster.follower().await;
     let mut client = cluster.client(leader);

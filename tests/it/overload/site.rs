@@ -42,8 +42,7 @@ pub fn prepare_member(member: &mut Member) {
 /// Starts a cluster without cgroups and volumes, which needs no root.
 pub async fn unconfined(size: usize, flags: &[&str]) -> Cluster {
     let mut cluster = prepare(size, flags).await;
-    (0..size).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     cluster
 }
 
@@ -107,8 +106,7 @@ impl Site {
             cluster.limit_disk(member, volume_mib);
             cluster.limit_memory(member, memory_mib);
         }
-        (0..size).for_each(|member| cluster.spawn(member));
-        cluster.await_ready().await;
+        cluster.start_all().await;
         Site {
             cluster,
             quota,

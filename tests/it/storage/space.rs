@@ -61,6 +61,11 @@ async fn overwrite(cluster: &Cluster, mebibytes: usize) {
 }
 
 /// Starts members on their own volumes. The cluster must be dropped before the volumes.
+async fn make_first_member_leader(cluster: &Cluster) {
+    let name = &cluster.members[0].name;
+    cluster.pontoon(0, &["move-leader", name]).await;
+}
+
 async fn start_on_volumes(members: usize, size: &str) -> (Vec<SmallDisk>, Cluster) {
     start_on_volumes_with(members, size, &[]).await
 }
@@ -72,8 +77,7 @@ async fn start_on_volumes_with(members: usize, size: &str, flags: &[&str]) -> (V
         .iter()
         .map(|member| SmallDisk::at(&member.data_dir(), size))
         .collect();
-    (0..members).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     (disks, cluster)
 }
 
@@ -242,9 +246,7 @@ fn fill_volume(disk: &SmallDisk, free_mib: u64) -> PathBuf {
 async fn follower_with_a_low_disk_keeps_up_while_another_is_full() {
     // The quota keeps the value files small, so that only the log takes space.
     let (disks, cluster) = start_on_volumes_with(5, "128m", &["--quota-backend-bytes=16MiB"]).await;
-    cluster
-        .pontoon(0, &["move-leader", &cluster.members[0].name])
-        .await;
+    make_first_member_leader(&cluster).await;
     let [low, full] = [3, 4];
     fill_volume(&disks[low], 15);
     fill_volume(&disks[full], 4);
@@ -267,9 +269,7 @@ async fn follower_with_a_low_disk_keeps_up_while_another_is_full() {
 async fn member_with_a_full_disk_clears_its_alarm_when_the_others_are_back() {
     const FULL: usize = 2;
     let (disks, mut cluster) = start_on_volumes(3, "128m").await;
-    cluster
-        .pontoon(0, &["move-leader", &cluster.members[0].name])
-        .await;
+    make_first_member_leader(&cluster).await;
     cluster.await_serving(FULL).await;
     fill_volume(&disks[FULL], 12);
     cluster.await_logged(FULL, "started eager garbage").await;
@@ -291,9 +291,7 @@ async fn member_with_a_full_disk_clears_its_alarm_when_the_others_are_back() {
 async fn needed_follower_with_a_full_disk_raises_no_alarm() {
     const FULL: usize = 2;
     let (disks, mut cluster) = start_on_volumes(3, "128m").await;
-    cluster
-        .pontoon(0, &["move-leader", &cluster.members[0].name])
-        .await;
+    make_first_member_leader(&cluster).await;
     cluster.await_serving(FULL).await;
     fill_volume(&disks[FULL], 1);
     cluster.await_logged(FULL, "the disk is full").await;
@@ -314,9 +312,7 @@ async fn needed_follower_with_a_full_disk_raises_no_alarm() {
 async fn member_that_lags_on_a_full_disk_raises_no_alarm() {
     const FULL: usize = 2;
     let (disks, mut cluster) = start_on_volumes(3, "128m").await;
-    cluster
-        .pontoon(0, &["move-leader", &cluster.members[0].name])
-        .await;
+    make_first_member_leader(&cluster).await;
     fill_volume(&disks[FULL], 1);
     cluster.await_logged(FULL, "the disk is full").await;
     cluster.client(0).put("missed", "v").await.unwrap();
@@ -342,8 +338,7 @@ async fn start_with_alarm_for_the_quota() -> (SmallDisk, Cluster) {
     const FULL: usize = 2;
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=20"]).await;
     let disk = SmallDisk::at(&cluster.members[FULL].data_dir(), "128m");
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     let value = "v".repeat(1 << 20);
     for number in 0..24 {
         cluster
@@ -398,8 +393,7 @@ async fn member_with_a_full_disk_replaces_its_obsolete_state() {
     const FULL: usize = 2;
     let mut cluster = Cluster::prepare(3, &["--snapshot-count=20"]).await;
     let _disk = SmallDisk::at(&cluster.members[FULL].data_dir(), "128m");
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     let value = "v".repeat(1 << 20);
     let mut client = cluster.client(0);
     for number in 0..80 {
@@ -436,10 +430,8 @@ async fn running_member_with_a_full_disk_catches_up_after_a_delete_and_a_compact
     const FULL: usize = 2;
     let mut cluster = Cluster::prepare(3, &[]).await;
     let _disk = SmallDisk::at(&cluster.members[FULL].data_dir(), "128m");
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
-    let name = cluster.members[0].name.clone();
-    cluster.pontoon(0, &["move-leader", &name]).await;
+    cluster.start_all().await;
+    make_first_member_leader(&cluster).await;
     let value = "v".repeat(1 << 20);
     let mut client = cluster.client(0);
     for (prefix, count) in [("old", 130), ("new", 50)] {
@@ -597,8 +589,7 @@ async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
         cluster.kill(member);
     }
     cluster.set_flags(&["--disk-reserve-bytes", "9000000000000000"]);
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
 
     let refused = cluster.client(0).put("k", "w").await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");

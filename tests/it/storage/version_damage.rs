@@ -64,8 +64,7 @@ pub async fn cluster_with_a_lost_value() -> (Cluster, String) {
         cut_power(&mut cluster, member);
         damage(&cluster, member, &value(1));
     }
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     (cluster, key(1))
 }
 

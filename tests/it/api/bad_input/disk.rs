@@ -155,10 +155,7 @@ async fn cluster_keeps_serving_when_one_disk_is_full() {
     let reserve = (64 << 20).to_string();
     let mut cluster = Cluster::prepare(3, &["--disk-reserve-bytes", &reserve]).await;
     let disk = SmallDisk::at(&cluster.members[SMALL].data_dir(), "300m");
-    for member in 0..3 {
-        cluster.spawn(member);
-    }
-    cluster.await_ready().await;
+    cluster.start_all().await;
     let value = "v".repeat(1 << 20);
     let mut client = cluster.client(1);
     for number in 0..300 {

@@ -162,8 +162,7 @@ async fn auth_disable_reopens_the_cluster_until_auth_enable() {
 async fn open_peer_port_is_reported_with_the_member_that_holds_the_level() {
     let mut cluster = Cluster::prepare(3, &["--bcrypt-cost=4"]).await;
     cluster.members[1].env = vec![("PONTOON_MAX_FEATURE_LEVEL".to_string(), "7".to_string())];
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     let output = enable(&cluster, 0).await;
     assert!(
         output.contains("Warning") && output.contains("n2 allows only level 7"),

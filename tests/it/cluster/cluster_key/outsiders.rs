@@ -73,8 +73,7 @@ async fn auth_enable_closes_every_private_peer_method() {
 async fn neither_values_nor_the_key_cross_the_network_or_reach_other_files() {
     let mut cluster = Cluster::prepare(3, &["--bcrypt-cost=4", "--snapshot-count=5"]).await;
     let capture = Capture::install(&mut cluster);
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     cluster
         .client(0)
         .put("public", "a value without authentication")

@@ -377,6 +377,5 @@ async fn members_that_saw_a_cluster_start_no_empty_one() {
         .await;
 
     (0..3).for_each(|member| cluster.kill(member));
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
 }

@@ -271,10 +271,7 @@ async fn killing_all_members_at_once_loses_nothing() {
     for member in 0..3 {
         cluster.kill(member);
     }
-    for member in 0..3 {
-        cluster.spawn(member);
-    }
-    cluster.await_ready().await;
+    cluster.start_all().await;
     for member in 0..3 {
         let answer = cluster
             .client(member)

@@ -93,10 +93,7 @@ const UNCHANGED: &[&str] = &["--bump-revision", "0"];
 async fn restored(size: usize, file: &Path, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(size, &[]).await;
     restore(&cluster, 0..size, file, flags);
-    for member in 0..size {
-        cluster.spawn(member);
-    }
-    cluster.await_ready().await;
+    cluster.start_all().await;
     cluster
 }
 

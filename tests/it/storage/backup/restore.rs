@@ -80,8 +80,7 @@ async fn restored_members_survive_power_cuts_during_their_first_start() {
             break;
         }
     }
-    (0..2).for_each(|member| powered.cluster.spawn(member));
-    powered.cluster.await_ready().await;
+    powered.cluster.start_all().await;
     for member in &powered.cluster.members {
         assert_eq!(hash(&member.client_url, revision).await, expected);
         let files = std::fs::read_dir(member.own_path("")).unwrap().flatten();

@@ -79,8 +79,7 @@ impl Sweep {
 async fn sweep(limit_mib: u64) {
     let limit = format!("--memory-limit={limit_mib}MiB");
     let mut cluster = Cluster::prepare_alone(3, &[&limit, LARGE_TXNS, "--election-timeout=5000"]).await;
-    (0..3).for_each(|member| cluster.spawn(member));
-    cluster.await_ready().await;
+    cluster.start_all().await;
     let mut sweep = Sweep {
         cluster,
         limit: limit_mib << 20,
