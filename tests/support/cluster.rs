@@ -121,7 +121,8 @@ impl Member {
         value.unwrap().parse().unwrap()
     }
 
-    fn status_bytes(&self, name: &str) -> Option<u64> {
+    /// A field of `/proc/PID/status`, such as `VmHWM:`, or `None` if the process has exited.
+    pub fn status_bytes(&self, name: &str) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process_id()?)).ok()?;
         let field = status.lines().find_map(|line| line.strip_prefix(name))?;
         let kib: u64 = field.split_whitespace().next()?.parse().ok()?;

@@ -70,13 +70,9 @@ async fn await_eviction(cluster: &Cluster) {
 }
 
 fn assert_peak_within_limit(cluster: &Cluster) {
-    let process = cluster.members[0].process_id().unwrap();
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
-    let kib = |name| -> usize {
-        let field = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-        field.split_whitespace().next().unwrap().parse().unwrap()
-    };
-    assert!(kib("VmHWM:") - kib("RssFile:") < 64 << 10, "{status}");
+    let bytes = |field: &str| cluster.members[0].status_bytes(field).unwrap();
+    let peak = bytes("VmHWM:") - bytes("RssFile:");
+    assert!(peak < 64 << 20, "the member peaked at {} MiB", peak >> 20);
 }
 
 async fn await_used(cluster: &Cluster, is_expected: impl Fn(usize) -> bool) {

@@ -110,11 +110,8 @@ fn delete_everything(prev_kv: bool) -> Request {
 
 /// A field of a member's `/proc/PID/status`, in MiB.
 pub fn memory_mib(cluster: &Cluster, member: usize, field: &str) -> u64 {
-    let id = cluster.members[member].process_id().unwrap();
-    let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix(field));
-    let kib = line.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
-    kib.unwrap() >> 10
+    let bytes = cluster.members[member].status_bytes(&format!("{field}:"));
+    bytes.unwrap() >> 20
 }
 
 #[test(multi_thread)]
