@@ -60,12 +60,12 @@ async fn overwrite(cluster: &Cluster, mebibytes: usize) {
     assert_eq!(cluster.alarms(0).await, []);
 }
 
-/// Starts members on their own volumes. The cluster must be dropped before the volumes.
 async fn make_first_member_leader(cluster: &Cluster) {
     let name = &cluster.members[0].name;
     cluster.pontoon(0, &["move-leader", name]).await;
 }
 
+/// Starts members on their own volumes. The cluster must be dropped before the volumes.
 async fn start_on_volumes(members: usize, size: &str) -> (Vec<SmallDisk>, Cluster) {
     start_on_volumes_with(members, size, &[]).await
 }
