@@ -38,9 +38,7 @@ fn garbage() -> Vec<Vec<u8>> {
 
 fn send_garbage(port: u16, noise: &[u8]) {
     use std::io::{Read, Write};
-    let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else {
-        return;
-    };
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("cannot connect to the member");
     let _ = stream.set_read_timeout(Some(Duration::from_millis(50)));
     // The server may close the connection at any point.
     let _ = stream.write_all(noise);
