@@ -45,7 +45,10 @@ impl Backlog {
             let now = Instant::now();
             writes.queue.push_back((now, bytes));
             writes.bytes += bytes;
-            writes.blocked_since = writes.blocked_since.or(writes.is_full().then_some(now));
+            if writes.is_full() {
+                writes.blocked_since.get_or_insert(now);
+            }
+            // Receivers wait only for room, which a push never makes.
             false
         });
     }
@@ -54,7 +57,11 @@ impl Backlog {
     pub(super) fn pop(&self) {
         self.0.send_if_modified(|writes| {
             let was_full = writes.is_full();
-            writes.bytes -= writes.queue.pop_front().map_or(0, |(_, bytes)| bytes);
+            let oldest = writes.queue.pop_front();
+            let (_, bytes) = oldest.expect("a write is pushed before it completes");
+            writes.bytes -= bytes;
+            // A completed write is progress, so the blocked time starts over even if the backlog is still
+            // full.
             writes.blocked_since = writes.is_full().then(Instant::now);
             was_full
         });

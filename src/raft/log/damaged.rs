@@ -72,6 +72,7 @@ impl DamagedLog {
             else {
                 break;
             };
+            // The entries come from another member. A gap or a later leader would make the log invalid.
             let precedes = next.index.checked_sub(1) == Some(log_id.index) && log_id < next;
             if !precedes || self.copied_bytes >= MAX_COPIED_BYTES {
                 break;
@@ -126,6 +127,7 @@ impl DamagedLog {
         let Some(snapshot) = snapshot else {
             return log_id_at(0).is_some();
         };
+        // The part may begin right after the snapshot, so it need not have the snapshot's last entry.
         log_id_at(snapshot.index + 1).is_some_and(|next| next.leader_id >= snapshot.leader_id)
             && log_id_at(snapshot.index).is_none_or(|found| found == snapshot)
     }
@@ -145,6 +147,7 @@ impl DamagedLog {
         keeps_segments: bool,
     ) -> io::Result<()> {
         let vote = vote_after_snapshot(self.vote, snapshot);
+        // The copies are contiguous only with the part after the damage.
         let copies = self.copies.into_iter().filter(|_| part == Some(Part::After));
         self.salvage.replace(Replacement {
             purged: snapshot.map(|last| (last.index, encode_log_id(&last))),

@@ -35,6 +35,7 @@ pub fn placeholders(
     let mut budget = YIELD_INTERVAL;
     stream::poll_fn(move |cx| {
         budget -= 1;
+        // The stream is always ready, so a long range would otherwise occupy the consensus thread.
         if budget == 0 {
             budget = YIELD_INTERVAL;
             cx.waker().wake_by_ref();

@@ -93,6 +93,7 @@ impl LogStore {
 
     /// Asserts that this vote or a later one is on disk, before a response relies on it.
     pub fn assert_durable(&self, granted: &Vote) {
+        // Until this run has synced a vote, the log holds the one that it recovered from disk.
         let durable = self.synced_vote().or_else(|| self.vote().ok().flatten());
         assert!(
             durable.is_some_and(|durable| durable.leader_id >= granted.leader_id),
@@ -177,6 +178,7 @@ impl LogStore {
             self.wal.truncate_after(index.checked_sub(1));
         }
         let state = self.wal.state();
+        // The log ends before the snapshot. The purge makes it continue at the entry after the snapshot.
         if state.last.map_or(state.first, |last| last + 1) <= index {
             self.wal.purge(index, encode_log_id(snapshot));
         }
@@ -216,6 +218,7 @@ impl LogStore {
         let (tx, rx) = oneshot::channel();
         let durable_vote = self.durable_vote.clone();
         let backlog = self.backlog.clone();
+        // A vote has no size in the backlog, but its wait counts toward the log's lag.
         backlog.push(0);
         let saved = move |result: io::Result<()>| {
             backlog.pop();
@@ -237,6 +240,7 @@ impl LogStore {
     /// Reads entries without blocking, limited to the size of one read.
     pub async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let read = self.wal.start_read(from, to, self.wal.read_bytes());
+        // Cached entries cannot block, so they need no thread switch.
         if read.disk_reads() == 0 {
             return decode_all(read.finish()?);
         }
@@ -249,6 +253,7 @@ impl LogStore {
         let mut next = from;
         while next < to {
             let chunk = self.read(next, to).await?;
+            // An empty read would not advance `next`, and the loop would never end.
             let Some(last) = chunk.last() else { break };
             next = last.index() + 1;
             entries.extend(chunk);
@@ -351,19 +356,18 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let entries = entries.into_iter();
+        let mut encoded: Vec<(u64, Bytes)> = Vec::with_capacity(entries.size_hint().0);
         let mut last = None;
-        let entries: Vec<(u64, Bytes)> = entries
-            .into_iter()
-            .map(|mut entry| {
-                last = Some(entry.log_id);
-                (entry.index(), entry.encoded())
-            })
-            .collect();
+        for mut entry in entries {
+            last = Some(entry.log_id);
+            encoded.push((entry.index(), entry.encoded()));
+        }
         if is_injected(InjectedBug::AppendBeforeDisk) {
             std::mem::replace(&mut callback, IOFlushed::noop()).io_completed(Ok(()));
         }
         let backlog = self.backlog.clone();
-        backlog.push(entries.iter().map(|(_, bytes)| bytes.len()).sum());
+        backlog.push(encoded.iter().map(|(_, bytes)| bytes.len()).sum());
         let durable_entry = self.durable_entry.clone();
         let appended = move |result: io::Result<()>| {
             backlog.pop();
@@ -373,7 +377,7 @@ impl RaftLogStorage<Types> for LogStore {
             }
             callback.io_completed(result);
         };
-        self.wal.append(entries, Box::new(appended));
+        self.wal.append(encoded, Box::new(appended));
         if let Some(last) = last {
             // Only a leader has receivers, and a notification is expensive even without any.
             self.appended.send_if_modified(|appended| {

@@ -73,7 +73,8 @@ impl Constraints {
 
     /// The most log that is retained for members that are catching up.
     fn max_log_bytes(&self, budget: DiskBudget) -> u64 {
-        budget.max_log_bytes(if self.is_disk_low { 0 } else { self.state_bytes })
+        let state_bytes = if self.is_disk_low { 0 } else { self.state_bytes };
+        budget.max_log_bytes(state_bytes)
     }
 }
 
@@ -146,6 +147,7 @@ impl Contents {
             .min(self.first + MAX_PURGED)
             .min(needed_after);
         let entries = (upto + 1).saturating_sub(self.first);
+        // A few large entries can fill a segment, so the count alone would retain too much.
         let is_worthwhile = entries >= limits.min_purged
             || self.bytes.saturating_sub(self.kept_bytes) >= budget.segment_bytes;
         (entries > 0 && is_worthwhile).then_some(Purge { upto, is_forced })

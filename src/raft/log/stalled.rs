@@ -32,6 +32,7 @@ impl StalledMembers {
             .iter()
             .filter(|(_, index)| state_bytes < self.size_at(*index) / 16 * 15);
         let count = |position: &Position| (*position, self.smaller_polls.get(position).unwrap_or(&0) + 1);
+        // The map is replaced, so a count starts over if the member advances or the state grows again.
         self.smaller_polls = smaller.map(count).collect();
         let due = self.smaller_polls.iter().filter(|(_, polls)| **polls >= POLLS);
         due.map(|((_, index), _)| *index).max()
