@@ -133,6 +133,11 @@ impl CommittedEntry {
     /// Decodes the entry's command, unless it is large.
     pub fn new(entry: Entry, responder: Option<ApplyResponder<Types>>) -> io::Result<Self> {
         let log_id = entry.log_id;
+        // A placeholder has a blank payload, so applying it would silently skip its command.
+        assert!(
+            entry.deferred_range_end().is_none(),
+            "entry {log_id} must be loaded before it is applied"
+        );
         let change = match entry.payload {
             EntryPayload::Blank => Change::Nothing,
             EntryPayload::Normal(command) if command.0.len() > ENTRY_BUDGET => {
@@ -154,6 +159,7 @@ impl CommittedEntry {
     pub fn may_change_permissions(&self) -> bool {
         match &self.change {
             Change::Command(command) => matches!(command.op, Some(Op::Auth(_))),
+            // It is not decoded yet, so it may be any command.
             Change::LargeCommand(_) => true,
             Change::Nothing | Change::Membership(_) => false,
         }
@@ -363,6 +369,7 @@ impl Applier {
         let applied = match &entry.change {
             Change::Nothing => Some((0, Ok(Response::Done(Done {})))),
             Change::Command(command) => self.apply_command(log_id, command, is_proposed_here, budget)?,
+            // The apply thread retries it without a deadline.
             Change::LargeCommand(_) if is_limited => None,
             Change::LargeCommand(command) => {
                 self.apply_command(log_id, &decode(command.clone())?, is_proposed_here, budget)?
@@ -380,6 +387,7 @@ impl Applier {
         self.context.digests.record(log_id.index, self.state.digest());
         match entry.responder.take() {
             Some(responder) => responses.proposed.push((responder, reply)),
+            // This member may have forwarded the command, in which case its request waits for this reply.
             None if self.context.forwarded_proposals.has_pending() => responses.forwarded.push((id, reply)),
             None => {}
         }
@@ -466,6 +474,8 @@ impl Applier {
     /// Makes the applied entries visible to readers, and then notifies waiters.
     fn publish(&mut self) {
         self.state.publish(self.applied_meta.encode());
+        // The sink runs before the applied index advances, so a task that has waited for an entry also sees
+        // its lease changes.
         if !self.leases.is_empty() {
             self.count_leases();
             (self.context.lease_sink)(&self.leases);
@@ -523,6 +533,7 @@ impl Applier {
         self.context
             .forwarded_proposals
             .snapshot_installed(self.applied_meta.applied);
+        // The skipped entries produced no events, so the hub must read their changes from the store.
         if !is_injected(InjectedBug::WatchSkipsSnapshot) {
             self.context
                 .change_feed

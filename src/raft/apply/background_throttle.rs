@@ -74,7 +74,8 @@ impl OtherThreads {
             .others_cpu
             .saturating_sub(self.cpu_at_last_measurement.others_cpu);
         self.are_busy = others_cpu > passed / BUSY_SHARE + own / 2;
-        (self.measured_at, self.cpu_at_last_measurement) = (now, cpu);
+        self.measured_at = now;
+        self.cpu_at_last_measurement = cpu;
     }
 }
 
@@ -102,6 +103,7 @@ impl BackgroundThrottle {
     pub fn record_slice(&mut self, slice: Duration, pace: GcPace) {
         let now = Instant::now();
         self.others.measure(now, CpuTime::now());
+        // On an idle member, a pause would delay the collection without helping any request.
         if self.others.are_busy {
             self.next_slice = match pace {
                 GcPace::Gentle => now + pause_after(slice, now - self.began),

@@ -134,6 +134,8 @@ impl ChangeFeed {
         };
         let mut queue = self.queue();
         let bytes = queue.bytes + EVENT_OVERHEAD + size(&changes.events);
+        // The first check did not count keys and values, and the last watcher may have left while the queue
+        // was unlocked.
         if bytes > MAX_BYTES || !queue.has_watchers {
             drop(queue);
             return self.publish_gap(new.last);
@@ -177,14 +179,17 @@ impl ChangeFeed {
     /// anything changed earlier.
     pub fn set_has_watchers(&self, has_watchers: bool) {
         let mut queue = self.queue();
-        let is_first = !std::mem::replace(&mut queue.has_watchers, has_watchers) && has_watchers;
+        let is_first = has_watchers && !queue.has_watchers;
+        queue.has_watchers = has_watchers;
         let newest = queue.items.back().map(FeedItem::revision);
         // The queued items will never be consumed, and their views would block garbage collection.
-        let dropped = newest
-            .filter(|_| !has_watchers)
-            .map(|newest| queue.replace_by_gap(newest));
+        let dropped = match newest {
+            Some(newest) if !has_watchers => queue.replace_by_gap(newest),
+            _ => VecDeque::new(),
+        };
         drop(queue);
         drop(dropped);
+        // A gap that was queued without watchers did not wake the hub.
         if is_first && newest.is_some() {
             self.shared.wakeup.notify_one();
         }
@@ -216,6 +221,11 @@ impl ChangeFeed {
             FeedItem::Changes(changes, _) => EVENT_OVERHEAD + size(&changes.events),
             FeedItem::Gap(_) => EVENT_OVERHEAD,
         };
+        assert_eq!(
+            queue.items.is_empty(),
+            queue.bytes == 0,
+            "the queue's size must be the sum of its items"
+        );
         Some(item)
     }
 

@@ -23,7 +23,9 @@ impl Collector<'_> {
     pub fn collect_slice(self) -> Result<bool> {
         let is_low = self.disk.is_low();
         let [versions, files] = policy::routine_gc(is_low);
-        if self.run(versions)? | self.run(files)? {
+        let has_more_versions = self.run(versions)?;
+        let has_more_files = self.run(files)?;
+        if has_more_versions || has_more_files {
             return Ok(true);
         }
         if is_low {

@@ -156,6 +156,7 @@ pub fn numbered_engines(engines: EngineDirs) -> FreshEngine {
         let newest = engines.numbers()?.pop().unwrap_or(0);
         let number = {
             let mut last_used = last_used.lock();
+            // The directory listing alone would miss an engine that another thread is about to open.
             *last_used = newest.max(*last_used) + 1;
             *last_used
         };

@@ -27,6 +27,7 @@ impl<'a> EntryLoader<'a> {
             return Ok(());
         };
         let expected = entry.log_id;
+        // Placeholders arrive in index order, so one read also serves those that follow.
         if self.loaded.as_slice().is_empty() {
             self.loaded = self.log.read(expected.index, range_end).await?.into_iter();
         }

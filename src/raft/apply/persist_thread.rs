@@ -72,6 +72,7 @@ impl PersistThread {
     /// Blocks while more than `limit` applied bytes are unpersisted.
     pub fn wait_below(&self, limit: usize) {
         while self.unpersisted_bytes() > limit && !self.has_ended() {
+            // End the pause between commits, because apply cannot continue before the next one.
             self.wake.notify_one();
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -91,6 +92,7 @@ impl PersistThread {
     pub fn stop(&mut self) {
         let has_failed = self.has_ended();
         self.thread.take().into_iter().for_each(Thread::stop);
+        // A thread that has exited on its own has already reported a failure of the engine.
         if !has_failed && let Err(error) = self.persister.save() {
             report(&self.failure, &error);
         }
@@ -111,11 +113,13 @@ async fn run(
     let mut throttle = BackgroundThrottle::new();
     let store = persister.store();
     let collector = Collector { persister, disk };
-    let (mut gc_revision, mut collected_at) = (store.gc_revision(), Instant::now());
+    let mut gc_revision = store.gc_revision();
+    let mut collected_at = Instant::now();
     loop {
         let began = Instant::now();
         if store.gc_revision() != gc_revision {
-            (gc_revision, collected_at) = (store.gc_revision(), began);
+            gc_revision = store.gc_revision();
+            collected_at = began;
         } else if began - collected_at > MAX_GC_DELAY {
             store.request_gc(GcPace::Gentle);
         }
@@ -138,7 +142,8 @@ async fn run(
         let is_defragmenting =
             collect_before_defragmenting(collector, defragmenter)? || defragmenter.step(persister, disk)?;
         let may_collect = !is_defragmenting && throttle.remaining_pause().is_zero();
-        if is_defragmenting || (may_collect && collect_garbage_slice(collector, metrics, &mut throttle)?) {
+        let has_more_garbage = may_collect && collect_garbage_slice(collector, metrics, &mut throttle)?;
+        if is_defragmenting || has_more_garbage {
             // Yield, so that the thread can be stopped here.
             tokio::task::yield_now().await;
             continue;
@@ -161,6 +166,7 @@ async fn run(
             throttle.record_idle();
             continue;
         }
+        // The throttle limits only garbage collection, so its pause must not delay the next commit.
         let pause = match throttle.remaining_pause() {
             Duration::ZERO => COMMIT_INTERVAL,
             remaining => remaining.min(COMMIT_INTERVAL),

@@ -139,7 +139,8 @@ impl StateMachine {
         if applied < self.snapshots.last_log_id() || self.log.log_id_at(committed.index)? != Some(committed) {
             return Ok(());
         }
-        let (log, first) = (self.log.clone(), applied.map_or(0, |applied| applied.index + 1));
+        let log = self.log.clone();
+        let first = applied.map_or(0, |applied| applied.index + 1);
         let entries = placeholders(move |index| log.log_id_at(index), first, committed.index + 1);
         self.apply(entries.map_ok(|entry| (entry, None)).boxed()).await
     }
@@ -174,8 +175,10 @@ impl StateMachine {
     /// Applies as much of a batch inline as the deadline and the budget allow, and queues the rest.
     async fn apply_batch(&self, mut batch: VecDeque<CommittedEntry>, deadline: Deadline) -> io::Result<()> {
         let arrived_at = tokio::time::Instant::now();
+        // An inline batch must not overtake a queued task. Without such a task, the lock is also free.
         if self.unfinished.load(Ordering::Acquire) == 0 {
             let mut applier = self.applier.lock();
+            // Only the apply thread may block until the engine has caught up.
             if !applier.is_ahead() {
                 threads::without_disk_reads(|| applier.apply(arrived_at, &mut batch, Some(deadline)))?;
             }
@@ -227,12 +230,15 @@ async fn run(
                 if batch.is_empty() {
                     break;
                 }
+                // The next entry needs a repair, and retrying it at once would spin.
                 if applier.lock().is_blocked() {
                     tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
                 }
             },
         }
-        unfinished.fetch_sub(1, Ordering::AcqRel);
+        // Only after the task is complete, because openraft's task applies inline as soon as this reaches 0.
+        let before = unfinished.fetch_sub(1, Ordering::AcqRel);
+        assert!(before > 0, "a task must be counted before it is queued");
     }
 }
 
@@ -359,6 +365,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 applier.replace(loaded.install(), applied_meta)
             })
             .await?;
+        // Dropping a state takes time proportional to its size, and openraft is waiting.
         threads::drop_in_background(old);
         Ok(())
     }
@@ -395,6 +402,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         let reservation = self.reservation.take();
         let has_fallback = self.fallback.is_some();
         let build = move || {
+            // Without a fallback, an abort for lack of space would stop Raft.
             let optional = reservation.as_ref().filter(|_| has_fallback);
             snapshots.build(meta, source, optional.map_or(Need::Required, Need::Optional))
         };
