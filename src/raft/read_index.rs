@@ -165,6 +165,7 @@ impl<V: VoteClient> Confirmer<V> {
 
     async fn confirm(&self) -> Result<LogId, ReadIndexError> {
         let leader = leader_state(&self.raft).await?;
+        // The commit index is taken before any voter is queried. The safety argument depends on that order.
         let committed = leader.committed.ok_or(ReadIndexError::NoQuorum)?;
         if is_injected(InjectedBug::ReadWithoutQuorum) {
             return Ok(committed);
@@ -231,12 +232,15 @@ async fn confirming_quorum(
     let mut responses: FuturesUnordered<_> = first.into_iter().map(request_vote).collect();
     let mut hedge_delay = pin!(tokio::time::sleep(voters.round_trip() + HEDGE_DELAY));
     while !is_quorum(&leader.voters, &quorum) {
+        // If all responses have arrived without a quorum, the round fails.
         let response = tokio::select! {
             response = responses.next() => Some(response?),
             () = &mut hedge_delay, if !rest.is_empty() => None,
         };
         match response {
-            Some((id, vote)) if is_vote_for(vote, leader.vote) => drop(quorum.insert(id)),
+            Some((id, vote)) if is_vote_for(vote, leader.vote) => {
+                quorum.insert(id);
+            }
             // A voter disagrees, has failed or is late, so the first voters may not form a quorum.
             _ => responses.extend(rest.drain(..).map(request_vote)),
         }
@@ -257,12 +261,12 @@ fn split_first_quorum<'a>(
     let mut first: Voters<'a> = others.map(|(id, node)| (*id, node)).collect();
     first.sort_by_key(|(id, _)| !recent.contains(id));
     let mut queried = BTreeSet::from([me]);
-    let enough = first.iter().position(|(id, _)| {
-        let enough = is_quorum(&leader.voters, &queried);
-        queried.insert(*id);
-        enough
-    });
-    let rest = enough.map_or(Vec::new(), |enough| first.split_off(enough));
+    let mut needed = 0;
+    while needed < first.len() && !is_quorum(&leader.voters, &queried) {
+        queried.insert(first[needed].0);
+        needed += 1;
+    }
+    let rest = first.split_off(needed);
     (first, rest)
 }
 

@@ -138,6 +138,8 @@ impl ProposalBatcher {
             Some(last) => last,
             None => self.last_entry(leader, None).await.ok_or_else(not_leader)?,
         };
+        // The leader's footprint does not include an unapplied large command, so two of them could exceed the
+        // memory of a voter.
         if last.index > applied {
             *last_large = Some(last);
             return Err(ProposeError::NoSpace(Shortage::Busy));
@@ -196,6 +198,7 @@ async fn run_batches(
                 Request::Propose(proposal)
                     if is_paused || proposal.stream.is_some_and(|id| fences.contains(id)) =>
                 {
+                    // This error means "not proposed", so the sender may safely retry.
                     let refused = ClientWriteError::ForwardToLeader(ForwardToLeader::empty());
                     proposal.responder.on_complete(Err(refused));
                 }
@@ -210,6 +213,7 @@ async fn run_batches(
                     if let Some(leader) = proposal.leader {
                         write = write.with_leader(leader);
                     }
+                    // An error means that Raft has stopped. Dropping the requests closes their receivers.
                     if write.await.is_err() {
                         return;
                     }
@@ -219,9 +223,17 @@ async fn run_batches(
                     fence,
                     last_tx,
                 } => {
-                    let last = last_entry_as(&raft, leader).await;
+                    let mut last = last_entry_as(&raft, leader).await;
+                    // Without a recorded fence, the stream could still append after `last`, so the follower
+                    // must not receive that entry.
+                    if last.is_some()
+                        && let Some(stream) = fence
+                        && !fences.add(leader, stream)
+                    {
+                        last = None;
+                    }
                     // The caller may have stopped waiting.
-                    let _ = last_tx.send(last.filter(|_| fence.is_none_or(|id| fences.add(leader, id))));
+                    let _ = last_tx.send(last);
                 }
             }
         }
@@ -252,7 +264,12 @@ fn encode_suffix(now: SystemTime, max_effect: u64) -> Vec<u8> {
         header: Some(header),
         op: None,
     };
-    suffix.encode_to_vec()
+    let encoded = suffix.encode_to_vec();
+    debug_assert!(
+        encoded.len() <= MAX_SUFFIX_LEN,
+        "the suffix must fit into the spare capacity of a command"
+    );
+    encoded
 }
 
 /// Waits for a command's outcome.
@@ -268,6 +285,7 @@ pub async fn await_entry(result: WriteResultReceiver) -> Result<(LogId, CommandR
         Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
             Err(ProposeError::NotProposed(forward.to_string()))
         }
+        // The entry may have been replicated, so a later leader may still commit it.
         Ok(Err(error)) => Err(ProposeError::Unknown(error.to_string())),
         Err(_) => Err(ProposeError::Unknown("the leader is stopping".to_string())),
     }

@@ -39,13 +39,20 @@ impl Fences {
     /// Fences a stream and the earlier ones of its forwarder. This member must currently be `leader`. Returns
     /// false if there is no room.
     pub fn add(&mut self, leader: LeaderId, stream: ForwardStreamId) -> bool {
-        if self.leader.replace(leader) != Some(leader) {
+        // Commands for an earlier term are refused anyway, so its fences are obsolete.
+        if self.leader != Some(leader) {
+            self.leader = Some(leader);
             self.last_fenced.clear();
         }
+        assert!(
+            self.last_fenced.len() <= MAX_FORWARDERS,
+            "the number of fences is bounded"
+        );
         if self.last_fenced.len() == MAX_FORWARDERS && !self.last_fenced.contains_key(&stream.forwarder) {
             return false;
         }
         let last = self.last_fenced.entry(stream.forwarder).or_default();
+        // A delayed request for an earlier stream must not lift a later fence.
         *last = stream.number.max(*last);
         true
     }

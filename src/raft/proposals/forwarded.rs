@@ -96,6 +96,7 @@ impl ForwardedProposals {
         if outcome_tx.is_closed() {
             return false;
         }
+        // `applied` has already scanned the table for this leader change, and would not resolve the command.
         if table.applied.is_some_and(|applied| applied.leader_id > leader) {
             drop(table);
             let _ = outcome_tx.send(Err(not_proposed()));
@@ -242,6 +243,8 @@ impl Table {
             return self.take(id).zip(Some(Err(not_proposed())));
         }
         match outcome {
+            // The client must be able to read its write here, so the reply waits for the entry. After a
+            // snapshot, that entry may never be applied here.
             Ok(reply) if !pending.entries_skipped => {
                 pending.acknowledged = Some(reply);
                 None
@@ -263,6 +266,7 @@ impl Table {
                 && !(pending.entries_skipped && is_injected(InjectedBug::SkippedWriteWaits))
         });
         let resolve = |(_, pending): (u64, PendingCommand)| {
+            // The snapshot may include the command, so a retry could apply it twice.
             let error = if pending.entries_skipped {
                 ProposeError::Unknown("a snapshot skipped the entries that may have the command".to_string())
             } else {

@@ -77,7 +77,9 @@ impl Room {
             Some(Shortage::TooLarge)
         } else {
             let is_small = write < SMALL_WRITE.of(self.slack);
-            (pending + write > most || (pending >= self.left && !is_small)).then_some(Shortage::Busy)
+            let exceeds_slack = pending + write > most;
+            let is_limit_pending = pending >= self.left;
+            (exceeds_slack || (is_limit_pending && !is_small)).then_some(Shortage::Busy)
         }
     }
 }
@@ -106,6 +108,7 @@ impl Space {
     /// The policy: returns why a write cannot be admitted now, if it cannot.
     fn shortage(&self, pending: Growth, write: Growth) -> Option<Shortage> {
         let memory = self.memory.shortage(pending.memory, write.memory);
+        // Deletes are the way to free space, so a full quota or disk must not refuse them.
         if write.stored == 0 {
             return memory;
         }
@@ -169,10 +172,15 @@ impl SpaceLedger {
     /// Runs a measurement, which replaces the charges of the writes that had finished before it.
     pub fn settle(&self, measure: impl FnOnce() -> Space) -> Space {
         let _measuring = self.measuring.lock();
+        // Taken before the measurement, which may miss a write that finishes while it runs.
         let finished = std::mem::take(&mut self.state.lock().finished);
         let space = measure();
         let mut state = self.state.lock();
         state.space = space;
+        assert!(
+            finished.stored <= state.pending.stored && finished.memory <= state.pending.memory,
+            "a finished write must still be pending"
+        );
         state.pending.stored -= finished.stored;
         state.pending.memory -= finished.memory;
         space
