@@ -103,10 +103,11 @@ impl Capacity {
         peers.retain(|id, _| members.contains(id));
         let pools = peers.iter().map(|(id, pool)| (*id, *pool));
         let pools = pools.filter(|(id, _)| voter_sets.iter().any(|set| set.contains(id)));
-        if !pools
+        // This runs at every poll, so unchanged pools must not notify the receivers.
+        let is_unchanged = pools
             .clone()
-            .eq(self.voter_pools.borrow().iter().map(|(id, pool)| (*id, *pool)))
-        {
+            .eq(self.voter_pools.borrow().iter().map(|(id, pool)| (*id, *pool)));
+        if !is_unchanged {
             let pools = pools.collect();
             self.smallest_pool.store(smallest(&pools), Ordering::Relaxed);
             self.voter_pools.send_replace(pools);

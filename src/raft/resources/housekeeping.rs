@@ -75,48 +75,85 @@ impl Housekeeping {
         let mut stalled = StalledMembers::default();
         loop {
             let request = tokio::time::timeout_at(tick::next(POLL_INTERVAL), self.reclaim.notified());
+            // `reclaim_disk_space` ends the wait early, and its request counts as a low disk.
             let is_disk_low = request.await.is_ok() || self.disk.is_low();
             let metrics = self.raft.metrics().borrow_watched().clone();
             metrics.running_state?;
-            let current = self.snapshots.current();
             let applied = metrics.last_applied.map_or(0, |log_id| log_id.index);
-            let stalled_at = stalled.poll(
-                applied,
-                self.reader.size_in_use(),
-                &self.lagging_with_low_disks(applied),
-            );
-            let seen = Observation {
-                written: self.wal.bytes_written(),
-                applied,
-                snapshot: current.as_ref().and_then(|current| current.meta.last_log_id),
-                size: current.map_or(0, |current| current.snapshot.size()),
-                stale: self.snapshots.stale_bytes(),
-                is_urgent: self.is_snapshot_urgent()
-                    || (stalled_at.is_some() && applied > self.snapshot_index()),
-            };
-            // A new snapshot needs a new entry, which an idle cluster does not write and a full disk refuses.
-            if policy.is_due(&seen) && !self.rewrite_snapshot().await {
-                self.raft.trigger().snapshot().await?;
+
+            let stalled_at = self.find_stalled_member(&mut stalled, applied);
+            let seen = self.observe(applied, stalled_at.is_some());
+            if policy.is_due(&seen) {
+                self.take_snapshot().await?;
             }
-            let Some(covered) = seen.snapshot else { continue };
-            let needs = Constraints {
-                covered: covered.index,
-                state_bytes: seen.size,
-                needed_after: self.log_needed_after(is_disk_low).await,
-                is_disk_low,
-            };
-            let past_stalled = stalled_at
-                .filter(|index| *index < covered.index)
-                .map(|index| Purge {
-                    upto: index + 1,
-                    is_forced: true,
-                });
-            if let Some(purge) = past_stalled.or_else(|| purge::decide(&self.wal, needs, limits, self.budget))
-            {
-                self.raft.trigger().purge_log(purge.upto).await?;
-                self.peers.send_snapshots_before(&purge);
-            }
+            self.purge_log(&seen, stalled_at, is_disk_low, limits).await?;
         }
+    }
+
+    /// The last entry of a [stalled](crate::raft::log::stalled) member that needs a snapshot.
+    fn find_stalled_member(&self, stalled: &mut StalledMembers, applied: u64) -> Option<u64> {
+        let state_bytes = self.reader.size_in_use();
+        let lagging = self.lagging_with_low_disks(applied);
+        stalled.poll(applied, state_bytes, &lagging)
+    }
+
+    /// The inputs of the snapshot policy.
+    fn observe(&self, applied: u64, has_stalled_member: bool) -> Observation {
+        let current = self.snapshots.current();
+        // A stalled member needs a snapshot of the smaller state, and the current one may be older.
+        let is_needed_by_member = has_stalled_member && applied > self.snapshot_index();
+        Observation {
+            written: self.wal.bytes_written(),
+            applied,
+            snapshot: current.as_ref().and_then(|current| current.meta.last_log_id),
+            size: current.map_or(0, |current| current.snapshot.size()),
+            stale: self.snapshots.stale_bytes(),
+            is_urgent: self.is_snapshot_urgent() || is_needed_by_member,
+        }
+    }
+
+    /// Rewrites the current snapshot, or else triggers a new one without waiting for it.
+    async fn take_snapshot(&self) -> Result<(), Fatal<Types>> {
+        // A new snapshot needs a new entry, which an idle cluster does not write and a full disk refuses.
+        if !self.rewrite_snapshot().await {
+            self.raft.trigger().snapshot().await?;
+        }
+        Ok(())
+    }
+
+    /// Purges entries that the snapshot in `seen` covers, if that is worthwhile or a member is stalled.
+    async fn purge_log(
+        &self,
+        seen: &Observation,
+        stalled_at: Option<u64>,
+        is_disk_low: bool,
+        limits: purge::Limits,
+    ) -> Result<(), Fatal<Types>> {
+        let Some(covered) = seen.snapshot else {
+            return Ok(());
+        };
+        let needs = Constraints {
+            covered: covered.index,
+            state_bytes: seen.size,
+            needed_after: self.log_needed_after(is_disk_low).await,
+            is_disk_low,
+        };
+        let purge = match stalled_at {
+            // Once the member's next entry is purged, openraft sends it the snapshot.
+            Some(index) if index < covered.index => Some(Purge {
+                upto: index + 1,
+                is_forced: true,
+            }),
+            _ => purge::decide(&self.wal, needs, limits, self.budget),
+        };
+        let Some(purge) = purge else { return Ok(()) };
+        assert!(
+            purge.upto <= covered.index,
+            "the snapshot must cover the purged entries"
+        );
+        self.raft.trigger().purge_log(purge.upto).await?;
+        self.peers.send_snapshots_before(&purge);
+        Ok(())
     }
 
     /// Runs here rather than in the request, because clients often time out before a defragmentation ends.
@@ -248,6 +285,8 @@ impl Housekeeping {
         let health = self.peers.health();
         let position = |id: &u64| match membership.matched.get(id) {
             Some(matched) => Some((*id, *matched)),
+            // Only the leader has match indexes. A voter's log has at least the entries that it reports as
+            // committed.
             None if uses_reports && membership.voters.contains(&me) && membership.voters.contains(id) => {
                 Some((*id, health.link(*id, Link::peer_committed)??))
             }

@@ -58,6 +58,7 @@ impl Disk {
             _ => return Ok(None),
         };
         match reservation {
+            // The level ignores writes in flight, so the command may fit once those are measured.
             None if self.level() == DiskSpace::Enough => Err(Shortage::Busy),
             None => Err(Shortage::Full),
             reservation => Ok(reservation),

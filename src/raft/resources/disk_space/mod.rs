@@ -155,12 +155,19 @@ impl Disk {
         }
 
         let mut ledger = self.ledger.lock();
+        // This is not measured: `set_needed` sets it.
         usage.is_needed = ledger.measured.is_needed;
         let level = self.policy().level(&usage);
         let has_changed = ledger.level != level;
         ledger.measured = usage;
         ledger.last_index = last_index;
         ledger.level = level;
+        // Reservations that were dropped during the measurement still count, as it may have missed their
+        // writes.
+        assert!(
+            dropped <= ledger.dropped,
+            "only a measurement releases dropped reservations"
+        );
         ledger.dropped -= dropped;
         ledger.refused_snapshot.take_if(|(last, _)| *last <= applied);
         let usage = ledger.usage();
@@ -332,6 +339,11 @@ impl Reservation {
     /// Whether the disk is still above the floor for this use. Another program may have taken the space.
     pub fn is_above_floor(&self, purpose: Use) -> bool {
         let mut usage = self.disk.measure();
+        // The holder is writing into this reservation, so it must not count against the holder as well.
+        assert!(
+            self.bytes <= usage.promised,
+            "the usage must include every reservation"
+        );
         usage.promised -= self.bytes;
         self.disk.policy().fits(&usage, purpose, 0)
     }
@@ -340,6 +352,8 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         let mut ledger = self.disk.ledger.lock();
+        assert!(self.bytes <= ledger.held, "a reservation is released only once");
+        // The last measurement does not include what was written, so the bytes count until the next one.
         ledger.held -= self.bytes;
         ledger.dropped += self.bytes;
     }

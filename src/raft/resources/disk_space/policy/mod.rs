@@ -233,11 +233,11 @@ impl Policy {
         }
         // A separate volume for the log needs no room for the state.
         let log_floor = self.floor(&Usage::default(), purpose);
-        of_state.min(
-            usage
-                .log_free
-                .checked_sub(log_floor.saturating_add(usage.promised)),
-        )
+        let of_log = usage
+            .log_free
+            .checked_sub(log_floor.saturating_add(usage.promised));
+        // `None` is the minimum, so the use is refused if either volume is below its floor.
+        of_state.min(of_log)
     }
 
     pub fn fits(&self, usage: &Usage, purpose: Use, bytes: u64) -> bool {
