@@ -80,6 +80,7 @@ impl DuplicateGuard {
     /// that other run if it has responded.
     pub async fn move_member(&self, id: u64, run: u64, urls: &[String]) -> Option<String> {
         let known = self.peer_urls_of(id);
+        // Neither the address nor the run has changed, so no query is needed.
         if known == urls && !is_other_run(run, self.probed_run(id)) {
             return None;
         }

@@ -31,6 +31,7 @@ impl LeaderBackoff {
                 }
             }
         };
+        // The failures so far concerned another leader, so the backoff starts over.
         if tokio::time::timeout(self.pause, leader_changed).await.is_ok() {
             *self = LeaderBackoff {
                 leader: replica.view().leader_id(),

@@ -63,12 +63,14 @@ impl Replica {
                 Ok(Ok(index)) => return Ok(index),
                 Ok(Err(AttemptError::Fatal(error))) => return Err(error),
                 Ok(Err(AttemptError::Retry(why))) => why,
+                // The attempt may have appended its entry, so the change may still take effect.
                 Err(_) => {
                     return Err(ProposeError::Unknown(
                         "the membership change was not committed in time".into(),
                     ));
                 }
             };
+            // Giving up between attempts gives a definite outcome, unlike a timeout during the next one.
             if Instant::now() + RETRY_INTERVAL >= deadline {
                 return Err(ProposeError::NotProposed(why));
             }

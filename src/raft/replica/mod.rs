@@ -293,6 +293,7 @@ impl Replica {
     /// durable.
     pub async fn close(&self) -> io::Result<()> {
         self.raft().shutdown().await.map_err(io::Error::other)?;
+        // Only the first call has the receiver.
         if let Some(closed) = self.inner.state_closed.lock().await.take() {
             // The state machine drops the sender when everything is persisted.
             let _ = closed.await;

@@ -76,6 +76,8 @@ impl Replica {
     ) -> Result<u64, tonic::Status> {
         use peer::read_index_reply::Result as Wire;
         let applied = *self.inner.handles.applied.borrow();
+        // `applied` is read before the request is sent. A later value could exceed a correct read index, and
+        // would look like a rollback of the voters.
         let request = peer::ReadIndexRequest {
             target: Some(self.peers().target(leader)),
             asker: self.identity().member_id(),
@@ -112,14 +114,11 @@ impl Replica {
         limit: Duration,
     ) -> Result<peer::LeaseClockReply, tonic::Status> {
         let began = Instant::now();
+        // Only a voter's vote counts toward the leader's quorum.
+        let vote = self.log().vote()?.filter(|_| self.view().is_voter());
         let mut request = peer::LeaseClockRequest {
             target: Some(self.peers().target(leader)),
-            vote: self
-                .log()
-                .vote()?
-                .filter(|_| self.view().is_voter())
-                .as_ref()
-                .map(to_wire_vote),
+            vote: vote.as_ref().map(to_wire_vote),
             ..request
         };
         let mut client = self.peers().client(leader, node, ChannelKind::Forward)?;

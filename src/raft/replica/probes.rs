@@ -124,6 +124,7 @@ async fn wait_until_stalled(replica: &Replica, peer: u64, url: &str, mut replies
         }
     };
     loop {
+        // New connections are tried only after the replies have stopped.
         while timeout(2 * limit, replies.changed()).await.is_ok() {}
         tokio::select! {
             biased;
@@ -166,7 +167,11 @@ async fn keep_connected(
             // On a slow link, the ping waits behind the forwarded commands.
             let ping = peers.ping(peer, channel, padding).map(Ok);
             let pinged = unless_stalled(replica.timing().stream_idle(), peers.progress(peer), ping).await;
-            pinged.map_or(Some(timed_out.to_string()), |it| Some(root_cause(&it.err()?)))
+            match pinged {
+                Ok(Ok(())) => None,
+                Ok(Err(status)) => Some(root_cause(&status)),
+                Err(_) => Some(timed_out.to_string()),
+            }
         };
         let (forward, replication, control) = tokio::join!(
             open(ChannelKind::Forward, may_lead(peer)),
@@ -174,7 +179,8 @@ async fn keep_connected(
             // The probes may still use an earlier URL.
             open(ChannelKind::Control, true),
         );
-        let (can_forward, error) = (forward.is_none(), forward.or(replication).or(control));
+        let can_forward = forward.is_none();
+        let error = forward.or(replication).or(control);
         replica
             .health()
             .handle(Event::Link(peer, LinkEvent::Connected { error, can_forward }));

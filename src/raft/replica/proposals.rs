@@ -61,12 +61,8 @@ impl Proposals {
         self.admit().await?;
         let _room = self.reserve_disk(&command)?;
         let applied = *self.applied.borrow();
-        await_outcome(
-            self.batcher
-                .enqueue_large(None, Some(leader), command, applied)
-                .await?,
-        )
-        .await
+        let result = self.batcher.enqueue_large(None, Some(leader), command, applied);
+        await_outcome(result.await?).await
     }
 
     fn reserve_disk(&self, command: &Bytes) -> Result<Option<Reservation>, ProposeError> {
@@ -150,10 +146,10 @@ impl Proposals {
                 Ok((result, _charge)) => await_entry(result).await,
                 Err(refused) => Err(refused),
             };
-            let outcome = entry.map(|(entry, reply)| {
-                committed = committed.max(Some(entry));
-                reply
-            });
+            if let Ok((log_id, _)) = &entry {
+                committed = committed.max(Some(*log_id));
+            }
+            let outcome = entry.map(|(_, reply)| reply);
             traces.end(results.len(), &outcome);
             results.push(ForwardResult(outcome));
         }

@@ -39,6 +39,8 @@ impl RollbackGuard {
         }
         self.check.check_leader(leader, log_ids)?;
         self.stop_after_rollback()?;
+        // openraft would reject the request with that later vote, and a restored leader would resume its term
+        // without an election.
         if !is_voter && self.check.has_later_vote_for(leader)? {
             return Err(Status::failed_precondition(
                 "it has seen a later term of this leader",
@@ -50,6 +52,7 @@ impl RollbackGuard {
     /// Records the position in a peer's reply to a probe.
     pub(super) fn record_probed_position(&self, peer: u64, reply: &ProbeReply) -> Result<(), Status> {
         if !self.view.is_voter() {
+            // The check needs the position from before this reply, so it precedes `record_position`.
             let seen = self.peers.position(peer);
             self.check.check_peer(peer, seen, reply, &self.view.voter_sets());
         }

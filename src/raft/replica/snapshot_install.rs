@@ -113,6 +113,7 @@ impl SnapshotInstaller {
         let applied = *self.applied.borrow();
         self.provenance
             .record_snapshot(leader.leader_id.node_id, applied, last);
+        // The provenance is recorded first, because either kind of install drops the earlier digests.
         if self.capacity.must_release_state(head.size) {
             return self.install_by_restart(leader, received).await;
         }
@@ -165,6 +166,7 @@ impl SnapshotInstaller {
     }
 
     fn restart(&self, reason: &str) -> Status {
+        // Set before the report, which starts the shutdown that reads it.
         self.needs_reload.store(true, Ordering::Release);
         self.failure.report(reason.to_string());
         Status::unavailable("it is restarting to load the snapshot")

@@ -81,6 +81,7 @@ pub(super) async fn run(replica: Replica) {
                 }
             }
         }
+        // A `JoinSet` keeps finished tasks until they are joined.
         while tasks.try_join_next().is_some() {}
         let is_established = matches!(health.leader(), Leader::Established(_));
         // A leader is established by the first acknowledgment of a quorum.
@@ -119,15 +120,9 @@ impl Replica {
         // A majority of a voter set has the entries up to its median match index. A joint membership needs a
         // majority of both sets (Raft paper, section 6).
         let matched = |id: &u64| {
-            Some(
-                metrics
-                    .replication
-                    .as_ref()?
-                    .get(id)
-                    .copied()
-                    .flatten()
-                    .map_or(0, |it| it.index),
-            )
+            let replication = metrics.replication.as_ref()?;
+            let log_id = replication.get(id).copied().flatten();
+            Some(log_id.map_or(0, |it| it.index))
         };
         let medians = voters.iter().filter_map(|set| {
             let mut indexes: Vec<u64> = set.iter().filter_map(matched).collect();

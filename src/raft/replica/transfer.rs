@@ -124,7 +124,7 @@ impl Transfers {
             if timeout_at(deadline, self.wait_caught_up(to)).await.is_err() {
                 return TransferError::Behind;
             }
-            let failure = timeout_at(deadline, self.hand_over(leader, to, why)).await;
+            let failure = timeout_at(deadline, self.start_election(leader, to, why)).await;
             failure.unwrap_or(TransferError::NotElected)
         };
         let is_replaced = |metrics: &RaftMetrics<Types>| match metrics.current_leader {
@@ -144,9 +144,10 @@ impl Transfers {
     }
 
     /// Starts the election of a target that has caught up. Returns only if that fails.
-    async fn hand_over(&self, leader: LeaderId, to: u64, why: TransferReason) -> TransferError {
+    async fn start_election(&self, leader: LeaderId, to: u64, why: TransferReason) -> TransferError {
         self.journal
             .record(journal::Event::HandingOver { to: Id(to), why });
+        // This precedes the pause, which would refuse the subscriber's proposals.
         self.prepare_transfer(why).await;
         let paused = self.view.while_leader(leader, self.pause_for(leader, to));
         match timeout(self.timing.transfer_pause(), paused).await {

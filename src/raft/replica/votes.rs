@@ -84,7 +84,8 @@ impl Replica {
         let own = self.vote_refusal().ok()?;
         let vote = Vote::new(own.vote.leader_id.term + 1, self.identity().member_id());
         let request = VoteRequest::new(vote, own.last_log_id);
-        let (node, limit) = (self.view().node(voter)?, self.timing().patience());
+        let node = self.view().node(voter)?;
+        let limit = self.timing().patience();
         let response = self
             .peers()
             .request_vote(voter, &node, &request, self.log(), true, limit);
@@ -121,6 +122,7 @@ pub(in crate::raft) async fn vote_despite_lease(
         if response.vote_granted || response.vote == own {
             return Ok(response);
         }
+        // The vote has changed since it was read, so the lease may have caused the refusal.
         own = response.vote;
     }
 }
