@@ -51,6 +51,7 @@ where
                 let _ = timeout(within, appended.wait_for(|last| *last > sent)).await;
             }
             let request = requests.next().await?;
+            // Only new entries lead to a commit index update, so nothing is delayed after an empty request.
             let Some(last) = request.entries.last() else {
                 return Some((request, (requests, appended, None, entries_sent_at)));
             };

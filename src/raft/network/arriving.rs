@@ -35,6 +35,7 @@ impl Arriving {
             return self.bytes as u64;
         }
         while !frame.is_empty() {
+            // Frames and messages have unrelated boundaries, so even the prefix may span two frames.
             let taken = if self.bytes < PREFIX_LEN {
                 self.prefix[self.bytes] = frame[0];
                 1

@@ -203,7 +203,10 @@ impl ClusterKeys {
         let (save, saved) = (self.save.clone(), trust.clone());
         let result = threads::spawn_blocking(move || save(&saved)).await;
         let result = result.unwrap_or_else(|error| Err(error.into()));
-        if let Some(error) = result.as_ref().err().filter(|_| !*is_unsaved) {
+        // The save is retried, so only the first failure is logged.
+        if let Err(error) = &result
+            && !*is_unsaved
+        {
             tracing::warn!(%error, "cannot save the cluster key in --data-dir; retrying");
         }
         *is_unsaved = result.is_err();
@@ -278,6 +281,7 @@ impl Peers {
         let reply = with_timeout(REQUEST_TIMEOUT, self.key_client(keys, url)?.request(request)).await;
         let delivered = keys.awaited.lock().take().and_then(|delivery| delivery.key);
         let Some(key) = delivered.filter(|key| [0, key.cluster_id].contains(&cluster_id)) else {
+            // The key arrives in a separate call, so the reply matters only if there is no key.
             reply?;
             return Err(Status::internal("the member delivered no key of this cluster"));
         };

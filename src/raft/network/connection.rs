@@ -222,6 +222,7 @@ fn spawn_requests(
             // The end counts as a request, because openraft waits until the peer ends its replies too.
             in_flight.fetch_add(1, Ordering::Relaxed);
             let Some(request) = request else { return };
+            // The peer checks the target once per stream, so only the first request has it.
             slot.send(append_request(request, target.take()));
         }
     });

@@ -229,6 +229,7 @@ impl Peers {
     pub(super) fn begin_transit(&self, id: u64, index: u64) -> Arc<(u64, u64)> {
         let transit = Arc::new((id, index));
         let mut all = self.in_transit.lock();
+        // A transfer does not remove its own entry when it ends.
         all.retain(|other| other.strong_count() > 0);
         all.push(Arc::downgrade(&transit));
         transit
@@ -247,6 +248,7 @@ impl Peers {
     pub fn set_addresses(&self, member_id: u64, urls: &[String]) {
         let mut addresses = self.addresses.write();
         let known = addresses.get(&member_id);
+        // An address needs a URL to rotate to, and unchanged URLs must not reset the one in use.
         if urls.is_empty() || known.is_some_and(|address| address.urls == urls) {
             return;
         }
@@ -352,6 +354,7 @@ impl Peers {
     pub(super) fn rotate_url(&self, id: u64) {
         let mut addresses = self.addresses.write();
         if let Some(address) = addresses.get_mut(&id) {
+            assert!(address.in_use < address.urls.len(), "the URL in use must exist");
             address.in_use = (address.in_use + 1) % address.urls.len();
         }
     }

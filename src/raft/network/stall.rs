@@ -19,6 +19,7 @@ pub async fn unless_stalled<T>(
         if let Ok(result) = timeout_at(since + limit, &mut call).await {
             return result;
         }
+        // The limit restarts at the time of the progress, so that no stall gets more than `limit`.
         let progress_at = progress_at().filter(|at| *at > since);
         since = progress_at.ok_or_else(|| Status::unavailable("request timed out"))?;
     }

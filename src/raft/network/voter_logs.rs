@@ -34,6 +34,7 @@ impl VoterLogs {
     /// Records the last entry of a voter that granted its vote. Only a later leader can have changed `own_log`
     /// since the request, and then nothing is replicated for this election.
     pub fn record(&self, voter: u64, election: LeaderId, last: LogId, own_log: &LogStore) {
+        // Log matching applies only if this member has the same entry.
         if !own_log.log_id_at(last.index).is_ok_and(|own| own == Some(last)) {
             return;
         }

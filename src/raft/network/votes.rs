@@ -45,6 +45,8 @@ impl Peers {
             let reply = with_timeout(limit, client.vote(message)).await?;
             self.record_position(id, reply.position);
             let last = reply.last.map(from_wire_log_id);
+            // The leader will count these entries as replicated without a request, so they must be on the
+            // voter's disk.
             if let Some(last) = last.filter(|_| reply.last_is_durable) {
                 self.voter_logs.record(id, request.vote.leader_id, last, own_log);
             }
