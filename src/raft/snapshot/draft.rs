@@ -115,6 +115,7 @@ impl Draft {
                     writer.linked(kind, &pointer.in_file(link_of(pointer.file()).0))?;
                 }
             }
+            // The check measures the disk, so it runs only when the writer has written more.
             if writer.written() > written && !has_space() {
                 return Err(io::Error::from(io::ErrorKind::StorageFull).into());
             }

@@ -226,7 +226,9 @@ async fn send_chunks(files: OpenFiles, head: SnapshotHead, to: &Sender<SnapshotC
             Some((record, _)) => encoder.frame(record)?,
             None => encoder.end(),
         }
-        while encoder.buffer.len() >= CHUNK_BYTES || (record.is_none() && !encoder.buffer.is_empty()) {
+        // Only the last chunk may be shorter than `CHUNK_BYTES`.
+        let is_end = record.is_none();
+        while encoder.buffer.len() >= CHUNK_BYTES || (is_end && !encoder.buffer.is_empty()) {
             let length = encoder.buffer.len().min(CHUNK_BYTES);
             let data = encoder.buffer.split_to(length).freeze();
             let crc = crc32c::crc32c(&data);
@@ -242,7 +244,7 @@ async fn send_chunks(files: OpenFiles, head: SnapshotHead, to: &Sender<SnapshotC
             offset += length as u64;
             progress.advance(length);
         }
-        if record.is_none() {
+        if is_end {
             return Ok(());
         }
     }

@@ -85,6 +85,8 @@ impl SnapshotPolicy {
         // While garbage is still being collected, a new snapshot would soon retain garbage too.
         let by_garbage = self.stale.1 >= STABLE_POLLS && seen.stale.saturating_sub(stale_before) > limit;
         let by_count = self.count > 0 && seen.applied.saturating_sub(counted_from) >= self.count;
+        // Only a new entry lets the log be purged further, whereas a rewrite at the same entry also frees
+        // garbage.
         let is_due = by_garbage || seen.is_urgent || ((by_log || by_count) && seen.applied > covered);
         if is_due {
             self.triggered = *seen;

@@ -95,10 +95,13 @@ impl Transfer<'_> {
         if chunk.offset != offset || self.received > self.size {
             return Err(Status::invalid_argument("snapshot chunks are out of order"));
         }
+        // Other writes continue during the transfer, and may have taken the space since the first check.
         check_room(self.disk, self.size, |_| chunk.data.len() as u64)?;
         self.decoder.push(&chunk.data);
         while let Some(decoded) = self.decoder.next_frame().map_err(data_loss)? {
             match (decoded, &mut self.draft) {
+                // Raft and the file name use the description in the first message, so the contents must match
+                // it.
                 (Decoded::Head(format, meta), None) if meta == self.meta => {
                     self.draft = Some(self.store.draft(format, meta).map_err(disk_error)?);
                 }

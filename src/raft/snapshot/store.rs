@@ -82,6 +82,7 @@ impl SnapshotStore {
         });
         match verified {
             Ok(store) => Ok((store, None)),
+            // Such an error is no evidence against the snapshot, so it must not lead to its replacement.
             Err(error) if ReadFailure::of(&error) == ReadFailure::Other => Err(error),
             Err(_) => SnapshotStore::open_damaged(fs, dir),
         }
@@ -230,11 +231,8 @@ impl SnapshotStore {
         source: SnapshotSource,
         need: Need<'_>,
     ) -> io::Result<SnapshotFile> {
-        if self
-            .fs
-            .list(&self.dir)
-            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        {
+        let listed = self.fs.list(&self.dir);
+        if listed.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             self.fs.create_dir_all(&self.dir)?;
         }
         let format = Format::for_level(feature_level::of_snapshot(&source));
@@ -279,6 +277,7 @@ impl SnapshotStore {
         let exclusive = self
             .current()
             .map_or(0, |current| current.snapshot.exclusive_value_bytes());
+        // Without hard links, every value file is a copy, which the next snapshot would make again.
         if exclusive > 0 && self.has_hard_links() {
             exclusive
         } else {
@@ -305,6 +304,7 @@ impl SnapshotStore {
         self.fs.remove(&one)?;
         match linked {
             Ok(()) => self.fs.remove(&other).map(|()| true),
+            // The result is cached, and a full disk is no evidence that hard links are unsupported.
             Err(error) if is_disk_full(&error) => Err(error),
             Err(_) => Ok(false),
         }
@@ -321,11 +321,11 @@ impl SnapshotStore {
         if self.is_current(meta) {
             return Ok(());
         }
-        if file
+        let is_own_draft = file
             .temp_file
             .as_ref()
-            .is_some_and(|file| file.path.parent() == Some(&self.dir))
-        {
+            .is_some_and(|file| file.path.parent() == Some(&self.dir));
+        if is_own_draft {
             return self.make_current(file.clone(), meta).map(drop);
         }
         self.make_current(self.copy(file, meta)?.snapshot, meta).map(drop)
@@ -362,6 +362,11 @@ impl SnapshotStore {
 
     /// The caller holds `adopt_lock`.
     fn replace_current(&self, file: SnapshotFile, meta: &SnapshotMeta) -> io::Result<Snapshot> {
+        assert!(
+            self.adopt_lock.is_locked(),
+            "snapshots are made current one at a time"
+        );
+        assert!(file.temp_file.is_some(), "only a temporary snapshot is renamed");
         // The log may be purged up to the current snapshot, so an older one would leave a gap.
         assert!(
             self.last_log_id() <= meta.last_log_id,
@@ -376,6 +381,7 @@ impl SnapshotStore {
         if let Some(old) = old {
             // If it is being sent, its open files stay readable.
             let paths = std::iter::once(&old.snapshot.path).chain(old.snapshot.value_files.values());
+            // A rewritten snapshot has the name of the old one, whose file the rename has already replaced.
             for path in paths.filter(|path| **path != snapshot.snapshot.path) {
                 match self.fs.remove(path) {
                     // It may be replaced because that file is missing.
