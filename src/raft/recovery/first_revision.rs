@@ -49,7 +49,12 @@ impl RevisionFloor {
         } else {
             (minimum - now).div_euclid(day).max(0) + 1
         };
-        i64::try_from(now + days * day)
+        let first = now + days * day;
+        assert!(
+            first > floor,
+            "a revision of the old cluster must not be used again"
+        );
+        i64::try_from(first)
             .map_err(|_| io::Error::other(format!("revision {} is too large to continue after it", self.0)))
     }
 }

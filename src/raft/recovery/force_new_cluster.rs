@@ -221,6 +221,7 @@ pub fn force_single_voter(storage: &MemberStorage) -> Result<LogSummary, OpenErr
         vec![(last + 1, entry.encoded())],
         Box::new(move |saved| drop(entry_tx.send(saved))),
     );
+    // The loop ends when both callbacks have run and dropped their senders.
     for saved in saved_rx {
         saved?;
     }
@@ -319,6 +320,7 @@ fn summarize(
             last = Some(entry.log_id);
             if let EntryPayload::Membership(newer) = &entry.payload {
                 is_removed = includes_me(&membership) && !includes_me(newer);
+                // The recovery needs this member's own node, so a membership without it is not adopted.
                 if !is_removed {
                     membership = newer.clone();
                 }

@@ -285,11 +285,13 @@ fn replace_state(
                     .try_for_each(|number| options.engines.remove(*number))?;
                 return Ok(rebuilt);
             }
+            // A retry would fail too, and the repair may need the old engines.
             Err(damaged @ OpenError::Damaged(_)) => return Err(damaged),
             Err(error) => tracing::warn!(%error, "rebuild failed: retrying without the old applied state"),
         }
     }
     snapshots.verify_values().map_err(snapshot_error)?;
+    // The snapshot was verified first, because the old engines may have the only healthy copy.
     for number in options.engines.numbers()? {
         options.engines.remove(number)?;
     }
@@ -398,11 +400,13 @@ fn snapshot_if_ahead(
     let Some(applied) = meta.applied.filter(|_| meta.applied > snapshots.last_log_id()) else {
         return Ok(());
     };
-    if log.log_id_at(applied.index)?.is_none()
-        && log
-            .vote()?
-            .is_some_and(|vote| vote.leader_id >= applied.leader_id)
-    {
+    if log.log_id_at(applied.index)?.is_some() {
+        return Ok(());
+    }
+    let has_vote = log
+        .vote()?
+        .is_some_and(|vote| vote.leader_id >= applied.leader_id);
+    if has_vote {
         tracing::warn!(%applied, "the log ends before the applied state: taking a snapshot of that state");
         snapshot_state(state, meta.clone(), snapshots)?;
         log.reconcile_with_snapshot(&applied)?;
@@ -428,6 +432,7 @@ fn check_last_entry(applied: Option<LogId>, log: &LogStore, snapshot: Option<Log
     if applied < snapshot {
         return Err("it is older than the snapshot".to_string());
     }
+    // The log need not have the snapshot's last entry.
     let Some(applied) = applied.filter(|_| applied != snapshot) else {
         return Ok(());
     };

@@ -143,6 +143,7 @@ impl RecoveredState {
             last_membership: self.applied_meta.membership,
         };
         let source = self.state.snapshot().skipped_to(first_revision);
+        // The snapshot must be durable before the log is purged up to it.
         self.snapshots.build(meta, source, Need::Required)?;
         LogStore::new(self.wal.clone()).reconcile_with_snapshot(&at)?;
         self.wal.close()?;

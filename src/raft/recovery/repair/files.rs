@@ -57,6 +57,7 @@ impl Files {
         };
         let (fs, dir) = (options.fs.clone(), &options.snapshot_dir);
         let (snapshots, unusable) = match diverged_at {
+            // The snapshot of a diverged member passes verification, but may have the wrong state.
             Some(_) => SnapshotStore::open_damaged(fs, dir)?,
             None => SnapshotStore::open_verified(fs, dir)?,
         };
@@ -111,6 +112,11 @@ impl Files {
                 LocalStep::TryLog => copies.log_suffices = Some(self.log_has_all_entries(need)?),
                 LocalStep::TryPeers => return Ok(None),
                 LocalStep::Use(source) => {
+                    assert!(
+                        self.diverged_at.is_none(),
+                        "a diverged member must not use its own copies"
+                    );
+                    // The next start would otherwise find the damaged snapshot again.
                     if source == RepairSource::OwnLog {
                         self.snapshots.remove_unusable()?;
                     }
@@ -312,6 +318,7 @@ impl Files {
     /// Reads entries for another member.
     pub fn entries(&mut self, from: u64, before: LogId) -> io::Result<Vec<Bytes>> {
         match &mut self.log {
+            // One of these entries may have caused the divergence.
             _ if self.diverged_at.is_some() => Ok(Vec::new()),
             Log::Intact(wal) => LogStore::new(wal.clone()).entries_before(from, before),
             Log::Damaged(log) => log.entries_before(from, before),

@@ -72,6 +72,7 @@ impl OnlineRepair {
     /// Runs until Raft stops.
     pub(in crate::raft) async fn run(self: Arc<Self>) {
         let mut searched_at = Instant::now();
+        // Damage that needs a restart ends the online repair.
         while self.view.is_running() && self.damage().is_none() {
             let store = self.reader.store();
             let mut source = None;
@@ -227,6 +228,7 @@ impl OnlineRepair {
                         return if has_new_damage { Ok(()) } else { written };
                     }
                 }
+                // The disk has no room yet.
                 SnapshotStep::Take | SnapshotStep::Rewrite => {}
             }
             sleep(POLL_INTERVAL).await;
@@ -257,7 +259,10 @@ pub(in crate::raft) async fn fetch_during_replay(reader: &Reader, peers: &Peers)
 /// Requests the version of every placeholder from all other members. Returns one that has provided any.
 pub(super) async fn fetch_copies(reader: &Reader, peers: &Peers) -> Option<RepairSource> {
     let store = &reader.store();
-    let wanted = Some(store.placeholder_count()).filter(|count| *count > 0)?;
+    let wanted = store.placeholder_count();
+    if wanted == 0 {
+        return None;
+    }
     let mut requests = FuturesUnordered::new();
     for member in reader.members() {
         if member.id == peers.identity().member_id() {

@@ -83,7 +83,9 @@ impl StartupRepair {
         } else {
             let mut members: Members = peer_urls.into_iter().map(|url| (url.clone(), url)).collect();
             for (url, name) in self.with_files(Files::members).await?? {
-                members.insert(url.clone(), if name.is_empty() { url } else { name });
+                // A member that was added before it started has no name.
+                let name = if name.is_empty() { url.clone() } else { name };
+                members.insert(url, name);
             }
             members.retain(|url, _| !own_urls.contains(url));
             self.with_files(Files::open_damaged_state).await?;
@@ -124,6 +126,7 @@ impl StartupRepair {
                     round.snapshot = match fetcher.fetch(&Vec::from_iter(members.keys()), need).await {
                         Ok((member, snapshot)) => {
                             let sources = SourceFiles::of(options);
+                            // The source is stored first, so that no crash leaves the copy without it.
                             self.with_files(move |_| sources.add(member.member_id)).await??;
                             self.install(snapshot).await?;
                             Some(Ok(member.name))
@@ -185,6 +188,8 @@ impl StartupRepair {
             let mut attempts = vec![(RepairSource::OwnState, Vec::new())];
             let mut all = Vec::new();
             for (member, reply) in std::mem::take(&mut responding).into_iter().zip(replies) {
+                // A member that has failed is left out for the remaining spans, each of which could otherwise
+                // wait for its timeout.
                 let Ok(copies) = reply else { continue };
                 responding.push(member);
                 // One member's copies may be wrong, or they may be incomplete.

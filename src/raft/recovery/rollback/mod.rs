@@ -136,6 +136,7 @@ impl RollbackCheck {
         let (Some(seen), Some(position), Some(recovered)) = (seen, reply.position, reply.recovered) else {
             return;
         };
+        // `recovered` describes the start of the run, so it is legitimately behind that run's own reports.
         if seen.run == position.run {
             return;
         }
@@ -144,6 +145,7 @@ impl RollbackCheck {
         };
         let mut restored = self.restored_peers.lock();
         restored.insert(id);
+        // While the restored voters form no quorum, they cannot commit another history.
         if is_quorum(voters, &restored) {
             let is_voter = |id: &u64| voters.iter().any(|set| set.contains(id));
             let witnesses = restored.iter().copied().filter(is_voter).collect();
@@ -222,6 +224,7 @@ impl PeerPositions {
         let Some(reported) = reported else { return };
         let mut positions = self.0.lock();
         let latest = positions.entry(id).or_insert(reported);
+        // Replies arrive out of order, and a lower report must not erase the evidence of a rollback.
         if progress_of(reported) > progress_of(*latest) {
             *latest = reported;
         }

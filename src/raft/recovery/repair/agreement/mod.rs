@@ -122,7 +122,8 @@ impl Agreement {
         let mut client = self.peers.client(id, node, ChannelKind::Control)?;
         let mut reply = with_timeout(limit, client.digest(request)).await?;
         if reply.version != DIGEST_VERSION {
-            (reply.digest, reply.own_digest) = (None, None);
+            reply.digest = None;
+            reply.own_digest = None;
         }
         Ok(reply)
     }

@@ -192,6 +192,7 @@ impl Copies {
 
     /// Records a copy of the entries after `own_index`, up to `last`.
     fn add(&mut self, source: u64, own_index: u64, last: u64) {
+        // Only the state before the first unconfirmed copy is independent.
         if self.sources.is_empty() {
             self.own = Some(OwnState {
                 index: own_index,
@@ -204,6 +205,7 @@ impl Copies {
     }
 
     fn confirm(&mut self, index: u64) {
+        // A comparison at an earlier index confirms nothing about the later copies.
         if index >= self.last_copied {
             self.sources.clear();
             self.own = None;
