@@ -52,6 +52,7 @@ fn lag(report: &HealthReport) -> Duration {
 impl Cluster<'_> {
     /// The best successor for `leader`, if any voter is clearly better placed.
     pub fn better_placed(&self, leader: u64) -> Option<Successor> {
+        // Without the leader's report there is nothing to compare, and `advantage` indexes it.
         self.reports.get(&leader)?;
         let voters = self.reports.keys().copied();
         let successors = voters.filter(|id| *id != leader && self.can_lead(*id));
@@ -103,6 +104,7 @@ impl Cluster<'_> {
 
     fn can_lead(&self, id: u64) -> bool {
         let keeps_up = |report: &&HealthReport| !report.disk_is_low && lag(report) < self.stall_limit();
+        // The successor must remain a voter, however a membership change ends.
         self.voters.iter().all(|set| set.contains(&id))
             && self.reports.get(&id).is_some_and(keeps_up)
             && self.has_quorum(id, |link| !link.cannot_connect)

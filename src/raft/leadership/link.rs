@@ -123,8 +123,12 @@ impl Link {
             LinkEvent::ProbeReply(round_trip, run, report) => {
                 let is_overdue = report.links.iter().any(|link| link.is_overdue);
                 self.record_round_trip((!is_busy && !report.is_busy).then_some(round_trip));
-                (self.responded_at, self.run, self.report) = (Some(now), run, Some((now, report)));
-                (self.outbound_closed_at, self.failed_dials, self.probe_error) = (None, 0, None);
+                self.responded_at = Some(now);
+                self.run = run;
+                self.report = Some((now, report));
+                self.outbound_closed_at = None;
+                self.failed_dials = 0;
+                self.probe_error = None;
                 if is_overdue {
                     return true;
                 }
@@ -134,9 +138,12 @@ impl Link {
                 is_connect_error,
                 is_closed,
             } => {
-                (self.run, self.probe_error, self.is_closed) = (None, Some(why), is_closed);
+                self.run = None;
+                self.probe_error = Some(why);
+                self.is_closed = is_closed;
                 if self.outbound_closed_at.is_none() {
-                    (self.outbound_closed_at, self.reset_at) = (Some(now), Some(now));
+                    self.outbound_closed_at = Some(now);
+                    self.reset_at = Some(now);
                 } else {
                     // Any other error may come from the old connection, so it takes two of them.
                     self.failed_dials = self.failed_dials.saturating_add(1 + u32::from(is_connect_error));
@@ -144,19 +151,24 @@ impl Link {
                 return true;
             }
             LinkEvent::Connected { error, can_forward } => {
-                (self.connect_error, self.can_forward) = (error, can_forward)
+                self.connect_error = error;
+                self.can_forward = can_forward;
             }
             LinkEvent::Probe(stream, report) => {
-                (self.probed_at, self.report) = (Some(now), Some((now, report)));
+                self.probed_at = Some(now);
+                self.report = Some((now, report));
                 if stream > self.inbound_stream {
-                    (self.inbound_stream, self.inbound_closed_at) = (stream, None);
+                    self.inbound_stream = stream;
+                    self.inbound_closed_at = None;
                     return true;
                 }
             }
             LinkEvent::InboundClosed(stream) if stream == self.inbound_stream => {
-                (self.inbound_closed_at, self.reset_at) = (Some(now), Some(now));
+                self.inbound_closed_at = Some(now);
+                self.reset_at = Some(now);
                 return true;
             }
+            // The end of an older stream is no sign of a crash, as the peer has opened another one since.
             LinkEvent::InboundClosed(_) => {}
         }
         self.responds(now) && !matches!(self.status, Some((true, _)))

@@ -263,6 +263,7 @@ impl Machine {
             }
             Event::Link(peer, event) => {
                 let is_busy = self.is_busy(now);
+                // A quiet follower has no timer of its own, so the leader's probe triggers its poll.
                 let is_tick = matches!(event, LinkEvent::Probe(..)) && self.pace == Pace::QuietFollower(peer);
                 let Some(link) = self.links.get_mut(&peer) else {
                     return is_tick;
@@ -377,6 +378,7 @@ impl Machine {
     }
 
     fn record_contact(&mut self, leader: LeaderId, at: Instant) {
+        // The leader id is compared first, so a late message from a deposed leader changes nothing.
         self.contact = self.contact.max(Some((leader, at)));
     }
 
@@ -408,7 +410,9 @@ impl Machine {
         let is_peer = |id: &u64| *id != me && (local.is_voter(me) || local.is_voter(*id));
         self.links.retain(|id, _| {
             let is_kept = local.members.contains(id) && is_peer(id);
-            actions.extend((!is_kept).then_some(Action::StopProbes(*id)));
+            if !is_kept {
+                actions.push(Action::StopProbes(*id));
+            }
             is_kept
         });
         for id in local.members.iter().copied().filter(is_peer) {

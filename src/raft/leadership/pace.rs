@@ -64,6 +64,8 @@ impl Machine {
             _ => Pace::Full,
         };
         let before = std::mem::replace(&mut self.pace, pace);
+        // A quiet leader sends heartbeats together with its probes, so openraft's timer would only add
+        // wake-ups.
         if (before == Pace::QuietLeader) != (pace == Pace::QuietLeader) {
             actions.push(Action::SetHeartbeatTimer(pace != Pace::QuietLeader));
         }
@@ -75,7 +77,9 @@ impl Machine {
         self.links.values_mut().for_each(|link| link.begin_wait(now));
         // openraft's timer has this member's own interval.
         let is_timer_too_slow = self.is_leader() && self.fastest.heartbeat < self.timing.heartbeat;
-        actions.extend((pace == Pace::QuietLeader || is_timer_too_slow).then_some(Action::Heartbeat));
+        if pace == Pace::QuietLeader || is_timer_too_slow {
+            actions.push(Action::Heartbeat);
+        }
         actions.push(Action::Probe);
     }
 

@@ -106,20 +106,24 @@ impl Machine {
         let best = self.cluster(now).better_placed(leader.node_id);
         let placement = &mut self.placement;
         if placement.leader.replace(leader) != Some(leader) {
-            (placement.pending, placement.acted_at) = (None, None);
+            // The evidence concerned the previous leader.
+            placement.pending = None;
+            placement.acted_at = None;
         }
         let due = placement.observe(now, patience, best);
-        let retry = patience
-            * if is_injected(InjectedBug::MoveKeepsTarget) {
-                5
-            } else {
-                2
-            };
+        let retry_units: u32 = if is_injected(InjectedBug::MoveKeepsTarget) {
+            5
+        } else {
+            2
+        };
+        let retry = patience * retry_units;
         let may_act = leader.node_id == self.me && placement.acted_at.is_none_or(|at| now >= at + retry);
         let Some(successor) = due.filter(|_| may_act) else {
             return;
         };
-        if placement.acted_at.replace(now).is_none() {
+        // Retries belong to the same move, and must not increase the backoff.
+        let is_first_attempt = placement.acted_at.replace(now).is_none();
+        if is_first_attempt {
             placement.moves = Some((placement.backoff(now).0.saturating_add(1), now));
         }
         // A transfer would wait for the entries that reach no quorum, so the followers elect a new leader.

@@ -85,9 +85,10 @@ impl Timeout {
             .into_iter()
             .chain(stall);
         let needs = needs.chain([(shortest(timing), Basis::Shortest)]);
-        let (length, basis) = (needs.max_by_key(|(length, _)| *length))
-            .filter(|_| timing.is_adaptive)
-            .unwrap_or((timing.election, Basis::Setting));
+        let (length, basis) = match needs.max_by_key(|(length, _)| *length) {
+            Some(longest) if timing.is_adaptive => longest,
+            _ => (timing.election, Basis::Setting),
+        };
         Timeout {
             length: length.min(timing.election),
             basis,
