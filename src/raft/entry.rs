@@ -232,6 +232,11 @@ fn encode(log_id: &LogId, payload: &Payload) -> Bytes {
     let mut out = BytesMut::with_capacity(HEADER_LEN + body.len());
     put_log_id(&mut out, log_id);
     out.put_u8(kind);
+    debug_assert_eq!(
+        out.len(),
+        HEADER_LEN,
+        "`decode` expects the body after the header"
+    );
     out.put(body);
     out.freeze()
 }
@@ -366,6 +371,7 @@ fn decode_membership(bytes: Bytes) -> io::Result<Membership<u64, Node>> {
         .into_iter()
         .map(|node| (node.id, from_wire_node(node)))
         .collect();
+    // This is the membership of a state to which no entry has been applied.
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }

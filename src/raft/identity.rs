@@ -122,6 +122,7 @@ impl Identity {
             return;
         }
         let mut last = self.foreign_cluster.lock();
+        // Most requests have no name, so the one from an earlier request is kept.
         if let Some((known, _)) = last.take()
             && contact.name.is_empty()
             && contact.member_id == known.member_id
@@ -155,6 +156,7 @@ impl Identity {
             }
         }
         (self.persist)(cluster_id)?;
+        // Published only once it is durable, because `check` accepts requests without taking the lock.
         self.cluster_id.store(cluster_id, Ordering::Release);
         Ok(())
     }

@@ -90,7 +90,10 @@ pub(super) fn apply_change(now: &Membership, change: &Change) -> Option<Membersh
         }
         Change::Promote(id) => {
             let is_learner = nodes.contains_key(id) && !is_voter(id);
-            sets = vec![is_learner.then(|| &voters | &BTreeSet::from([*id]))?];
+            if !is_learner {
+                return None;
+            }
+            sets = vec![&voters | &BTreeSet::from([*id])];
         }
         Change::Replace { old, new } => {
             if !voters.contains(old) || !nodes.contains_key(new) || is_voter(new) {
@@ -111,6 +114,12 @@ pub(super) fn apply_change(now: &Membership, change: &Change) -> Option<Membersh
             nodes.remove(id)?;
             sets = vec![&voters - &BTreeSet::from([*id])];
         }
+    }
+    if let ([before], [after]) = (&now.get_joint_config()[..], &sets[..]) {
+        debug_assert!(
+            before.symmetric_difference(after).count() <= 1,
+            "without a joint membership, majorities overlap only if at most one voter changes"
+        );
     }
     // Fails if no voter is left.
     new_membership(sets, nodes).ok()

@@ -283,6 +283,7 @@ impl Peer for PeerService {
                 return Default::default();
             }
             record_if_unknown(&replica, &request);
+            // A sender without credentials must not redirect the traffic for a member.
             let original_url = if is_outsider {
                 None
             } else {

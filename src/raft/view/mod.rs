@@ -90,6 +90,7 @@ impl RaftView {
             return None;
         }
         let voters = metrics.membership_config.membership().get_joint_config();
+        // A sole voter is its own quorum, and needs no acknowledgment.
         if voters.iter().flatten().all(|id| *id == self.me) {
             return Some(Instant::now());
         }
